@@ -45,23 +45,27 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Off { tls: true, cluster } => (cluster, Some((None, Some(false)))),
         Command::Off { tls: false, cluster } => (cluster, Some((Some(false), Some(false)))),
     };
+
     block_on(async {
         let client = cluster.connect().await?;
         if let Some((on, tls)) = change {
-            let set = client.admin().set_access(on, tls).await;
-            set.map_err(with_prefix("cannot change the access settings"))?;
+            let outcome = client.admin().set_access(on, tls).await;
+            outcome.map_err(with_prefix("cannot change the access settings"))?;
         }
-        let now = match client.admin().show_access().await {
-            Err(e) if e.code == Code::NotAllowed && change.is_some() => {
+
+        // The change may have locked out the caller, which does not mean that it has failed.
+        let access = match client.admin().show_access().await {
+            Err(error) if error.code == Code::NotAllowed && change.is_some() => {
                 return cluster
-                    .print_answer(&Answer::done(format!("it is changed; now {}", e.text)));
+                    .print_answer(&Answer::done(format!("it is changed; now {}", error.text)));
             }
-            now => now.map_err(with_prefix("cannot show the access settings"))?,
+            access => access.map_err(with_prefix("cannot show the access settings"))?,
         };
+
         let mut table = Table::new(&["login", "tls", "users"]);
-        let word = |on| Cell::text(if on { "required" } else { "not required" });
-        let users = u64::try_from(now.users.len()).unwrap_or(u64::MAX);
-        table.push(vec![word(now.on), word(now.tls), Cell::number(users)]);
+        let requirement = |on| Cell::text(if on { "required" } else { "not required" });
+        let users = u64::try_from(access.users.len()).unwrap_or(u64::MAX);
+        table.push(vec![requirement(access.on), requirement(access.tls), Cell::number(users)]);
         cluster.print_answer(&Answer::table(table))
     })
 }

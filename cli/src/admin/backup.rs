@@ -226,9 +226,9 @@ fn open(location: &str) -> Result<BackupLocation> {
         true => location.to_owned(),
         false => absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned(),
     };
-    let tell = |reason: &str| crate::eprint_status(&format!("{reason}: trying again"));
+    let report_outage = |reason: &str| crate::eprint_status(&format!("{reason}: trying again"));
     Ok(BackupLocation::open(&location, Settings::from_environment(&location))?
-        .with_outage_reporter(tell))
+        .with_outage_reporter(report_outage))
 }
 
 /// Returns the absolute path of a directory. Symbolic links are resolved only if the path contains `..`, because they
@@ -286,36 +286,24 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
             Command::Create { to, db, table, full, log, mb_s, cluster } => {
-                let location = open(&to)?;
-                let client = cluster.connect().await?;
-                let (db, table) = match &table {
-                    Some(text) => {
-                        let name = TableName::new(text, Scope::of_flag(db.as_deref()));
-                        let (db, table) = name.resolve(&client).await?;
-                        (Some(db.to_owned()), Some(table.to_owned()))
-                    }
-                    None => (db, None),
-                };
-
                 let bytes_s = mb_s << 20;
-                let wanted =
+                let options =
                     create::BackupOptions { db, table, full, log, bytes_s, ..Default::default() };
-                let reporter = ProgressReporter::new("backed up");
-                let backup =
-                    create::create(&client, &location, &wanted, &|p| reporter.progress(p)).await?;
-                warn_of_lag(&backup);
-                let is_partial = backup.complete_until().is_none();
-                let table = backup_list_table(&[BackupFolder::Complete(Box::new(backup))]);
-                cluster.print_answer(&Answer::table(table))?;
-                Ok(if is_partial { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+                create_backup(&to, options, &cluster).await
             }
             Command::Schedule { to, every, keep, log, test_restore, off, cluster } => {
                 let new = match (to, every) {
                     (Some(to), Some(every_s)) => {
                         // Open the location now, so that an error is reported here and not by the first backup.
                         let to = open(&to)?.url().to_owned();
-                        let (rehearse_s, by_admin) = (test_restore, None);
-                        let new = Schedule { to, every_s, keep, log, rehearse_s, by_admin };
+                        let new = Schedule {
+                            to,
+                            every_s,
+                            keep,
+                            log,
+                            rehearse_s: test_restore,
+                            by_admin: None,
+                        };
                         Some(serde_json::to_string(&new)?)
                     }
                     _ => off.then(String::new),
@@ -323,10 +311,13 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 schedule(new, &cluster).await
             }
             Command::List { place: location } => {
-                let all = catalog::list(&location.open()?).await?;
-                let corrupt = all.iter().any(|found| matches!(found, BackupFolder::Unreadable(..)));
-                location
-                    .answer(&Answer { failed: corrupt, ..Answer::table(backup_list_table(&all)) })
+                let folders = catalog::list(&location.open()?).await?;
+                let corrupt =
+                    folders.iter().any(|folder| matches!(folder, BackupFolder::Unreadable(..)));
+                location.answer(&Answer {
+                    failed: corrupt,
+                    ..Answer::table(backup_list_table(&folders))
+                })
             }
             Command::Show { name, place: location } => {
                 let backup = catalog::find(&location.open()?, &name).await?;
@@ -342,6 +333,33 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             }
         }
     })
+}
+
+/// Creates a backup. The exit status is an error if the backup is only partial.
+async fn create_backup(
+    to: &str,
+    mut options: create::BackupOptions,
+    cluster: &Cluster,
+) -> Result<ExitCode> {
+    let location = open(to)?;
+    let client = cluster.connect().await?;
+    if let Some(text) = options.table.take() {
+        let name = TableName::new(&text, Scope::of_flag(options.db.as_deref()));
+        let (db, table) = name.resolve(&client).await?;
+        options.table = Some(table.to_owned());
+        options.db = Some(db.to_owned());
+    }
+
+    let reporter = ProgressReporter::new("backed up");
+    let backup =
+        create::create(&client, &location, &options, &|progress| reporter.progress(progress))
+            .await?;
+    warn_of_lag(&backup);
+
+    let is_partial = backup.complete_until().is_none();
+    let table = backup_list_table(&[BackupFolder::Complete(Box::new(backup))]);
+    cluster.print_answer(&Answer::table(table))?;
+    Ok(if is_partial { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Parses a period such as `30m` into seconds.
@@ -361,13 +379,13 @@ pub(super) fn parse_period(text: &str) -> Result<u64> {
 async fn setting(admin: &Admin, key: &str) -> Result<Option<String>> {
     match admin.conf_get(key).await {
         Ok(reply) => Ok(reply.rows.into_iter().next().map(|row| row.value)),
-        Err(e)
+        Err(error)
             if matches!(
-                e.code,
+                error.code,
                 Code::NotAllowed | Code::RpcFailed | Code::NotLeader | Code::Busy
             ) =>
         {
-            Err(with_prefix("cannot read the schedule")(e))
+            Err(with_prefix("cannot read the schedule")(error))
         }
         // The setting has never been set.
         Err(_) => Ok(None),
@@ -384,10 +402,14 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
             .await
             .map_err(with_prefix("cannot set the schedule"))?;
     }
+
     let schedule = setting(&admin, "backup_schedule").await?;
-    let Some(now) = schedule.and_then(|text| serde_json::from_str::<Schedule>(&text).ok()) else {
+    let Some(schedule) = schedule.and_then(|text| serde_json::from_str::<Schedule>(&text).ok())
+    else {
         return cluster.print_answer(&Answer::done("no backups are scheduled"));
     };
+
+    // The newest operation shows whether a backup is running, or why the last one failed.
     let ops = admin
         .show_op_status("", "", None)
         .await
@@ -396,13 +418,14 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
     let newest = ops.into_iter().filter(|op| op.r#type == "kBackupOP").max_by_key(|op| op.id);
     let newest = newest
         .map(|op| if op.why.is_empty() { op.status } else { format!("{}: {}", op.status, op.why) });
+
     let mut table = Table::new(&["place", "every", "keep", "log", "last", "newest_op"]);
     let last = setting(&admin, "backup_last").await?.and_then(|last| last.parse().ok());
     table.push(vec![
-        Cell::text(now.to),
-        Cell::age(now.every_s * 1000),
-        Cell::number(now.keep as u64),
-        Cell::yes_no(now.log),
+        Cell::text(schedule.to),
+        Cell::age(schedule.every_s * 1000),
+        Cell::number(schedule.keep as u64),
+        Cell::yes_no(schedule.log),
         last.map_or_else(Cell::none, time),
         newest.map_or_else(Cell::none, Cell::text),
     ]);
@@ -422,46 +445,57 @@ async fn run_test_restore(
         name => catalog::find(&location, name).await?,
     };
     warn_of_lag(&backup);
+
     let reporter = ProgressReporter::new("restored for a test");
-    let found =
-        test_restore::verify_by_restoring(&client, &location, &backup, &|p| reporter.progress(p))
-            .await?;
+    let totals = test_restore::verify_by_restoring(&client, &location, &backup, &|progress| {
+        reporter.progress(progress)
+    })
+    .await?;
+
     from.answer(&Answer::done(format!(
         "{} can be restored: {} partitions, {} rows, state of {}",
         backup.name,
-        found.partitions,
-        found.rows,
+        totals.partitions,
+        totals.rows,
         state_cell(&backup).text
     )))
 }
 
+/// Verifies the checksums of all files of a backup.
 async fn verify(name: &str, from: &LocationArgs) -> Result<ExitCode> {
     let location = from.open()?;
     let backup = catalog::find(&location, name).await?;
     warn_of_lag(&backup);
-    let (reporter, all) = (ProgressReporter::new("verified"), backup.chunks().count());
-    let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
-    let read = |bytes| {
+
+    let reporter = ProgressReporter::new("verified");
+    let files = backup.chunks().count();
+    let done = Mutex::new(BackupProgress { partitions: files, ..BackupProgress::default() });
+    let count_file = |bytes| {
         let mut done = done.lock();
         done.done += 1;
         done.bytes += bytes;
         reporter.progress(*done);
     };
-    let problems = catalog::verify(&location, &backup, &read).await?;
-    problems.iter().for_each(|what| crate::eprint_error(what));
+    let problems = catalog::verify(&location, &backup, &count_file).await?;
+
+    for problem in &problems {
+        crate::eprint_error(problem);
+    }
     if problems.is_empty() {
         let bytes = Cell::size(backup.bytes()).text;
         return from
-            .answer(&Answer::done(format!("{} is whole: {all} files, {bytes}", backup.name)));
+            .answer(&Answer::done(format!("{} is whole: {files} files, {bytes}", backup.name)));
     }
+
     let text = format!(
-        "{} of {all} files of {} are corrupt: make a new backup with --full",
+        "{} of {files} files of {} are corrupt: make a new backup with --full",
         problems.len(),
         backup.name
     );
     bail!(text)
 }
 
+/// Deletes the named backups, or all but the newest `keep`, after a confirmation.
 async fn delete(
     names: Vec<String>,
     keep: Option<u32>,
@@ -478,10 +512,12 @@ async fn delete(
     if names.is_empty() {
         return from.answer(&Answer::done("there is nothing to delete"));
     }
+
     let prompt = format!("{} will be deleted.", names.join(", "));
     if !confirm(&prompt, yes)? {
         bail!("nothing was changed");
     }
+
     let freed = catalog::delete(&location, &names).await?;
     let freed = Cell::size(freed).text;
     let space = if location.keeps_versions() {
@@ -502,6 +538,8 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
     let Args { name, from, at, db, table, new_name, replicas, keep_expired, schedule, cluster } =
         args;
     let at = at.as_deref().map(parse_timestamp).transpose()?;
+
+    // `--as` renames the table if one is selected, and otherwise the database.
     let (new_db, new_name) = match new_name {
         None => (None, None),
         Some(_) if db.is_none() && table.is_none() => {
@@ -510,7 +548,8 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         Some(new) if table.is_none() => (Some(new), None),
         Some(new) => (None, Some(new)),
     };
-    let wanted = restore::RestoreOptions {
+
+    let options = restore::RestoreOptions {
         backup: name,
         at,
         db,
@@ -521,13 +560,20 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         keep_expired,
         schedule,
     };
+
     block_on(async {
-        let (location, client) = (open(&from)?, cluster.connect().await?);
-        let wanted = resolve_restored_table(&client, &location, wanted).await?;
+        let location = open(&from)?;
+        let client = cluster.connect().await?;
+        let options = resolve_restored_table(&client, &location, options).await?;
+
         let reporter = ProgressReporter::new("restored");
         let restored =
-            restore::restore(&client, &location, &wanted, &|p| reporter.progress(p)).await?;
-        restored.omissions.iter().chain(&restored.notes).for_each(|note| crate::eprint_error(note));
+            restore::restore(&client, &location, &options, &|progress| reporter.progress(progress))
+                .await?;
+        for note in restored.omissions.iter().chain(&restored.notes) {
+            crate::eprint_error(note);
+        }
+
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
         for restore::TableName { db, name } in restored.tables {
             let backup = Cell::text(&restored.backup);
@@ -544,7 +590,8 @@ pub(super) fn parse_timestamp(text: &str) -> Result<u64> {
     if text.len() > 11 && text.bytes().all(|b| b.is_ascii_digit()) {
         return Ok(text.parse()?);
     }
-    let zoned = || DateTime::parse_from_rfc3339(text).ok().map(|t| t.timestamp_millis());
+
+    let zoned = || DateTime::parse_from_rfc3339(text).ok().map(|time| time.timestamp_millis());
     let local =
         ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M", "%Y-%m-%dT%H:%M"]
             .iter()
@@ -553,9 +600,9 @@ pub(super) fn parse_timestamp(text: &str) -> Result<u64> {
     {
         None => None,
         Some(ResolvedTime::Unique(time)) => Some(time),
-        Some(ResolvedTime::Repeated(one, other)) => {
-            let [first, second] =
-                [one, other].map(|time| stela_query::zones::local_time(time).unwrap_or_default());
+        Some(ResolvedTime::Repeated(first, second)) => {
+            let [first, second] = [first, second]
+                .map(|time| stela_query::zones::local_time(time).unwrap_or_default());
             bail!(
                 "'{text}' is ambiguous because the clocks were changed: write {} or {}",
                 first.to_rfc3339(),
@@ -568,8 +615,9 @@ pub(super) fn parse_timestamp(text: &str) -> Result<u64> {
             )
         }
     };
-    let found = zoned().or(local).and_then(|ms| u64::try_from(ms).ok());
-    found.with_context(|| {
+
+    let millis = zoned().or(local).and_then(|ms| u64::try_from(ms).ok());
+    millis.with_context(|| {
         format!(
             "'{text}' is not a valid time: write it as '2026-12-19 18:30:00', 2026-12-19T18:30:00Z, or in ms since 1970"
         )
@@ -579,7 +627,8 @@ pub(super) fn parse_timestamp(text: &str) -> Result<u64> {
 /// Formats a timestamp in UTC with milliseconds, in a form that `--at` accepts.
 pub(super) fn time(ms: u64) -> Cell {
     let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    let text = time.map_or_else(String::new, |t| t.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string());
+    let text =
+        time.map_or_else(String::new, |time| time.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string());
     Cell { text, json: ms.into() }
 }
 
@@ -590,7 +639,9 @@ fn state_cell(backup: &Backup) -> Cell {
 
 /// Names the tables that a standby had not received up to the backup time.
 fn warn_of_lag(backup: &Backup) {
-    backup.lag_warnings().iter().for_each(|warning| crate::eprint_error(warning));
+    for warning in backup.lag_warnings() {
+        crate::eprint_error(&warning);
+    }
 }
 
 /// Formats the earliest time to which a point-in-time restore is possible.
@@ -603,28 +654,29 @@ fn earliest_restore_cell(first: Option<u64>, end: u64) -> Cell {
 }
 
 /// Returns the name of the backup's cluster, followed by its id if another cluster in the list has the same name.
-fn cluster_label(backup: &Backup, all: &[BackupFolder]) -> String {
-    let is_other = |found: &BackupFolder| match found {
+fn cluster_label(backup: &Backup, folders: &[BackupFolder]) -> String {
+    let is_other = |folder: &BackupFolder| match folder {
         BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
         BackupFolder::Unfinished(_) | BackupFolder::Unreadable(..) => false,
     };
-    match all.iter().any(is_other) {
+    match folders.iter().any(is_other) {
         true => format!("{} ({})", backup.cluster, backup.id),
         false => backup.cluster.clone(),
     }
 }
 
-fn backup_list_table(all: &[BackupFolder]) -> Table {
+fn backup_list_table(folders: &[BackupFolder]) -> Table {
     let columns = ["backup", "cluster", "of", "state_of", "any_since", "tables", "size", "status"];
     let mut table = Table::new(&columns);
     let status_only = |status: String| {
         let none = || Cell::none();
         vec![none(), none(), none(), none(), none(), none(), Cell::text(status)]
     };
-    for found in all {
-        let row = match found {
+
+    for folder in folders {
+        let row = match folder {
             BackupFolder::Complete(backup) => vec![
-                Cell::text(cluster_label(backup, all)),
+                Cell::text(cluster_label(backup, folders)),
                 Cell::text(match backup.of.trim_start_matches('/') {
                     "" => "all",
                     of => of,
@@ -643,7 +695,7 @@ fn backup_list_table(all: &[BackupFolder]) -> Table {
             }
             BackupFolder::Unreadable(_, reason) => status_only(format!("damaged: {reason}")),
         };
-        table.push([vec![Cell::text(found.name())], row].concat());
+        table.push([vec![Cell::text(folder.name())], row].concat());
     }
     table
 }
@@ -651,18 +703,22 @@ fn backup_list_table(all: &[BackupFolder]) -> Table {
 fn tables(backup: &Backup) -> Table {
     let mut table =
         Table::new(&["database", "name", "partitions", "replicas", "size", "any_since"]);
-    for it in backup.visible_tables() {
-        let bytes = it.partitions.iter().flat_map(|p| p.all_chunks()).map(|p| p.bytes).sum();
-        let mut first = it.partitions.iter().map(|p| p.earliest_restorable());
+    for saved in backup.visible_tables() {
+        let chunks = saved.partitions.iter().flat_map(|partition| partition.all_chunks());
+        let bytes = chunks.map(|chunk| chunk.bytes).sum();
+
+        // A table can be restored only to a time that all of its partitions cover.
+        let mut first = saved.partitions.iter().map(|partition| partition.earliest_restorable());
         let first = first.try_fold(0, |limit, since| since.map(|since| since.max(limit)));
+
         table.push(vec![
-            Cell::text(&it.table.db),
-            Cell::text(&it.table.name),
-            Cell::number(it.table.partition_num),
-            Cell::number(it.table.replica_num),
+            Cell::text(&saved.table.db),
+            Cell::text(&saved.table.name),
+            Cell::number(saved.table.partition_num),
+            Cell::number(saved.table.replica_num),
             // Released scripts read this column without a unit below 1 KiB.
             if std::io::stdout().is_terminal() { Cell::size(bytes) } else { Cell::bytes(bytes) },
-            earliest_restore_cell(first, it.complete_until.unwrap_or(backup.time)),
+            earliest_restore_cell(first, saved.complete_until.unwrap_or(backup.time)),
         ]);
     }
     table
@@ -675,18 +731,18 @@ struct ProgressReporter {
 }
 
 impl ProgressReporter {
-    fn new(what: &'static str) -> Self {
-        Self { action: what, last: Mutex::new(Instant::now()) }
+    fn new(action: &'static str) -> Self {
+        Self { action, last: Mutex::new(Instant::now()) }
     }
 
-    fn progress(&self, now: BackupProgress) {
+    fn progress(&self, progress: BackupProgress) {
         let mut last = self.last.lock();
         if last.elapsed() >= PROGRESS_INTERVAL {
             *last = Instant::now();
-            let bytes = Cell::size(now.bytes).text;
+            let bytes = Cell::size(progress.bytes).text;
             crate::eprint_status(&format!(
                 "{} {} of {}, {bytes}",
-                self.action, now.done, now.partitions
+                self.action, progress.done, progress.partitions
             ));
         }
     }
@@ -719,10 +775,12 @@ mod tests {
     #[test]
     fn resolves_relative_paths() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, beside) = (dir.path().join("here"), dir.path().join("beside"));
+        let here = dir.path().join("here");
+        let beside = dir.path().join("beside");
         for new in [&here, &beside] {
             stela_common::fs::create_dir_all(&stela_common::fs::Disk::real(), new).unwrap();
         }
+
         let path = |path: &std::path::Path| absolute(path.to_str().unwrap()).unwrap();
         assert_eq!(path(&here.join("../beside")), beside.canonicalize().unwrap());
         assert_eq!(path(&here.join("./")), here);

@@ -103,8 +103,12 @@ impl CreateArgs {
         }
 
         // Settings that are not given stay unspecified, so that the defaults of the database apply.
-        table = self.partitions.into_iter().fold(table, NewTable::partitions);
-        table = self.replicas.into_iter().fold(table, NewTable::replicas);
+        if let Some(partitions) = self.partitions {
+            table = table.partitions(partitions);
+        }
+        if let Some(replicas) = self.replicas {
+            table = table.replicas(replicas);
+        }
         if self.ttl_minutes.is_some() || self.ttl_rows.is_some() {
             table =
                 table.ttl(Ttl::either(self.ttl_minutes.unwrap_or(0), self.ttl_rows.unwrap_or(0)));

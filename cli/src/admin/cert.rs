@@ -149,9 +149,11 @@ fn set_validity(params: &mut CertificateParams, days: i64) {
 }
 
 impl CertStore {
+    /// Issues a certificate for these subject names, and writes it with its new key.
     fn sign(&self, name: &str, names: Vec<SanType>, days: u16) -> Result<()> {
         ensure!(!name.contains('/') && !name.is_empty(), "'{name}' cannot be the name of a file");
         let issuer = self.issuer()?;
+
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.subject_alt_names = names;
@@ -159,12 +161,15 @@ impl CertStore {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         set_validity(&mut params, i64::from(days));
-        let own = new_key()?;
-        let certificate = params.signed_by(&own, &issuer)?;
-        let (file, own_file) = (format!("{name}.pem"), format!("{name}-key.pem"));
-        self.write(&file, &own_file, &certificate.pem(), &own)?;
-        let written = [file, own_file].map(|file| self.dir.join(file).display().to_string());
-        crate::print_stdout(&format!("{} and {}, valid for {days} days\n", written[0], written[1]));
+
+        let key = new_key()?;
+        let certificate = params.signed_by(&key, &issuer)?;
+        let file = format!("{name}.pem");
+        let key_file = format!("{name}-key.pem");
+        self.write(&file, &key_file, &certificate.pem(), &key)?;
+
+        let paths = [file, key_file].map(|file| self.dir.join(file).display().to_string());
+        crate::print_stdout(&format!("{} and {}, valid for {days} days\n", paths[0], paths[1]));
         Ok(())
     }
 
@@ -177,6 +182,7 @@ impl CertStore {
             })
         };
         let key = KeyPair::from_pem(&read(CA_KEY)?)?;
+
         if !fs::exists(self.dir.join(CA)) {
             return Ok(Issuer::new(ca_params(&self.cluster), key));
         }
@@ -189,7 +195,9 @@ impl CertStore {
     fn revoke(&self, names: &[String]) -> Result<()> {
         let issuer = self.issuer()?;
         let path = self.dir.join(CRL);
-        let mut numbers = BTreeSet::new();
+
+        // The new list replaces the old one, so it must repeat the earlier revocations.
+        let mut serials = BTreeSet::new();
         if fs::exists(&path) {
             let file =
                 fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -197,8 +205,11 @@ impl CertStore {
             let (_, pem) = parse_x509_pem(&file).with_context(invalid)?;
             let (_, list) =
                 CertificateRevocationList::from_der(&pem.contents).with_context(invalid)?;
-            numbers.extend(list.iter_revoked_certificates().map(|one| one.raw_serial().to_vec()));
+            serials.extend(
+                list.iter_revoked_certificates().map(|revoked| revoked.raw_serial().to_vec()),
+            );
         }
+
         for name in names {
             let file = self.dir.join(format!("{}.pem", name.trim_end_matches(".pem")));
             let bytes =
@@ -206,15 +217,16 @@ impl CertStore {
             let invalid = || format!("{} is not a certificate", file.display());
             let (_, pem) = parse_x509_pem(&bytes).with_context(invalid)?;
             let certificate = pem.parse_x509().with_context(invalid)?;
-            numbers.insert(certificate.raw_serial().to_vec());
+            serials.insert(certificate.raw_serial().to_vec());
         }
+
         let now = Utc::now();
         let date = |time| {
             let (year, month, day) = day(time);
             rcgen::date_time_ymd(year, month, day)
         };
-        let revoked = numbers.iter().map(|number| RevokedCertParams {
-            serial_number: number.clone().into(),
+        let revoked = serials.iter().map(|serial| RevokedCertParams {
+            serial_number: serial.clone().into(),
             revocation_time: date(now),
             reason_code: None,
             invalidity_date: None,
@@ -227,17 +239,19 @@ impl CertStore {
             revoked_certs: revoked.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
+
         let text = list.signed_by(&issuer)?.pem()?;
         fs::replace(&fs::Disk::real(), &path, text.as_bytes())
             .with_context(|| format!("cannot write {}", path.display()))?;
         crate::print_stdout(&format!(
             "{} has {} certificates: copy it to every server, which reads it again when --tls-crl names it\n",
             path.display(),
-            numbers.len()
+            serials.len()
         ));
         Ok(())
     }
 
+    /// Writes a certificate and its key. Existing files are never overwritten.
     fn write(&self, file: &str, key_file: &str, certificate: &str, key: &KeyPair) -> Result<()> {
         // Private keys must be readable by their owner only.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -249,6 +263,7 @@ impl CertStore {
                 );
             }
         }
+
         let write = |path: &Path, text: &str| {
             fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
         };

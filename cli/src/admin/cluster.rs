@@ -188,36 +188,36 @@ Example: stela cluster restore /mnt/backups/metadata --to /var/lib/stela/nameser
 /// # Errors
 /// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
-    let (hold, release, raise, cluster) = match command {
-        Command::Level { hold, release, raise, cluster } => (hold, release, raise, cluster),
-        Command::Members { cluster } => return members::show(&cluster),
-        Command::Placement { cluster } => return placement::show(&cluster),
-        Command::Timeline(args) => return timeline::show(args),
+    match command {
+        Command::Level { hold, release, raise, cluster } => level(hold, release, raise, &cluster),
+        Command::Members { cluster } => members::show(&cluster),
+        Command::Placement { cluster } => placement::show(&cluster),
+        Command::Timeline(args) => timeline::show(args),
         Command::Add { endpoint, cluster } => {
-            return members::change(Change::Promote, &endpoint, "", true, &cluster);
+            members::change(Change::Promote, &endpoint, "", true, &cluster)
         }
         Command::Promote { endpoint, cluster } => {
-            return members::change(Change::Promote, &endpoint, "", false, &cluster);
+            members::change(Change::Promote, &endpoint, "", false, &cluster)
         }
         Command::Remove { endpoint, cluster } => {
-            return members::change(Change::Remove, &endpoint, "", false, &cluster);
+            members::change(Change::Remove, &endpoint, "", false, &cluster)
         }
         Command::Replace { old, new, cluster } => {
-            return members::change(Change::Replace, &new, &old, true, &cluster);
+            members::change(Change::Replace, &new, &old, true, &cluster)
         }
         Command::TransferLeader { endpoint, cluster } => {
-            return members::change(Change::Lead, &endpoint, "", false, &cluster);
+            members::change(Change::Lead, &endpoint, "", false, &cluster)
         }
-        Command::Forget { endpoint, cluster } => return members::forget(&endpoint, &cluster),
-        Command::Backup { to, cluster } => return metadata::backup(&to, &cluster),
-        Command::Restore { file, to, endpoint } => return metadata::restore(&file, &to, &endpoint),
-        Command::Adopt { without, yes, cluster } => {
-            return metadata::adopt(&without, yes, &cluster);
-        }
-        Command::Recover { dir, accept_loss, yes } => {
-            return recover::run(&dir, accept_loss, yes);
-        }
-    };
+        Command::Forget { endpoint, cluster } => members::forget(&endpoint, &cluster),
+        Command::Backup { to, cluster } => metadata::backup(&to, &cluster),
+        Command::Restore { file, to, endpoint } => metadata::restore(&file, &to, &endpoint),
+        Command::Adopt { without, yes, cluster } => metadata::adopt(&without, yes, &cluster),
+        Command::Recover { dir, accept_loss, yes } => recover::run(&dir, accept_loss, yes),
+    }
+}
+
+/// Holds, releases or raises the format level if that is requested, and then shows it.
+fn level(hold: bool, release: bool, raise: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let admin = client.admin();
@@ -234,7 +234,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 /// later. Older versions do not, so with them a release must reach every nameserver.
 async fn set_level_hold(admin: &Admin, hold: bool) -> Result<()> {
     let answers = admin.hold_level(hold).await;
-    let (done, failed): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, a)| a.is_ok());
+    let (successes, failed): (Vec<_>, Vec<_>) =
+        answers.into_iter().partition(|(_, answer)| answer.is_ok());
     let describe_failure = |(endpoint, answer): &(String, Result<WriteReply, Refusal>)| match answer
     {
         Err(refusal) if refusal.code == Code::Malformed => {
@@ -244,16 +245,20 @@ async fn set_level_hold(admin: &Admin, hold: bool) -> Result<()> {
         Ok(_) => endpoint.clone(),
     };
     let failures = || failed.iter().map(describe_failure).collect::<Vec<_>>().join("; ");
-    if hold && done.is_empty() {
+
+    // One nameserver is enough to hold the level back.
+    if hold && successes.is_empty() {
         bail!(
             "no nameserver holds the level back: {}; an old version does so automatically, so retry this once a nameserver is upgraded",
             failures()
         );
     }
+
     let is_unreachable = |answer: &Result<WriteReply, Refusal>| {
         answer.as_ref().is_err_and(|refusal| refusal.code != Code::Malformed)
     };
-    let spreads = done.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|reply| reply.spreads));
+    let spreads =
+        successes.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|reply| reply.spreads));
     if !hold && !spreads && failed.iter().any(|(_, answer)| is_unreachable(answer)) {
         bail!(
             "not every nameserver was reached, and one is enough to hold the level back: {}; try again",
@@ -275,6 +280,8 @@ async fn show(client: &Client) -> Result<Answer> {
     if let Some((_, Ok(reply))) = answers.iter().find(|(_, answer)| answer.is_ok()) {
         return Ok(level_answer(reply));
     }
+
+    // A nameserver of the first release rejects the request as malformed.
     let old = |(endpoint, answer): &(String, Result<ShowLevelReply, Refusal>)| {
         let is_old = answer.as_ref().is_err_and(|refusal| refusal.code == Code::Malformed);
         is_old.then(|| endpoint.clone())
@@ -287,8 +294,11 @@ async fn show(client: &Client) -> Result<Answer> {
         );
         return Ok(Answer::done(text));
     }
-    let causes: Vec<String> =
-        answers.into_iter().filter_map(|(_, answer)| answer.err().map(|r| r.text)).collect();
+
+    let causes: Vec<String> = answers
+        .into_iter()
+        .filter_map(|(_, answer)| answer.err().map(|refusal| refusal.text))
+        .collect();
     bail!("no nameserver reports the format level: {}; try again", causes.join("; "))
 }
 
@@ -296,16 +306,17 @@ fn level_answer(reply: &ShowLevelReply) -> Answer {
     let table = Table::new(&["role", "endpoint", "knows", "holds"]);
     let mut table = table.with_details(&["needed", "in_force"]);
     for row in &reply.rows {
-        let known = (row.known != 0).then_some(u64::from(row.known));
+        let supported_level = (row.known != 0).then_some(u64::from(row.known));
         table.push(vec![
             Cell::text(&row.role),
             Cell::text(&row.endpoint),
-            Cell::optional_number(known),
+            Cell::optional_number(supported_level),
             Cell::yes_no(row.holds),
             Cell::yes_no(row.needed),
             Cell::number(reply.level),
         ]);
     }
+
     let line = match (reply.level < reply.next, reply.waits.as_str()) {
         // Scripts written for a release wait for the words with which it reported its own level.
         (false, _) if reply.level > 4 => format!(

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use stela_proto::nameserver as pb;
 use stela_types::plural::pluralize;
 
-use super::placement::{section, survival_cell};
+use super::placement::{survival_cell, titled_table};
 use super::{Cluster, block_on, size, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
@@ -19,6 +19,7 @@ pub(super) fn run(kind: &str, endpoints: &[String], cluster: &Cluster) -> Result
         let client = cluster.connect().await?;
         let plan = client.admin().plan_job(kind, endpoints).await;
         let plan = plan.map_err(with_prefix(&format!("cannot plan {kind}")))?;
+
         let status = cluster.print_answer(&answer(kind, &plan, cluster))?;
         if !plan.purged_tables.is_empty() {
             let names = plan.purged_tables.join(", ");
@@ -44,13 +45,14 @@ pub(super) fn run(kind: &str, endpoints: &[String], cluster: &Cluster) -> Result
 }
 
 fn answer(kind: &str, plan: &pb::PlanJobReply, cluster: &Cluster) -> Answer {
-    let mut parts = section(cluster, "Moves:".into(), moves(&plan.moves));
+    let mut parts = titled_table(cluster, "Moves:".into(), moves(&plan.moves));
     let title = "\nTables that would survive a different failure afterwards:".into();
-    parts.extend(section(cluster, title, survival_changes(&plan.changes)));
+    parts.extend(titled_table(cluster, title, survival_changes(&plan.changes)));
 
     let leaders = plan.moves.iter().filter(|step| step.leader).count() as u64;
     let replicas = plan.moves.len() as u64 - leaders;
     let bytes = plan.moves.iter().map(|step| step.bytes).fold(0, u64::saturating_add);
+
     if cluster.output == "json" {
         let mut totals = Table::new(&[
             "replica_moves",

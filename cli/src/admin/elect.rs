@@ -36,9 +36,10 @@ pub(crate) fn run(
         let (db, name) = super::resolve_table(&client, table).await?;
         let candidates = admin.candidates(db, name, pid).await.map_err(with_prefix(table))?;
         let chosen =
-            candidates.rows.iter().find(|r| r.endpoint == endpoint).with_context(|| {
+            candidates.rows.iter().find(|row| row.endpoint == endpoint).with_context(|| {
                 format!("{endpoint} has no replica of {table} {pid}; showtable lists the replicas")
             })?;
+
         let mut parts = vec![AnswerPart::Plain(candidates_table(&candidates))];
         if !candidates.waits.is_empty() {
             parts.push(AnswerPart::Line(format!(
@@ -48,6 +49,7 @@ pub(crate) fn run(
         }
         parts.extend(describe_diverged(&candidates).map(AnswerPart::Line));
         parts.push(AnswerPart::Line(describe_losses(&candidates, chosen)));
+
         // Nameservers before version 0.4 have no standbys, and reject this request.
         let replication = admin.show_replication().await.unwrap_or_default();
         parts.extend(
@@ -55,14 +57,17 @@ pub(crate) fn run(
         );
         let answer = Answer { parts, ..Answer::default() };
         cluster.print_answer(&answer)?;
+
         if !confirm(&format!("{endpoint} is to lead {table} {pid}."), yes)? {
             bail!("nothing was changed");
         }
+
+        // The version makes the election fail if the displayed state has changed.
         admin
             .elect(db, name, pid, endpoint, candidates.version)
             .await
             .map_err(with_prefix("the leader was not changed"))?;
-        wait_until_serving(&client, (db, name, pid), endpoint, candidates.epoch).await?;
+        wait_until_serving(&client, db, name, pid, endpoint, candidates.epoch).await?;
         cluster.print_answer(&Answer::done(format!("{endpoint} leads {table} {pid}")))
     })
 }
@@ -70,7 +75,9 @@ pub(crate) fn run(
 /// Waits until the elected replica serves.
 async fn wait_until_serving(
     client: &Client,
-    (db, name, pid): (&str, &str, u32),
+    db: &str,
+    name: &str,
+    pid: u32,
     endpoint: &str,
     previous_epoch: u64,
 ) -> Result<()> {
@@ -79,13 +86,14 @@ async fn wait_until_serving(
         let output = client.admin().show_table(db, name, false).await;
         let output = output
             .map_err(with_prefix("the replica was elected, but its state could not be checked"))?;
-        let partitions = output.tables.into_iter().flat_map(|table| table.partitions);
-        let Some(partition) = partitions.into_iter().find(|p| p.pid == pid) else {
+        let mut partitions = output.tables.into_iter().flat_map(|table| table.partitions);
+        let Some(partition) = partitions.find(|partition| partition.pid == pid) else {
             bail!("{endpoint} was elected, and the table was dropped since");
         };
         if partition.serving && partition.epoch > previous_epoch {
             return Ok(());
         }
+
         if Instant::now() >= deadline {
             let reason = match partition.waits.as_str() {
                 "" => "check its log",
@@ -98,19 +106,19 @@ async fn wait_until_serving(
 }
 
 /// Describes the diverged replicas, if there are any.
-fn describe_diverged(known: &CandidatesReply) -> Option<String> {
-    let diverged = known.rows.iter().filter(|row| row.set_aside);
+fn describe_diverged(candidates: &CandidatesReply) -> Option<String> {
+    let diverged = candidates.rows.iter().filter(|row| row.set_aside);
     let diverged: Vec<&str> = diverged.map(|row| row.endpoint.as_str()).collect();
     (!diverged.is_empty()).then(|| {
         format!(
             "Diverged replicas: {}. The leader, {}, lacks entries that they know to be committed. They are kept unchanged until another leader is elected.",
             diverged.join(", "),
-            known.leader
+            candidates.leader
         )
     })
 }
 
-fn candidates_table(known: &CandidatesReply) -> Table {
+fn candidates_table(candidates: &CandidatesReply) -> Table {
     let mut table = Table::new(&[
         "endpoint",
         "healthy",
@@ -122,33 +130,35 @@ fn candidates_table(known: &CandidatesReply) -> Table {
         "offset",
         "commit",
     ]);
-    for row in &known.rows {
-        let figure = |n: u64| Cell::optional_number(row.known.then_some(n));
+    for row in &candidates.rows {
+        let number_cell = |number: u64| Cell::optional_number(row.known.then_some(number));
         table.push(vec![
             Cell::text(&row.endpoint),
             Cell::yes_no(row.healthy),
             Cell::yes_no(row.in_sync),
             Cell::yes_no(!row.untrusted && !row.quarantined && !row.set_aside),
             Cell::yes_no(row.held),
-            Cell::yes_no(row.endpoint == known.leader),
-            figure(row.last_epoch),
-            figure(row.offset),
-            figure(row.commit),
+            Cell::yes_no(row.endpoint == candidates.leader),
+            number_cell(row.last_epoch),
+            number_cell(row.offset),
+            number_cell(row.commit),
         ]);
     }
     table
 }
 
 /// Describes what electing `chosen` would lose.
-fn describe_losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
+fn describe_losses(candidates: &CandidatesReply, chosen: &CandidateRow) -> String {
     if !chosen.known {
         return format!("The state of {} is unknown: everything may be lost.", chosen.endpoint);
     }
-    let position = |r: &&CandidateRow| (r.last_epoch, r.offset);
+
+    let position = |row: &&CandidateRow| (row.last_epoch, row.offset);
     // If the chosen replica has diverged, compare it only with other diverged replicas: the current leader's log is a
     // different history.
-    let compared = |r: &&CandidateRow| r.known && (r.set_aside || !chosen.set_aside);
-    let best = known.rows.iter().filter(compared).max_by_key(position);
+    let compared = |row: &&CandidateRow| row.known && (row.set_aside || !chosen.set_aside);
+    let best = candidates.rows.iter().filter(compared).max_by_key(position);
+
     let mut text = match best {
         Some(best) if position(&best) > position(&chosen) => {
             let from = chosen.offset.min(best.offset);
@@ -159,7 +169,7 @@ fn describe_losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
         }
         _ if chosen.set_aside => format!(
             "{} has all entries up to offset {} that are committed. What only {} has will be kept in lost+found there; stela lost list shows it.",
-            chosen.endpoint, chosen.commit, known.leader
+            chosen.endpoint, chosen.commit, candidates.leader
         ),
         _ if chosen.untrusted && chosen.offset > 0 => format!(
             "{} has {} entries and may have had more ({}). If it has its old disk again, nothing is lost. If that is somewhere else, start the tablet with it instead.",
@@ -171,8 +181,9 @@ fn describe_losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
         ),
         _ => format!("No replica is known to have more than {}.", chosen.endpoint),
     };
+
     let unknown: Vec<&str> =
-        known.rows.iter().filter(|r| !r.known).map(|r| r.endpoint.as_str()).collect();
+        candidates.rows.iter().filter(|row| !row.known).map(|row| row.endpoint.as_str()).collect();
     if !unknown.is_empty() {
         text.push_str(&format!(
             " The state of {} is unknown, and any additional entries there will be lost.",

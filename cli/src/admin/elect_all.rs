@@ -8,8 +8,10 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
+use stela_client::Admin;
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
+use super::placement::table_name;
 use super::replication::repair;
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
@@ -31,80 +33,106 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let admin = client.admin();
-        let tables =
-            admin.show_table("", "", true).await.map_err(with_prefix("cannot list tables"))?;
-        // Nameservers before version 0.4 have no standbys, and reject this request.
-        let replication = admin.show_replication().await.unwrap_or_default();
-        let mut output = Table::new(&["table", "pid", "endpoint", "last_epoch", "offset"]);
-        let (mut choices, mut others) = (Vec::new(), Vec::new());
-        for row in tables.tables {
-            let table = row.table.unwrap_or_default();
-            let (db, name) = (table.db, table.name);
-            for pid in row.partitions.iter().filter(|p| !p.waits.is_empty()).map(|p| p.pid) {
-                let title = if db.is_empty() { name.clone() } else { format!("{db}/{name}") };
-                let known = admin.candidates(&db, &name, pid).await.map_err(with_prefix(&title))?;
-                let Some(longest) = longest(&known) else {
-                    others.push(AnswerPart::Line(format!(
-                        "{title} {pid} is left as it is: {}.",
-                        known.waits
-                    )));
-                    continue;
-                };
-                others.extend(
-                    repair::offer(&replication, &db, &name, pid, longest.offset)
-                        .map(AnswerPart::Line),
-                );
-                output.push(vec![
-                    Cell::text(title),
-                    Cell::number(pid),
-                    Cell::text(&longest.endpoint),
-                    Cell::number(longest.last_epoch),
-                    Cell::number(longest.offset),
-                ]);
-                let (db, table) = (db.clone(), name.clone());
-                let (endpoint, version) = (longest.endpoint.clone(), known.version);
-                choices.push(ProposedElection { db, table, pid, endpoint, version });
-            }
+        let (elections, parts) = propose_elections(&admin).await?;
+        let status = cluster.print_answer(&Answer { parts, ..Answer::default() })?;
+        if elections.is_empty() {
+            return Ok(status);
         }
-        let mut parts = others;
-        if choices.is_empty() {
-            parts.push(AnswerPart::Line("There is no partition to decide about.".into()));
-            return cluster.print_answer(&Answer { parts, ..Answer::default() });
-        }
-        parts.insert(0, AnswerPart::Plain(output));
-        cluster.print_answer(&Answer { parts, ..Answer::default() })?;
+
         let prompt = format!(
             "These {} replicas have the longest logs, and are to lead. What they lack is lost.",
-            choices.len()
+            elections.len()
         );
         if !confirm(&prompt, yes)? {
             bail!("nothing was changed");
         }
-        let mut failed = Vec::new();
-        for ProposedElection { db, table, pid, endpoint, version } in &choices {
-            if let Err(refusal) = admin.elect(db, table, *pid, endpoint, *version).await {
-                failed.push(format!("{table} {pid}: {}", refusal.text));
-            }
-        }
-        if !failed.is_empty() {
-            bail!("{} leaders were not changed: {}", failed.len(), failed.join("; "));
-        }
-        cluster.print_answer(&Answer::done(format!(
-            "{} partitions have a leader again",
-            choices.len()
-        )))
+
+        elect(&admin, &elections).await?;
+        let summary = format!("{} partitions have a leader again", elections.len());
+        cluster.print_answer(&Answer::done(summary))
     })
+}
+
+/// Chooses a leader for each leaderless partition that allows it. Returns the elections and their description.
+async fn propose_elections(admin: &Admin) -> Result<(Vec<ProposedElection>, Vec<AnswerPart>)> {
+    let tables = admin.show_table("", "", true).await.map_err(with_prefix("cannot list tables"))?;
+    // Nameservers before version 0.4 have no standbys, and reject this request.
+    let replication = admin.show_replication().await.unwrap_or_default();
+
+    let mut output = Table::new(&["table", "pid", "endpoint", "last_epoch", "offset"]);
+    let mut elections = Vec::new();
+    let mut parts = Vec::new();
+    for row in tables.tables {
+        let table = row.table.unwrap_or_default();
+        let db = table.db;
+        let name = table.name;
+        let leaderless = row.partitions.iter().filter(|partition| !partition.waits.is_empty());
+        for pid in leaderless.map(|partition| partition.pid) {
+            let title = table_name(&db, &name);
+            let candidates =
+                admin.candidates(&db, &name, pid).await.map_err(with_prefix(&title))?;
+            let Some(longest) = longest(&candidates) else {
+                parts.push(AnswerPart::Line(format!(
+                    "{title} {pid} is left as it is: {}.",
+                    candidates.waits
+                )));
+                continue;
+            };
+
+            parts.extend(
+                repair::offer(&replication, &db, &name, pid, longest.offset).map(AnswerPart::Line),
+            );
+            output.push(vec![
+                Cell::text(title),
+                Cell::number(pid),
+                Cell::text(&longest.endpoint),
+                Cell::number(longest.last_epoch),
+                Cell::number(longest.offset),
+            ]);
+            elections.push(ProposedElection {
+                db: db.clone(),
+                table: name.clone(),
+                pid,
+                endpoint: longest.endpoint.clone(),
+                version: candidates.version,
+            });
+        }
+    }
+
+    if elections.is_empty() {
+        parts.push(AnswerPart::Line("There is no partition to decide about.".into()));
+    } else {
+        parts.insert(0, AnswerPart::Plain(output));
+    }
+    Ok((elections, parts))
+}
+
+/// Attempts every election, even if some of them fail.
+async fn elect(admin: &Admin, elections: &[ProposedElection]) -> Result<()> {
+    let mut failures = Vec::new();
+    for ProposedElection { db, table, pid, endpoint, version } in elections {
+        if let Err(refusal) = admin.elect(db, table, *pid, endpoint, *version).await {
+            failures.push(format!("{table} {pid}: {}", refusal.text));
+        }
+    }
+
+    if !failures.is_empty() {
+        bail!("{} leaders were not changed: {}", failures.len(), failures.join("; "));
+    }
+    Ok(())
 }
 
 /// Returns the replica with the longest log. Returns `None` if any replica is unreachable, unreadable, or able to lead
 /// without data loss.
-pub(super) fn longest(known: &CandidatesReply) -> Option<&CandidateRow> {
-    let is_complete = |r: &CandidateRow| r.in_sync && !r.untrusted;
-    let known = &known.rows;
-    if known.iter().any(|r| !r.healthy || !r.known || r.quarantined || is_complete(r)) {
+pub(super) fn longest(candidates: &CandidatesReply) -> Option<&CandidateRow> {
+    let is_complete = |replica: &CandidateRow| replica.in_sync && !replica.untrusted;
+    let candidates = &candidates.rows;
+    if candidates.iter().any(|replica| {
+        !replica.healthy || !replica.known || replica.quarantined || is_complete(replica)
+    }) {
         return None;
     }
-    known.iter().max_by_key(|r| (r.last_epoch, r.offset))
+    candidates.iter().max_by_key(|replica| (replica.last_epoch, replica.offset))
 }
 
 #[cfg(test)]

@@ -38,6 +38,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Ok(items) => items,
         Err(error) => return Ok(crate::fail(&error.to_string(), EXIT_UNREADABLE)),
     };
+
     let mut output = Table::new(&["kind", "path", "bytes", "state", "detail"]);
     let mut corrupt = 0;
     for item in items {
@@ -58,9 +59,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             Cell::text(detail),
         ]);
     }
+
     let answer = Answer { parts: vec![AnswerPart::Plain(output)], ..Answer::default() };
     let style = Style::untruncated(args.output == "json");
     write(&mut std::io::stdout(), &answer, style)?;
+
     Ok(match corrupt {
         0 => ExitCode::SUCCESS,
         count => {

@@ -56,6 +56,7 @@ pub(crate) fn start(
         let admin = client.admin();
         let started = admin.start_job(kind, endpoints, allow_single_replica).await;
         let id = started.map_err(with_prefix(&format!("{kind} was not started")))?.job;
+
         if start.wait {
             return wait(&admin, id, &start.cluster).await;
         }
@@ -73,6 +74,7 @@ pub(crate) fn show(id: u64, until_ended: bool, cluster: &Cluster) -> Result<Exit
         if until_ended {
             return wait(&admin, id, cluster).await;
         }
+
         let jobs = admin.show_jobs(id).await.map_err(with_prefix("jobs"))?.jobs;
         if jobs.is_empty() && id != 0 {
             bail!("there is no job {id}; stela ops list shows those that are remembered");
@@ -97,6 +99,7 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
         let Some(job) = jobs.first() else {
             bail!("there is no job {id}; stela ops list shows those that are remembered");
         };
+
         if job.end_time != 0 {
             let answer = Answer { failed: job.status != "kDone", ..Answer::table(table(&jobs)) };
             let answer = match (answer.failed, job.why.as_str()) {
@@ -108,10 +111,13 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
             }
             return cluster.print_answer(&answer);
         }
-        let now = format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why);
-        if now != last_progress {
-            crate::eprint_status(&now);
-            last_progress = now;
+
+        // Progress is printed only when it changes.
+        let progress =
+            format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why);
+        if progress != last_progress {
+            crate::eprint_status(&progress);
+            last_progress = progress;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -130,8 +136,9 @@ fn table(jobs: &[JobRow]) -> Table {
         "end_time",
         "why",
     ]);
+
     for job in jobs {
-        let timestamp = |at: u64| if at == 0 { Cell::none() } else { Cell::timestamp(at) };
+        let timestamp = |time: u64| if time == 0 { Cell::none() } else { Cell::timestamp(time) };
         table.push(vec![
             Cell::number(job.id),
             Cell::text(&job.kind),

@@ -21,6 +21,7 @@ pub(crate) fn show(cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let members = client.admin().members().await.map_err(with_prefix("no members"))?.members;
+
         let mut table = Table::new(&["id", "endpoint", "role", "answers", "behind"]);
         for member in members {
             let role = match (member.leader, member.voter) {
@@ -53,6 +54,7 @@ pub(crate) fn change(
         endpoint: endpoint.to_owned(),
         instead_of: instead_of.to_owned(),
     };
+
     block_on(async {
         let client = cluster.connect().await?;
         let admin = client.admin();
@@ -76,6 +78,7 @@ pub(crate) fn change(
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+
         cluster.print_answer(&Answer::done(describe(&admin, change, endpoint).await))
     })
 }
@@ -83,23 +86,30 @@ pub(crate) fn change(
 /// Describes the membership after a change.
 async fn describe(admin: &Admin, change: Change, endpoint: &str) -> String {
     let voters = |reply: stela_proto::nameserver::MembersReply| {
-        reply.members.into_iter().filter(|m| m.voter).map(|m| m.endpoint).collect::<Vec<_>>()
+        reply
+            .members
+            .into_iter()
+            .filter(|member| member.voter)
+            .map(|member| member.endpoint)
+            .collect::<Vec<_>>()
     };
     let voters = admin.members().await.map(voters).unwrap_or_default();
-    let what = match change {
+
+    let outcome = match change {
         Change::Promote | Change::Replace => format!("{endpoint} votes now"),
         Change::Remove => format!("{endpoint} is removed, and its process ends"),
         Change::Lead => {
             return "another nameserver leads now; stela cluster members shows it".into();
         }
     };
+
     let list = voters.join(",");
-    let more = match voters.len() {
-        0 => return what,
+    let advice = match voters.len() {
+        0 => return outcome,
         even if even % 2 == 0 => "; with one more or one less the group survives as many failures",
         _ => "",
     };
-    format!("{what}; use --nameservers={list} from now on{more}")
+    format!("{outcome}; use --nameservers={list} from now on{advice}")
 }
 
 /// Forgets a tablet that is permanently gone.

@@ -17,19 +17,20 @@ const COLUMNS: [&str; 7] =
 /// Merges all partitions of a table, or only one. The exit status is an error if any replica was not merged.
 pub(super) async fn run(
     target: &ExplicitTarget,
-    only: Option<u32>,
+    only_pid: Option<u32>,
     cluster: &Cluster,
 ) -> Result<ExitCode> {
     let client = cluster.connect().await?;
     let (db, table) = target.resolve(&client).await?;
     let name = target.table.as_str();
     let tid = client.table(db, table).await.map_err(with_prefix(name))?.tid();
-    let listed = client.admin().show_table(db, table, false).await.map_err(with_prefix(name))?;
+
+    let listing = client.admin().show_table(db, table, false).await.map_err(with_prefix(name))?;
     let is_table = |row: &&TableRow| row.table.as_ref().is_some_and(|table| table.tid == tid);
     let partitions =
-        &listed.tables.iter().find(is_table).context("the table was dropped")?.partitions;
+        &listing.tables.iter().find(is_table).context("the table was dropped")?.partitions;
     ensure!(
-        only.is_none_or(|pid| partitions.iter().any(|partition| partition.pid == pid)),
+        only_pid.is_none_or(|pid| partitions.iter().any(|partition| partition.pid == pid)),
         "--partition must be less than {}, the number of partitions of {name}",
         partitions.len()
     );
@@ -38,7 +39,7 @@ pub(super) async fn run(
     let mut freed_bytes = 0;
     let mut failures = 0;
     for partition in
-        partitions.iter().filter(|partition| only.is_none_or(|pid| pid == partition.pid))
+        partitions.iter().filter(|partition| only_pid.is_none_or(|pid| pid == partition.pid))
     {
         for replica in leader_first(partition) {
             let request = ReplicaRequest { tid, pid: partition.pid };

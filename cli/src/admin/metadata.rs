@@ -34,10 +34,12 @@ pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         let saved =
             client.admin().metadata().await.map_err(with_prefix("no nameserver answers"))?;
+
         let failed = || format!("{} cannot be written", to.display());
         // The file contains password hashes, so only its owner may read it.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         fs::replace(&fs::Disk::real(), to, &saved.data).with_context(failed)?;
+
         if saved.without_passwords {
             crate::eprint_error(
                 "the file has no passwords and no tokens: only an admin can save them",
@@ -61,6 +63,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
             restored.tables.len(),
             restored.tablets.len(),
         ));
+
         if restored.is_locked {
             crate::eprint_error(
                 "authentication is required, but no admin can log in because the file has no passwords. stela user with --peer_secrets adds one (docs/operate/security.md)",
@@ -74,7 +77,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
 struct OrphanedReplicas {
     table: Definition,
     /// Whether the table itself is in the metadata.
-    known: bool,
+    is_in_metadata: bool,
     /// For each partition, its highest epoch and the tablets that host a replica.
     partitions: BTreeMap<u32, (u64, Vec<String>)>,
 }
@@ -84,6 +87,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
     block_on(async {
         let client = cluster.connect().await?;
         let tablets = tablets(&client, without).await?;
+
         let prompt = format!(
             "Replicas on tablets that are not listed will be lost. The tablets are {}. Are these all?",
             tablets.join(", ")
@@ -92,29 +96,21 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
             crate::print_stdout("Nothing was changed.\n");
             return Ok(ExitCode::FAILURE);
         }
+
         let mut answer = Answer::default();
         let columns = ["database", "name", "tid", "partitions", "found copies", "adopted"];
         let mut output = Table::new(&columns);
-        for (tid, OrphanedReplicas { table, known, partitions }) in
-            find_orphans(&client, &tablets).await?
-        {
-            let copies: usize = partitions.values().map(|(_, endpoints)| endpoints.len()).sum();
-            let all = (0..table.partition_num).map(|pid| {
-                let found = partitions.get(&pid).cloned();
-                let (epoch, endpoints) = found.or_else(|| known.then(Default::default))?;
-                Some(ns::AdoptedPartition { epoch, endpoints })
-            });
-            let adopted = match all.collect::<Option<Vec<_>>>() {
-                Some(all) => client.admin().adopt_table(&table, all).await.map(drop),
-                None => Err(Refusal::new(
-                    Code::PidNotFound,
-                    "no tablet that runs has its other partitions: start all tablets",
-                )),
-            };
+        for (tid, orphans) in find_orphans(&client, &tablets).await? {
+            let adopted = adopt_table(&client, &orphans).await;
             answer.failed |= adopted.is_err();
-            if known && copies == 0 && adopted.is_ok() {
+
+            // A table that only waited for this command has nothing to report.
+            let OrphanedReplicas { table, is_in_metadata, partitions } = orphans;
+            let copies: usize = partitions.values().map(|(_, endpoints)| endpoints.len()).sum();
+            if is_in_metadata && copies == 0 && adopted.is_ok() {
                 continue;
             }
+
             output.push(vec![
                 Cell::text(&table.db),
                 Cell::text(&table.name),
@@ -124,6 +120,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
                 Cell::text(adopted.map_or_else(|refusal| refusal.text, |()| "yes".into())),
             ]);
         }
+
         answer.parts = if output.rows.is_empty() {
             Answer::done("the metadata names every copy that the tablets have").parts
         } else {
@@ -133,18 +130,43 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
     })
 }
 
+/// Adds the replicas of one table to the metadata. A table that the metadata lacks needs a replica of every partition.
+async fn adopt_table(client: &Client, orphans: &OrphanedReplicas) -> Result<(), Refusal> {
+    let mut partitions = Vec::new();
+    for pid in 0..orphans.table.partition_num {
+        let (epoch, endpoints) = match orphans.partitions.get(&pid) {
+            Some(replicas) => replicas.clone(),
+            None if orphans.is_in_metadata => (0, Vec::new()),
+            None => {
+                let text = "no tablet that runs has its other partitions: start all tablets";
+                return Err(Refusal::new(Code::PidNotFound, text));
+            }
+        };
+        partitions.push(ns::AdoptedPartition { epoch, endpoints });
+    }
+
+    client.admin().adopt_table(&orphans.table, partitions).await.map(drop)
+}
+
 /// Waits until all tablets except those in `without` have registered, and returns their addresses.
 async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
     let started = Instant::now();
     loop {
-        let output = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
-        if let Some(unknown) = without.iter().find(|e| output.iter().all(|t| t.endpoint != **e)) {
+        let tablets =
+            client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
+        if let Some(unknown) = without
+            .iter()
+            .find(|endpoint| tablets.iter().all(|tablet| tablet.endpoint != **endpoint))
+        {
             bail!("there is no tablet {unknown}: showtablet lists them");
         }
-        let asked: Vec<_> = output.iter().filter(|t| !without.contains(&t.endpoint)).collect();
-        let Some(offline) = asked.iter().find(|tablet| !tablet.healthy) else {
-            return Ok(asked.iter().map(|tablet| tablet.endpoint.clone()).collect());
+
+        let required_tablets: Vec<_> =
+            tablets.iter().filter(|tablet| !without.contains(&tablet.endpoint)).collect();
+        let Some(offline) = required_tablets.iter().find(|tablet| !tablet.healthy) else {
+            return Ok(required_tablets.iter().map(|tablet| tablet.endpoint.clone()).collect());
         };
+
         if started.elapsed() > REGISTRATION_TIMEOUT {
             let endpoint = &offline.endpoint;
             bail!(
@@ -160,7 +182,9 @@ async fn connect_when_reachable(
     endpoint: &str,
     timeout: Duration,
 ) -> Result<TabletClient<Channel>> {
-    let (mut tablet, started) = (connect(endpoint)?, Instant::now());
+    let mut tablet = connect(endpoint)?;
+    let started = Instant::now();
+
     while let Err(status) = tablet.identity(IdentityRequest {}).await
         && status.code() == tonic::Code::Unavailable
     {
@@ -181,41 +205,54 @@ async fn find_orphans(
     tablets: &[String],
 ) -> Result<BTreeMap<u32, OrphanedReplicas>> {
     let admin = client.admin();
-    let mut known = admin.show_table("", "", true).await.map_err(with_prefix("no tables"))?.tables;
-    known.extend(admin.show_dropped().await.map_err(with_prefix("no tables"))?.tables);
-    let mut found: BTreeMap<u32, OrphanedReplicas> = BTreeMap::new();
-    // The replicas that are listed in the metadata.
-    let mut named: BTreeSet<(u32, u32, String)> = BTreeSet::new();
-    for row in &known {
+    let mut tables = admin.show_table("", "", true).await.map_err(with_prefix("no tables"))?.tables;
+    tables.extend(admin.show_dropped().await.map_err(with_prefix("no tables"))?.tables);
+
+    // A table with a partition that is not served is adopted even if it has no orphaned replica.
+    let mut orphans: BTreeMap<u32, OrphanedReplicas> = BTreeMap::new();
+    let mut listed_replicas: BTreeSet<(u32, u32, String)> = BTreeSet::new();
+    for row in &tables {
         let Some(table) = &row.table else { continue };
         let waits = row.partitions.iter().any(|partition| !partition.serving);
         if waits {
-            let (table, partitions) = (Definition::try_from(table)?, BTreeMap::new());
-            found.insert(table.tid.0, OrphanedReplicas { table, known: true, partitions });
+            let table = Definition::try_from(table)?;
+            orphans.insert(
+                table.tid.0,
+                OrphanedReplicas { table, is_in_metadata: true, partitions: BTreeMap::new() },
+            );
         }
         for partition in &row.partitions {
             let replicas = partition.replicas.iter();
-            named.extend(replicas.map(|r| (table.tid, partition.pid, r.endpoint.clone())));
+            listed_replicas.extend(
+                replicas.map(|replica| (table.tid, partition.pid, replica.endpoint.clone())),
+            );
         }
     }
-    let known = known.iter().filter_map(|row| Some(row.table.as_ref()?.tid));
-    let served: BTreeSet<u32> = known.filter(|tid| !found.contains_key(tid)).collect();
+    let tids = tables.iter().filter_map(|row| Some(row.table.as_ref()?.tid));
+    let served: BTreeSet<u32> = tids.filter(|tid| !orphans.contains_key(tid)).collect();
+
+    // A replica is orphaned if the metadata does not list it, unless its table is fully served.
     for endpoint in tablets {
         let mut tablet = connect_when_reachable(endpoint, REACHABILITY_TIMEOUT).await?;
         let failed = || format!("{endpoint} does not answer");
-        let all = tablet.get_table_status(GetTableStatusRequest::default()).await;
-        for row in all.with_context(failed)?.into_inner().rows {
-            if served.contains(&row.tid) || named.contains(&(row.tid, row.pid, endpoint.clone())) {
+        let statuses = tablet.get_table_status(GetTableStatusRequest::default()).await;
+        for row in statuses.with_context(failed)?.into_inner().rows {
+            if served.contains(&row.tid)
+                || listed_replicas.contains(&(row.tid, row.pid, endpoint.clone()))
+            {
                 continue;
             }
+
             let request = TableSchemaRequest { tid: row.tid, pid: row.pid };
             let schema = tablet.table_schema(request).await.with_context(failed)?.into_inner();
             wire::outcome(schema.status.as_ref()).map_err(with_prefix(endpoint))?;
             let table = schema.table.context("a tablet sends no definition")?;
             let table = Definition::try_from(&table)?;
+
             let created = table.created_index;
-            let new = OrphanedReplicas { table, known: false, partitions: BTreeMap::new() };
-            let table = found.entry(row.tid).or_insert(new);
+            let new =
+                OrphanedReplicas { table, is_in_metadata: false, partitions: BTreeMap::new() };
+            let table = orphans.entry(row.tid).or_insert(new);
             if table.table.created_index != created {
                 // This replica belongs to another table that had the same id.
                 continue;
@@ -225,7 +262,7 @@ async fn find_orphans(
             endpoints.push(endpoint.clone());
         }
     }
-    Ok(found)
+    Ok(orphans)
 }
 
 fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
@@ -240,7 +277,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_unreachable_tablet_is_retried_and_then_reported_with_a_remedy() {
-        let (timeout, started) = (2 * POLL_INTERVAL, Instant::now());
+        let timeout = 2 * POLL_INTERVAL;
+        let started = Instant::now();
         let error = connect_when_reachable("127.0.0.1:1", timeout).await.err().unwrap().to_string();
         assert!(started.elapsed() > timeout);
         assert!(error.ends_with("add --without 127.0.0.1:1 if it is lost"), "{error}");

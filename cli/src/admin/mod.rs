@@ -1,5 +1,9 @@
-//! `stela cluster`, `stela table`, `stela ops`, `stela backup`, `stela restore`, `stela lost` and `stela inspect`: the
-//! commands that OpenMLDB does not have.
+//! The administrative commands, which OpenMLDB does not have.
+//!
+//! * [`cluster`], [`ops`] and [`replication`] manage servers, replicas and standby clusters.
+//! * [`table`], [`defaults`] and [`quota`] manage tables and databases.
+//! * [`access`], [`user`] and [`cert`] manage authentication and TLS.
+//! * [`backup`] and [`lost`] save and recover rows, and [`doctor`] and [`inspect`] diagnose problems.
 //!
 //! Invariants: a command that may lose data first shows what would be lost and asks for confirmation, unless `--yes` is
 //! given. Results go to standard output. An error is one line on standard error, with a non-zero exit status.
@@ -114,6 +118,7 @@ fn block_on(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
         .enable_all()
         .build()
         .context("cannot start")?;
+
     // Boxing gives all commands the same type, so that the runtime is instantiated only once.
     let run: Pin<Box<dyn Future<Output = Result<ExitCode>> + '_>> = Box::pin(run);
     runtime.block_on(run)
@@ -133,8 +138,8 @@ async fn resolve_new_table<'a>(client: &Client, name: TableName<'a>) -> Result<Q
     name.select_new(&databases)
 }
 
-fn with_prefix(what: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
-    move |refusal| anyhow!("{what}: {}", refusal.text)
+fn with_prefix(prefix: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
+    move |refusal| anyhow!("{prefix}: {}", refusal.text)
 }
 
 /// Asks for confirmation, unless `--yes` was given. Fails if standard input is not a terminal.
@@ -145,9 +150,11 @@ fn confirm(prompt: &str, yes: bool) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         bail!("cannot ask for confirmation without a terminal; give --yes to confirm");
     }
+
     let mut out = std::io::stderr();
     write!(out, "{prompt} Type yes to continue: ")?;
     out.flush()?;
+
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;
     Ok(line.trim() == "yes")

@@ -16,20 +16,22 @@ pub(super) fn show(cluster: &Cluster) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         let reply = client.admin().show_placement().await;
         let reply = reply.map_err(with_prefix("cannot show the placement"))?;
+
         let quorum = Survival::from(reply.quorum_survives()).describe("nameserver");
-        let sections = [
+        let lists = [
             (format!("Nameservers, whose quorum survives {quorum}:"), nameservers(&reply)),
             ("\nTablets:".into(), tablets(&reply.tablets)),
             ("\nTables:".into(), tables(&reply.tables)),
             ("\nRunning moves:".into(), running_moves(&reply.moves)),
         ];
-        let parts = sections.into_iter().flat_map(|(title, table)| section(cluster, title, table));
+        let parts =
+            lists.into_iter().flat_map(|(title, table)| titled_table(cluster, title, table));
         cluster.print_answer(&Answer { parts: parts.collect(), ..Answer::default() })
     })
 }
 
 /// Returns a table with its title. Text omits an empty table, but JSON keeps it, so that its lines can be counted.
-pub(super) fn section(cluster: &Cluster, title: String, table: Table) -> Vec<AnswerPart> {
+pub(super) fn titled_table(cluster: &Cluster, title: String, table: Table) -> Vec<AnswerPart> {
     if table.rows.is_empty() && cluster.output != "json" {
         return Vec::new();
     }
@@ -84,6 +86,7 @@ fn tablets(tablets: &[pb::TabletPlacement]) -> Table {
         "memory_used",
         "memory_limit",
     ];
+
     let mut table = Table::new(&columns);
     for tablet in tablets {
         let states = [
@@ -95,6 +98,7 @@ fn tablets(tablets: &[pb::TabletPlacement]) -> Table {
         ];
         let states: Vec<&str> =
             states.iter().filter(|(applies, _)| *applies).map(|(_, name)| *name).collect();
+
         let mut cells = server_cells(&tablet.endpoint, tablet.locality.as_ref());
         cells.extend([
             Cell::text(states.join(",")),
@@ -103,7 +107,7 @@ fn tablets(tablets: &[pb::TabletPlacement]) -> Table {
             size::cell(tablet.data_bytes),
         ]);
         cells.extend(match &tablet.resources {
-            Some(used) => [used.disk_free, used.memory_used, used.memory_limit].map(size::cell),
+            Some(usage) => [usage.disk_free, usage.memory_used, usage.memory_limit].map(size::cell),
             None => [Cell::none(), Cell::none(), Cell::none()],
         });
         table.push(cells);
@@ -122,6 +126,7 @@ fn tables(tables: &[pb::TablePlacement]) -> Table {
         "insync_zones",
         "leaders_outside_zone",
     ];
+
     let mut table = Table::new(&columns);
     for row in tables {
         table.push(vec![
@@ -150,6 +155,7 @@ fn running_moves(moves: &[pb::Move]) -> Table {
         "start_time",
         "automatic",
     ]);
+
     for step in moves {
         table.push(vec![
             Cell::number(step.op),

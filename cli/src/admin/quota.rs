@@ -64,10 +64,12 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         let mut table = Table::new(&COLUMNS);
         let cluster = match command {
             Command::Set { db, default_database: _, max_bytes, write_rate, cluster } => {
-                let (db, client) = (db.unwrap_or_default(), cluster.connect().await?);
+                let db = db.unwrap_or_default();
+                let client = cluster.connect().await?;
                 let admin = client.admin();
                 let failure = format!("cannot set the quota of {}", describe_database(&db));
                 admin.set_quota(&db, max_bytes, write_rate).await.map_err(with_prefix(&failure))?;
+
                 table.push(match fetch(&admin).await?.iter().find(|row| row.db == db) {
                     Some(row) => cells(row),
                     // The nameserver reports the size of a database only while it has a quota.
@@ -81,6 +83,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 cluster
             }
         };
+
         cluster.print_answer(&Answer::table(table))
     })
 }

@@ -15,6 +15,7 @@ pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> 
     block_on(async {
         let survivor = recovery::inspect_directory(dir).await?;
         crate::print_stdout(&describe(&survivor));
+
         if !accept_loss {
             crate::print_stdout(
                 "Nothing was changed. If the others are permanently lost, repeat the command with --accept-loss.\n",
@@ -25,6 +26,7 @@ pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> 
             crate::print_stdout("Nothing was changed.\n");
             return Ok(ExitCode::FAILURE);
         }
+
         recovery::recover(dir).await?;
         let endpoint = survivor.endpoint;
         crate::print_stdout(&format!(
@@ -43,6 +45,7 @@ fn describe(survivor: &RecoverySummary) -> String {
             others.join(", ")
         ),
     };
+
     format!(
         "Nameserver {endpoint} of cluster {cluster} has everything up to entry {last} (tables: {}, tablets: {}).\n{others}\n",
         tables.len(),

@@ -113,9 +113,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     .change_options(db, name, &changes)
                     .await
                     .map_err(with_prefix(&format!("cannot change the options of {table}")))?;
-                cluster.print_answer(&Answer::table(options::options_table(
-                    &fetch_options(&client, &target).await?,
-                )))
+
+                show_options(&client, &target, &cluster).await
             }
             Command::Merge { target, partition, cluster } => {
                 merge::run(&target, partition, &cluster).await
@@ -123,12 +122,19 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::CheckIndexes(args) => check_indexes::run(&args).await,
             Command::Show { target, cluster } => {
                 let client = cluster.connect().await?;
-                cluster.print_answer(&Answer::table(options::options_table(
-                    &fetch_options(&client, &target).await?,
-                )))
+                show_options(&client, &target, &cluster).await
             }
         }
     })
+}
+
+async fn show_options(
+    client: &Client,
+    target: &ExplicitTarget,
+    cluster: &Cluster,
+) -> Result<ExitCode> {
+    let table_options = fetch_options(client, target).await?;
+    cluster.print_answer(&Answer::table(options::options_table(&table_options)))
 }
 
 async fn fetch_options(client: &Client, target: &ExplicitTarget) -> Result<Options> {

@@ -70,6 +70,7 @@ pub(super) fn show(args: TimelineArgs) -> Result<ExitCode> {
             format_time(until)
         );
     }
+
     let request = ShowTimelineRequest {
         limit: args.limit.unwrap_or(if args.since.is_some() { u32::MAX } else { 100 }),
         before: None,

@@ -123,29 +123,36 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             (cluster, request)
         }
     };
+
+    change_user(&cluster, &request)
+}
+
+/// Applies a change to a user, and prints the new token if there is one.
+fn change_user(cluster: &Cluster, request: &ChangeUserRequest) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let reply = client.admin().change_user(request.clone()).await;
         let reply =
             reply.map_err(with_prefix(&format!("user {} does not change", request.name)))?;
+
         let done = if !reply.token.is_empty() {
             reply.token
         } else {
-            let done = match (request.create, request.remove) {
+            let action = match (request.create, request.remove) {
                 (true, _) => "added",
                 (_, true) => "removed",
                 _ => "changed",
             };
-            format!("user {} is {done}", request.name)
+            format!("user {} is {action}", request.name)
         };
         cluster.print_answer(&Answer::done(done))
     })
 }
 
 /// Parses `ROLE` and `DATABASE=ROLE` arguments into roles by database.
-fn roles(given: &[String]) -> Result<HashMap<String, String>> {
+fn roles(arguments: &[String]) -> Result<HashMap<String, String>> {
     let mut roles = HashMap::new();
-    for role in given {
+    for role in arguments {
         let (db, role) = role.rsplit_once('=').unwrap_or((ALL, role));
         if roles.insert(db.to_owned(), role.to_owned()).is_some() {
             bail!("database {db} has two roles: give one of them");
@@ -159,6 +166,7 @@ fn list(cluster: &Cluster) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         let output =
             client.admin().show_access().await.map_err(with_prefix("cannot list the users"))?;
+
         let mut table = Table::new(&["user", "roles", "password", "tokens"]);
         for UserRow { name, roles, password, tokens } in output.users {
             let mut roles: Vec<String> =
@@ -169,7 +177,7 @@ fn list(cluster: &Cluster) -> Result<ExitCode> {
                 until => format!("{} until {}", token.name, backup::time(until).text),
             };
             let tokens: Vec<String> = tokens.into_iter().map(token).collect();
-            let text = |all: Vec<String>| Cell::text(all.join(", "));
+            let text = |items: Vec<String>| Cell::text(items.join(", "));
             table.push(vec![Cell::text(name), text(roles), Cell::yes_no(password), text(tokens)]);
         }
         cluster.print_answer(&Answer::table(table))
@@ -199,6 +207,7 @@ fn ask_password(name: &str) -> Result<String> {
         );
         return Ok(password);
     }
+
     let first = read_hidden(&format!("New password of {name}: "))?;
     ensure!(
         !first.is_empty(),
@@ -219,13 +228,16 @@ fn line() -> Result<String> {
 fn read_hidden(prompt: &str) -> Result<String> {
     let mut out = std::io::stderr();
     write!(out, "{prompt}").and_then(|()| out.flush())?;
+
     let terminal = std::io::stdin();
-    let before = tcgetattr(&terminal)?;
-    let mut silent = before.clone();
+    let original_modes = tcgetattr(&terminal)?;
+    let mut silent = original_modes.clone();
     silent.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&terminal, OptionalActions::Flush, &silent)?;
-    let typed = line();
-    tcsetattr(&terminal, OptionalActions::Now, &before)?;
+
+    // The echo is restored even if reading fails.
+    let input = line();
+    tcsetattr(&terminal, OptionalActions::Now, &original_modes)?;
     writeln!(out)?;
-    typed
+    input
 }

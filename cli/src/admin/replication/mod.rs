@@ -1,7 +1,7 @@
 //! `stela replication`: manages the standby clusters of a primary.
 //!
-//! `add` adds standbys, `status` formats the state, `promote` performs switchovers and failovers, `verify` compares both
-//! sides, and `repair` copies a table again.
+//! [`add`] adds standbys, [`status`] formats the state, [`promote`] performs switchovers and failovers, [`verify`]
+//! compares both sides, and [`repair`] copies a table again.
 
 mod add;
 mod promote;
@@ -237,6 +237,7 @@ async fn remove(cluster: &Cluster, alias: Option<String>, yes: bool) -> Result<E
     )? {
         bail!("nothing was changed");
     }
+
     let change = alias.map_or(Change::Detach(true), Change::Remove);
     apply(
         cluster,

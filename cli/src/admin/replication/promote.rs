@@ -45,6 +45,8 @@ pub(super) async fn switch_over(cluster: &Cluster, alias: &str) -> Result<ExitCo
             .await
             .map_err(with_prefix("cannot start the switchover"))?;
     }
+
+    // The clusters carry out the switchover themselves, so the command only watches it.
     let deadline = Instant::now() + Duration::from_secs(cluster.timeout);
     loop {
         let is_late = Instant::now() >= deadline;
@@ -74,14 +76,18 @@ pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> 
         reply.mode() == ReplicationMode::Standby,
         "this cluster is not a standby: give only the nameservers of the standby that should become the primary"
     );
+
     cluster.print_answer(&Answer::table(status::tables(&reply)))?;
-    failover_warnings(&reply).iter().for_each(|warning| crate::eprint_status(warning));
+    for warning in failover_warnings(&reply) {
+        crate::eprint_status(&warning);
+    }
     if !confirm(
         "This cluster will become the primary, and may lack the writes after these times.",
         yes,
     )? {
         bail!("nothing was changed");
     }
+
     let promoted =
         admin.change_replication(Change::Failover(reply.generation.unwrap_or_default())).await;
     promoted.map_err(with_prefix("cannot fail over"))?;
@@ -116,7 +122,10 @@ fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
             .filter(|table| table.ahead.contains(alias));
         let mut names: Vec<String> =
             tables.map(|table| table_name(&table.db, &table.name)).collect();
-        names.extend(other.has_more_tables.then(|| "tables that this cluster lacks".to_owned()));
+        if other.has_more_tables {
+            names.push("tables that this cluster lacks".to_owned());
+        }
+
         if !names.is_empty() {
             warnings.push(format!(
                 "the standby {alias} is further ahead in {}; a failover there may lose less",

@@ -85,6 +85,7 @@ pub(crate) fn offer(
         true => format!("has {entries} entries"),
         false => "is unreachable, and may have more entries".to_owned(),
     };
+
     Some(format!(
         "The standby {} {state} of {} {pid}. To get them back, run: stela {}",
         standby.alias,
@@ -137,15 +138,17 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 }
 
 /// Returns the database and the name of a table that any of the clusters has.
-fn find_table(status: &ShowReplicationReply, given: &str) -> Result<(String, String)> {
+fn find_table(status: &ShowReplicationReply, text: &str) -> Result<(String, String)> {
     let listed =
         status.clusters.iter().flat_map(|row| &row.tables).map(|table| (&table.db, &table.name));
     let tables = listed.chain(status.repairs.iter().map(|repair| (&repair.db, &repair.name)));
-    let exists = |wanted: QualifiedName<'_>| tables.clone().any(|(db, name)| wanted == (db, name));
-    let (db, name) = TableName::new(given, Scope::Preferred("")).select(exists)?;
+    let exists =
+        |candidate: QualifiedName<'_>| tables.clone().any(|(db, name)| candidate == (db, name));
+
+    let (db, name) = TableName::new(text, Scope::Preferred("")).select(exists)?;
     ensure!(
         exists((db, name)),
-        "{given} is not a replicated table: stela replication status --tables lists them"
+        "{text} is not a replicated table: stela replication status --tables lists them"
     );
     Ok((db.to_owned(), name.to_owned()))
 }

@@ -48,7 +48,7 @@ fn describe_repair(repair: &RepairRow) -> String {
 }
 
 fn summary(reply: &ShowReplicationReply) -> String {
-    let own = reply.clusters.iter().find(|row| row.is_self).map_or("", |row| &row.alias);
+    let own_alias = reply.clusters.iter().find(|row| row.is_self).map_or("", |row| &row.alias);
     let role = match reply.mode() {
         ReplicationMode::None => return "This cluster has no standby, and is not one.".to_owned(),
         ReplicationMode::Primary => "is the primary".to_owned(),
@@ -57,12 +57,13 @@ fn summary(reply: &ShowReplicationReply) -> String {
         }
         ReplicationMode::Standby => "is a standby".to_owned(),
     };
+
     let scope = match &reply.databases[..] {
         [] => "all tables".to_owned(),
         databases => format!("the tables of {}", databases.join(", ")),
     };
     format!(
-        "This cluster, {own}, {role}. Replicated: {scope}{}.",
+        "This cluster, {own_alias}, {role}. Replicated: {scope}{}.",
         if reply.users { ", and the users" } else { "" }
     )
 }
@@ -78,6 +79,7 @@ fn clusters(reply: &ShowReplicationReply) -> Table {
             SiteRow { is_self: true, .. } => "local",
             _ => "connected",
         };
+
         table.push(vec![
             Cell::text(&row.alias),
             Cell::text(if row.is_primary { "primary" } else { "standby" }),
@@ -94,39 +96,37 @@ fn clusters(reply: &ShowReplicationReply) -> Table {
 /// Returns the time up to which each table of each standby is complete.
 pub(super) fn tables(reply: &ShowReplicationReply) -> Table {
     let mut table = Table::new(&TABLE_COLUMNS);
-    for (standby, row) in reply
-        .clusters
-        .iter()
-        .flat_map(|standby| standby.tables.iter().map(move |row| (standby, row)))
-    {
-        let complete_until = Some(row.complete_until).filter(|time| *time != 0);
-        table.push(vec![
-            Cell::text(&standby.alias),
-            Cell::text(&row.db),
-            Cell::text(&row.name),
-            complete_until.map_or_else(
-                || Cell { text: "no complete copy".into(), ..Cell::none() },
-                time_cell,
-            ),
-            lag_cell(complete_until.map(|time| reply.time.saturating_sub(time))),
-            backlog_cell(reply, standby, row.lag_bytes),
-            problem_cell(&row.problem),
-        ]);
+    for standby in &reply.clusters {
+        for row in &standby.tables {
+            let complete_until = Some(row.complete_until).filter(|time| *time != 0);
+            table.push(vec![
+                Cell::text(&standby.alias),
+                Cell::text(&row.db),
+                Cell::text(&row.name),
+                complete_until.map_or_else(
+                    || Cell { text: "no complete copy".into(), ..Cell::none() },
+                    time_cell,
+                ),
+                lag_cell(complete_until.map(|time| reply.time.saturating_sub(time))),
+                backlog_cell(reply, standby, row.lag_bytes),
+                problem_cell(&row.problem),
+            ]);
+        }
     }
     table
 }
 
 /// Returns the problem of a cluster, or else that of the first table that has one, or an empty string.
 pub(crate) fn first_problem(row: &SiteRow) -> String {
+    if !row.problem.is_empty() {
+        return row.problem.clone();
+    }
+
     let describe = |table: &SiteTableRow| {
         format!("table {}: {}", table_name(&table.db, &table.name), table.problem)
     };
-    let of_table = row
-        .diverged_tables()
-        .chain(&row.tables)
-        .find(|table| !table.problem.is_empty())
-        .filter(|_| row.problem.is_empty());
-    of_table.map_or_else(|| row.problem.clone(), describe)
+    let mut tables = row.diverged_tables().chain(&row.tables);
+    tables.find(|table| !table.problem.is_empty()).map(describe).unwrap_or_default()
 }
 
 /// Returns the cell of a lag in milliseconds, which is unknown until the first copy is complete.

@@ -46,10 +46,13 @@ pub(super) async fn run(
         reply.clusters.iter().any(|row| row.is_primary && row.connected),
         "the primary's nameservers are unreachable, so this standby may lack entire tables: see stela replication status"
     );
-    let only = match table {
+
+    let only_table = match table {
         Some(name) => Some(resolve_table(&client, name).await?),
         None => None,
     };
+
+    // An unreachable standby does not prevent the comparison of the others.
     let mut report = Report { table: Table::new(&COLUMNS), partitions: 0, failures: 0 };
     let mut unreachable = Vec::new();
     for standby in standbys {
@@ -63,19 +66,27 @@ pub(super) async fn run(
                 continue;
             }
         };
-        for table in
-            standby.tables.iter().filter(|t| only.is_none_or(|name| name == (&t.db, &t.name)))
+        for table in standby
+            .tables
+            .iter()
+            .filter(|table| only_table.is_none_or(|name| name == (&table.db, &table.name)))
         {
             report.compare_table(&client, &standby.alias, table).await;
         }
     }
-    let Report { table: rows, partitions, failures } = report;
+
     if let Some(name) = table {
         ensure!(
-            partitions > 0 || !unreachable.is_empty(),
+            report.partitions > 0 || !unreachable.is_empty(),
             "{name} is not a replicated table: stela replication status --tables lists them"
         );
     }
+    print_report(cluster, report, &unreachable)
+}
+
+/// Prints the comparisons and their summary. The exit status is an error unless all partitions are known to be equal.
+fn print_report(cluster: &Cluster, report: Report, unreachable: &[&str]) -> Result<ExitCode> {
+    let Report { table: rows, partitions, failures } = report;
     let summary = match failures {
         0 if !unreachable.is_empty() => format!(
             "{partitions} partitions are equal, but {} could not be compared.",
@@ -84,6 +95,7 @@ pub(super) async fn run(
         0 => format!("All {partitions} partitions are equal."),
         _ => format!("{failures} of {partitions} partitions differ or could not be compared."),
     };
+
     cluster.print_answer(&Answer {
         parts: vec![AnswerPart::Plain(rows), AnswerPart::Line(summary)],
         ..Answer::default()
@@ -170,6 +182,7 @@ async fn compare_partition(
         partitions.flat_map(|row| &row.replicas).find(|replica| replica.leader && replica.alive);
     let no_leader = || Refusal::new(Code::NotServing, "the partition has no leader on the standby");
     let endpoint = &leader.ok_or_else(no_leader)?.endpoint;
+
     let unreachable = |reason: &str| {
         Refusal::new(Code::RpcFailed, format!("{endpoint} does not answer: {reason}"))
     };
