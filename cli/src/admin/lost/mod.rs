@@ -1,7 +1,7 @@
 //! `stela lost list|show|export|insert|remove`: manages the log tails and snapshots that replicas saved to lost+found
 //! when they joined a leader that lacked their rows.
 //!
-//! [`file`](mod@file) reads a file as it was saved. [`rows`] and [`window`] work out which of its rows were still
+//! [`file`](mod@file) reads a file as it was saved. [`rows`] and [`replay`] work out which of its rows were still
 //! stored in the end, for [`export`] and [`insert`].
 //!
 //! Invariants: only `remove` deletes a file, and no command holds a large file in memory.
@@ -10,9 +10,9 @@ mod export;
 mod file;
 mod insert;
 mod list;
+mod replay;
 mod rows;
 mod show;
-mod window;
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use super::mapping::MappedRow;
 use super::target::Target;
 use crate::admin::lost::file::SavedFile;
-use crate::admin::lost::window::IndexEntry;
+use crate::admin::lost::replay::IndexEntry;
 use crate::admin::row_history::{self, Entry, History};
 
 /// The histories of some saved rows in the table. The default has no evidence about any row.

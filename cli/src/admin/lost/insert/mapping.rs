@@ -6,7 +6,7 @@ use stela_engine::entry::hash;
 use stela_types::row::{self, Value};
 use stela_types::schema::{Index, Table, limits};
 
-use crate::admin::lost::window::{IndexEntry, SavedRow};
+use crate::admin::lost::replay::{IndexEntry, SavedRow};
 
 /// A row as the target table stores it.
 pub(super) struct MappedRow {

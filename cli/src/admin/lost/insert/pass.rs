@@ -15,8 +15,8 @@ use super::report::{Report, Skipped};
 use super::target::{ExistingRows, Target};
 use super::updates::UnchangedRows;
 use crate::admin::lost::file::SavedFile;
+use crate::admin::lost::replay::{IndexEntry, SavedRow, identity_hash};
 use crate::admin::lost::rows::RowReader;
-use crate::admin::lost::window::{IndexEntry, SavedRow, identity_hash};
 
 /// The number of rows that are compared before any of them is written.
 const BATCH_ROWS: usize = 2000;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::admin::lost::window::IndexEntry;
+use crate::admin::lost::replay::IndexEntry;
 use crate::print::{Answer, AnswerPart};
 
 /// The number of conflicts that are named.

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use super::mapping::content_hash;
 use crate::admin::lost::file::SavedFile;
 use crate::admin::lost::list::Catalog;
-use crate::admin::lost::window::{IndexEntry, identity_hash};
+use crate::admin::lost::replay::{IndexEntry, identity_hash};
 use crate::admin::{Cluster, resolve_table, with_prefix};
 
 /// A table in the cluster that accepts its writes. It may not exist yet.

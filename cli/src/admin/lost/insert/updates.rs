@@ -13,7 +13,7 @@ use stela_proto::tablet::{ChangesRequest, LostFile, LostSharedPut, NewRow, Targe
 use stela_types::wire;
 
 use crate::admin::lost::connect;
-use crate::admin::lost::window::{IndexEntry, SavedRow};
+use crate::admin::lost::replay::{IndexEntry, SavedRow};
 
 /// The keys and times of some saved rows that the table has not written since the histories diverged.
 #[derive(Default)]

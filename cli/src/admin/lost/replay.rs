@@ -1,7 +1,7 @@
 //! Determines what became of some saved rows, by replaying the saved log over them.
 //!
 //! A later entry may have deleted or replaced a row, or may have stored another copy of it. Only the index entries of the
-//! window's own rows are tracked, so the memory does not depend on the length of the log.
+//! buffer's own rows are tracked, so the memory does not depend on the length of the log.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -13,7 +13,7 @@ use stela_types::point::Layout;
 use stela_types::row;
 use stela_types::schema::Table;
 
-/// The memory of one index entry in a window, besides its key and value.
+/// The memory of one index entry in a buffer, besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 
 /// Identifies a row in one index. Identical rows have the same entry.
@@ -76,17 +76,17 @@ impl SavedRow {
 /// The rows that currently have one index entry.
 #[derive(Default)]
 struct Copies {
-    /// The number of rows, including those outside the window.
+    /// The number of rows, including those outside the buffer.
     count: u64,
-    /// The positions of the rows in the window.
+    /// The positions of the rows in the buffer.
     rows: Vec<usize>,
 }
 
 /// Consecutive rows of a file, and their state during a replay.
-pub(super) struct Window<'a> {
+pub(super) struct ReplayBuffer<'a> {
     table: &'a Table,
     rows: Vec<SavedRow>,
-    /// For each index entry of the window, the position of a row that has it.
+    /// For each index entry of the buffer, the position of a row that has it.
     tracked: HashMap<IndexEntry, usize>,
     stored: BTreeMap<IndexEntry, Copies>,
     /// The stored row of each point. The hash in the key is that of the identity.
@@ -97,7 +97,7 @@ pub(super) struct Window<'a> {
     pub bytes: usize,
 }
 
-impl<'a> Window<'a> {
+impl<'a> ReplayBuffer<'a> {
     pub(super) fn new(table: &'a Table) -> Self {
         Self {
             table,
@@ -147,7 +147,7 @@ impl<'a> Window<'a> {
         });
     }
 
-    /// Marks a row of the window as stored.
+    /// Marks a row of the buffer as stored.
     pub(super) fn store(&mut self, position: usize) {
         let row = &mut self.rows[position];
         row.is_stored = true;
@@ -163,7 +163,7 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// Replays an entry. `next_position` is called for each of its rows, and returns its position in the window, if any.
+    /// Replays an entry. `next_position` is called for each row, and returns its position in the buffer, if any.
     pub(super) fn replay(
         &mut self,
         entry: &LostEntry,
@@ -210,7 +210,7 @@ impl<'a> Window<'a> {
             self.delete(&same_time, true);
         }
 
-        // A row outside the window matters only as a further copy of a tracked entry.
+        // A row outside the buffer matters only as a further copy of a tracked entry.
         if let Some(position) = position {
             self.rows[position].is_uncertain = put.if_newest;
             self.rows[position].is_if_absent = put.if_absent || put.merges;
@@ -247,7 +247,7 @@ impl<'a> Window<'a> {
                 continue;
             }
 
-            // The copies outside the window leave the other indexes too.
+            // The copies outside the buffer leave the other indexes too.
             let removed = positions.iter().chain(self.tracked.get(&entry));
             for key in removed.flat_map(|position| &self.rows[*position].keys) {
                 if let Some(copies) = self.stored.get_mut(&key.entry) {
@@ -321,16 +321,16 @@ mod tests {
         LostEntry { deletes: vec![delete], everywhere: Some(true), ..Default::default() }
     }
 
-    /// Replays the window's entries and then the later ones. Returns each row's copy number, or 0 if it is gone.
+    /// Replays the buffer's entries and then the later ones. Returns each row's copy number, or 0 if it is gone.
     fn copies(replace: Replace, own: &[LostEntry], later: &[LostEntry]) -> Vec<u64> {
         let mut table = Table::new("t", 1, 1);
         table.options.replace = replace;
-        let mut window = Window::new(&table);
-        own.iter().flat_map(|entry| &entry.rows).for_each(|row| window.push(row));
+        let mut buffer = ReplayBuffer::new(&table);
+        own.iter().flat_map(|entry| &entry.rows).for_each(|row| buffer.push(row));
 
-        let mut positions = 0..window.len();
-        own.iter().chain(later).for_each(|entry| window.replay(entry, || positions.next()));
-        window.finish().iter().map(|row| row.surviving_keys().map(|key| key.copies).sum()).collect()
+        let mut positions = 0..buffer.len();
+        own.iter().chain(later).for_each(|entry| buffer.replay(entry, || positions.next()));
+        buffer.finish().iter().map(|row| row.surviving_keys().map(|key| key.copies).sum()).collect()
     }
 
     #[test]
@@ -363,13 +363,13 @@ mod tests {
             entry
         });
 
-        let mut window = Window::new(&table);
-        entries.iter().for_each(|entry| window.push(&entry.rows[0]));
+        let mut buffer = ReplayBuffer::new(&table);
+        entries.iter().for_each(|entry| buffer.push(&entry.rows[0]));
         entries
             .iter()
             .zip(0..)
-            .for_each(|(entry, position)| window.replay(entry, || Some(position)));
-        let keys: Vec<_> = window.finish().iter().map(|row| row.surviving_keys().count()).collect();
+            .for_each(|(entry, position)| buffer.replay(entry, || Some(position)));
+        let keys: Vec<_> = buffer.finish().iter().map(|row| row.surviving_keys().count()).collect();
         assert_eq!(keys, [0, 1, 1]);
     }
 
