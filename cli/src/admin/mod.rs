@@ -33,6 +33,7 @@ pub(crate) mod replication;
 mod row_history;
 mod size;
 pub(crate) mod table;
+mod time;
 mod timeline;
 pub(crate) mod user;
 

@@ -8,8 +8,8 @@ use stela_client::Admin;
 use stela_common::clock::wall_ms;
 use stela_proto::nameserver::{ShowTimelineReply, ShowTimelineRequest, TimelineEvent};
 
-use super::backup::{parse_period, parse_timestamp};
 use super::catalog::parse_count;
+use super::time::{parse_period, parse_timestamp};
 use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 

@@ -12,7 +12,8 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use stela_common::guard::ALL;
 use stela_proto::nameserver::{ChangeUserRequest, UserRow};
 
-use super::{Cluster, backup, block_on, with_prefix};
+use super::time::time_cell;
+use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 const ROLES_HELP: &str = "\
@@ -174,7 +175,7 @@ fn list(cluster: &Cluster) -> Result<ExitCode> {
             roles.sort();
             let token = |token: stela_proto::nameserver::TokenRow| match token.until {
                 0 => token.name,
-                until => format!("{} until {}", token.name, backup::time(until).text),
+                until => format!("{} until {}", token.name, time_cell(until).text),
             };
             let tokens: Vec<String> = tokens.into_iter().map(token).collect();
             let text = |items: Vec<String>| Cell::text(items.join(", "));
