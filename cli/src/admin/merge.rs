@@ -1,6 +1,7 @@
 //! `stela table merge`: merges the runs of every replica of a table, and reports the space that this has freed.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use stela_proto::nameserver::{PartitionRow, ReplicaRow, TableRow};
@@ -43,7 +44,7 @@ pub(super) async fn run(
     {
         for replica in leader_first(partition) {
             let request = ReplicaRequest { tid, pid: partition.pid };
-            let merged = merge_replica(&replica.endpoint, request).await;
+            let merged = merge_replica(&replica.endpoint, request, cluster.request_timeout()).await;
 
             let mut row = vec![Cell::number(partition.pid), Cell::text(&replica.endpoint)];
             row.extend(outcome_cells(&merged));
@@ -72,8 +73,12 @@ fn leader_first(partition: &PartitionRow) -> Vec<&ReplicaRow> {
     replicas
 }
 
-async fn merge_replica(endpoint: &str, request: ReplicaRequest) -> Result<MergeRunsReply, String> {
-    let mut tablet = lost::connect(endpoint).map_err(|error| error.to_string())?;
+async fn merge_replica(
+    endpoint: &str,
+    request: ReplicaRequest,
+    timeout: Duration,
+) -> Result<MergeRunsReply, String> {
+    let mut tablet = lost::connect(endpoint, timeout).map_err(|error| error.to_string())?;
     let reply = tablet.merge_runs(request).await.map_err(|status| match status.code() {
         tonic::Code::Unimplemented => "the tablet is older than version 0.5: upgrade it".to_owned(),
         tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => status.message().to_owned(),

@@ -41,7 +41,6 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::num::ParseIntError;
 use std::pin::Pin;
 use std::process::ExitCode;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -52,9 +51,6 @@ use stela_types::code::Refusal;
 
 use self::doctor::quoting::quoted;
 use crate::print::{Answer, Style, write};
-
-/// The `--timeout` of this process's command, once it has connected to its cluster.
-static COMMAND_TIMEOUT: OnceLock<Duration> = OnceLock::new();
 
 /// Parses seconds, and limits them so that computing a deadline cannot overflow.
 fn parse_timeout(text: &str) -> Result<u64, ParseIntError> {
@@ -91,10 +87,14 @@ impl Cluster {
         Self { nameservers, cluster: None, timeout: 30, output: "text".into() }
     }
 
+    /// Returns `--timeout`, but at least one second.
+    fn request_timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout.max(1))
+    }
+
     async fn connect(&self) -> Result<Client> {
         let cluster = self.cluster.as_deref().map(|name| name.trim_start_matches('/').to_owned());
-        let timeout = Duration::from_secs(self.timeout.max(1));
-        COMMAND_TIMEOUT.get_or_init(|| timeout);
+        let timeout = self.request_timeout();
         let nameservers = self.nameservers.clone();
         Ok(Client::connect(Options { cluster, timeout, ..Options::new(nameservers) }).await?)
     }

@@ -16,7 +16,6 @@ mod watch;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Result;
 use clap::parser::ValueSource;
@@ -105,7 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 async fn gather(client: &Client, cluster: &Cluster, earlier: Option<Samples>) -> Result<Facts> {
-    let timeout = Duration::from_secs(cluster.timeout.max(1));
+    let timeout = cluster.request_timeout();
     Box::pin(Facts::gather(client, &cluster.nameservers, timeout, earlier)).await
 }
 

@@ -1,5 +1,7 @@
 //! A file in a tablet's lost+found: its table, the files that were saved with it, and its pages.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow};
 use stela_client::Client;
 use stela_client::secure::Channel;
@@ -33,11 +35,16 @@ pub(super) struct SavedFile {
 }
 
 impl SavedFile {
-    pub(super) async fn open(client: &Client, endpoint: &str, name: &str) -> Result<Self> {
+    pub(super) async fn open(
+        client: &Client,
+        endpoint: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Self> {
         check_tablet(client, endpoint).await?;
         let not_found = || format!("there is no {name:?} in lost+found");
         let key = SavedName::parse(name).with_context(not_found)?.key();
-        let listings = files(endpoint, Some(key)).await;
+        let listings = files(endpoint, Some(key), timeout).await;
         let listings = listings.with_context(|| format!("{endpoint} does not answer"))?;
         let listing =
             listings.iter().find(|file| file.name == name).with_context(not_found)?.clone();
@@ -64,7 +71,7 @@ impl SavedFile {
             table: table.unwrap_or_else(|| Table::new("", 1, 1)),
             current,
             endpoint: endpoint.to_owned(),
-            tablet: connect(endpoint)?,
+            tablet: connect(endpoint, timeout)?,
         })
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::join_all;
@@ -53,7 +54,9 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
     ]);
 
     // The requests run concurrently, so that unreachable tablets cost the timeout only once.
-    let listings = join_all(tablets.iter().map(|tablet| files(&tablet.endpoint, None))).await;
+    let timeout = cluster.request_timeout();
+    let listings =
+        join_all(tablets.iter().map(|tablet| files(&tablet.endpoint, None, timeout))).await;
     for (tablet, listing) in tablets.iter().zip(listings) {
         match listing {
             Ok(files) => {
@@ -81,10 +84,14 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
 }
 
 /// Lists the files of a tablet, or only those of one partition.
-pub(super) async fn files(endpoint: &str, key: Option<PartitionKey>) -> Result<Vec<LostFile>> {
+pub(super) async fn files(
+    endpoint: &str,
+    key: Option<PartitionKey>,
+    timeout: Duration,
+) -> Result<Vec<LostFile>> {
     let tid = key.map(|key| key.tid.0);
     let pid = key.map(|key| key.pid.0);
-    let mut tablet = connect(endpoint)?;
+    let mut tablet = connect(endpoint, timeout)?;
 
     let mut files = Vec::<LostFile>::new();
     loop {

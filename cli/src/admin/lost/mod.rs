@@ -122,11 +122,11 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         match command {
             Command::List { cluster } => list::run(&cluster).await,
             Command::Show { endpoint, name, deletes, cluster } => {
-                let file = SavedFile::open(&cluster.connect().await?, &endpoint, &name).await?;
+                let file = open_file(&cluster, &endpoint, &name).await?;
                 show::run(&cluster, &file, deletes).await
             }
             Command::Export { endpoint, name, index, output, cluster } => {
-                let file = SavedFile::open(&cluster.connect().await?, &endpoint, &name).await?;
+                let file = open_file(&cluster, &endpoint, &name).await?;
                 export::run(&file, index.as_deref(), &output).await
             }
             Command::Insert { endpoint, name, options, cluster } => {
@@ -137,27 +137,27 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 if !confirm(&format!("{name} at {endpoint} will be deleted permanently."), yes)? {
                     bail!("nothing was changed");
                 }
-                remove(&endpoint, &name).await?;
+                remove(&endpoint, &name, cluster.request_timeout()).await?;
                 cluster.print_answer(&Answer::done(format!("{name} is deleted")))
             }
         }
     })
 }
 
+async fn open_file(cluster: &Cluster, endpoint: &str, name: &str) -> Result<SavedFile> {
+    let client = cluster.connect().await?;
+    SavedFile::open(&client, endpoint, name, cluster.request_timeout()).await
+}
+
 /// The connect timeout for callers that retry, and the minimum for the others.
 pub(super) const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns a client of a tablet, which connects on its first request, within the command's timeout.
-pub(super) fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
-    let timeout = super::COMMAND_TIMEOUT.get().copied().unwrap_or_default();
-    connect_within(endpoint, timeout.max(MIN_CONNECT_TIMEOUT))
-}
-
-/// Like [`connect`], with another connect timeout.
-pub(super) fn connect_within(endpoint: &str, timeout: Duration) -> Result<TabletClient<Channel>> {
+/// Returns a client of a tablet, which connects on its first request. The connect timeout is at least
+/// [`MIN_CONNECT_TIMEOUT`].
+pub(super) fn connect(endpoint: &str, timeout: Duration) -> Result<TabletClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .with_context(|| format!("'{endpoint}' is not host:port"))?;
-    let address = address.connect_timeout(timeout);
+    let address = address.connect_timeout(timeout.max(MIN_CONNECT_TIMEOUT));
     Ok(TabletClient::new(secure::connect_lazy(&address))
         .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
@@ -173,14 +173,15 @@ async fn check_tablet(client: &Client, endpoint: &str) -> Result<()> {
     Ok(())
 }
 
-async fn remove(endpoint: &str, name: &str) -> Result<()> {
+async fn remove(endpoint: &str, name: &str, timeout: Duration) -> Result<()> {
     let request = LostRemoveRequest { name: name.into() };
-    let reply =
-        connect(endpoint)?.lost_remove(request).await.map_err(|status| match status.code() {
-            Code::Unimplemented => {
-                anyhow::anyhow!("{endpoint} has an older version: upgrade it first")
-            }
-            _ => anyhow::anyhow!("{endpoint} does not answer: {}", status.message()),
-        })?;
+    let mut tablet = connect(endpoint, timeout)?;
+    let reply = tablet.lost_remove(request).await;
+    let reply = reply.map_err(|status| match status.code() {
+        Code::Unimplemented => {
+            anyhow::anyhow!("{endpoint} has an older version: upgrade it first")
+        }
+        _ => anyhow::anyhow!("{endpoint} does not answer: {}", status.message()),
+    })?;
     Ok(wire::outcome(reply.into_inner().status.as_ref())?)
 }

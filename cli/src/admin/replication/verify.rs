@@ -186,7 +186,7 @@ async fn compare_partition(
     let unreachable = |reason: &str| {
         Refusal::new(Code::RpcFailed, format!("{endpoint} does not answer: {reason}"))
     };
-    let mut tablet = lost::connect_within(endpoint, lost::MIN_CONNECT_TIMEOUT)
+    let mut tablet = lost::connect(endpoint, lost::MIN_CONNECT_TIMEOUT)
         .map_err(|error| unreachable(&error.to_string()))?;
     let reply = tablet.verify_standby(ReplicaRequest { tid: table.tid(), pid }).await;
     let reply = reply.map_err(|status| unreachable(status.message()))?.into_inner();

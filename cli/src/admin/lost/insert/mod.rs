@@ -52,7 +52,7 @@ pub(super) async fn run(
     options: &Options,
 ) -> Result<ExitCode> {
     let client = cluster.connect().await?;
-    let mut file = SavedFile::open(&client, endpoint, name).await?;
+    let mut file = SavedFile::open(&client, endpoint, name, cluster.request_timeout()).await?;
     ensure!(
         file.is_defined || !options.create,
         "{name} does not record the definition of its table: create the table yourself, and omit --create"
@@ -68,7 +68,7 @@ pub(super) async fn run(
     if options.create {
         destination.create(&file.table).await?;
     }
-    let target = destination.open().await?;
+    let target = destination.open(cluster.request_timeout()).await?;
 
     // A row that the table once shared with the file may be absent because it was deleted on purpose.
     let is_same_table = continues_saved_table(&target.table, &file, options);

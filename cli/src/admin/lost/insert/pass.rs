@@ -145,7 +145,7 @@ impl Pass<'_> {
         let existing = reads.buffer_unordered(CONCURRENT_READS).try_collect().await;
         let mut existing: Existing = existing.context("the table cannot be read")?;
         if rows.iter().any(|(_, row)| self.replaced_entry(&existing, row).is_some()) {
-            self.unchanged.catch_up(&target.handle).await;
+            self.unchanged.catch_up(&target.handle, target.connect_timeout).await;
         }
 
         for (saved, row) in &mut rows {

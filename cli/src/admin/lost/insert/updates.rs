@@ -4,6 +4,7 @@
 //! that the saved replica shared with it, and no later put of a key and time, the row there precedes every saved entry.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -39,9 +40,9 @@ impl UnchangedRows {
     }
 
     /// Reads the log to its current end. If that fails, any row may have changed.
-    pub(super) async fn catch_up(&mut self, table: &TableHandle) {
+    pub(super) async fn catch_up(&mut self, table: &TableHandle, connect_timeout: Duration) {
         if !self.rows.is_empty()
-            && let Err(error) = self.read_log(table).await
+            && let Err(error) = self.read_log(table, connect_timeout).await
         {
             stela_terminal::eprint_status(&format!(
                 "cannot tell which rows of the table are older: {error}"
@@ -50,8 +51,9 @@ impl UnchangedRows {
         }
     }
 
-    async fn read_log(&mut self, table: &TableHandle) -> Result<()> {
-        let mut leader = connect(&table.leader(self.pid).context("the partition has no leader")?)?;
+    async fn read_log(&mut self, table: &TableHandle, connect_timeout: Duration) -> Result<()> {
+        let endpoint = table.leader(self.pid).context("the partition has no leader")?;
+        let mut leader = connect(&endpoint, connect_timeout)?;
         let target = Some(Target { tid: table.tid(), pid: self.pid, epoch: 0 });
         let probe = ChangesRequest { target, ..Default::default() };
         let end = leader.changes(probe.clone()).await?.into_inner();
