@@ -3,10 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
-use chrono::{DateTime, Local, NaiveDate};
+use chrono::NaiveDate;
 use stela_client::Admin;
 use stela_common::clock::wall_ms;
 use stela_proto::nameserver::{ShowTimelineReply, ShowTimelineRequest, TimelineEvent};
+use stela_query::zones;
 
 use super::catalog::parse_count;
 use super::time::{parse_period, parse_timestamp};
@@ -134,8 +135,8 @@ fn cells(event: TimelineEvent) -> Vec<Cell> {
 
 /// Formats a time in the local time zone, in a form that `--since` accepts.
 fn format_time(time_ms: u64) -> String {
-    match i64::try_from(time_ms).ok().and_then(DateTime::from_timestamp_millis) {
-        Some(time) => time.with_timezone(&Local).to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
+    match i64::try_from(time_ms).ok().and_then(zones::local_time) {
+        Some(time) => time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
         None => time_ms.to_string(),
     }
 }
