@@ -3,80 +3,16 @@
 //! **Invariant**: the state exceeds the memory limit by at most one value. Rows that could take it further are added
 //! value by value, and the aggregator ignores everything after the value that has exceeded the limit.
 
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
-
 use stela_types::code::Refusal;
-use stela_types::row::{self, Field, Locator, RowError, Value};
+use stela_types::row::{self, Field, Locator, RowError};
 use stela_types::schema::{Column, ColumnType};
 
 use super::bucket_table::BucketTable;
-use super::condition::compare;
 use super::filter::Fields;
 use super::memory::{GROUP_COPIES, Growth, MAX_QUERY_BYTES, check_memory, limit_error};
-use super::partial::{self, PartialAggregate, TimedRow};
+use super::partial::TimedRow;
+use super::partial_result::PartialResult;
 use super::{Aggregate, Query};
-
-/// The values of the group-by columns. Nulls sort last.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct GroupKey(pub(crate) Vec<Value>);
-
-pub(crate) fn compare_nulls_last(a: Field<'_>, b: Field<'_>) -> Ordering {
-    compare(a, b).unwrap_or_else(|| (a == Field::Null).cmp(&(b == Field::Null)))
-}
-
-impl Ord for GroupKey {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let mut orderings =
-            self.0.iter().zip(&other.0).map(|(a, b)| compare_nulls_last(a.into(), b.into()));
-        orderings.find(|ordering| ordering.is_ne()).unwrap_or(Ordering::Equal)
-    }
-}
-
-impl PartialOrd for GroupKey {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for GroupKey {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for GroupKey {}
-
-/// Returns the approximate memory usage of these values in bytes.
-#[must_use]
-pub fn values_bytes(values: &[Value]) -> usize {
-    let string_bytes =
-        |value: &Value| if let Value::Varchar(text) = value { text.len() } else { 0 };
-    values.iter().map(|value| size_of::<Value>() + string_bytes(value)).sum()
-}
-
-/// A group and the start time of one of its buckets.
-pub(crate) type BucketId = (GroupKey, u64);
-
-/// The partial aggregates of each bucket, over a subset of the rows.
-#[derive(Debug, Default)]
-pub struct PartialResult {
-    pub(crate) buckets: BTreeMap<BucketId, Vec<PartialAggregate>>,
-    /// The approximate memory usage of `buckets` in bytes.
-    pub(crate) bytes: usize,
-}
-
-/// Returns the approximate memory usage of a bucket in bytes.
-pub(crate) fn bucket_bytes(id: &BucketId, parts: &[PartialAggregate]) -> usize {
-    values_bytes(&id.0.0) + partial::total_bytes(parts)
-}
-
-impl PartialResult {
-    pub(crate) fn new(buckets: BTreeMap<BucketId, Vec<PartialAggregate>>) -> Self {
-        let bytes = buckets.iter().map(|(id, parts)| bucket_bytes(id, parts)).sum();
-        Self { buckets, bytes }
-    }
-}
 
 /// Accumulates rows into partial aggregates.
 pub struct Aggregator<'a> {

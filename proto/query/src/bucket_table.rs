@@ -7,8 +7,9 @@ use stela_types::row::{Field, Value};
 use stela_types::schema::Column;
 
 use super::Query;
-use super::aggregator::{BucketId, GroupKey, PartialResult, values_bytes};
+use super::group::{GroupKey, values_bytes};
 use super::partial::{self, PartialAggregate};
+use super::partial_result::{BucketId, PartialResult};
 
 /// The buckets of a running query, numbered in the order of their creation.
 pub(crate) struct BucketTable<'a> {

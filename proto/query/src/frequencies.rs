@@ -6,7 +6,7 @@ use std::collections::btree_map::Entry;
 
 use stela_types::row::Value;
 
-use super::aggregator::{GroupKey, values_bytes};
+use super::group::{GroupKey, values_bytes};
 
 /// The approximate memory overhead of a counted value.
 const ENTRY_BYTES: usize = 64;

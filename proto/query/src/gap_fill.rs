@@ -4,7 +4,7 @@ use stela_types::code::Refusal;
 use stela_types::row::{Field, Value};
 use stela_types::schema::{Column, ColumnType};
 
-use super::aggregator::{GroupKey, values_bytes};
+use super::group::{GroupKey, values_bytes};
 use super::memory::{MAX_QUERY_BYTES, check_memory};
 use super::parse::parse_literal;
 use super::{Function, Query, invalid_parameter};

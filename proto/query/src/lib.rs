@@ -13,6 +13,7 @@ mod aliases;
 mod bind;
 mod bucket_table;
 mod columns;
+mod completion;
 mod condition;
 mod distinct;
 mod distribution;
@@ -21,11 +22,13 @@ mod filter;
 mod frequencies;
 mod function;
 mod gap_fill;
+mod group;
 mod lookback;
 mod memory;
 mod moments;
 mod parse;
 mod partial;
+mod partial_result;
 mod query;
 mod ranking;
 #[cfg(test)]
@@ -44,7 +47,7 @@ pub mod zones;
 
 use stela_types::code::{Code, Refusal};
 
-pub use aggregator::{Aggregator, PartialResult, values_bytes};
+pub use aggregator::Aggregator;
 #[doc(hidden)]
 pub use aliases::{Answer, Every, Gathering, Parts, Question, QuestionText, Test};
 pub use bind::bind;
@@ -53,8 +56,10 @@ pub use condition::{ColumnPredicate, Comparison, Condition};
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};
 pub use gap_fill::GapFill;
+pub use group::values_bytes;
 pub use lookback::{Lookback, SearchRanges};
 pub use partial::TimedRow;
+pub use partial_result::PartialResult;
 pub use query::Query;
 pub use result::QueryResult;
 pub use text::QueryText;

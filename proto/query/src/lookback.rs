@@ -11,9 +11,10 @@ use stela_types::code::Refusal;
 use stela_types::row::Value;
 use stela_types::schema::TimeUnit;
 
-use super::aggregator::{GroupKey, PartialResult};
 use super::function::{Accumulator, Selection};
+use super::group::GroupKey;
 use super::partial::PartialAggregate;
+use super::partial_result::PartialResult;
 use super::ranking::Order;
 use super::series::{Change, Sample, Series};
 use super::time_buckets::{BucketLength, parse_length};
@@ -33,9 +34,9 @@ pub struct Lookback<'a> {
     /// The greatest distance from the start of the range, if it is limited.
     limit: Option<Duration>,
     /// Whether gaps are filled from earlier results.
-    pub(crate) needs_results: bool,
+    needs_results: bool,
     /// Whether a group that has only earlier rows is part of the result.
-    pub(crate) adds_groups: bool,
+    adds_groups: bool,
     /// Whether all searched rows belong to the same group.
     has_one_group: bool,
 }
@@ -273,7 +274,7 @@ impl<'a> Lookback<'a> {
     }
 
     /// Empties the earlier aggregates that must not fill a gap.
-    pub(crate) fn clear_unfilled(&self, earlier: &mut PartialResult) {
+    fn clear_unfilled(&self, earlier: &mut PartialResult) {
         for parts in earlier.buckets.values_mut() {
             for (aggregate, part) in self.query.aggregates.iter().zip(parts) {
                 if !self.is_filled(aggregate) {
@@ -284,7 +285,7 @@ impl<'a> Lookback<'a> {
     }
 
     /// Extends each bucket's series back to the newest value before it. `earlier` has the rows before those of `result`.
-    pub(crate) fn connect(&self, earlier: &mut PartialResult, result: &mut PartialResult) {
+    fn connect(&self, earlier: &mut PartialResult, result: &mut PartialResult) {
         let aggregates = self.query.aggregates.iter().enumerate();
         for (number, _) in aggregates.filter(|(_, aggregate)| spans_buckets(aggregate)) {
             let mut newest = BTreeMap::<&GroupKey, Sample>::new();
@@ -296,6 +297,26 @@ impl<'a> Lookback<'a> {
                 }
             }
         }
+    }
+}
+
+impl QueryResult<'_> {
+    /// Continues each bucket from the values before it, after all rows have been merged. `earlier` has the rows before
+    /// the range. Returns its results, as far as [`GapFill::after`](super::GapFill::after) needs them.
+    ///
+    /// # Errors
+    /// See [`rows`](Self::rows).
+    pub fn continue_from(
+        &mut self,
+        mut earlier: QueryResult<'_>,
+        lookback: &Lookback<'_>,
+    ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
+        lookback.connect(&mut earlier.partials, &mut self.partials);
+        lookback.clear_unfilled(&mut earlier.partials);
+        if lookback.adds_groups {
+            self.earlier_groups = earlier.groups().into_iter().cloned().collect();
+        }
+        if lookback.needs_results { earlier.rows().collect() } else { Ok(Vec::new()) }
     }
 }
 

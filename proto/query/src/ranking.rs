@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use stela_types::row::{Field, Value};
 use stela_types::schema::ColumnType;
 
-use super::aggregator::values_bytes;
 use super::condition::compare;
+use super::group::values_bytes;
 
 /// The order of a ranking.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -7,11 +7,12 @@ use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::Column;
 
-use super::aggregator::{self, BucketId, GroupKey, PartialResult, bucket_bytes};
+use super::Query;
+use super::group::{GroupKey, values_bytes};
 use super::memory::{MAX_QUERY_BYTES, check_memory};
 use super::partial::{self, PartialAggregate};
+use super::partial_result::{PartialResult, bucket_bytes};
 use super::window::{SlidingWindow, WindowLength};
-use super::{Lookback, Query, QueryText};
 
 /// The maximum number of buckets in a result, across all groups.
 const MAX_BUCKETS: usize = 100_000;
@@ -21,12 +22,12 @@ const FIELD_BYTES: usize = 48;
 /// The result of a query, built by merging partial aggregates.
 #[derive(Debug)]
 pub struct QueryResult<'a> {
-    query: &'a Query,
+    pub(crate) query: &'a Query,
     columns: &'a [Column],
     pub(crate) partials: PartialResult,
     /// The groups with rows before the range, which are filled even if they have none within it.
-    earlier_groups: BTreeSet<GroupKey>,
-    window: Option<WindowLength>,
+    pub(crate) earlier_groups: BTreeSet<GroupKey>,
+    pub(crate) window: Option<WindowLength>,
 }
 
 impl<'a> QueryResult<'a> {
@@ -71,24 +72,6 @@ impl<'a> QueryResult<'a> {
         Ok(())
     }
 
-    /// Continues each bucket from the values before it, after all rows have been merged. `earlier` has the rows before
-    /// the range. Returns its results, as far as [`GapFill::after`](super::GapFill::after) needs them.
-    ///
-    /// # Errors
-    /// See [`rows`](Self::rows).
-    pub fn continue_from(
-        &mut self,
-        mut earlier: QueryResult<'_>,
-        lookback: &Lookback<'_>,
-    ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
-        lookback.connect(&mut earlier.partials, &mut self.partials);
-        lookback.clear_unfilled(&mut earlier.partials);
-        if lookback.adds_groups {
-            self.earlier_groups = earlier.groups().into_iter().cloned().collect();
-        }
-        if lookback.needs_results { earlier.rows().collect() } else { Ok(Vec::new()) }
-    }
-
     /// Returns the groups of the result.
     pub(crate) fn groups(&self) -> BTreeSet<&GroupKey> {
         self.partials.buckets.keys().map(|(group, _)| group).chain(&self.earlier_groups).collect()
@@ -100,13 +83,7 @@ impl<'a> QueryResult<'a> {
         self.partials.buckets.range(ids).map(|(_, parts)| &parts[..])
     }
 
-    fn insert_bucket(&mut self, id: BucketId, parts: Vec<PartialAggregate>) -> Result<(), Refusal> {
-        self.partials.bytes += bucket_bytes(&id, &parts);
-        self.partials.buckets.insert(id, parts);
-        self.check_limits()
-    }
-
-    fn check_limits(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_limits(&self) -> Result<(), Refusal> {
         if self.partials.buckets.len() > MAX_BUCKETS {
             let text = format!(
                 "the answer has more than {MAX_BUCKETS} buckets: choose longer ones, a shorter range or fewer groups"
@@ -114,97 +91,6 @@ impl<'a> QueryResult<'a> {
             return Err(Refusal::new(Code::TooLarge, text));
         }
         check_memory(self.partials.bytes)
-    }
-
-    /// Returns the most [`bytes`](Self::bytes) that the result has after [`complete`](Self::complete).
-    #[must_use]
-    pub fn max_bytes_when_complete(
-        &self,
-        text: &QueryText,
-        start: Option<u64>,
-        end: Option<u64>,
-    ) -> usize {
-        let buckets_per_group = match text.every {
-            Some(_) if !text.fill => return self.bytes(),
-            Some(_) => {
-                let starts = || self.partials.buckets.keys().map(|(_, start)| *start);
-                let millis = |time| self.query.unit.to_millis(time);
-                let first = start.map(millis).or_else(|| starts().min()).unwrap_or(0);
-                let last = end.map(millis).or_else(|| starts().max()).unwrap_or(first);
-
-                // Months and clock changes make some buckets shorter than their nominal length.
-                let shortest = (self.query.every.length.nominal_ms() / 2).max(1);
-                usize::try_from(last.saturating_sub(first) / shortest)
-                    .unwrap_or(usize::MAX)
-                    .saturating_add(2)
-            }
-            None => 1,
-        };
-
-        let groups = self.groups();
-        let empty_bytes = partial::total_bytes(&self.query.empty_partials());
-        let group_bytes: usize =
-            groups.iter().map(|group| aggregator::values_bytes(&group.0)).sum();
-        let added =
-            (group_bytes + groups.len().max(1) * empty_bytes).saturating_mul(buckets_per_group);
-        self.bytes().saturating_add(added).min(MAX_QUERY_BYTES)
-    }
-
-    /// Adds empty buckets and sets the sliding window, as far as the query requests them. Call this after all rows in
-    /// `[start, end)` have been merged.
-    ///
-    /// # Errors
-    /// The result exceeds the bucket or memory limit, or the window is invalid.
-    pub fn complete(
-        &mut self,
-        text: &QueryText,
-        start: Option<u64>,
-        end: Option<u64>,
-    ) -> Result<(), Refusal> {
-        if text.every.is_none() {
-            // A query without time buckets has its single bucket at time 0, even if no row matches.
-            self.fill(Some(0), Some(1))?;
-        } else if text.fill {
-            let millis = |time| self.query.unit.to_millis(time);
-            let end =
-                end.map(|end| end.checked_sub(1).map_or(0, |last| millis(last).saturating_add(1)));
-            self.fill(start.map(millis), end)?;
-        }
-
-        self.window = text.window(&self.query.every)?;
-        Ok(())
-    }
-
-    /// Adds the missing buckets in a time range to every group. An open bound defaults to the first or last bucket of
-    /// any group. Groups that have only earlier rows get at least the first bucket.
-    fn fill(&mut self, start: Option<u64>, end: Option<u64>) -> Result<(), Refusal> {
-        let starts = || self.partials.buckets.keys().map(|(_, start)| *start);
-        let first = start.or_else(|| starts().min());
-        let last = match end {
-            Some(end) => end.checked_sub(1),
-            None => starts().max().max(first.filter(|_| !self.earlier_groups.is_empty())),
-        };
-        let Some(first) = first else { return Ok(()) };
-        let Some(last) = last else { return Ok(()) };
-
-        // A query without grouping has one group, even if it has no rows.
-        let mut groups: Vec<GroupKey> = self.groups().into_iter().cloned().collect();
-        if self.query.group_by.is_empty() {
-            groups = vec![GroupKey::default()];
-        }
-
-        for group in groups {
-            let mut next = Some(first);
-            while let Some(time) = next.filter(|time| *time <= last) {
-                let times = self.query.every.bucket_containing(time);
-                let id = (group.clone(), *times.start());
-                if !self.partials.buckets.contains_key(&id) {
-                    self.insert_bucket(id, self.query.empty_partials())?;
-                }
-                next = time.max(*times.end()).checked_add(1);
-            }
-        }
-        Ok(())
     }
 
     /// Returns the approximate memory usage of the partial aggregates in bytes.
@@ -256,7 +142,7 @@ impl<'a> QueryResult<'a> {
                 part.finalize(*aggregate, column, query.unit, &mut values)?;
             }
 
-            bytes += aggregator::values_bytes(&values);
+            bytes += values_bytes(&values);
             check_memory(bytes).map(|()| (start, values))
         })
     }

@@ -8,13 +8,14 @@ use stela_types::row::{Field, Value};
 use stela_types::schema::{Column, ColumnType, Table};
 use stela_types::wire::Malformed;
 
-use super::aggregator::{BucketId, GroupKey};
 use super::condition::{ColumnPredicate, Comparison, Condition};
 use super::distinct::Distinct;
 use super::distribution::Distribution;
 use super::function::{Aggregate, Function};
+use super::group::GroupKey;
 use super::moments::Moments;
 use super::partial::{PartialAggregate, Sum};
+use super::partial_result::BucketId;
 use super::series::{Sample, Series};
 use super::time_buckets::{BucketLength, TimeBuckets};
 use super::wall_clock::WallClock;

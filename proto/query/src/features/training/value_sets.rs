@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::row::{Field, Value};
 use stela_types::schema::ColumnType;
 
-use crate::aggregator::compare_nulls_last;
 use crate::frequencies::Frequencies;
+use crate::group::compare_nulls_last;
 
 /// A value with the total order of its column.
 #[derive(Clone, Copy, Debug, Default)]
