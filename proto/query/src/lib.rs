@@ -39,7 +39,6 @@ mod series;
 mod tests;
 mod text;
 mod time_buckets;
-mod wall_clock;
 mod window;
 mod wire;
 mod zone_rules;

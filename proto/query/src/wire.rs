@@ -17,8 +17,8 @@ use super::moments::Moments;
 use super::partial::{PartialAggregate, Sum};
 use super::partial_result::BucketId;
 use super::series::{Sample, Series};
+use super::time_buckets::wall_clock::WallClock;
 use super::time_buckets::{BucketLength, TimeBuckets};
-use super::wall_clock::WallClock;
 use super::zone_rules::ZoneRules;
 use super::{PartialResult, Query, RowFilter};
 

@@ -1,4 +1,6 @@
-//! Divides time into buckets.
+//! Divides time into buckets. [`wall_clock`] keeps their boundaries in place across clock changes.
+
+pub(crate) mod wall_clock;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -6,8 +8,8 @@ use std::sync::Arc;
 use chrono::{DateTime, Datelike, NaiveDate, NaiveTime};
 use stela_types::code::Refusal;
 
+use self::wall_clock::WallClock;
 use super::invalid_parameter;
-use super::wall_clock::WallClock;
 use super::zone_rules::ZoneRules;
 
 pub(crate) const DAY_MS: u64 = 86_400_000;

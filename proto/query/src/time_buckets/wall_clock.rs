@@ -8,11 +8,11 @@ use std::ops::RangeInclusive;
 use chrono::{DateTime, Datelike as _, NaiveDate, NaiveTime};
 use stela_types::code::Refusal;
 
-use super::invalid_parameter;
-use super::time_buckets::{
+use super::{
     BucketLength, CALENDAR_END_MS, DAY_MS, first_day_of_month, month_number, parse_length,
 };
-use super::zone_rules::ZoneRules;
+use crate::invalid_parameter;
+use crate::zone_rules::ZoneRules;
 
 const DAY: i64 = DAY_MS.cast_signed();
 const HOUR_MS: u64 = 3_600_000;
