@@ -8,7 +8,7 @@ use crate::dictionary::Dictionaries;
 use crate::fence::{FENCE_BYTES, FENCE_CONTENT_BYTES, Fence};
 use crate::footer::{Footer, SECTION_BLOCKS};
 use crate::source::{DiskAccess, Source, verified};
-use crate::{Run, RunError, filter, key_hash};
+use crate::{RunBytes, RunError, filter, key_hash};
 
 /// Read-ahead starts once this many consecutive blocks have been read.
 const SEQUENTIAL_BLOCKS: usize = 4;
@@ -59,10 +59,10 @@ pub struct RunReader<'a> {
 
 #[allow(clippy::missing_errors_doc, reason = "the type documents the errors")]
 impl<'a> RunReader<'a> {
-    pub(crate) fn new(run: &'a Run, access: DiskAccess) -> Self {
+    pub(crate) fn new(footer: &'a Footer, storage: &'a dyn RunBytes, access: DiskAccess) -> Self {
         Self {
-            footer: &run.footer,
-            source: Source::new(&*run.storage, access),
+            footer,
+            source: Source::new(storage, access),
             block: Block::default(),
             current: None,
             is_continued: false,

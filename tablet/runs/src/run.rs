@@ -26,7 +26,7 @@ impl Run {
     /// Returns a reader, which allocates nothing until it reads a block.
     #[must_use]
     pub fn reader(&self, access: DiskAccess) -> RunReader<'_> {
-        RunReader::new(self, access)
+        RunReader::new(&self.footer, &*self.storage, access)
     }
 
     /// Returns the number of rows.
