@@ -1,11 +1,9 @@
 //! Writes the records of a critical section as one batch, and handles the success or failure of that write.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use stela_replica::core::Accepted;
-use stela_replica::message::{Output, Write};
 use stela_storage::log::{AppendError, Position};
-use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Ack;
 
 use super::core::Core as _;
@@ -14,65 +12,7 @@ use super::outputs::{commit, fail_all_waiters};
 use super::replica::{Queue as _, Received as _, Replica, RequestId};
 use super::restart::suspend_after_write_failure;
 use super::shard::Unsynced;
-
-/// A record to be written.
-pub enum Record<R: Replica> {
-    /// A new entry from a client write.
-    New {
-        /// The assigned offset and epoch.
-        accepted: Accepted,
-        /// The payload. Its request ID is already recorded for deduplication.
-        body: R::Body,
-        /// The caller that waits for the acknowledgement.
-        waiter: R::Waiter,
-    },
-    /// An entry that the leader has sent.
-    Received {
-        /// The entry.
-        entry: R::Received,
-        /// The core's write number.
-        write: Write,
-    },
-    /// The start of a new epoch.
-    Epoch {
-        /// The epoch.
-        epoch: Epoch,
-        /// The first offset of the epoch.
-        first: Offset,
-        /// Whether the replica is the leader of the epoch.
-        leads: bool,
-        /// The core's write number.
-        write: Write,
-    },
-    /// Invalidates the entries after an offset. This must be the partition's first record in its batch.
-    Truncate {
-        /// The last entry that stays.
-        to: Offset,
-        /// The core's write number.
-        write: Write,
-    },
-    /// Invalidates all records of the partition.
-    Purge,
-}
-
-/// The work that a critical section has accumulated: records to write, and outputs to execute once they are in the log.
-pub struct PendingWork<R: Replica> {
-    pub(crate) records: Vec<(PartitionKey, Record<R>)>,
-    pub(crate) deferred: VecDeque<(PartitionKey, Output)>,
-}
-
-impl<R: Replica> Default for PendingWork<R> {
-    fn default() -> Self {
-        Self { records: Vec::new(), deferred: VecDeque::new() }
-    }
-}
-
-impl<R: Replica> PendingWork<R> {
-    /// Adds a record of a partition.
-    pub fn write(&mut self, key: PartitionKey, record: Record<R>) {
-        self.records.push((key, record));
-    }
-}
+pub use crate::record::{PendingWork, Record};
 
 /// Writes the pending records as one batch, or as several if they exceed the batch size.
 pub fn flush<H: Host>(host: &mut H) {

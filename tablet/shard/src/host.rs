@@ -8,7 +8,7 @@ use stela_storage::log::{AppendError, Appended, Position};
 use stela_types::clock::Millis;
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::batch::{PendingWork, Record};
+use super::record::{PendingWork, Record};
 use super::replica::{ApplyError, Replica};
 use super::shard::{Incoming, Shard};
 

@@ -20,6 +20,7 @@ pub mod health;
 pub mod host;
 pub mod outbox;
 pub mod outputs;
+mod record;
 pub mod replica;
 pub mod restart;
 pub mod shard;

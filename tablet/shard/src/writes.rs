@@ -4,10 +4,10 @@ use stela_replica::message::Refusal;
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Ack;
 
-use super::batch::Record;
 use super::core::Core as _;
 use super::dedup::RequestStatus;
 use super::host::{self, Host};
+use super::record::Record;
 use super::replica::{Replica, RequestId};
 use super::waiting::Waiter as _;
 
