@@ -11,7 +11,6 @@
 //!   [`frame`] frames them. [`backlog`] decides which entries of a lagging follower are throttled.
 
 pub mod backlog;
-pub mod batch;
 pub mod core;
 #[expect(clippy::disallowed_types, reason = "nothing depends on the order of its maps")]
 pub mod dedup;
@@ -19,13 +18,13 @@ pub mod frame;
 pub mod health;
 pub mod host;
 pub mod outbox;
-pub mod outputs;
 mod record;
 pub mod replica;
-pub mod restart;
 pub mod shard;
 pub mod step;
 pub mod streams;
 pub mod waiting;
 pub mod wire;
 pub mod writes;
+
+pub use self::step::{batch, outputs, restart};

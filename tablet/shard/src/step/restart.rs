@@ -6,10 +6,10 @@ use stela_replica::message::{Input, Write};
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::View;
 
-use super::core::Core as _;
-use super::host::{Host, WriteFailure};
 use super::outputs::fail_all_waiters;
-use super::step::step;
+use super::step;
+use crate::core::Core as _;
+use crate::host::{Host, WriteFailure};
 
 /// Suspends a replica after a write that its core depends on has failed. The delay gives a full disk time to recover.
 pub fn suspend_after_write_failure<H: Host>(host: &mut H, key: PartitionKey) {

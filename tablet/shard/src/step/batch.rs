@@ -6,13 +6,13 @@ use stela_storage::log::{AppendError, Position};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Ack;
 
-use super::core::Core as _;
-use super::host::{Host, Waiter, WriteFailure};
 use super::outputs::{commit, fail_all_waiters};
-use super::replica::{Queue as _, Received as _, Replica, RequestId};
 use super::restart::suspend_after_write_failure;
-use super::shard::Unsynced;
+use crate::core::Core as _;
+use crate::host::{Host, Waiter, WriteFailure};
 pub use crate::record::{PendingWork, Record};
+use crate::replica::{Queue as _, Received as _, Replica, RequestId};
+use crate::shard::Unsynced;
 
 /// Writes the pending records as one batch, or as several if they exceed the batch size.
 pub fn flush<H: Host>(host: &mut H) {

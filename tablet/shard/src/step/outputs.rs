@@ -4,14 +4,14 @@
 use stela_replica::message::{Output, Write};
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::backlog::Backlog;
 use super::batch::{Record, flush};
-use super::core::Core as _;
-use super::host::{Host, Received, TruncateError, WriteFailure};
-use super::outbox::ShipCursor;
-use super::replica::{Queue as _, Replica as _};
 use super::restart::{quarantine, suspend_after_write_failure};
-use super::shard::Proposal;
+use crate::backlog::Backlog;
+use crate::core::Core as _;
+use crate::host::{Host, Received, TruncateError, WriteFailure};
+use crate::outbox::ShipCursor;
+use crate::replica::{Queue as _, Replica as _};
+use crate::shard::Proposal;
 
 /// Adds the records of an output to the batch, or defers the output until the batch is written.
 pub(crate) fn enqueue_output<H: Host>(

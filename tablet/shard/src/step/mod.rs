@@ -1,4 +1,11 @@
 //! The critical sections of a shard. Each one passes inputs to the cores and ends with [`finish`].
+//!
+//! [`batch`] writes the records, [`outputs`] executes the outputs of the cores, and [`restart`] suspends a replica if
+//! either fails.
+
+pub mod batch;
+pub mod outputs;
+pub mod restart;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,11 +17,11 @@ use stela_types::ids::PartitionKey;
 use stela_types::position::Position;
 use stela_types::wire::View;
 
-use super::batch::flush;
-use super::core::Core as _;
-use super::host::{Host, Received};
-use super::outputs::{acknowledge_early, enqueue_output, execute_output};
-use super::shard::Shard;
+use self::batch::flush;
+use self::outputs::{acknowledge_early, enqueue_output, execute_output};
+use crate::core::Core as _;
+use crate::host::{Host, Received};
+use crate::shard::Shard;
 
 /// Passes an input to the core of one replica. `frame` holds the entries that arrived with it.
 pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Received<H>]) {
