@@ -9,7 +9,6 @@ mod binlog;
 mod events;
 mod nameserver;
 mod partition;
-mod push;
 mod send;
 mod tablet;
 pub mod write;

@@ -7,8 +7,8 @@ use prost::Message as _;
 use tokio::time::sleep;
 
 use super::partition::SNAPSHOT_FILE_NAME;
-use super::push::TABLET_AUTHENTICATION;
 use super::tablet::Shared;
+use super::tablet::push::TABLET_AUTHENTICATION;
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::{Channel, Error};
 use stela_openmldb::push::messages::{

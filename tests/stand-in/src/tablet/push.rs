@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::tablet::Shared;
+use super::Shared;
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::Channel;
 use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, AppendEntriesResponse, code};

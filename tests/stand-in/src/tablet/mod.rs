@@ -1,4 +1,6 @@
-//! A fake tablet server that keeps its partitions in memory.
+//! A fake tablet server that keeps its partitions in memory. [`mod@push`] sends their logs to replicas.
+
+pub(crate) mod push;
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -13,8 +15,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use self::push::push;
 use super::partition::{Partition, Replica};
-use super::push::push;
 use stela_openmldb::PartitionId;
 use stela_openmldb::entry::{DELETE, Dimension, Entry};
 use stela_openmldb::push::call::authentication;
