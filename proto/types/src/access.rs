@@ -90,21 +90,22 @@ impl User {
     /// Returns whether the user has at least `role` in `db`, or in the whole cluster if `db` is `None`.
     #[must_use]
     pub fn may(&self, role: Role, db: Option<&str>) -> bool {
-        let has = |db: &str| self.roles.get(db).is_some_and(|has| *has >= role);
-        has(ALL) || db.is_some_and(has)
+        let has_role = |db: &str| self.roles.get(db).is_some_and(|granted| *granted >= role);
+        has_role(ALL) || db.is_some_and(has_role)
     }
 
     /// Returns whether the user has at least `role` in any database.
     #[must_use]
     pub fn may_somewhere(&self, role: Role) -> bool {
-        self.roles.values().any(|has| *has >= role)
+        self.roles.values().any(|granted| *granted >= role)
     }
 
     /// Returns whether the user is an admin who can log in at `now`, in ms since 1970.
     #[must_use]
     pub fn is_admin(&self, now: u64) -> bool {
-        let logs_in = !self.password.is_empty() || self.tokens.values().any(|t| t.is_valid(now));
-        self.may(Role::Admin, None) && logs_in
+        let can_log_in =
+            !self.password.is_empty() || self.tokens.values().any(|token| token.is_valid(now));
+        self.may(Role::Admin, None) && can_log_in
     }
 }
 

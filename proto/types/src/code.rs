@@ -218,14 +218,14 @@ impl fmt::Display for Refusal {
 pub struct Malformed(pub &'static str);
 
 impl From<Malformed> for Refusal {
-    fn from(e: Malformed) -> Self {
-        Self::new(Code::Malformed, e.to_string())
+    fn from(error: Malformed) -> Self {
+        Self::new(Code::Malformed, error.to_string())
     }
 }
 
 #[cfg(feature = "transport")]
 impl From<Malformed> for tonic::Status {
-    fn from(e: Malformed) -> Self {
-        Self::invalid_argument(e.to_string())
+    fn from(error: Malformed) -> Self {
+        Self::invalid_argument(error.to_string())
     }
 }

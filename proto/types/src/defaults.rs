@@ -133,6 +133,7 @@ impl TableDefaults {
             }
         }
 
+        // A sample table reveals invalid option values, and defaults that contradict each other.
         let mut sample = Table::new("sample", 1, changed.number(REPLICAS).unwrap_or(u32::MAX));
         for (name, value) in changed.iter().filter(|(name, _)| is_option(name)) {
             sample.options.set(name, value).map_err(|error| invalid(error.to_string()))?;
@@ -146,10 +147,14 @@ impl TableDefaults {
         if unspecified.contains(TTL) {
             let limit = |name: &str| u64::from(self.number(name).unwrap_or(0));
             let ttl = Ttl::either(limit(TTL_MINUTES), limit(TTL_ROWS));
-            table.indexes.iter_mut().for_each(|index| index.ttl = ttl);
+            for index in &mut table.indexes {
+                index.ttl = ttl;
+            }
         }
 
         let inherited = |name: &str| self.number(name).filter(|_| unspecified.contains(name));
+
+        // An inherited replica count must satisfy the in-sync minimums, as far as the cluster has enough tablets.
         if unspecified.contains(REPLICAS) {
             let own_minimum = table.options.min_insync.max(table.options.min_insync_zones);
             let replicas =

@@ -37,10 +37,13 @@ pub fn check_listen(text: &str) -> Result<(), EndpointError> {
     if text.contains("://") {
         return Err(EndpointError::HasScheme(text.into()));
     }
+
     let Some((host, port)) = text.rsplit_once(':') else { return malformed() };
     if !port.parse::<u16>().is_ok_and(|port| port != 0) {
         return malformed();
     }
+
+    // Only an IPv6 address in brackets may contain further colons.
     if let Some(inner) = host.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(_)) => Ok(()),
@@ -50,6 +53,7 @@ pub fn check_listen(text: &str) -> Result<(), EndpointError> {
     if host.contains(':') {
         return Err(EndpointError::MissingBrackets { host: host.into(), port: port.into() });
     }
+
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     if host.is_empty() || !host.chars().all(is_allowed) { malformed() } else { Ok(()) }
 }

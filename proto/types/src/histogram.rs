@@ -42,7 +42,9 @@ impl Histogram {
 
     /// Adds all samples of `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(count, added)| *count += added);
+        for (count, added) in self.buckets.iter_mut().zip(other.buckets) {
+            *count += added;
+        }
         self.sum += other.sum;
     }
 
@@ -54,12 +56,15 @@ impl Histogram {
             "" => (String::new(), String::new()),
             label => (format!("{label},"), format!("{{{label}}}")),
         };
+
+        // Prometheus buckets are cumulative.
         let mut count = 0;
         for (limit, samples) in limits.chain(["+Inf".into()]).zip(self.buckets) {
             count += samples;
             // Writing to a string cannot fail.
             let _ = writeln!(out, "{name}_bucket{{{label_prefix}le=\"{limit}\"}} {count}");
         }
+
         let sum = self.sum.as_secs_f64();
         let _ = writeln!(out, "{name}_sum{label_set} {sum}\n{name}_count{label_set} {count}");
     }
@@ -71,7 +76,8 @@ mod tests {
 
     #[test]
     fn buckets_are_cumulative() {
-        let (mut one, mut other) = (Histogram::default(), Histogram::default());
+        let mut one = Histogram::default();
+        let mut other = Histogram::default();
         for micros in [0, 10, 11, 250_000] {
             one.add(Duration::from_micros(micros));
         }

@@ -23,7 +23,7 @@ impl Before {
             until,
             name: table.name.clone(),
             dropped: match table.hidden {
-                Some(Hidden::Dropped(at)) => at,
+                Some(Hidden::Dropped(dropped_at)) => dropped_at,
                 Some(Hidden::Restoring(_)) | None => 0,
             },
             columns: u32::try_from(table.columns.len()).unwrap_or(u32::MAX),
@@ -39,6 +39,7 @@ impl Table {
         if before == Before::from_table(self, now) {
             return;
         }
+
         self.before.push(before);
         let mut indexes: usize = self.before.iter().map(|before| before.indexes.len()).sum();
         while indexes > MAX_HISTORY_INDEXES {
@@ -49,35 +50,47 @@ impl Table {
     /// Returns the table as users saw it at `time`, in ms since the Unix epoch, or `None` if it was not visible then.
     #[must_use]
     pub fn at(&self, time: u64) -> Option<Self> {
-        let then = self.before.iter().find(|before| before.until > time);
-        let dropped = match (then, self.hidden) {
-            (Some(then), _) => then.dropped,
-            (None, Some(Hidden::Dropped(at))) => at,
+        // The definition at `time` is the first one that was replaced after it, or else the current one.
+        let definition = self.before.iter().find(|before| before.until > time);
+        let dropped = match (definition, self.hidden) {
+            (Some(definition), _) => definition.dropped,
+            (None, Some(Hidden::Dropped(dropped_at))) => dropped_at,
             (None, Some(Hidden::Restoring(_))) => return None,
             (None, None) => 0,
         };
         if self.created > time || (dropped != 0 && dropped <= time) {
             return None;
         }
+
         let mut table = Self { hidden: None, ..self.clone() };
         table.before.retain(|before| before.until <= time);
-        let Some(then) = then else { return Some(table) };
-        table.name.clone_from(&then.name);
-        let later =
-            self.before.iter().find(|before| before.until > time.saturating_add(MAX_CLOCK_SKEW_MS));
-        let columns = later.map_or(table.columns.len(), |later| later.columns as usize);
-        let columns = columns.min(table.columns.len());
-        let later = u32::try_from(table.columns.len() - columns).unwrap_or(u32::MAX);
-        for removed in table.columns.drain(columns..) {
-            table.column_sources.remove(&removed.name);
-        }
-        table.added_columns = table.added_columns.saturating_sub(later);
-        table.indexes.truncate(then.indexes.len());
-        for (index, then) in table.indexes.iter_mut().zip(&then.indexes) {
-            (index.ttl, index.deleted, index.added.filling) =
-                (then.ttl, then.deleted, then.filling);
+        let Some(definition) = definition else { return Some(table) };
+        table.name.clone_from(&definition.name);
+        table.remove_columns_after(self.column_count_at(time.saturating_add(MAX_CLOCK_SKEW_MS)));
+
+        table.indexes.truncate(definition.indexes.len());
+        for (index, earlier) in table.indexes.iter_mut().zip(&definition.indexes) {
+            index.ttl = earlier.ttl;
+            index.deleted = earlier.deleted;
+            index.added.filling = earlier.filling;
         }
         Some(table)
+    }
+
+    /// Returns how many of its current columns the table had at `time`.
+    fn column_count_at(&self, time: u64) -> usize {
+        let definition = self.before.iter().find(|before| before.until > time);
+        let count = definition.map_or(self.columns.len(), |before| before.columns as usize);
+        count.min(self.columns.len())
+    }
+
+    /// Undoes the addition of all but the first `count` columns.
+    fn remove_columns_after(&mut self, count: usize) {
+        let removed_count = u32::try_from(self.columns.len() - count).unwrap_or(u32::MAX);
+        for column in self.columns.drain(count..) {
+            self.column_sources.remove(&column.name);
+        }
+        self.added_columns = self.added_columns.saturating_sub(removed_count);
     }
 }
 

@@ -41,8 +41,8 @@ impl Escapes {
     fn are_needed(self, text: &[u8]) -> bool {
         match self {
             Self::Off => false,
-            Self::Null => text.strip_suffix(NULL).unwrap_or(text).iter().all(|b| *b == b'\\'),
-            Self::All => text == NULL || text.iter().any(|b| matches!(b, b'|' | b'\\')),
+            Self::Null => text.strip_suffix(NULL).unwrap_or(text).iter().all(|byte| *byte == b'\\'),
+            Self::All => text == NULL || text.iter().any(|byte| matches!(byte, b'|' | b'\\')),
         }
     }
 
@@ -50,10 +50,13 @@ impl Escapes {
         if !self.are_needed(text) {
             return key.extend_from_slice(text);
         }
+
+        // A leading backslash distinguishes these values from null and from an empty key.
         if self == Self::Null || text == NULL {
             key.push(b'\\');
             return key.extend_from_slice(text);
         }
+
         for byte in text {
             if matches!(byte, b'|' | b'\\') {
                 key.push(b'\\');
@@ -70,8 +73,8 @@ impl Escapes {
     }
 
     fn join_into<T: AsRef<[u8]>>(self, texts: impl Iterator<Item = Option<T>>, key: &mut Vec<u8>) {
-        for (at, text) in texts.enumerate() {
-            if at > 0 {
+        for (position, text) in texts.enumerate() {
+            if position > 0 {
                 key.push(b'|');
             }
             match text {
@@ -108,12 +111,13 @@ impl Index {
             Escapes::Off => false,
             Escapes::Null => Escapes::Null.are_needed(key),
             Escapes::All => {
-                let (mut columns, mut null) = (0, false);
-                for text in key.split(|b| *b == b'|') {
+                let mut columns = 0;
+                let mut has_null = false;
+                for text in key.split(|byte| *byte == b'|') {
                     columns += 1;
-                    null |= text == NULL;
+                    has_null |= text == NULL;
                 }
-                null || columns != self.columns.len() || key.contains(&b'\\')
+                has_null || columns != self.columns.len() || key.contains(&b'\\')
             }
         }
     }
@@ -125,13 +129,18 @@ impl Index {
         if !self.may_have_escapes(key) {
             return None;
         }
-        let (mut dashes, mut at_column_start) = (Vec::with_capacity(key.len() + 1), true);
+
+        let mut dashes = Vec::with_capacity(key.len() + 1);
+        let mut at_column_start = true;
         let mut bytes = key.iter().peekable();
+
         while let Some(byte) = bytes.next() {
             let at_column_end = bytes.peek().is_none_or(|next| **next == b'|');
             if at_column_start && at_column_end && *byte == b'-' {
                 dashes.push(b'\\');
             }
+
+            // An escape sequence is copied as a unit, so that an escaped `|` does not start a column.
             dashes.push(*byte);
             dashes.extend(bytes.next_if(|_| *byte == b'\\'));
             at_column_start = *byte == b'|';
@@ -150,6 +159,7 @@ impl Index {
         {
             return Ok(());
         }
+
         let text = format!(
             r"'{}' is not a key of index {}, which has the columns {}: give their values one by one, or write \| for | in a value, \\ for \, and \- for the text -",
             String::from_utf8_lossy(key),
@@ -162,7 +172,10 @@ impl Index {
 
 /// Returns the number of columns in an escaped key, or `None` if the key contains an invalid escape sequence.
 fn count_key_columns(key: &[u8]) -> Option<usize> {
-    let (mut columns, mut at_column_start, mut bytes) = (1, true, key.iter().peekable());
+    let mut columns = 1;
+    let mut at_column_start = true;
+    let mut bytes = key.iter().peekable();
+
     while let Some(byte) = bytes.next() {
         match byte {
             b'|' => columns += 1,
@@ -218,22 +231,30 @@ impl Table {
         texts: &[Option<T>],
     ) -> (Bytes, Option<Bytes>) {
         let is_text = |column: &String| {
-            self.column(column).is_some_and(|at| self.columns[at].kind == ColumnType::Varchar)
+            self.column(column)
+                .is_some_and(|position| self.columns[position].kind == ColumnType::Varchar)
         };
         let are_text: Vec<bool> = index.columns.iter().map(is_text).collect();
+
         // In a column that is not a string, `-` means null.
         let texts = || {
-            let given = texts.iter().map(|text| text.as_ref().map(AsRef::as_ref));
-            given
+            let values = texts.iter().map(|text| text.as_ref().map(AsRef::as_ref));
+            values
                 .zip(&are_text)
                 .map(|(text, is_string)| text.filter(|text| *is_string || *text != NULL))
         };
-        let several = are_text.iter().filter(|is_string| **is_string).count() > 1;
-        let shared = |(text, is_string): (Option<&[u8]>, &bool)| {
-            *is_string && text.is_none_or(|text| text == NULL || (several && text.contains(&b'|')))
+
+        // Without escapes, the string `-` looks like null, and a `|` could belong to either of two string columns.
+        let has_several_strings = are_text.iter().filter(|is_string| **is_string).count() > 1;
+        let is_ambiguous = |(text, is_string): (Option<&[u8]>, &bool)| {
+            *is_string
+                && text.is_none_or(|text| {
+                    text == NULL || (has_several_strings && text.contains(&b'|'))
+                })
         };
-        let shared = !index.escaped && texts().zip(&are_text).any(shared);
-        let exact = shared.then(|| Escapes::for_column_count(index.columns.len()).join(texts()));
+        let is_shared = !index.escaped && texts().zip(&are_text).any(is_ambiguous);
+        let exact = is_shared.then(|| Escapes::for_column_count(index.columns.len()).join(texts()));
+
         (index.escapes().join(texts()), exact)
     }
 
@@ -370,16 +391,16 @@ mod tests {
             assert_eq!(refusal.code, Code::InvalidDimension);
             assert!(refusal.text.contains(r"write \| for |"), "{}", refusal.text);
         }
-        let (one, old) =
-            (table(&[ColumnType::Varchar], true), table(&[ColumnType::Varchar; 2], false));
+        let one = table(&[ColumnType::Varchar], true);
+        let old = table(&[ColumnType::Varchar; 2], false);
         assert_eq!(one.indexes[0].check_key(br"a|b\"), Ok(()));
         assert_eq!(old.indexes[0].check_key(b"a|b|c"), Ok(()));
     }
 
     #[test]
     fn dash_string_and_null_have_different_keys() {
-        let (two, one) =
-            (table(&[ColumnType::Varchar; 2], true), table(&[ColumnType::Varchar], true));
+        let two = table(&[ColumnType::Varchar; 2], true);
+        let one = table(&[ColumnType::Varchar], true);
         let dashes = |table: &Table, key: &str| {
             let key = table.indexes[0].with_dashes(key.as_bytes());
             key.map(|key| String::from_utf8(key.to_vec()).unwrap())
@@ -395,7 +416,8 @@ mod tests {
 
     #[test]
     fn only_ambiguous_keys_have_an_exact_key() {
-        let (text, int) = (ColumnType::Varchar, ColumnType::Int);
+        let text = ColumnType::Varchar;
+        let int = ColumnType::Int;
         let exact = |kinds: &[ColumnType], texts: &[Option<&str>]| {
             let table = table(kinds, false);
             let exact = table.key_of(&table.indexes[0], texts).1;
@@ -432,9 +454,13 @@ mod tests {
 
         #[test]
         fn different_rows_have_different_escaped_keys((kinds, [one, other]) in rows()) {
-            let (old, new) = (table(&kinds, false), table(&kinds, true));
-            let (old_index, index) = (&old.indexes[0], &new.indexes[0]);
-            let (key, plain) = (new.key(index, &one), old.key(old_index, &one));
+            let old = table(&kinds, false);
+            let new = table(&kinds, true);
+            let old_index = &old.indexes[0];
+            let index = &new.indexes[0];
+            let key = new.key(index, &one);
+            let plain = old.key(old_index, &one);
+
             prop_assert_eq!(key == new.key(index, &other), one == other);
             prop_assert_eq!(old.exact_key(old_index, &one), key.clone());
             prop_assert_eq!(new.needs_escapes(index, &one), key != plain);

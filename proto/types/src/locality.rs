@@ -65,6 +65,7 @@ impl FromStr for Zone {
         if name.len() > MAX_ZONE_BYTES || !name.bytes().all(is_name_byte) {
             return Err(LocalityError::Zone(name.to_owned()));
         }
+
         let mut zone = Self::NONE;
         zone.0[..name.len()].copy_from_slice(name.as_bytes());
         Ok(zone)
@@ -116,7 +117,9 @@ impl Locality {
     /// # Errors
     /// Fails if a name is too long or has an invalid character.
     pub fn new(zone: &str, host: &str) -> Result<Self, LocalityError> {
-        if host.len() > MAX_HOST_BYTES || !host.bytes().all(|b| is_name_byte(b) || b == b':') {
+        if host.len() > MAX_HOST_BYTES
+            || !host.bytes().all(|byte| is_name_byte(byte) || byte == b':')
+        {
             return Err(LocalityError::Host(host.to_owned()));
         }
         Ok(Self { zone: zone.parse()?, host: host.to_owned() })

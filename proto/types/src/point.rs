@@ -34,9 +34,9 @@ impl Layout<'_> {
         let mut identity = Identity::default();
         let mut parts = identity.iter_mut();
 
-        for (at, byte) in self.0.iter().enumerate().take(count) {
+        for (position, byte) in self.0.iter().enumerate().take(count) {
             let size = match byte & !IN_IDENTITY {
-                _ if row::is_null(nulls, at) => 0,
+                _ if row::is_null(nulls, position) => 0,
                 0 => size_of::<u32>() + u32::from_le_bytes(*rest.first_chunk()?) as usize,
                 size => usize::from(size),
             };
@@ -63,8 +63,8 @@ pub fn layout_of(table: &Table) -> Option<Vec<u8>> {
         return None;
     }
 
-    let byte = |(at, column): (usize, &Column)| {
-        let flag = if at == series || Some(at) == nanos { IN_IDENTITY } else { 0 };
+    let byte = |(position, column): (usize, &Column)| {
+        let flag = if position == series || Some(position) == nanos { IN_IDENTITY } else { 0 };
         flag | row::fixed_size(column.kind).unwrap_or(0)
     };
     let last = series.max(nanos.unwrap_or(0));
@@ -74,9 +74,9 @@ pub fn layout_of(table: &Table) -> Option<Vec<u8>> {
 /// Returns the position of [`NANOS_COLUMN`]. A column with that name and another type holds an ordinary tag or field.
 #[must_use]
 pub fn nanos_column(table: &Table) -> Option<usize> {
-    table
-        .column(NANOS_COLUMN)
-        .filter(|at| matches!(table.columns[*at].kind, ColumnType::Int | ColumnType::BigInt))
+    table.column(NANOS_COLUMN).filter(|position| {
+        matches!(table.columns[*position].kind, ColumnType::Int | ColumnType::BigInt)
+    })
 }
 
 /// Returns the number by which a write names the row that it expects. It is never 0, which stands for no row.
@@ -90,8 +90,8 @@ pub fn version(row: &[u8]) -> u64 {
 pub fn covers(patch: &[u8], stored: &[u8]) -> bool {
     let Some((patch_count, patch_nulls, _)) = row::split(patch) else { return false };
     let Some((count, nulls, _)) = row::split(stored) else { return false };
-    let mut filled = (0..count).filter(|at| !row::is_null(nulls, *at));
-    filled.all(|at| at < patch_count && !row::is_null(patch_nulls, at))
+    let mut filled = (0..count).filter(|position| !row::is_null(nulls, *position));
+    filled.all(|position| position < patch_count && !row::is_null(patch_nulls, position))
 }
 
 /// Applies patches to a row, in order.
@@ -108,6 +108,7 @@ pub fn merge(
     let columns =
         columns.get(..width).ok_or(RowError::Count { got: width, want: columns.len() })?;
 
+    // The last non-null value of each column wins.
     let mut fields = vec![Field::Null; width];
     for row in rows() {
         let mut unvisited = fields.iter_mut();

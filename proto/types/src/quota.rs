@@ -50,11 +50,15 @@ impl Quota {
 /// Returns how long a caller should wait before it retries, or `None` unless the error is [`Code::RateLimited`].
 #[must_use]
 pub fn retry_after(error: &Refusal) -> Option<Duration> {
-    let stated = || {
+    if error.code != Code::RateLimited {
+        return None;
+    }
+
+    let stated_delay = || {
         let (_, delay) = error.text.rsplit_once(RETRY_AFTER_PREFIX)?;
         Some(Duration::from_millis(delay.split_once(" ms")?.0.parse().ok()?))
     };
-    (error.code == Code::RateLimited).then(|| stated().unwrap_or(DEFAULT_RETRY_DELAY))
+    Some(stated_delay().unwrap_or(DEFAULT_RETRY_DELAY))
 }
 
 /// Returns whether a write rate quota has caused an error. For a partly stored put, only the message shows that.

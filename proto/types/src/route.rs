@@ -7,27 +7,31 @@ use crate::code::{Code, Refusal};
 use crate::ids::PartitionId;
 
 const SEED: u64 = 0xe17a_1465;
-const M: u64 = 0xc6a4_a793_5bd1_e995;
-const R: u32 = 47;
+const MULTIPLIER: u64 = 0xc6a4_a793_5bd1_e995;
+const SHIFT: u32 = 47;
 
 /// Computes the MurmurHash64A hash of `key`.
 #[must_use]
 pub fn murmur64(key: &[u8], seed: u64) -> u64 {
-    let mut h = seed ^ (key.len() as u64).wrapping_mul(M);
+    let mut hash = seed ^ (key.len() as u64).wrapping_mul(MULTIPLIER);
     let (words, tail) = key.as_chunks::<8>();
+
     for word in words {
-        let mut k = u64::from_le_bytes(*word).wrapping_mul(M);
-        k ^= k >> R;
-        h = (h ^ k.wrapping_mul(M)).wrapping_mul(M);
+        let mut mixed = u64::from_le_bytes(*word).wrapping_mul(MULTIPLIER);
+        mixed ^= mixed >> SHIFT;
+        hash = (hash ^ mixed.wrapping_mul(MULTIPLIER)).wrapping_mul(MULTIPLIER);
     }
+
     if !tail.is_empty() {
         let mut last = [0; 8];
         last[..tail.len()].copy_from_slice(tail);
-        h = (h ^ u64::from_le_bytes(last)).wrapping_mul(M);
+        hash = (hash ^ u64::from_le_bytes(last)).wrapping_mul(MULTIPLIER);
     }
-    h ^= h >> R;
-    h = h.wrapping_mul(M);
-    h ^ (h >> R)
+
+    // The final mix spreads the last bytes over all bits.
+    hash ^= hash >> SHIFT;
+    hash = hash.wrapping_mul(MULTIPLIER);
+    hash ^ (hash >> SHIFT)
 }
 
 /// Returns the partition of `key` in a table with `partitions` partitions (at least 1).
@@ -47,6 +51,7 @@ pub fn check(key: &[u8], sent_to: u32, partitions: u32) -> Result<(), Refusal> {
     if expected == sent_to || partitions == 0 {
         return Ok(());
     }
+
     let text = format!(
         "the key belongs to partition {expected}, not to {sent_to}: the client must use the same hash function as the cluster"
     );

@@ -68,13 +68,13 @@ impl<'a> From<&'a Value> for Field<'a> {
     fn from(value: &'a Value) -> Self {
         match value {
             Value::Null => Self::Null,
-            Value::Bool(v) => Self::Bool(*v),
-            Value::SmallInt(v) => Self::Whole((*v).into()),
-            Value::Int(v) | Value::Date(v) => Self::Whole((*v).into()),
-            Value::BigInt(v) | Value::Timestamp(v) => Self::Whole(*v),
-            Value::Float(v) => Self::Real((*v).into()),
-            Value::Double(v) => Self::Real(*v),
-            Value::Varchar(v) => Self::Text(v),
+            Value::Bool(value) => Self::Bool(*value),
+            Value::SmallInt(value) => Self::Whole((*value).into()),
+            Value::Int(value) | Value::Date(value) => Self::Whole((*value).into()),
+            Value::BigInt(value) | Value::Timestamp(value) => Self::Whole(*value),
+            Value::Float(value) => Self::Real((*value).into()),
+            Value::Double(value) => Self::Real(*value),
+            Value::Varchar(value) => Self::Text(value),
         }
     }
 }
@@ -86,16 +86,16 @@ impl Field<'_> {
     pub fn value(self, kind: ColumnType) -> Option<Value> {
         Some(match (self, kind) {
             (Self::Null, _) => Value::Null,
-            (Self::Bool(v), ColumnType::Bool) => Value::Bool(v),
-            (Self::Whole(v), ColumnType::SmallInt) => Value::SmallInt(v.try_into().ok()?),
-            (Self::Whole(v), ColumnType::Int) => Value::Int(v.try_into().ok()?),
-            (Self::Whole(v), ColumnType::Date) => Value::Date(v.try_into().ok()?),
-            (Self::Whole(v), ColumnType::BigInt) => Value::BigInt(v),
-            (Self::Whole(v), ColumnType::Timestamp) => Value::Timestamp(v),
+            (Self::Bool(value), ColumnType::Bool) => Value::Bool(value),
+            (Self::Whole(value), ColumnType::SmallInt) => Value::SmallInt(value.try_into().ok()?),
+            (Self::Whole(value), ColumnType::Int) => Value::Int(value.try_into().ok()?),
+            (Self::Whole(value), ColumnType::Date) => Value::Date(value.try_into().ok()?),
+            (Self::Whole(value), ColumnType::BigInt) => Value::BigInt(value),
+            (Self::Whole(value), ColumnType::Timestamp) => Value::Timestamp(value),
             #[allow(clippy::cast_possible_truncation)] // the value was widened from an f32
-            (Self::Real(v), ColumnType::Float) => Value::Float(v as f32),
-            (Self::Real(v), ColumnType::Double) => Value::Double(v),
-            (Self::Text(v), ColumnType::Varchar) => Value::Varchar(v.into()),
+            (Self::Real(value), ColumnType::Float) => Value::Float(value as f32),
+            (Self::Real(value), ColumnType::Double) => Value::Double(value),
+            (Self::Text(value), ColumnType::Varchar) => Value::Varchar(value.into()),
             _ => return None,
         })
     }
@@ -151,6 +151,7 @@ impl Value {
                 Ok(Self::Null)
             };
         }
+
         Ok(match column.kind {
             ColumnType::Bool => Self::Bool(match text {
                 "true" | "True" | "TRUE" | "1" => true,
@@ -162,19 +163,17 @@ impl Value {
             ColumnType::BigInt => Self::BigInt(text.parse().map_err(|_| invalid())?),
             ColumnType::Float => {
                 let number: f32 = text.parse().map_err(|_| invalid())?;
-                Self::Float(
-                    Some(number)
-                        .filter(|n| n.is_finite() || is_non_finite_literal(text))
-                        .ok_or_else(invalid)?,
-                )
+                if !number.is_finite() && !is_non_finite_literal(text) {
+                    return Err(invalid());
+                }
+                Self::Float(number)
             }
             ColumnType::Double => {
                 let number: f64 = text.parse().map_err(|_| invalid())?;
-                Self::Double(
-                    Some(number)
-                        .filter(|n| n.is_finite() || is_non_finite_literal(text))
-                        .ok_or_else(invalid)?,
-                )
+                if !number.is_finite() && !is_non_finite_literal(text) {
+                    return Err(invalid());
+                }
+                Self::Double(number)
             }
             ColumnType::Varchar => Self::Varchar(text.into()),
             ColumnType::Date => Self::Date(date::parse(text).ok_or_else(invalid)?),
@@ -187,14 +186,14 @@ impl Value {
     pub fn text(&self) -> String {
         match self {
             Self::Null => "-".into(),
-            Self::Bool(v) => v.to_string(),
-            Self::SmallInt(v) => v.to_string(),
-            Self::Int(v) => v.to_string(),
-            Self::BigInt(v) | Self::Timestamp(v) => v.to_string(),
-            Self::Float(v) => v.to_string(),
-            Self::Double(v) => v.to_string(),
-            Self::Varchar(v) => v.clone(),
-            Self::Date(v) => date::format(*v),
+            Self::Bool(value) => value.to_string(),
+            Self::SmallInt(value) => value.to_string(),
+            Self::Int(value) => value.to_string(),
+            Self::BigInt(value) | Self::Timestamp(value) => value.to_string(),
+            Self::Float(value) => value.to_string(),
+            Self::Double(value) => value.to_string(),
+            Self::Varchar(value) => value.clone(),
+            Self::Date(value) => date::format(*value),
         }
     }
 
@@ -255,26 +254,29 @@ pub fn encode_into(
     }
     let count = u16::try_from(columns.len())
         .map_err(|_| RowError::Count { got: values.len(), want: usize::from(u16::MAX) })?;
+
+    // The null bitmap starts empty, and its bits are set as the values are written.
     out.push(FORMAT);
     out.extend(count.to_le_bytes());
-    let nulls = out.len();
-    out.resize(nulls + columns.len().div_ceil(8), 0);
-    for (at, (column, value)) in columns.iter().zip(values).enumerate() {
-        if value.kind().is_some_and(|k| k != column.kind) {
+    let bitmap_start = out.len();
+    out.resize(bitmap_start + columns.len().div_ceil(8), 0);
+
+    for (position, (column, value)) in columns.iter().zip(values).enumerate() {
+        if value.kind().is_some_and(|kind| kind != column.kind) {
             return Err(RowError::Kind(column.name.clone()));
         }
         match value {
             Value::Null if column.not_null => return Err(RowError::Null(column.name.clone())),
-            Value::Null => out[nulls + at / 8] |= 1 << (at % 8),
-            Value::Bool(v) => out.push(u8::from(*v)),
-            Value::SmallInt(v) => out.extend(v.to_le_bytes()),
-            Value::Int(v) | Value::Date(v) => out.extend(v.to_le_bytes()),
-            Value::BigInt(v) | Value::Timestamp(v) => out.extend(v.to_le_bytes()),
-            Value::Float(v) => out.extend(v.to_le_bytes()),
-            Value::Double(v) => out.extend(v.to_le_bytes()),
-            Value::Varchar(v) => {
-                out.extend(u32::try_from(v.len()).map_err(|_| RowError::Bytes)?.to_le_bytes());
-                out.extend(v.as_bytes());
+            Value::Null => out[bitmap_start + position / 8] |= 1 << (position % 8),
+            Value::Bool(value) => out.push(u8::from(*value)),
+            Value::SmallInt(value) => out.extend(value.to_le_bytes()),
+            Value::Int(value) | Value::Date(value) => out.extend(value.to_le_bytes()),
+            Value::BigInt(value) | Value::Timestamp(value) => out.extend(value.to_le_bytes()),
+            Value::Float(value) => out.extend(value.to_le_bytes()),
+            Value::Double(value) => out.extend(value.to_le_bytes()),
+            Value::Varchar(value) => {
+                out.extend(u32::try_from(value.len()).map_err(|_| RowError::Bytes)?.to_le_bytes());
+                out.extend(value.as_bytes());
             }
         }
     }
@@ -351,28 +353,35 @@ fn decode_columns<'a>(
     mut rest: &'a [u8],
     mut visit: impl FnMut(&Column, Field<'a>) -> Result<(), RowError>,
 ) -> Result<(), RowError> {
-    let (known, added) = columns.split_at(count.min(columns.len()));
-    if (known.is_empty() && !columns.is_empty()) || added.iter().any(|c| c.not_null) {
+    // The row may lack columns that were added later, but only if they can be null.
+    let (stored_columns, added_columns) = columns.split_at(count.min(columns.len()));
+    if (stored_columns.is_empty() && !columns.is_empty())
+        || added_columns.iter().any(|column| column.not_null)
+    {
         return Err(RowError::Bytes);
     }
+
+    // The unused bits of the null bitmap must be zero.
     let nulls = take(&mut rest, count.div_ceil(8))?;
     let padding_bits = count.div_ceil(8) * 8 - count;
     if nulls.last().is_some_and(|last| u32::from(*last) >> (8 - padding_bits) != 0) {
         return Err(RowError::Bytes);
     }
-    for (at, column) in known.iter().enumerate() {
-        visit(column, read_field(column.kind, is_null(nulls, at), &mut rest)?)?;
+
+    for (position, column) in stored_columns.iter().enumerate() {
+        visit(column, read_field(column.kind, is_null(nulls, position), &mut rest)?)?;
     }
+
     // Unknown columns may hold any bytes, so they cannot be checked.
     if count <= columns.len() && !rest.is_empty() {
         return Err(RowError::Bytes);
     }
-    added.iter().try_for_each(|column| visit(column, Field::Null))
+    added_columns.iter().try_for_each(|column| visit(column, Field::Null))
 }
 
 #[inline]
-pub(crate) fn is_null(nulls: &[u8], at: usize) -> bool {
-    nulls[at / 8] >> (at % 8) & 1 == 1
+pub(crate) fn is_null(nulls: &[u8], position: usize) -> bool {
+    nulls[position / 8] >> (position % 8) & 1 == 1
 }
 
 /// Decodes the next field of a row and advances `rest` past it.
@@ -385,6 +394,7 @@ fn read_field<'a>(
     if is_null {
         return Ok(Field::Null);
     }
+
     Ok(match kind {
         ColumnType::Bool => Field::Bool(take(rest, 1)? != [0]),
         ColumnType::SmallInt => Field::Whole(i16::from_le_bytes(array(rest)?).into()),
@@ -400,28 +410,28 @@ fn read_field<'a>(
     })
 }
 
-/// Calls `visit` with each of the first `wanted.len()` fields of a row, without copying them. The rest of the row is
-/// not examined.
+/// Calls `visit` with each of the first `column_mask.len()` fields of a row, without copying them. The rest of the row
+/// is not examined.
 ///
-/// A string whose entry in `wanted` is false is skipped and reported as null. Columns that were added after the row was
-/// written are also null.
+/// A string whose entry in `column_mask` is false is skipped and reported as null. Columns that were added after the
+/// row was written are also null.
 ///
 /// # Errors
 /// [`RowError::Bytes`], [`RowError::Newer`].
 #[inline]
 pub fn first<'a>(
     columns: &[Column],
-    wanted: &[bool],
+    column_mask: &[bool],
     bytes: &'a [u8],
     visit: impl FnMut(Field<'a>),
 ) -> Result<(), RowError> {
-    visit_fields(columns, wanted.iter().copied(), bytes, visit)
+    visit_fields(columns, column_mask.iter().copied(), bytes, visit)
 }
 
 #[inline]
 fn visit_fields<'a>(
     columns: &[Column],
-    wanted: impl Iterator<Item = bool>,
+    column_mask: impl Iterator<Item = bool>,
     bytes: &'a [u8],
     mut visit: impl FnMut(Field<'a>),
 ) -> Result<(), RowError> {
@@ -433,10 +443,11 @@ fn visit_fields<'a>(
         [newer, _, _, ..] if *newer > FORMAT => return Err(RowError::Newer(*newer)),
         _ => return Err(RowError::Bytes),
     };
+
     let nulls = take(&mut rest, count.div_ceil(8))?;
-    for (at, (column, wanted)) in columns.iter().zip(wanted).enumerate() {
-        let is_null = at >= count || is_null(nulls, at);
-        if column.kind == ColumnType::Varchar && !wanted && !is_null {
+    for (position, (column, is_selected)) in columns.iter().zip(column_mask).enumerate() {
+        let is_null = position >= count || is_null(nulls, position);
+        if column.kind == ColumnType::Varchar && !is_selected && !is_null {
             take_string(&mut rest)?;
             visit(Field::Null);
         } else {
@@ -450,7 +461,7 @@ fn visit_fields<'a>(
 #[derive(Clone, Debug)]
 pub struct Locator<'a> {
     columns: &'a [Column],
-    at: usize,
+    position: usize,
     /// For each string column before the target column, the size of the fixed-width columns between the previous string
     /// and this one.
     bytes_before_strings: Vec<usize>,
@@ -470,24 +481,25 @@ pub(crate) fn fixed_size(kind: ColumnType) -> Option<u8> {
 }
 
 impl<'a> Locator<'a> {
-    /// Creates a locator for the column at position `at`, which must exist.
+    /// Creates a locator for the column at `position`, which must exist.
     #[must_use]
-    pub fn new(columns: &'a [Column], at: usize) -> Self {
-        let (mut before_texts, mut bytes) = (Vec::new(), 0);
-        for column in &columns[..at] {
+    pub fn new(columns: &'a [Column], position: usize) -> Self {
+        let mut bytes_before_strings = Vec::new();
+        let mut bytes = 0;
+        for column in &columns[..position] {
             match fixed_size(column.kind) {
                 Some(size) => bytes += usize::from(size),
-                None => before_texts.push(std::mem::take(&mut bytes)),
+                None => bytes_before_strings.push(std::mem::take(&mut bytes)),
             }
         }
-        Self { columns, at, bytes_before_strings: before_texts, bytes_before_column: bytes }
+        Self { columns, position, bytes_before_strings, bytes_before_column: bytes }
     }
 
     /// Returns the type of the column.
     #[inline]
     #[must_use]
     pub fn kind(&self) -> ColumnType {
-        self.columns[self.at].kind
+        self.columns[self.position].kind
     }
 
     /// Returns the bytes of the row starting at the column's value. This fast path requires that the column and all
@@ -498,10 +510,16 @@ impl<'a> Locator<'a> {
         let [FORMAT, low, high, rest @ ..] = row else { return None };
         let count = usize::from(u16::from_le_bytes([*low, *high]));
         let (nulls, mut rest) = rest.split_at_checked(count.div_ceil(8))?;
-        let (last, earlier) = nulls.get(..=self.at / 8)?.split_last()?;
-        if self.at >= count || last << (7 - self.at % 8) != 0 || earlier.iter().any(|n| *n != 0) {
+
+        // A null takes no space, so it would invalidate the precomputed offsets. The shift drops later columns.
+        let (last, earlier) = nulls.get(..=self.position / 8)?.split_last()?;
+        if self.position >= count
+            || last << (7 - self.position % 8) != 0
+            || earlier.iter().any(|bits| *bits != 0)
+        {
             return None;
         }
+
         for before in &self.bytes_before_strings {
             let (len, text) = rest.get(*before..)?.split_first_chunk()?;
             rest = text.get(u32::from_le_bytes(*len) as usize..)?;
@@ -522,9 +540,10 @@ impl<'a> Locator<'a> {
     }
 
     fn field_among_nulls<'r>(&self, row: &'r [u8]) -> Result<Field<'r>, RowError> {
-        let mut found = Field::Null;
-        let wanted = (0..=self.at).map(|at| at == self.at);
-        visit_fields(self.columns, wanted, row, |field| found = field).map(|()| found)
+        let mut last_field = Field::Null;
+        let column_mask = (0..=self.position).map(|position| position == self.position);
+        visit_fields(self.columns, column_mask, row, |field| last_field = field)?;
+        Ok(last_field)
     }
 }
 
@@ -598,7 +617,8 @@ mod tests {
 
         #[test]
         fn row_is_readable_with_older_and_newer_schemas(values in values(), count in 1usize..10) {
-            let (all, some) = (columns(), &columns()[..count]);
+            let all = columns();
+            let some = &columns()[..count];
             let mut padded = values[..count].to_vec();
             padded.resize(all.len(), Value::Null);
             prop_assert_eq!(decode(&all, &encode(some, &values[..count]).unwrap()).unwrap(), padded);
@@ -648,7 +668,8 @@ mod tests {
 
         #[test]
         fn legacy_rows_without_a_column_count_are_decoded(values in values(), count in 1usize..=10) {
-            let (all, some) = (columns(), &columns()[..count]);
+            let all = columns();
+            let some = &columns()[..count];
             let counted = encode(some, &values[..count]).unwrap();
             let bytes: Vec<u8> = [LEGACY_FORMAT, 1].into_iter().chain(counted[3..].iter().copied()).collect();
             prop_assert_eq!(decode(some, &bytes).unwrap(), &values[..count]);

@@ -26,6 +26,15 @@ impl Survival {
     pub fn of(servers: &[&Locality], sufficient: impl Fn(&[&Locality]) -> bool) -> Self {
         let may_share_zone =
             |a: &Locality, b: &Locality| a.zone == b.zone || a.zone.is_none() || b.zone.is_none();
+        let fails_with_host = |lost: usize, other: usize| {
+            servers[lost].host == servers[other].host
+                && may_share_zone(servers[lost], servers[other])
+        };
+        let fails_with_zone = |lost: usize, other: usize| {
+            servers[other].zone == servers[lost].zone || servers[other].zone.is_none()
+        };
+
+        // Each server is lost in turn, together with all servers that fail with it.
         let mut remaining = Vec::with_capacity(servers.len());
         let mut survives = |fails_with: &dyn Fn(usize, usize) -> bool| {
             (0..servers.len()).all(|lost| {
@@ -35,16 +44,12 @@ impl Survival {
                 sufficient(&remaining)
             })
         };
+
         if servers.is_empty() || !survives(&|lost, other| lost == other) {
             Self::Nothing
-        } else if !survives(&|lost, other| {
-            servers[lost].host == servers[other].host
-                && may_share_zone(servers[lost], servers[other])
-        }) {
+        } else if !survives(&fails_with_host) {
             Self::Server
-        } else if !survives(&|lost, other| {
-            servers[other].zone == servers[lost].zone || servers[other].zone.is_none()
-        }) {
+        } else if !survives(&fails_with_zone) {
             Self::Host
         } else {
             Self::Zone

@@ -90,7 +90,7 @@ impl Index {
 }
 
 /// Defines methods that delegate to [`schema::Table`].
-macro_rules! same {
+macro_rules! delegate {
     ($($name:ident($($arg:ident: $type:ty),*) -> $result:ty;)*) => {$(
         #[doc = concat!("See [`schema::Table::", stringify!($name), "`].")]
         pub fn $name(&self, $($arg: $type),*) -> $result {
@@ -103,7 +103,7 @@ impl Table {
     /// The name of the index of a schemaless table.
     pub const KEY: &str = schema::Table::KEY;
 
-    same! {
+    delegate! {
         has_schema() -> bool;
         first_columns() -> usize;
         column(name: &str) -> Option<usize>;
@@ -129,13 +129,13 @@ impl Table {
 
     /// Returns the indexes that are not deleted, with their positions.
     pub fn live_indexes(&self) -> impl Iterator<Item = (usize, &Index)> {
-        self.indexes.iter().enumerate().filter(|(_, i)| !i.deleted)
+        self.indexes.iter().enumerate().filter(|(_, index)| !index.deleted)
     }
 
     /// Returns the index that is being backfilled, with its position. There is at most one.
     #[must_use]
     pub fn filling(&self) -> Option<(usize, &Index)> {
-        self.live_indexes().find(|(_, i)| i.added.filling)
+        self.live_indexes().find(|(_, index)| index.added.filling)
     }
 
     /// Returns the timestamp of a row in an index. Returns `None` if the index uses the timestamp in the request, or if
@@ -159,26 +159,37 @@ impl Table {
 }
 
 impl From<&Options> for schema::Options {
-    fn from(o: &Options) -> Self {
-        Self { ack: o.ack, sync: o.sync, min_insync: o.min_insync, read: o.read, ..Self::default() }
+    fn from(options: &Options) -> Self {
+        Self {
+            ack: options.ack,
+            sync: options.sync,
+            min_insync: options.min_insync,
+            read: options.read,
+            ..Self::default()
+        }
     }
 }
 
 impl From<&schema::Options> for Options {
-    fn from(o: &schema::Options) -> Self {
-        Self { ack: o.ack, sync: o.sync, min_insync: o.min_insync, read: o.read }
+    fn from(options: &schema::Options) -> Self {
+        Self {
+            ack: options.ack,
+            sync: options.sync,
+            min_insync: options.min_insync,
+            read: options.read,
+        }
     }
 }
 
 impl From<&Index> for schema::Index {
-    fn from(i: &Index) -> Self {
+    fn from(index: &Index) -> Self {
         Self {
-            name: i.name.clone(),
-            columns: i.columns.clone(),
-            ts: i.ts.clone(),
-            ttl: i.ttl,
-            deleted: i.deleted,
-            added: i.added,
+            name: index.name.clone(),
+            columns: index.columns.clone(),
+            ts: index.ts.clone(),
+            ttl: index.ttl,
+            deleted: index.deleted,
+            added: index.added,
             escaped: false,
             time_unit: None,
         }
@@ -186,34 +197,34 @@ impl From<&Index> for schema::Index {
 }
 
 impl From<&schema::Index> for Index {
-    fn from(i: &schema::Index) -> Self {
+    fn from(index: &schema::Index) -> Self {
         Self {
-            name: i.name.clone(),
-            columns: i.columns.clone(),
-            ts: i.ts.clone(),
-            ttl: i.ttl,
-            deleted: i.deleted,
-            added: i.added,
+            name: index.name.clone(),
+            columns: index.columns.clone(),
+            ts: index.ts.clone(),
+            ttl: index.ttl,
+            deleted: index.deleted,
+            added: index.added,
         }
     }
 }
 
 impl From<&Table> for schema::Table {
-    fn from(t: &Table) -> Self {
+    fn from(table: &Table) -> Self {
         Self {
             stream: None,
             ttl_changed: 0,
             column_sources: schema::ColumnSources::new(),
-            tid: t.tid,
-            db: t.db.clone(),
-            name: t.name.clone(),
-            columns: t.columns.clone(),
-            indexes: t.indexes.iter().map(Into::into).collect(),
-            partition_num: t.partition_num,
-            replica_num: t.replica_num,
-            options: (&t.options).into(),
-            created_index: t.created_index,
-            added_columns: t.added_columns,
+            tid: table.tid,
+            db: table.db.clone(),
+            name: table.name.clone(),
+            columns: table.columns.clone(),
+            indexes: table.indexes.iter().map(Into::into).collect(),
+            partition_num: table.partition_num,
+            replica_num: table.replica_num,
+            options: (&table.options).into(),
+            created_index: table.created_index,
+            added_columns: table.added_columns,
             hidden: None,
             created: 0,
             before: vec![],
@@ -222,18 +233,18 @@ impl From<&Table> for schema::Table {
 }
 
 impl From<&schema::Table> for Table {
-    fn from(t: &schema::Table) -> Self {
+    fn from(table: &schema::Table) -> Self {
         Self {
-            tid: t.tid,
-            db: t.db.clone(),
-            name: t.name.clone(),
-            columns: t.columns.clone(),
-            indexes: t.indexes.iter().map(Into::into).collect(),
-            partition_num: t.partition_num,
-            replica_num: t.replica_num,
-            options: (&t.options).into(),
-            created_index: t.created_index,
-            added_columns: t.added_columns,
+            tid: table.tid,
+            db: table.db.clone(),
+            name: table.name.clone(),
+            columns: table.columns.clone(),
+            indexes: table.indexes.iter().map(Into::into).collect(),
+            partition_num: table.partition_num,
+            replica_num: table.replica_num,
+            options: (&table.options).into(),
+            created_index: table.created_index,
+            added_columns: table.added_columns,
         }
     }
 }
@@ -249,7 +260,8 @@ mod tests {
         let added = Added { version: 3, filling: true };
         let index = Index { ts: Some("t".into()), ttl, added, ..Index::new("i", &["t"]) };
         let gone = Index { deleted: true, ..index.clone() };
-        let (sync, read) = (Sync::Interval(4), Read::Confirm);
+        let sync = Sync::Interval(4);
+        let read = Read::Confirm;
         let table = Table {
             tid: TableId(5),
             db: "db".into(),

@@ -69,9 +69,7 @@ impl TimeUnit {
         let fits =
             |unit: &Self| (1_000_000_000_000..10_000_000_000_000).contains(&unit.to_millis(time));
         let units = [Self::Seconds, Self::Milliseconds, Self::Microseconds, Self::Nanoseconds];
-        units.into_iter().find(fits).filter(|unit| {
-            *unit != self && !UNBOUNDED_SENTINELS.iter().any(|last| last.contains(&time))
-        })
+        units.into_iter().find(fits).filter(|unit| *unit != self && !is_unbounded(time))
     }
 
     /// Returns the greatest timestamp in this unit that is not after the end of the millisecond `millis`.
@@ -164,6 +162,10 @@ const UNBOUNDED_SENTINELS: [RangeInclusive<u64>; 6] = [
     u64::MAX..=u64::MAX,
 ];
 
+fn is_unbounded(time: u64) -> bool {
+    UNBOUNDED_SENTINELS.iter().any(|sentinel| sentinel.contains(&time))
+}
+
 /// Returns the name of the unit that a row's timestamp appears to be in, or `None` if it is plausible as ms.
 #[must_use]
 pub fn of_row(time: u64) -> Option<&'static str> {
@@ -178,7 +180,7 @@ pub fn of_row(time: u64) -> Option<&'static str> {
 /// Like [`of_row`], for the bound of a time range. Sentinel values that mean "unbounded" return `None`.
 #[must_use]
 pub fn of_bound(time: u64) -> Option<&'static str> {
-    of_row(time).filter(|_| !UNBOUNDED_SENTINELS.iter().any(|last| last.contains(&time)))
+    of_row(time).filter(|_| !is_unbounded(time))
 }
 
 #[cfg(test)]

@@ -58,6 +58,7 @@ impl Ttl {
         let exceeds_age =
             self.abs != 0 && ts <= now.saturating_sub(self.abs.saturating_mul(60_000));
         let exceeds_count = self.lat != 0 && position >= self.lat;
+
         match self.kind {
             TtlKind::Absolute => exceeds_age,
             TtlKind::Latest => exceeds_count,

@@ -51,6 +51,7 @@ pub fn read<T: Unsigned>(input: &mut &[u8]) -> Option<T> {
 pub fn read_at_most<T: Unsigned>(input: &mut &[u8], max_bytes: u32) -> Option<T> {
     let mut rest = *input;
     let mut number = T::from(0);
+
     for index in 0..max_bytes.min(MAX_BYTES) {
         let byte = *rest.split_off_first()?;
         number |= T::from(byte & !CONTINUATION_BIT) << (7 * index);

@@ -47,23 +47,34 @@ pub fn outcome(status: Option<&pb::Status>) -> Result<(), Refusal> {
     }
 }
 
-/// Appends a page of tables to `all`. Returns the table after which the next page starts, or `None` after the last
+/// Appends a page of tables to `listing`. Returns the table after which the next page starts, or `None` after the last
 /// page.
 ///
-/// A nameserver of the first release returns all tables in every reply, so tables that are already in `all` are
+/// A nameserver of the first release returns all tables in every reply, so tables that are already in `listing` are
 /// skipped.
-pub fn add_tables(all: &mut ns::ShowTableReply, next: ns::ShowTableReply) -> Option<ns::TableName> {
-    (all.status, all.index, all.cluster_id) = (next.status, next.index, next.cluster_id);
-    all.level = next.level;
-    let last = next.tables.last().and_then(|row| row.table.as_ref());
-    let last = last.map(|t| ns::TableName { db: t.db.clone(), name: t.name.clone(), tid: t.tid });
-    if next.more {
-        all.tables.extend(next.tables);
+pub fn add_tables(
+    listing: &mut ns::ShowTableReply,
+    page: ns::ShowTableReply,
+) -> Option<ns::TableName> {
+    listing.status = page.status;
+    listing.index = page.index;
+    listing.cluster_id = page.cluster_id;
+    listing.level = page.level;
+
+    let last = page.tables.last().and_then(|row| row.table.as_ref());
+    let last = last.map(|table| ns::TableName {
+        db: table.db.clone(),
+        name: table.name.clone(),
+        tid: table.tid,
+    });
+    if page.more {
+        listing.tables.extend(page.tables);
         return last;
     }
-    let tid = |row: &ns::TableRow| row.table.as_ref().map(|t| t.tid);
-    let known: BTreeSet<Option<u32>> = all.tables.iter().map(tid).collect();
-    all.tables.extend(next.tables.into_iter().filter(|row| !known.contains(&tid(row))));
+
+    let tid = |row: &ns::TableRow| row.table.as_ref().map(|table| table.tid);
+    let listed_tids: BTreeSet<Option<u32>> = listing.tables.iter().map(tid).collect();
+    listing.tables.extend(page.tables.into_iter().filter(|row| !listed_tids.contains(&tid(row))));
     None
 }
 
@@ -74,10 +85,8 @@ pub fn add_tables(all: &mut ns::ShowTableReply, next: ns::ShowTableReply) -> Opt
 pub fn connection_refused(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
-        if error
-            .downcast_ref::<std::io::Error>()
-            .is_some_and(|e| e.kind() == std::io::ErrorKind::ConnectionRefused)
-        {
+        let io_error = error.downcast_ref::<std::io::Error>();
+        if io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused) {
             return true;
         }
         cause = error.source();
@@ -135,47 +144,52 @@ impl View {
     /// are in some zone too.
     #[must_use]
     pub fn zone_count(&self, tablets: impl IntoIterator<Item = TabletId>) -> usize {
-        let zone_of = |tablet| self.zones.get(self.replicas.iter().position(|t| *t == tablet)?);
+        let zone_of =
+            |tablet| self.zones.get(self.replicas.iter().position(|replica| *replica == tablet)?);
         let zones = tablets.into_iter().filter_map(zone_of).filter(|zone| **zone != 0);
         zones.collect::<BTreeSet<_>>().len().max(1)
     }
 }
 
 impl From<&Member> for pb::Member {
-    fn from(m: &Member) -> Self {
-        Self { tablet: m.tablet.0, incarnation: m.incarnation.0, untrusted: m.untrusted }
+    fn from(member: &Member) -> Self {
+        Self {
+            tablet: member.tablet.0,
+            incarnation: member.incarnation.0,
+            untrusted: member.untrusted,
+        }
     }
 }
 
 impl From<&pb::Member> for Member {
-    fn from(m: &pb::Member) -> Self {
+    fn from(member: &pb::Member) -> Self {
         Self {
-            tablet: TabletId(m.tablet),
-            incarnation: Incarnation(m.incarnation),
-            untrusted: m.untrusted,
+            tablet: TabletId(member.tablet),
+            incarnation: Incarnation(member.incarnation),
+            untrusted: member.untrusted,
         }
     }
 }
 
 impl From<&View> for pb::Partition {
-    fn from(v: &View) -> Self {
+    fn from(view: &View) -> Self {
         Self {
-            tid: v.key.tid.0,
-            pid: v.key.pid.0,
-            epoch: v.epoch.0,
-            version: v.version.0,
-            leader: v.leader.0,
-            leader_incarnation: v.leader_incarnation.0,
-            in_sync: v.in_sync.iter().map(Into::into).collect(),
-            replicas: v.replicas.iter().map(|t| t.0).collect(),
-            last_unclean: v.last_unclean.0,
-            uncleans: v.uncleans,
-            surrendered: v.surrendered.map_or(0, |t| t.0),
-            held: v.held.iter().map(|t| t.0).collect(),
-            zones: v.zones.clone(),
-            eligible: v.eligibility.replicas.iter().map(|tablet| tablet.0).collect(),
-            commit_limit: v.eligibility.commit_limit.map(Into::into),
-            awaits_fencing: v.eligibility.awaits_fencing,
+            tid: view.key.tid.0,
+            pid: view.key.pid.0,
+            epoch: view.epoch.0,
+            version: view.version.0,
+            leader: view.leader.0,
+            leader_incarnation: view.leader_incarnation.0,
+            in_sync: view.in_sync.iter().map(Into::into).collect(),
+            replicas: view.replicas.iter().map(|tablet| tablet.0).collect(),
+            last_unclean: view.last_unclean.0,
+            uncleans: view.uncleans,
+            surrendered: view.surrendered.map_or(0, |tablet| tablet.0),
+            held: view.held.iter().map(|tablet| tablet.0).collect(),
+            zones: view.zones.clone(),
+            eligible: view.eligibility.replicas.iter().map(|tablet| tablet.0).collect(),
+            commit_limit: view.eligibility.commit_limit.map(Into::into),
+            awaits_fencing: view.eligibility.awaits_fencing,
         }
     }
 }
@@ -183,30 +197,31 @@ impl From<&View> for pb::Partition {
 impl TryFrom<&pb::Partition> for View {
     type Error = Malformed;
 
-    fn try_from(p: &pb::Partition) -> Result<Self, Malformed> {
-        if p.in_sync.is_empty() {
+    fn try_from(partition: &pb::Partition) -> Result<Self, Malformed> {
+        if partition.in_sync.is_empty() {
             return Err(Malformed("partition.in_sync"));
         }
-        if p.epoch == 0 {
+        if partition.epoch == 0 {
             return Err(Malformed("partition.epoch"));
         }
+
         Ok(Self {
-            key: PartitionKey { tid: TableId(p.tid), pid: PartitionId(p.pid) },
-            epoch: Epoch(p.epoch),
-            version: Version(p.version),
-            leader: TabletId(p.leader),
-            leader_incarnation: Incarnation(p.leader_incarnation),
-            in_sync: p.in_sync.iter().map(Into::into).collect(),
-            replicas: p.replicas.iter().map(|t| TabletId(*t)).collect(),
-            last_unclean: Epoch(p.last_unclean),
-            uncleans: p.uncleans,
-            surrendered: (p.surrendered != 0).then_some(TabletId(p.surrendered)),
-            held: p.held.iter().map(|t| TabletId(*t)).collect(),
-            zones: p.zones.clone(),
+            key: PartitionKey { tid: TableId(partition.tid), pid: PartitionId(partition.pid) },
+            epoch: Epoch(partition.epoch),
+            version: Version(partition.version),
+            leader: TabletId(partition.leader),
+            leader_incarnation: Incarnation(partition.leader_incarnation),
+            in_sync: partition.in_sync.iter().map(Into::into).collect(),
+            replicas: partition.replicas.iter().map(|tablet| TabletId(*tablet)).collect(),
+            last_unclean: Epoch(partition.last_unclean),
+            uncleans: partition.uncleans,
+            surrendered: (partition.surrendered != 0).then_some(TabletId(partition.surrendered)),
+            held: partition.held.iter().map(|tablet| TabletId(*tablet)).collect(),
+            zones: partition.zones.clone(),
             eligibility: Eligibility {
-                replicas: p.eligible.iter().copied().map(TabletId).collect(),
-                commit_limit: p.commit_limit.map(Into::into),
-                awaits_fencing: p.awaits_fencing,
+                replicas: partition.eligible.iter().copied().map(TabletId).collect(),
+                commit_limit: partition.commit_limit.map(Into::into),
+                awaits_fencing: partition.awaits_fencing,
             },
         })
     }
@@ -232,25 +247,25 @@ const TTL_KINDS: [(TtlKind, pb::TtlKind); 4] = [
 ];
 
 impl From<&Column> for pb::Column {
-    fn from(c: &Column) -> Self {
+    fn from(column: &Column) -> Self {
         let kind = COLUMN_TYPES
             .iter()
-            .find(|(ours, _)| *ours == c.kind)
+            .find(|(ours, _)| *ours == column.kind)
             .map_or(0, |(_, wire)| *wire as i32);
-        Self { name: c.name.clone(), r#type: kind, not_null: c.not_null }
+        Self { name: column.name.clone(), r#type: kind, not_null: column.not_null }
     }
 }
 
 impl TryFrom<&pb::Column> for Column {
     type Error = Malformed;
 
-    fn try_from(c: &pb::Column) -> Result<Self, Malformed> {
+    fn try_from(column: &pb::Column) -> Result<Self, Malformed> {
         let kind = COLUMN_TYPES
             .iter()
-            .find(|(_, wire)| *wire as i32 == c.r#type)
+            .find(|(_, wire)| *wire as i32 == column.r#type)
             .ok_or(Malformed("column.type"))?
             .0;
-        Ok(Self { name: c.name.clone(), kind, not_null: c.not_null })
+        Ok(Self { name: column.name.clone(), kind, not_null: column.not_null })
     }
 }
 
@@ -273,17 +288,17 @@ pub fn ttl_of(ttl: &pb::Ttl) -> Result<Ttl, Malformed> {
 }
 
 impl From<&Index> for pb::Index {
-    fn from(i: &Index) -> Self {
+    fn from(index: &Index) -> Self {
         Self {
-            name: i.name.clone(),
-            columns: i.columns.clone(),
-            ts_column: i.ts.clone().unwrap_or_default(),
-            ttl: Some(ttl(&i.ttl)),
-            deleted: i.deleted,
-            version: i.added.version,
-            filling: i.added.filling,
-            escaped: i.escaped,
-            time_unit: i.time_unit.map(|unit| unit.to_string()).unwrap_or_default(),
+            name: index.name.clone(),
+            columns: index.columns.clone(),
+            ts_column: index.ts.clone().unwrap_or_default(),
+            ttl: Some(ttl(&index.ttl)),
+            deleted: index.deleted,
+            version: index.added.version,
+            filling: index.added.filling,
+            escaped: index.escaped,
+            time_unit: index.time_unit.map(|unit| unit.to_string()).unwrap_or_default(),
         }
     }
 }
@@ -291,16 +306,16 @@ impl From<&Index> for pb::Index {
 impl TryFrom<&pb::Index> for Index {
     type Error = Malformed;
 
-    fn try_from(i: &pb::Index) -> Result<Self, Malformed> {
+    fn try_from(index: &pb::Index) -> Result<Self, Malformed> {
         Ok(Self {
-            name: i.name.clone(),
-            columns: i.columns.clone(),
-            ts: (!i.ts_column.is_empty()).then(|| i.ts_column.clone()),
-            ttl: ttl_of(&i.ttl.unwrap_or_default())?,
-            deleted: i.deleted,
-            added: Added { version: i.version, filling: i.filling },
-            escaped: i.escaped,
-            time_unit: match i.time_unit.as_str() {
+            name: index.name.clone(),
+            columns: index.columns.clone(),
+            ts: (!index.ts_column.is_empty()).then(|| index.ts_column.clone()),
+            ttl: ttl_of(&index.ttl.unwrap_or_default())?,
+            deleted: index.deleted,
+            added: Added { version: index.version, filling: index.filling },
+            escaped: index.escaped,
+            time_unit: match index.time_unit.as_str() {
                 "" => None,
                 unit => Some(unit.parse().map_err(|_| Malformed("index.time_unit"))?),
             },
@@ -309,31 +324,31 @@ impl TryFrom<&pb::Index> for Index {
 }
 
 impl From<&Table> for pb::Table {
-    fn from(t: &Table) -> Self {
+    fn from(table: &Table) -> Self {
         Self {
-            tid: t.tid.0,
-            db: t.db.clone(),
-            name: t.name.clone(),
-            columns: t.columns.iter().map(Into::into).collect(),
-            indexes: t.indexes.iter().map(Into::into).collect(),
-            partition_num: t.partition_num,
-            replica_num: t.replica_num,
-            created_index: t.created_index,
-            added_columns: t.added_columns,
-            dropped: match t.hidden {
-                Some(Hidden::Dropped(at)) => at.max(1),
+            tid: table.tid.0,
+            db: table.db.clone(),
+            name: table.name.clone(),
+            columns: table.columns.iter().map(Into::into).collect(),
+            indexes: table.indexes.iter().map(Into::into).collect(),
+            partition_num: table.partition_num,
+            replica_num: table.replica_num,
+            created_index: table.created_index,
+            added_columns: table.added_columns,
+            dropped: match table.hidden {
+                Some(Hidden::Dropped(dropped_at)) => dropped_at.max(1),
                 Some(Hidden::Restoring(_)) | None => 0,
             },
-            restoring: match t.hidden {
+            restoring: match table.hidden {
                 Some(Hidden::Restoring(since)) => since.max(1),
                 Some(Hidden::Dropped(_)) | None => 0,
             },
-            created: t.created,
-            before: t.before.iter().map(Into::into).collect(),
-            stream: t.stream.map_or(0, |stream| stream.0),
-            ttl_changed: t.ttl_changed,
-            column_sources: encode_sources(&t.column_sources),
-            ..t.options.to_wire()
+            created: table.created,
+            before: table.before.iter().map(Into::into).collect(),
+            stream: table.stream.map_or(0, |stream| stream.0),
+            ttl_changed: table.ttl_changed,
+            column_sources: encode_sources(&table.column_sources),
+            ..table.options.to_wire()
         }
     }
 }
@@ -341,58 +356,62 @@ impl From<&Table> for pb::Table {
 impl TryFrom<&pb::Table> for Table {
     type Error = Malformed;
 
-    fn try_from(t: &pb::Table) -> Result<Self, Malformed> {
+    fn try_from(table: &pb::Table) -> Result<Self, Malformed> {
         Ok(Self {
-            tid: TableId(t.tid),
-            db: t.db.clone(),
-            name: t.name.clone(),
-            columns: t.columns.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-            indexes: t.indexes.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-            partition_num: t.partition_num,
-            replica_num: t.replica_num,
-            options: Options::from_wire(t)?,
-            created_index: t.created_index,
+            tid: TableId(table.tid),
+            db: table.db.clone(),
+            name: table.name.clone(),
+            columns: table.columns.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            indexes: table.indexes.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            partition_num: table.partition_num,
+            replica_num: table.replica_num,
+            options: Options::from_wire(table)?,
+            created_index: table.created_index,
             // The client that creates a table could send any number.
-            added_columns: t.added_columns.min(u32::try_from(t.columns.len()).unwrap_or(u32::MAX)),
-            hidden: match (t.dropped, t.restoring) {
+            added_columns: table
+                .added_columns
+                .min(u32::try_from(table.columns.len()).unwrap_or(u32::MAX)),
+            hidden: match (table.dropped, table.restoring) {
                 (0, 0) => None,
                 (0, since) => Some(Hidden::Restoring(since)),
-                (at, _) => Some(Hidden::Dropped(at)),
+                (dropped_at, _) => Some(Hidden::Dropped(dropped_at)),
             },
-            created: t.created,
-            before: t.before.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-            stream: (t.stream != 0).then_some(StreamId(t.stream)),
-            ttl_changed: t.ttl_changed,
-            column_sources: decode_sources(&t.column_sources)?,
+            created: table.created,
+            before: table.before.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            stream: (table.stream != 0).then_some(StreamId(table.stream)),
+            ttl_changed: table.ttl_changed,
+            column_sources: decode_sources(&table.column_sources)?,
         })
     }
 }
 
 impl From<&Before> for pb::TableBefore {
-    fn from(b: &Before) -> Self {
+    fn from(before: &Before) -> Self {
         let index = |index: &IndexBefore| pb::Index {
             ttl: Some(ttl(&index.ttl)),
             deleted: index.deleted,
             filling: index.filling,
             ..Default::default()
         };
-        let indexes = b.indexes.iter().map(index).collect();
-        let (name, dropped) = (b.name.clone(), b.dropped);
-        Self { until: b.until, columns: b.columns, indexes, name, dropped }
+        let indexes = before.indexes.iter().map(index).collect();
+        let name = before.name.clone();
+        let dropped = before.dropped;
+        Self { until: before.until, columns: before.columns, indexes, name, dropped }
     }
 }
 
 impl TryFrom<&pb::TableBefore> for Before {
     type Error = Malformed;
 
-    fn try_from(b: &pb::TableBefore) -> Result<Self, Malformed> {
+    fn try_from(before: &pb::TableBefore) -> Result<Self, Malformed> {
         let index = |index: &pb::Index| {
             let Index { ttl, deleted, added, .. } = index.try_into()?;
             Ok(IndexBefore { ttl, deleted, filling: added.filling })
         };
-        let indexes = b.indexes.iter().map(index).collect::<Result<_, Malformed>>()?;
-        let (name, dropped) = (b.name.clone(), b.dropped);
-        Ok(Self { until: b.until, columns: b.columns, indexes, name, dropped })
+        let indexes = before.indexes.iter().map(index).collect::<Result<_, Malformed>>()?;
+        let name = before.name.clone();
+        let dropped = before.dropped;
+        Ok(Self { until: before.until, columns: before.columns, indexes, name, dropped })
     }
 }
 
@@ -413,10 +432,10 @@ pub fn encode_sources(sources: &ColumnSources) -> Vec<pb::ColumnSource> {
 /// Fails if a name is longer than any from which the name of a column can result.
 pub fn decode_sources(sources: &[pb::ColumnSource]) -> Result<ColumnSources, Malformed> {
     let decode = |pb::ColumnSource { column, name, is_tag }| {
-        let is_valid = name.chars().count() <= crate::schema::limits::NAME;
-        is_valid
-            .then_some((column, ColumnSource { name, is_tag }))
-            .ok_or(Malformed("column_sources"))
+        if name.chars().count() > crate::schema::limits::NAME {
+            return Err(Malformed("column_sources"));
+        }
+        Ok((column, ColumnSource { name, is_tag }))
     };
     sources.iter().cloned().map(decode).collect()
 }
@@ -437,7 +456,9 @@ mod tests {
     /// Every option has a non-default value, so the test detects an option that the message omits.
     #[test]
     fn every_option_of_a_table_is_sent() {
-        let (ack, sync, read) = (Ack::Leader, Sync::Interval(100), Read::Confirm);
+        let ack = Ack::Leader;
+        let sync = Sync::Interval(100);
+        let read = Read::Confirm;
         let options = Options {
             ack,
             sync,
@@ -459,7 +480,9 @@ mod tests {
         let table = Table { created: 3, before, ..table };
         assert_eq!(Table::try_from(&pb::Table::from(&table)), Ok(table));
 
-        let (ack, sync, read) = (Some(ack), Some(sync), Some(read));
+        let ack = Some(ack);
+        let sync = Some(sync);
+        let read = Some(read);
         let changes =
             OptionChanges { ack, sync, min_insync: Some(2), read, ..OptionChanges::default() };
         let changed = Options { replace: Replace::Nothing, ..options };

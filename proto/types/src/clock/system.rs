@@ -41,7 +41,7 @@ pub fn thread_time() -> Duration {
 pub fn wall_ms() -> u64 {
     let real = SystemTime::now()
         .duration_since(UNIX_EPOCH)
-        .map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
+        .map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
     skewed(|skewed| skewed.wall_ms(real)).unwrap_or(real)
 }
 
@@ -54,8 +54,8 @@ pub fn wall_time() -> std::time::Duration {
 }
 
 fn boot_ns() -> u64 {
-    let t = clock_gettime(ClockId::Boottime);
-    t.tv_sec.unsigned_abs() * 1_000_000_000 + t.tv_nsec.unsigned_abs()
+    let time = clock_gettime(ClockId::Boottime);
+    time.tv_sec.unsigned_abs() * 1_000_000_000 + time.tv_nsec.unsigned_abs()
 }
 
 /// A simulated error of this process's clocks, for tests only. See [`skew`].
@@ -88,6 +88,7 @@ static SKEWED: Mutex<SkewState> = Mutex::new(SkewState {
 pub fn skew(skew: Skew) {
     let mut skewed = SKEWED.lock();
     let real = boot_ns();
+
     // The monotonic clock continues from its last reported time, so that it never goes backwards.
     let reported = if IS_SKEWED.load(Ordering::Relaxed) { skewed.boot_ns(real) } else { real };
     *skewed = SkewState { skew, since: (real, reported) };
@@ -95,24 +96,26 @@ pub fn skew(skew: Skew) {
 }
 
 #[inline]
-fn skewed(show: impl FnOnce(&SkewState) -> u64) -> Option<u64> {
-    IS_SKEWED.load(Ordering::Acquire).then(|| show(&SKEWED.lock()))
+fn skewed(read_clock: impl FnOnce(&SkewState) -> u64) -> Option<u64> {
+    IS_SKEWED.load(Ordering::Acquire).then(|| read_clock(&SKEWED.lock()))
 }
 
 impl SkewState {
     fn boot_ns(&self, real: u64) -> u64 {
-        let (from, reported) = self.since;
-        let passed = i128::from(real.saturating_sub(from));
-        let passed = passed + passed * i128::from(self.skew.rate_ppm) / 1_000_000;
-        reported.saturating_add(u64::try_from(passed).unwrap_or(0))
+        let (real_start, skewed_start) = self.since;
+        let elapsed = i128::from(real.saturating_sub(real_start));
+        let elapsed = elapsed + elapsed * i128::from(self.skew.rate_ppm) / 1_000_000;
+        skewed_start.saturating_add(u64::try_from(elapsed).unwrap_or(0))
     }
 
     fn wall_ms(&self, real: u64) -> u64 {
         let now = boot_ns();
         let drift = i128::from(self.boot_ns(now)) - i128::from(now);
+
         let period = self.skew.strobe_period.as_nanos();
-        let ahead = period > 0 && (u128::from(now) / period).is_multiple_of(2);
-        let strobe = if ahead { self.skew.strobe_ms } else { 0 };
+        let is_ahead = period > 0 && (u128::from(now) / period).is_multiple_of(2);
+        let strobe = if is_ahead { self.skew.strobe_ms } else { 0 };
+
         let offset = i128::from(self.skew.offset_ms + strobe) + drift / 1_000_000;
         u64::try_from(i128::from(real) + offset).unwrap_or(0)
     }

@@ -154,6 +154,7 @@ fn parse_all<T: Default>(
 ) -> Result<T, OptionError> {
     let mut parsed = T::default();
     let mut assigned = Vec::new();
+
     for text in assignments {
         let assignment = Assignment::parse(text.as_ref())?;
         apply(&assignment, &mut parsed)?;

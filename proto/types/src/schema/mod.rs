@@ -138,7 +138,7 @@ impl Index {
     pub fn new(name: &str, columns: &[&str]) -> Self {
         Self {
             name: name.to_owned(),
-            columns: columns.iter().map(|c| (*c).to_owned()).collect(),
+            columns: columns.iter().map(|column| (*column).to_owned()).collect(),
             ts: None,
             ttl: Ttl::default(),
             deleted: false,
@@ -159,11 +159,9 @@ impl Index {
     /// # Errors
     /// The message names both units.
     pub fn check_unit(&self, time: u64) -> Result<(), Refusal> {
-        let Some((unit, other)) =
-            self.time_unit.and_then(|unit| Some((unit, unit.mistaken_for(time)?)))
-        else {
-            return Ok(());
-        };
+        let Some(unit) = self.time_unit else { return Ok(()) };
+        let Some(other) = unit.mistaken_for(time) else { return Ok(()) };
+
         let text = format!(
             "{time} seems to be in {other}, and the times of index {} are in {unit}",
             self.name
@@ -411,24 +409,24 @@ impl Table {
     /// Returns the position of the column with this name.
     #[must_use]
     pub fn column(&self, name: &str) -> Option<usize> {
-        self.columns.iter().position(|c| c.name == name)
+        self.columns.iter().position(|column| column.name == name)
     }
 
     /// Returns the indexes that are not deleted, with their positions.
     pub fn live_indexes(&self) -> impl Iterator<Item = (usize, &Index)> {
-        self.indexes.iter().enumerate().filter(|(_, i)| !i.deleted)
+        self.indexes.iter().enumerate().filter(|(_, index)| !index.deleted)
     }
 
     /// Returns the position of the default index, which is the first one that is not deleted.
     #[must_use]
     pub fn first_index(&self) -> Option<usize> {
-        self.live_indexes().next().map(|(at, _)| at)
+        self.live_indexes().next().map(|(position, _)| position)
     }
 
     /// Returns the version of the table. It increases with each added index, because writers must know all indexes.
     #[must_use]
     pub fn version(&self) -> u32 {
-        self.indexes.iter().map(|i| i.added.version).max().unwrap_or(0)
+        self.indexes.iter().map(|index| index.added.version).max().unwrap_or(0)
     }
 
     /// Returns the version up to which all added indexes have been backfilled.
@@ -469,7 +467,7 @@ impl Table {
     pub fn has_unknown_unit(&self, index: &Index) -> bool {
         let column = index.ts.as_ref().and_then(|ts| self.column(ts));
         index.time_unit.is_none()
-            && column.is_some_and(|at| self.columns[at].kind == ColumnType::BigInt)
+            && column.is_some_and(|position| self.columns[position].kind == ColumnType::BigInt)
     }
 
     /// Rejects an operation that interprets the timestamps of an index as ms, if the index declares no unit and `time`
@@ -478,8 +476,12 @@ impl Table {
     /// # Errors
     /// The message names the operation and the remedy.
     pub fn check_millis(&self, index: &Index, time: u64, operation: &str) -> Result<(), Refusal> {
-        let unit = time_unit::of_row(time).filter(|_| self.has_unknown_unit(index));
-        let Some((unit, column)) = unit.zip(index.ts.as_ref()) else { return Ok(()) };
+        let Some(unit) = time_unit::of_row(time) else { return Ok(()) };
+        let Some(column) = &index.ts else { return Ok(()) };
+        if !self.has_unknown_unit(index) {
+            return Ok(());
+        }
+
         let text = format!(
             "{operation} needs the unit of column {column}, whose value {time} seems to be in {unit}, not in ms: add an index that declares its time_unit"
         );
@@ -496,19 +498,19 @@ impl Table {
     /// this is the oldest.
     #[must_use]
     pub fn filling(&self) -> Option<(usize, &Index)> {
-        self.live_indexes().find(|(_, i)| i.added.filling)
+        self.live_indexes().find(|(_, index)| index.added.filling)
     }
 
     /// Returns the position of the index with this name, ignoring deleted indexes.
     #[must_use]
     pub fn index(&self, name: &str) -> Option<usize> {
-        self.live_indexes().find(|(_, i)| i.name == name).map(|(at, _)| at)
+        self.live_indexes().find(|(_, index)| index.name == name).map(|(position, _)| position)
     }
 
     /// Returns whether all indexes use the timestamp in the request instead of a column.
     #[must_use]
     pub fn time_from_request(&self) -> bool {
-        self.live_indexes().all(|(_, i)| i.ts.is_none())
+        self.live_indexes().all(|(_, index)| index.ts.is_none())
     }
 }
 

@@ -145,21 +145,37 @@ impl Table {
         if self.replica_num == 0 {
             return Err(SchemaError::NoReplicas);
         }
-        if self.options.min_insync == 0 || self.options.min_insync > self.replica_num {
+
+        self.validate_options()?;
+        let column_types = self.validate_columns()?;
+        self.validate_indexes(&column_types)?;
+        self.validate_replace()
+    }
+
+    /// Checks that the durability options fit each other and the number of replicas.
+    fn validate_options(&self) -> Result<(), SchemaError> {
+        let Options { ack, sync, min_insync, min_insync_zones, .. } = self.options;
+        if min_insync == 0 || min_insync > self.replica_num {
             return Err(SchemaError::MinInsync);
         }
-        let Options { ack, sync, min_insync_zones, .. } = self.options;
+
         if min_insync_zones == 0 || min_insync_zones > self.replica_num {
             return Err(SchemaError::MinInsyncZones);
         }
         if min_insync_zones > 1 && (ack, sync) != (Ack::All, Sync::Commit) {
             return Err(SchemaError::ZonesWithoutDurability);
         }
-        if let Sync::Interval(ms) = self.options.sync
+
+        if let Sync::Interval(ms) = sync
             && !(1..=limits::SYNC_INTERVAL).contains(&ms)
         {
             return Err(SchemaError::SyncInterval);
         }
+        Ok(())
+    }
+
+    /// Checks that the column names are valid and unique. Returns the column types by name.
+    fn validate_columns(&self) -> Result<HashMap<&str, ColumnType>, SchemaError> {
         let mut columns = HashMap::with_capacity(self.columns.len());
         for column in &self.columns {
             if check_name("column", &column.name).is_err() {
@@ -169,29 +185,38 @@ impl Table {
                 return Err(SchemaError::DuplicateColumn(column.name.clone()));
             }
         }
+        Ok(columns)
+    }
+
+    /// Checks the number of indexes, and the name, TTL and columns of each.
+    fn validate_indexes(&self, columns: &HashMap<&str, ColumnType>) -> Result<(), SchemaError> {
         if self.first_index().is_none() {
             return Err(SchemaError::NoIndex);
         }
         if self.indexes.len() > limits::INDEXES {
             return Err(SchemaError::TooManyIndexes);
         }
+
         // Deleted indexes are not validated, and their names can be reused.
-        for (at, index) in self.live_indexes() {
+        for (position, index) in self.live_indexes() {
             if index.name.is_empty() {
                 return Err(SchemaError::UnnamedIndex);
             }
-            if self.index(&index.name) != Some(at) {
+            if self.index(&index.name) != Some(position) {
                 return Err(SchemaError::DuplicateIndex(index.name.clone()));
             }
             if index.ttl.abs > limits::TTL_MINUTES || index.ttl.lat > u32::MAX.into() {
                 return Err(SchemaError::TtlTooLarge(index.name.clone()));
             }
-            self.validate_index_columns(index, &columns)?;
+
+            self.validate_key_columns(index, columns)?;
+            self.validate_time_column(index, columns)?;
         }
-        self.validate_replace()
+        Ok(())
     }
 
-    fn validate_index_columns(
+    /// Checks that the key columns of an index exist, and have types that a key allows.
+    fn validate_key_columns(
         &self,
         index: &Index,
         columns: &HashMap<&str, ColumnType>,
@@ -199,6 +224,7 @@ impl Table {
         if self.has_schema() == index.columns.is_empty() {
             return Err(SchemaError::KeyColumnCount(index.name.clone()));
         }
+
         for name in &index.columns {
             match columns.get(name.as_str()) {
                 None => return Err(SchemaError::UnknownKeyColumn(name.clone())),
@@ -206,6 +232,15 @@ impl Table {
                 Some(_) => {}
             }
         }
+        Ok(())
+    }
+
+    /// Checks the type of an index's time column, and that all indexes agree on its unit.
+    fn validate_time_column(
+        &self,
+        index: &Index,
+        columns: &HashMap<&str, ColumnType>,
+    ) -> Result<(), SchemaError> {
         let same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
         if let Some(unit) = index.time_unit
             && let Some(other) =
@@ -217,10 +252,12 @@ impl Table {
                 other,
             });
         }
+
         let time_kind = index.ts.as_ref().and_then(|ts| columns.get(ts.as_str()));
         if index.time_unit.is_some() && time_kind != Some(&ColumnType::BigInt) {
             return Err(SchemaError::TimeUnitWithoutBigInt(index.name.clone()));
         }
+
         if let Some(ts) = &index.ts {
             match time_kind {
                 None => return Err(SchemaError::UnknownTimeColumn(ts.clone())),
@@ -238,10 +275,13 @@ impl Table {
         if self.options.replace.is_nothing() {
             return Ok(());
         }
-        let (indexes, partitions) = (self.live_indexes().count(), self.partition_num);
+
+        let indexes = self.live_indexes().count();
+        let partitions = self.partition_num;
         if partitions > 1 && indexes > 1 {
             return Err(SchemaError::ReplaceAcrossPartitions { indexes, partitions });
         }
+
         match self.live_indexes().find(|(_, index)| index.ts != first.ts) {
             None => Ok(()),
             Some((_, other)) => {

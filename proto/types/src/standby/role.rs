@@ -138,6 +138,7 @@ impl Role {
         if missing > 0 {
             return Err(RoleError::NotDrained(missing));
         }
+
         self.observe(self.generation.after_switchover(successor));
         Ok(())
     }
@@ -152,18 +153,19 @@ impl Role {
         Ok(())
     }
 
-    /// Promotes a standby without the primary's consent (X11). `shown` is the generation for which the operator saw up
-    /// to what time the standby is complete.
+    /// Promotes a standby without the primary's consent (X11). `confirmed` is the generation for which the operator saw
+    /// up to what time the standby is complete.
     ///
     /// # Errors
     /// Fails on the primary, or if the generation has changed since then.
-    pub fn fail_over(&mut self, shown: Generation) -> Result<(), RoleError> {
+    pub fn fail_over(&mut self, confirmed: Generation) -> Result<(), RoleError> {
         if self.mode() != Mode::Standby {
             return Err(RoleError::AlreadyPrimary(self.cluster));
         }
-        if shown != self.generation {
+        if confirmed != self.generation {
             return Err(RoleError::PrimaryChanged(self.generation.primary));
         }
+
         self.observe(self.generation.after_failover(self.cluster));
         Ok(())
     }
