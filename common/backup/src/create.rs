@@ -133,50 +133,25 @@ async fn run_backup(
     options: &BackupOptions,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Backup, Error> {
-    let refused = |what: &str, e: Refusal| Error::Rejected(format!("{what}: {}", e.text));
-    let admin = client.admin();
-    let cluster = admin.cluster().await.map_err(|e| refused("the cluster", e))?.cluster;
-    let level = source::format_level(client).await?;
-    let id = source::ensure_identity(client)
-        .await
-        .map_err(|e| refused("the identity of the cluster", e))?;
-    let db = options.db.as_deref();
-    let table = options.table.as_deref();
-    let scope = scope(db, table);
+    let SourceCluster { name: cluster, id, level } = identify_cluster(client).await?;
 
-    let folders = catalog::list(location).await?;
-    // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
-    let is_in_series = |folder: &BackupFolder| match folder {
-        BackupFolder::Complete(backup) => backup.id == id && backup.covers(db, table),
-        _ => true,
-    };
-    let folders: Vec<BackupFolder> = folders.into_iter().filter(is_in_series).collect();
+    // The earlier backups determine which times and which dropped tables are already covered.
+    let folders = list_series(location, &id, options).await?;
     let earlier: Vec<&Backup> = folders.iter().filter_map(BackupFolder::backup).collect();
     let previous_time =
         earlier.iter().filter_map(|backup| backup.complete_until()).max().unwrap_or(0);
     let finalized_drops = finalized_drops(&earlier);
 
-    let (location, lease, mut checkpoints) = probe::begin(location, &folders, &id, &scope).await?;
-    let location = &location;
+    // Take the lease on a new folder, or on that of an interrupted backup.
+    let scope = scope(options.db.as_deref(), options.table.as_deref());
+    let (location, lease, checkpoints) = probe::begin(location, &folders, &id, &scope).await?;
     let is_new = checkpoints.is_empty();
-    if options.full {
-        // The interrupted attempt may build on corrupt chunks of earlier backups.
-        let folder = Backup::path(&lease.name, "");
-        checkpoints.retain(|checkpoint| {
-            checkpoint.partition.all_chunks().all(|chunk| chunk.path.starts_with(&folder))
-        });
-    }
-
-    // The progress of an interrupted attempt replaces what the complete backups have.
     let mut bases = latest_partition_backups(folders, options.full);
-    for PartitionCheckpoint { tid, pid, created_index, partition } in checkpoints {
-        let (stored, _) = bases.entry((tid, created_index, pid)).or_default();
-        *stored = partition;
-    }
+    apply_checkpoints(&mut bases, checkpoints, &lease, options.full);
 
     let coordinator = BackupCoordinator {
         client,
-        location,
+        location: &location,
         options,
         level,
         finalized_drops,
@@ -190,15 +165,63 @@ async fn run_backup(
         lease,
     };
     let backup = coordinator.run(bases, &cluster, is_new).await?;
-
-    if backup.of.is_empty()
-        && level >= TABLE_HISTORY_LEVEL
-        && let Some(time) = backup.complete_until()
-    {
-        let last_backup = LastBackup { time, elsewhere: location.is_remote() };
-        last_backup.record(client).await;
-    }
+    coordinator.record_last_backup(&backup).await;
     Ok(backup)
+}
+
+/// The cluster that is backed up.
+struct SourceCluster {
+    name: String,
+    id: String,
+    level: Level,
+}
+
+/// Describes the cluster, and gives it an ID if it has none yet.
+async fn identify_cluster(client: &Client) -> Result<SourceCluster, Error> {
+    let refused = |subject: &str, e: Refusal| Error::Rejected(format!("{subject}: {}", e.text));
+    let name = client.admin().cluster().await.map_err(|e| refused("the cluster", e))?.cluster;
+    let level = source::format_level(client).await?;
+    let id = source::ensure_identity(client)
+        .await
+        .map_err(|e| refused("the identity of the cluster", e))?;
+    Ok(SourceCluster { name, id, level })
+}
+
+/// Lists the folders of the location, without the complete backups that cannot serve as a base.
+async fn list_series(
+    location: &BackupLocation,
+    cluster_id: &str,
+    options: &BackupOptions,
+) -> Result<Vec<BackupFolder>, Error> {
+    let db = options.db.as_deref();
+    let table = options.table.as_deref();
+
+    // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
+    let mut folders = catalog::list(location).await?;
+    folders.retain(|folder| match folder {
+        BackupFolder::Complete(backup) => backup.id == cluster_id && backup.covers(db, table),
+        _ => true,
+    });
+    Ok(folders)
+}
+
+/// Replaces what the complete backups have of each partition with the progress of an interrupted attempt.
+fn apply_checkpoints(
+    bases: &mut PartitionBases,
+    checkpoints: Vec<PartitionCheckpoint>,
+    lease: &BackupLease,
+    full: bool,
+) {
+    let folder = Backup::path(&lease.name, "");
+    for PartitionCheckpoint { tid, pid, created_index, partition } in checkpoints {
+        // A full backup must not build on chunks of earlier backups, which may be corrupt.
+        if full && !partition.all_chunks().all(|chunk| chunk.path.starts_with(&folder)) {
+            continue;
+        }
+
+        let (stored, _) = bases.entry((tid, created_index, pid)).or_default();
+        *stored = partition;
+    }
 }
 
 /// Returns the dropped tables, with their drop times, that `backups` cover up to the drop.
@@ -308,6 +331,17 @@ impl BackupCoordinator<'_> {
             let _ = self.location.delete(&Backup::path(&self.lease.name, TOKEN_FILE)).await;
         }
         outcome
+    }
+
+    /// Records the time of a backup in the cluster, if the backup covers all of it.
+    async fn record_last_backup(&self, backup: &Backup) {
+        if backup.of.is_empty()
+            && self.level >= TABLE_HISTORY_LEVEL
+            && let Some(time) = backup.complete_until()
+        {
+            let last_backup = LastBackup { time, elsewhere: self.location.is_remote() };
+            last_backup.record(self.client).await;
+        }
     }
 
     /// Creates a task for each partition, which builds on its base if the location still has all chunks of that.

@@ -106,7 +106,10 @@ pub fn scope(db: Option<&str>, table: Option<&str>) -> String {
 impl TableBackup {
     /// Returns whether a snapshot of the table has runs.
     pub(crate) fn has_runs(&self) -> bool {
-        self.partitions.iter().flat_map(|p| &p.chunks).any(|chunk| !chunk.runs.is_empty())
+        self.partitions
+            .iter()
+            .flat_map(|partition| &partition.chunks)
+            .any(|chunk| !chunk.runs.is_empty())
     }
 }
 
@@ -129,17 +132,20 @@ impl PartitionBackup {
     #[must_use]
     pub fn required_chunks(&self, until: Option<u64>) -> Option<Vec<BackupChunk>> {
         let is_usable_snapshot =
-            |p: &&BackupChunk| p.rows && until.is_none_or(|until| p.until <= until);
-        let base = self.chunks.iter().filter(is_usable_snapshot).max_by_key(|p| p.last);
-        let mut covered_offset = base.map_or(0, |p| p.last);
+            |chunk: &&BackupChunk| chunk.rows && until.is_none_or(|until| chunk.until <= until);
+        let base = self.chunks.iter().filter(is_usable_snapshot).max_by_key(|chunk| chunk.last);
+        let mut covered_offset = base.map_or(0, |chunk| chunk.last);
         let mut needed: Vec<BackupChunk> = base.cloned().into_iter().collect();
-        for log in self.chunks.iter().filter(|p| !p.rows) {
+
+        // Each log chunk must continue where the chunks so far end.
+        for log in self.chunks.iter().filter(|chunk| !chunk.rows) {
             if log.last <= covered_offset {
                 continue;
             }
             if log.first > covered_offset + 1 {
                 return None;
             }
+
             if let Some(until) = until {
                 if log.until == 0 || (log.since == 0 && log.until > until) {
                     // The first release did not record when entries were written.
@@ -149,29 +155,35 @@ impl PartitionBackup {
                     return Some(needed);
                 }
             }
+
             covered_offset = log.last;
             needed.push(log.clone());
             if until.is_some_and(|until| log.until > until) {
                 return Some(needed);
             }
         }
+
+        // No chunk has reached past the requested time, so the log must be complete up to the partition's last entry.
         (covered_offset == self.last).then_some(needed)
     }
 
     /// Removes the chunks that are only required to restore points in time before `time`.
     pub(crate) fn prune_before(&mut self, time: u64) {
-        let rows = self.chunks.iter().filter(|p| p.rows && p.until <= time);
-        let Some(base) = rows.max_by_key(|p| p.last).cloned() else { return };
-        self.chunks.retain(|p| p.last > base.last || *p == base);
+        let snapshots = self.chunks.iter().filter(|chunk| chunk.rows && chunk.until <= time);
+        let Some(base) = snapshots.max_by_key(|chunk| chunk.last).cloned() else { return };
+        self.chunks.retain(|chunk| chunk.last > base.last || *chunk == base);
     }
 
     /// Returns the earliest point in time that can be restored, which requires an older snapshot or the start of the
     /// log, and a gapless log after it.
     #[must_use]
     pub fn earliest_restorable(&self) -> Option<u64> {
-        let rows = self.chunks.iter().filter(|p| p.rows).map(|p| p.until);
-        let first = if self.required_chunks(Some(0)).is_some() { Some(0) } else { None };
-        first.or_else(|| rows.filter(|until| self.required_chunks(Some(*until)).is_some()).min())
+        if self.required_chunks(Some(0)).is_some() {
+            return Some(0);
+        }
+
+        let snapshot_times = self.chunks.iter().filter(|chunk| chunk.rows).map(|chunk| chunk.until);
+        snapshot_times.filter(|time| self.required_chunks(Some(*time)).is_some()).min()
     }
 }
 
@@ -215,13 +227,14 @@ impl Backup {
     /// # Errors
     /// Fails if the location rejects the write.
     pub async fn write(&self, location: &BackupLocation) -> Result<(), Error> {
-        let failed = |e: serde_json::Error| Error::Rejected(e.to_string());
-        let text = serde_json::to_string(self).map_err(failed)?;
+        let encode_error = |e: serde_json::Error| Error::Rejected(e.to_string());
+        let text = serde_json::to_string(self).map_err(encode_error)?;
         let crc32c = crc32c::crc32c(text.as_bytes());
-        let backup = RawValue::from_string(text).map_err(failed)?;
-        let sealed =
-            serde_json::to_vec(&EnvelopeToWrite { crc32c, backup: &backup }).map_err(failed)?;
-        location.write(&Self::path(&self.name, FILE), sealed).await
+        let backup = RawValue::from_string(text).map_err(encode_error)?;
+
+        let envelope = serde_json::to_vec(&EnvelopeToWrite { crc32c, backup: &backup })
+            .map_err(encode_error)?;
+        location.write(&Self::path(&self.name, FILE), envelope).await
     }
 
     /// Reads the manifest of the backup called `name`.
@@ -232,7 +245,7 @@ impl Backup {
         let path = Self::path(name, FILE);
         let bytes = location.read(&path).await?;
         Self::parse(&bytes)
-            .map_err(|what| Error::Corrupt(format!("{}/{path} {what}", location.url())))
+            .map_err(|reason| Error::Corrupt(format!("{}/{path} {reason}", location.url())))
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
@@ -240,10 +253,13 @@ impl Backup {
         struct Head {
             format: u32,
         }
+
         let ParsedEnvelope { crc32c, backup } = serde_json::from_slice(bytes)?;
         if crc32c::crc32c(backup.get().as_bytes()) != crc32c {
             return Err(ManifestError::ChecksumMismatch);
         }
+
+        // The format is read on its own, because a newer manifest may not parse.
         let head: Head = serde_json::from_str(backup.get())?;
         if head.format > FORMAT {
             return Err(ManifestError::NewerFormat(head.format));
@@ -252,6 +268,7 @@ impl Backup {
         if backup.level > Level::KNOWN {
             return Err(ManifestError::NewerLevel(backup.level));
         }
+
         if let Some(chunk) = backup.chunks().find(|chunk| !chunk.has_valid_path()) {
             return Err(ManifestError::ForeignPath(chunk.path.clone()));
         }
@@ -266,15 +283,15 @@ impl Backup {
 
     /// Returns the tables that were visible to users at the backup time.
     pub fn visible_tables(&self) -> impl Iterator<Item = &TableBackup> {
-        self.tables.iter().filter(|it| match it.table.hidden {
-            Some(Hidden::Dropped(at)) => at > self.time,
+        self.tables.iter().filter(|saved| match saved.table.hidden {
+            Some(Hidden::Dropped(dropped_at)) => dropped_at > self.time,
             hidden => hidden.is_none(),
         })
     }
 
     /// Returns all chunks that the backup depends on, including runs.
     pub fn chunks(&self) -> impl Iterator<Item = &BackupChunk> {
-        self.tables.iter().flat_map(|t| &t.partitions).flat_map(PartitionBackup::all_chunks)
+        self.tables.iter().flat_map(|table| &table.partitions).flat_map(PartitionBackup::all_chunks)
     }
 
     /// Returns whether the scope of the backup includes the given scope.
@@ -286,7 +303,7 @@ impl Backup {
     /// Returns the total compressed size of the chunks.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.chunks().map(|p| p.bytes).sum()
+        self.chunks().map(|chunk| chunk.bytes).sum()
     }
 }
 

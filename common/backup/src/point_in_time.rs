@@ -274,11 +274,6 @@ fn build_plan(
 ) -> Result<RestorePlan, RestoreError> {
     let until = selection.until(&backup);
     let before = earlier.iter().rfind(|other| until.is_some() && selection.is_covered_by(other));
-    // Tables record the history of their definition only from format level 3.
-    let lacks_history = |table: &Table| {
-        let changed = before.is_some_and(|before| before.level < TABLE_HISTORY_LEVEL);
-        until.is_some() && (backup.level < TABLE_HISTORY_LEVEL || (changed && table.created == 0))
-    };
 
     // A table that cannot be restored is an omission. The restore fails for it only if no other table remains.
     let mut tables: Vec<TableBackup> = Vec::new();
@@ -286,62 +281,37 @@ fn build_plan(
     let mut first_error = None;
     for saved in &backup.tables {
         let Some(mut table) = selection.selected_definition(saved, &backup) else { continue };
-        if selection.at.is_some_and(|at| !saved.is_complete_at(at)) {
-            let lag = saved.lag_warning().unwrap_or_default();
-            let error = RestoreError::StandbyLagged { backup: backup.name.clone(), lag };
-            omissions.push(error.to_string());
-            first_error.get_or_insert(error);
-            continue;
-        }
-
-        let chunks = saved.partitions.iter().map(|partition| partition.required_chunks(until));
-        let Some(chunks) = chunks.collect::<Option<Vec<_>>>() else {
-            let error = too_early_error(&backup, saved);
-            omissions.push(error.to_string());
-            first_error.get_or_insert(error);
-            continue;
+        let partitions = match required_partitions(saved, &backup, selection) {
+            Ok(partitions) => partitions,
+            Err(error) => {
+                omissions.push(error.to_string());
+                first_error.get_or_insert(error);
+                continue;
+            }
         };
 
         // Without a history, the earlier backups are the only evidence of the table's definition.
-        if lacks_history(&saved.table) {
+        if until.is_some() && lacks_history(&saved.table, &backup, before) {
             let old = earlier.iter().rev().find_map(|other| find_same_table(other, &saved.table));
-            match old {
-                Some(old) => approximate_definition(&mut table, &old.table),
-                None if chunks.iter().all(Vec::is_empty) => {
-                    if let Some(first) =
-                        first_entry_time(saved).filter(|_| selection.table.is_some())
-                    {
-                        return Err(RestoreError::BeforeFirstRow {
-                            table: saved.table.full_name(),
-                            first,
-                        });
-                    }
-                    let named = |old: &TableBackup| {
-                        (&old.table.db, &old.table.name) == (&table.db, &table.name)
-                    };
-                    if before.is_some_and(|before| before.tables.iter().any(named)) {
-                        // This table replaced a dropped one of the same name, which is reported below.
-                        continue;
-                    }
+            if let Some(old) = old {
+                approximate_definition(&mut table, &old.table);
+            } else if partitions.iter().all(|partition| partition.chunks.is_empty()) {
+                reject_before_first_row(saved, selection)?;
+                if before.is_some_and(|before| has_namesake(&before.tables, &table)) {
+                    // This table replaced a dropped one of the same name, which is reported below.
+                    continue;
                 }
-                None => {}
             }
         }
 
-        let name = |table: &Table| (table.db.clone(), table.name.clone());
-        if tables.iter().any(|other| name(&other.table) == name(&table)) {
+        if has_namesake(&tables, &table) {
             let text = "two tables had this name around that time, and only one is restored";
             omissions.push(format!("{}: {text}", table.full_name()));
             continue;
         }
-
-        let partition = |(partition, chunks): (&PartitionBackup, _)| PartitionBackup {
-            chunks,
-            ..partition.clone()
-        };
-        let partitions = saved.partitions.iter().zip(chunks).map(partition).collect();
         tables.push(TableBackup { table, partitions, complete_until: saved.complete_until });
     }
+
     if tables.is_empty()
         && let Some(error) = first_error
     {
@@ -349,12 +319,68 @@ fn build_plan(
     }
     omissions.extend(dropped_table_omissions(&backup, before, selection));
 
+    let databases = selected_databases(&backup, before, selection);
+    Ok(RestorePlan { backup, until, tables, databases, omissions })
+}
+
+/// Returns the partitions of a table, each with only the chunks that the selected time requires.
+fn required_partitions(
+    saved: &TableBackup,
+    backup: &Backup,
+    selection: &RestoreOptions,
+) -> Result<Vec<PartitionBackup>, RestoreError> {
+    if selection.at.is_some_and(|time| !saved.is_complete_at(time)) {
+        let lag = saved.lag_warning().unwrap_or_default();
+        return Err(RestoreError::StandbyLagged { backup: backup.name.clone(), lag });
+    }
+
+    let until = selection.until(backup);
+    let mut partitions = Vec::new();
+    for partition in &saved.partitions {
+        let chunks =
+            partition.required_chunks(until).ok_or_else(|| too_early_error(backup, saved))?;
+        partitions.push(PartitionBackup { chunks, ..partition.clone() });
+    }
+    Ok(partitions)
+}
+
+/// Returns whether changes to a table's definition between `before` and `backup` may be unrecorded. Tables record them
+/// only from format level 3.
+fn lacks_history(table: &Table, backup: &Backup, before: Option<&Backup>) -> bool {
+    let was_below_level = before.is_some_and(|before| before.level < TABLE_HISTORY_LEVEL);
+    backup.level < TABLE_HISTORY_LEVEL || (was_below_level && table.created == 0)
+}
+
+/// Fails if a table that was empty at the selected time is requested by name, and has later rows.
+fn reject_before_first_row(
+    saved: &TableBackup,
+    selection: &RestoreOptions,
+) -> Result<(), RestoreError> {
+    if selection.table.is_some()
+        && let Some(first) = first_entry_time(saved)
+    {
+        return Err(RestoreError::BeforeFirstRow { table: saved.table.full_name(), first });
+    }
+    Ok(())
+}
+
+/// Returns whether one of `tables` has the same database and name as `table`.
+fn has_namesake(tables: &[TableBackup], table: &Table) -> bool {
+    tables.iter().any(|other| other.table.db == table.db && other.table.name == table.name)
+}
+
+/// Returns the databases of both backups for a cluster-wide restore, and none otherwise.
+fn selected_databases(
+    backup: &Backup,
+    before: Option<&Backup>,
+    selection: &RestoreOptions,
+) -> BTreeSet<String> {
     let mut databases = BTreeSet::new();
     if selection.db.is_none() {
         databases.extend(backup.databases.iter().cloned());
         databases.extend(before.iter().flat_map(|before| before.databases.iter().cloned()));
     }
-    Ok(RestorePlan { backup, until, tables, databases, omissions })
+    databases
 }
 
 /// Describes the dropped tables that `backup` may lack at the selected time. `before` is the preceding backup.
@@ -469,8 +495,9 @@ mod tests {
 
     #[test]
     fn plan_contains_the_tables_that_existed_at_that_time() {
-        let (kept, gone, again) =
-            (table(1, "kept", 1, None), table(2, "gone", 1, None), table(3, "again", 1, None));
+        let kept = table(1, "kept", 1, None);
+        let gone = table(2, "gone", 1, None);
+        let again = table(3, "again", 1, None);
         let first = of("a", 100, vec![kept.clone(), gone, again]);
         let second = of(
             "b",

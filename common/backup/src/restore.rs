@@ -132,28 +132,71 @@ async fn run_restore(
             summary.report_lag(saved);
         }
     }
-
-    // Indexes that were still backfilling are added again once the rows are restored.
-    let mut unfilled = Vec::new();
-    for saved in &mut tables {
-        apply_overrides(&mut saved.table, options);
-        let indexes = take_unfilled_indexes(&mut saved.table);
-        let Table { db, name, .. } = &saved.table;
-        unfilled.extend(indexes.into_iter().map(|index| (db.clone(), name.clone(), index)));
-    }
+    let unfilled = prepare_definitions(&mut tables, options);
 
     // Check what can be checked before anything is created.
     let is_new = check_names_available(client, &tables).await?;
     summary.notes.extend(zones::lower_options(client, &mut tables).await?);
     let level = source::format_level(client).await?;
-    tables.iter().try_for_each(|saved| check_level(saved, backup.level, level))?;
+    for saved in &tables {
+        check_level(saved, backup.level, level)?;
+    }
 
+    summary.tables = create_and_load(client, location, tables, until, level, progress).await?;
+
+    // The tables are visible now, so later failures are only reported.
+    restore_databases(client, &databases, &mut summary.omissions).await;
+    defaults::restore(client, &backup, options, &mut summary).await;
+    add_unfilled_indexes(client, unfilled, &mut summary.omissions).await;
+
+    // Settings and users belong to the cluster, so only a cluster-wide restore includes them.
+    if options.db.is_none() {
+        restore_settings(client, &backup, options, &mut summary.notes).await;
+        if level >= TABLE_HISTORY_LEVEL {
+            summary.notes.extend(users::restore_users(client, location, &backup, is_new).await);
+        } else {
+            summary.notes.push("users are restored from format level 3 on".into());
+        }
+    }
+    Ok(summary)
+}
+
+/// An index that was still backfilling at the restored time. It is added again once the rows are restored.
+struct UnfilledIndex {
+    db: String,
+    table: String,
+    index: Index,
+}
+
+/// Applies the options to the table definitions, and takes out their unfilled indexes.
+fn prepare_definitions(tables: &mut [TableBackup], options: &RestoreOptions) -> Vec<UnfilledIndex> {
+    let mut unfilled = Vec::new();
+    for TableBackup { table, .. } in tables {
+        apply_overrides(table, options);
+        for index in take_unfilled_indexes(table) {
+            unfilled.push(UnfilledIndex { db: table.db.clone(), table: table.name.clone(), index });
+        }
+    }
+    unfilled
+}
+
+/// Creates the tables, loads their rows and makes them visible, or removes them again. Returns their names.
+async fn create_and_load(
+    client: &Client,
+    location: &BackupLocation,
+    tables: Vec<TableBackup>,
+    until: Option<u64>,
+    level: Level,
+    progress: &(dyn Fn(BackupProgress) + Sync),
+) -> Result<Vec<TableName>, Error> {
     let created_dbs = create_dbs_in_advance(client, &tables, level).await?;
+
     let mut restoring = Vec::new();
     let loading = async {
         for saved in tables {
             restoring.push(create_hidden_table(client, saved).await?);
         }
+
         let replicas = restoring.iter().flat_map(|restored| &restored.replicas).map(Vec::len).sum();
         let coordinator = RestoreCoordinator {
             client,
@@ -172,36 +215,35 @@ async fn run_restore(
         return Err(e);
     }
 
-    // The tables are visible now, so later failures are only reported.
-    summary.tables = restoring
-        .iter()
-        .map(|restored| TableName {
-            db: restored.table.db.clone(),
-            name: restored.table.name.clone(),
-        })
-        .collect();
-    for db in databases {
-        if let Err(e) = create_db(client, &db).await {
-            summary.omissions.push(e.to_string());
-        }
-    }
-    defaults::restore(client, &backup, options, &mut summary).await;
-    for (db, table, index) in unfilled {
-        if let Err(e) = add_index(client, &db, &table, &index).await {
-            let text = format!("index {} of {table} is not added again: {}", index.name, e.text);
-            summary.omissions.push(text);
-        }
-    }
+    let name = |RestoringTable { table, .. }| TableName { db: table.db, name: table.name };
+    Ok(restoring.into_iter().map(name).collect())
+}
 
-    if options.db.is_none() {
-        restore_settings(client, &backup, options, &mut summary.notes).await;
-        if level >= TABLE_HISTORY_LEVEL {
-            summary.notes.extend(users::restore_users(client, location, &backup, is_new).await);
-        } else {
-            summary.notes.push("users are restored from format level 3 on".into());
+/// Creates the databases that are still missing, and reports failures in `omissions`.
+async fn restore_databases(
+    client: &Client,
+    databases: &BTreeSet<String>,
+    omissions: &mut Vec<String>,
+) {
+    for db in databases {
+        if let Err(e) = create_db(client, db).await {
+            omissions.push(e.to_string());
         }
     }
-    Ok(summary)
+}
+
+/// Adds the indexes to the restored tables, and reports failures in `omissions`.
+async fn add_unfilled_indexes(
+    client: &Client,
+    indexes: Vec<UnfilledIndex>,
+    omissions: &mut Vec<String>,
+) {
+    for UnfilledIndex { db, table, index } in indexes {
+        if let Err(e) = add_index(client, &db, &table, &index).await {
+            omissions
+                .push(format!("index {} of {table} is not added again: {}", index.name, e.text));
+        }
+    }
 }
 
 /// Lists the backups in the location, and plans the restore from them.

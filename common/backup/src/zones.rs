@@ -25,17 +25,22 @@ pub(crate) async fn lower_options(
     client: &Client,
     tables: &mut [TableBackup],
 ) -> Result<Vec<String>, Error> {
-    let zoned = tables.iter().map(|it| &it.table).filter(|t| uses_zones(t));
-    let Some(wanted) = zoned.map(|t| t.options.min_insync_zones.min(t.replica_num)).max() else {
+    let zoned_tables = tables.iter().map(|saved| &saved.table).filter(|table| uses_zones(table));
+    let Some(required_zones) =
+        zoned_tables.map(|table| table.options.min_insync_zones.min(table.replica_num)).max()
+    else {
         return Ok(Vec::new());
     };
-    let since = Instant::now();
+
+    // A cluster that has just started may not have registered all of its tablets yet.
+    let started_at = Instant::now();
     let mut zones = available_zones(client).await?;
-    while zones < Some(wanted) && since.elapsed() < STARTUP_TIMEOUT {
+    while zones < Some(required_zones) && started_at.elapsed() < STARTUP_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         zones = available_zones(client).await?;
     }
-    Ok(tables.iter_mut().flat_map(|it| lower(&mut it.table, zones)).collect())
+
+    Ok(tables.iter_mut().flat_map(|saved| lower(&mut saved.table, zones)).collect())
 }
 
 fn uses_zones(table: &Table) -> bool {
@@ -70,7 +75,9 @@ fn lower(table: &mut Table, zones: Option<u32>) -> Vec<String> {
         }
         Some(_) => (table.replica_num, format!("its replica count is {}", table.replica_num)),
     };
-    let (name, options) = (table.full_name(), &mut table.options);
+
+    let name = table.full_name();
+    let options = &mut table.options;
     let mut notes = Vec::new();
     if options.min_insync_zones > limit {
         let saved = std::mem::replace(&mut options.min_insync_zones, limit);
@@ -78,6 +85,7 @@ fn lower(table: &mut Table, zones: Option<u32>) -> Vec<String> {
             "table {name} has min_insync_zones={limit} instead of {saved}, because {reason}: raise it later with stela table set"
         ));
     }
+
     if zones.is_none() && !options.leader_zone.is_none() {
         let saved = std::mem::replace(&mut options.leader_zone, Zone::NONE);
         notes.push(format!(

@@ -1,7 +1,8 @@
 //! A backup location: a directory, or a prefix in an object store bucket.
 //!
-//! * `settings` reads the store's configuration from the environment, `connector` applies timeouts that suit slow
-//!   networks, `upload` implements multipart uploads, and `cause` classifies the store's errors.
+//! * [`settings`] and [`azure`] read the store's configuration from the environment.
+//! * [`connector`] applies timeouts that suit slow networks, and [`upload`] implements multipart uploads.
+//! * [`cause`] classifies the store's errors.
 //!
 //! **Invariant**: an outage of a few minutes delays operations on the location, but has no other effect.
 
@@ -130,97 +131,42 @@ impl BackupLocation {
     /// # Errors
     /// Fails if the URL or a setting is invalid.
     pub fn open(url: &str, settings: Settings) -> Result<Self, Error> {
-        let invalid = |reason: &dyn fmt::Display| {
-            Error::Location(cause::sanitize(&format!("{url} cannot be used: {reason}"), &settings))
-        };
         let parsed = parse(url)?;
         let (scheme, prefix) = scheme(&parsed)?;
-        // Keep the retries of `object_store` short. Our own retry loop signs each attempt afresh.
-        let retry = RetryConfig {
-            max_retries: 2,
-            retry_timeout: Duration::from_secs(5),
-            ..RetryConfig::default()
-        };
-        let client = ClientOptions::new()
-            .with_connect_timeout(Duration::from_secs(5))
-            .with_timeout_disabled();
-        settings.validate().map_err(|e| invalid(&e))?;
-        let roots = settings.root_certificates().map_err(|e| invalid(&e))?;
-        let client = roots.into_iter().fold(client, ClientOptions::with_root_certificate);
+        let opener = StoreOpener { url, settings: &settings };
+        let client = opener.client_options()?;
+
         // Google's responses do not show whether a bucket keeps deleted objects, and it does so by default.
         let keeps_versions =
             Arc::new(AtomicBool::new(scheme == ObjectStoreScheme::GoogleCloudStorage));
-        macro_rules! bucket {
-            ($builder:ident, $key:ident, $($defaults:expr),*) => {{
-                let builder = $builder::new()
-                    .with_client_options(client)
-                    .with_retry(retry)
-                    .with_http_connector(connector::StoreConnector { keeps_versions: keeps_versions.clone() })
-                    .with_url(url);
-                $(let builder = builder.with_config($defaults, "true");)*
-                let with = |builder: $builder, (name, value): (&String, &String)| {
-                    match $key::from_str(name) {
-                        Ok(key) => builder.with_config(key, value),
-                        Err(_) => builder,
-                    }
-                };
-                let builder = settings.0.iter().fold(builder, with);
-                let store = Arc::new(builder.build().map_err(|e| invalid(&e))?);
-                (store.clone() as Arc<dyn ObjectStore>, Backend::Bucket(store))
-            }};
-        }
-        let (store, at) = match scheme {
-            ObjectStoreScheme::AmazonS3 => {
-                // Not every store can delete several files with one request.
-                bucket!(AmazonS3Builder, AmazonS3ConfigKey, AmazonS3ConfigKey::DisableBulkDelete)
-            }
-            ObjectStoreScheme::GoogleCloudStorage => {
-                bucket!(GoogleCloudStorageBuilder, GoogleConfigKey,)
-            }
-            ObjectStoreScheme::MicrosoftAzure => bucket!(MicrosoftAzureBuilder, AzureConfigKey,),
-            ObjectStoreScheme::Local => {
-                let dir = parsed.to_file_path().map_err(|()| invalid(&"it is not a path"))?;
-                if !dir.is_dir() {
-                    let text = format!(
-                        "{} is not a directory here: check its name; a backup location must exist, and be mounted at every server",
-                        dir.display()
-                    );
-                    return Err(Error::Location(text));
-                }
-                // A new file is private until it is shared with the directory's group.
-                rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-                let files = LocalFileSystem::new_with_prefix(&dir).map_err(|e| invalid(&e))?;
-                let store = Arc::new(files.with_fsync(true)) as Arc<dyn ObjectStore>;
-                (store, Backend::Directory(dir))
-            }
-            _ => {
-                let text =
-                    "it must be a directory, or a URL that starts with s3://, gs:// or az://";
-                return Err(invalid(&text));
-            }
+        let (store, backend) = match scheme {
+            ObjectStoreScheme::Local => opener.open_directory(&parsed)?,
+            _ => opener.open_bucket(&scheme, client, &keeps_versions)?,
         };
-        let prefix = if matches!(at, Backend::Directory(_)) { Path::default() } else { prefix };
-        let tell = |reason: &str| {
+
+        // The store of a directory is already rooted at its path.
+        let prefix =
+            if matches!(backend, Backend::Directory(_)) { Path::default() } else { prefix };
+        let report_outage = |reason: &str| {
             tracing::warn!(why = reason, "the backup location is unavailable; retrying")
         };
-        let answered = Arc::default();
         Ok(Self {
             store,
-            backend: at,
+            backend,
             prefix,
             url: url.into(),
             settings,
-            has_responded: answered,
+            has_responded: Arc::default(),
             keeps_versions,
-            report_outage: tell,
+            report_outage,
         })
     }
 
     /// Records whether the location has responded to another server. If so, it is known to exist and gets the longer
     /// outage timeout.
     #[must_use]
-    pub fn with_known_reachable(self, answered: bool) -> Self {
-        self.has_responded.fetch_or(answered, Ordering::Relaxed);
+    pub fn with_known_reachable(self, has_responded: bool) -> Self {
+        self.has_responded.fetch_or(has_responded, Ordering::Relaxed);
         self
     }
 
@@ -233,6 +179,7 @@ impl BackupLocation {
         if scheme != ObjectStoreScheme::AmazonS3 || self.settings.0.contains_key(SETTING) {
             return None;
         }
+
         let mut settings = self.settings.clone();
         settings.0.insert(SETTING.into(), "sha256".into());
         let location = Self::open(&self.url, settings).ok()?;
@@ -254,8 +201,8 @@ impl BackupLocation {
     pub fn is_remote(&self) -> bool {
         match &self.backend {
             Backend::Bucket(_) => true,
-            Backend::Directory(dir) => rustix::fs::statfs(dir).is_ok_and(|found| {
-                REMOTE_FILE_SYSTEMS.contains(&(found.f_type.cast_unsigned() & 0xffff_ffff))
+            Backend::Directory(dir) => rustix::fs::statfs(dir).is_ok_and(|stats| {
+                REMOTE_FILE_SYSTEMS.contains(&(stats.f_type.cast_unsigned() & 0xffff_ffff))
             }),
         }
     }
@@ -302,24 +249,28 @@ impl BackupLocation {
         let mut outage_start = None;
         let mut last_report = None;
         let mut backoff = RETRY_BACKOFF;
+
         loop {
             let error = match request().await {
-                Ok(answer) => {
+                Ok(response) => {
                     self.has_responded.store(true, Ordering::Relaxed);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(error) => self.error(name, &error),
             };
-            let since = *outage_start.get_or_insert_with(Instant::now);
+
+            // A location that has never responded may have a wrong address, so it gets less time.
+            let started_at = *outage_start.get_or_insert_with(Instant::now);
             let timeout = if self.has_responded.load(Ordering::Relaxed) {
                 OUTAGE_TIMEOUT
             } else {
                 FIRST_CONTACT_TIMEOUT
             };
             let pause = backoff.next_delay();
-            if !matches!(error, Error::Unavailable(_)) || since.elapsed() + pause > timeout {
+            if !matches!(error, Error::Unavailable(_)) || started_at.elapsed() + pause > timeout {
                 return Err(error);
             }
+
             if last_report
                 .is_none_or(|last_report: Instant| last_report.elapsed() > OUTAGE_REPORT_INTERVAL)
             {
@@ -335,16 +286,18 @@ impl BackupLocation {
     }
 
     pub(crate) fn error(&self, name: &str, error: &object_store::Error) -> Error {
-        let at = |what: &str| format!("{}/{name}{what}", self.url);
+        let message = |suffix: &str| format!("{}/{name}{suffix}", self.url);
         match error {
-            object_store::Error::NotFound { .. } => Error::Missing(at(" is not there")),
-            error if is_permission_denied(error) => Error::Location(at(PERMISSION_DENIED_HINT)),
+            object_store::Error::NotFound { .. } => Error::Missing(message(" is not there")),
+            error if is_permission_denied(error) => {
+                Error::Location(message(PERMISSION_DENIED_HINT))
+            }
             error => {
-                let cause::Cause { text, is_retryable: passes, store_responded: answers } =
+                let cause::Cause { text, is_retryable, store_responded } =
                     cause::classify(error, &self.settings);
-                self.has_responded.fetch_or(answers, Ordering::Relaxed);
-                let kind = if passes { Error::Unavailable } else { Error::Location };
-                kind(at(&format!(": {text}")))
+                self.has_responded.fetch_or(store_responded, Ordering::Relaxed);
+                let kind = if is_retryable { Error::Unavailable } else { Error::Location };
+                kind(message(&format!(": {text}")))
             }
         }
     }
@@ -373,7 +326,8 @@ impl BackupLocation {
     /// # Errors
     /// Fails if the location rejects the write or is full.
     pub async fn write(&self, name: &str, bytes: impl Into<Bytes>) -> Result<(), Error> {
-        let (path, bytes) = (self.path(name), bytes.into());
+        let path = self.path(name);
+        let bytes = bytes.into();
         self.with_retries(name, || self.store.put(&path, bytes.clone().into())).await?;
         self.share_with_group(name);
         Ok(())
@@ -384,14 +338,16 @@ impl BackupLocation {
     pub(crate) fn share_with_group(&self, name: &str) {
         let Backend::Directory(location) = &self.backend else { return };
         let group = fs::mode(location).unwrap_or(0) & 0o070;
-        let mut at = location.clone();
+
+        // The folders that lead to the file must be accessible too.
+        let mut path = location.clone();
         for part in name.split('/') {
-            at.push(part);
-            fs::share_owner(&at, location);
-            match fs::mode(&at) {
-                Some(mode) if at.is_dir() => fs::set_mode(&at, mode & 0o7000 | 0o700 | group),
-                Some(_) if PRIVATE_FILES.contains(&part) => fs::set_mode(&at, 0o600),
-                Some(_) => fs::set_mode(&at, 0o600 | group & 0o060),
+            path.push(part);
+            fs::share_owner(&path, location);
+            match fs::mode(&path) {
+                Some(mode) if path.is_dir() => fs::set_mode(&path, mode & 0o7000 | 0o700 | group),
+                Some(_) if PRIVATE_FILES.contains(&part) => fs::set_mode(&path, 0o600),
+                Some(_) => fs::set_mode(&path, 0o600 | group & 0o060),
                 None => {}
             }
         }
@@ -421,10 +377,10 @@ impl BackupLocation {
     /// # Errors
     /// Fails if the location rejects the request or is unreachable.
     pub async fn folders(&self) -> Result<Vec<String>, Error> {
-        let prefix = Some(&self.prefix).filter(|p| !p.as_ref().is_empty());
-        let listed = self.with_retries("", || self.store.list_with_delimiter(prefix)).await?;
+        let prefix = Some(&self.prefix).filter(|prefix| !prefix.as_ref().is_empty());
+        let listing = self.with_retries("", || self.store.list_with_delimiter(prefix)).await?;
         let name = |path: &Path| path.filename().map(str::to_owned);
-        Ok(listed.common_prefixes.iter().filter_map(name).collect())
+        Ok(listing.common_prefixes.iter().filter_map(name).collect())
     }
 
     /// Lists the files in a folder, with their paths and metadata.
@@ -436,6 +392,7 @@ impl BackupLocation {
         let files = self
             .with_retries(folder, || self.store.list(Some(&path)).try_collect::<Vec<_>>())
             .await?;
+
         let named = files.into_iter().map(|meta| {
             let name = meta.location.filename().unwrap_or_default();
             (format!("{folder}/{name}"), meta)
@@ -459,6 +416,100 @@ impl BackupLocation {
     }
 }
 
+/// Creates the object store behind a location.
+struct StoreOpener<'a> {
+    url: &'a str,
+    settings: &'a Settings,
+}
+
+impl StoreOpener<'_> {
+    /// Validates the settings, and returns the options of the HTTP client.
+    fn client_options(&self) -> Result<ClientOptions, Error> {
+        self.settings.validate().map_err(|e| self.error(&e))?;
+        let roots = self.settings.root_certificates().map_err(|e| self.error(&e))?;
+
+        let client = ClientOptions::new()
+            .with_connect_timeout(Duration::from_secs(5))
+            .with_timeout_disabled();
+        Ok(roots.into_iter().fold(client, ClientOptions::with_root_certificate))
+    }
+
+    /// Opens a directory, which must exist.
+    fn open_directory(&self, url: &Url) -> Result<(Arc<dyn ObjectStore>, Backend), Error> {
+        let dir = url.to_file_path().map_err(|()| self.error(&"it is not a path"))?;
+        if !dir.is_dir() {
+            let text = format!(
+                "{} is not a directory here: check its name; a backup location must exist, and be mounted at every server",
+                dir.display()
+            );
+            return Err(Error::Location(text));
+        }
+
+        // A new file is private until it is shared with the directory's group.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+        let files = LocalFileSystem::new_with_prefix(&dir).map_err(|e| self.error(&e))?;
+        Ok((Arc::new(files.with_fsync(true)), Backend::Directory(dir)))
+    }
+
+    /// Opens a bucket, whose responses update `keeps_versions`.
+    fn open_bucket(
+        &self,
+        scheme: &ObjectStoreScheme,
+        client: ClientOptions,
+        keeps_versions: &Arc<AtomicBool>,
+    ) -> Result<(Arc<dyn ObjectStore>, Backend), Error> {
+        // Keep the retries of `object_store` short. Our own retry loop signs each attempt afresh.
+        let retry = RetryConfig {
+            max_retries: 2,
+            retry_timeout: Duration::from_secs(5),
+            ..RetryConfig::default()
+        };
+        let connector = connector::StoreConnector { keeps_versions: keeps_versions.clone() };
+
+        // The builders have the same methods, but share no trait.
+        macro_rules! bucket {
+            ($builder:ident, $key:ident, $($defaults:expr),*) => {{
+                let mut builder = $builder::new()
+                    .with_client_options(client)
+                    .with_retry(retry)
+                    .with_http_connector(connector)
+                    .with_url(self.url);
+                $(builder = builder.with_config($defaults, "true");)*
+                for (name, value) in &self.settings.0 {
+                    if let Ok(key) = $key::from_str(name) {
+                        builder = builder.with_config(key, value);
+                    }
+                }
+
+                let store = Arc::new(builder.build().map_err(|e| self.error(&e))?);
+                Ok((store.clone() as Arc<dyn ObjectStore>, Backend::Bucket(store)))
+            }};
+        }
+
+        match scheme {
+            ObjectStoreScheme::AmazonS3 => {
+                // Not every store can delete several files with one request.
+                bucket!(AmazonS3Builder, AmazonS3ConfigKey, AmazonS3ConfigKey::DisableBulkDelete)
+            }
+            ObjectStoreScheme::GoogleCloudStorage => {
+                bucket!(GoogleCloudStorageBuilder, GoogleConfigKey,)
+            }
+            ObjectStoreScheme::MicrosoftAzure => bucket!(MicrosoftAzureBuilder, AzureConfigKey,),
+            _ => {
+                let text =
+                    "it must be a directory, or a URL that starts with s3://, gs:// or az://";
+                Err(self.error(&text))
+            }
+        }
+    }
+
+    /// Returns the error for an unusable location, without credentials.
+    fn error(&self, reason: &dyn fmt::Display) -> Error {
+        let text = format!("{} cannot be used: {reason}", self.url);
+        Error::Location(cause::sanitize(&text, self.settings))
+    }
+}
+
 /// Returns whether the error was caused by a file system permission error.
 fn is_permission_denied(error: &object_store::Error) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(error);
@@ -479,6 +530,7 @@ fn parse(url: &str) -> Result<Url, Error> {
         return parsed
             .map_err(|()| Error::Location(format!("{url} is not the path of a directory")));
     }
+
     let parsed = Url::parse(url).map_err(|_| {
         Error::Location(format!(
             "{url} is neither an absolute path nor a URL such as s3://bucket/folder"
