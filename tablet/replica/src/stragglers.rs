@@ -45,13 +45,21 @@ struct FollowerLag {
     incarnation: Incarnation,
     /// When the last permit on the open connection arrived.
     granted_at: Option<Duration>,
-    /// An entry that another follower has acknowledged and this one lacks, and the time when that was noticed.
-    awaited: Option<(PartitionKey, Offset, Duration)>,
+    awaited: Option<AwaitedEntry>,
     is_straggling: bool,
     /// The count of recent lapses, as of the last one.
     lapses: u32,
     /// The last time at which the follower was straggling.
     straggled_at: Duration,
+}
+
+/// An entry that another follower has acknowledged and this one lacks.
+#[derive(Clone, Copy, Debug)]
+struct AwaitedEntry {
+    key: PartitionKey,
+    offset: Offset,
+    /// The time at which the lag was noticed.
+    since: Duration,
 }
 
 impl Stragglers {
@@ -98,39 +106,41 @@ impl Stragglers {
     /// each follower.
     pub(crate) fn await_entry(&mut self, tablet: TabletId, key: PartitionKey, offset: Offset) {
         if let Some(follower) = self.followers.get_mut(&tablet) {
-            follower.awaited.get_or_insert((key, offset, self.clock));
+            follower.awaited.get_or_insert(AwaitedEntry { key, offset, since: self.clock });
         }
     }
 
     /// Stops timing the entries for which writes no longer wait.
     pub fn retain_awaited(&mut self, is_awaited: impl Fn(TabletId, PartitionKey, Offset) -> bool) {
         for (tablet, follower) in &mut self.followers {
-            follower.awaited.take_if(|(key, offset, _)| !is_awaited(*tablet, *key, *offset));
+            follower.awaited.take_if(|entry| !is_awaited(*tablet, entry.key, entry.offset));
         }
     }
 
-    /// Advances the clock. Ticks are due at intervals of `every`. Returns the followers that have started to straggle.
+    /// Advances the clock by at most one tick `interval`. Returns the followers that have started to straggle.
     pub fn tick(
         &mut self,
         now: Millis,
-        every: Duration,
+        interval: Duration,
         latencies: &FollowerLatencies,
         timing: &Timing,
     ) -> Vec<TabletId> {
-        self.clock += now.since(self.last_tick).min(every);
+        self.clock += now.since(self.last_tick).min(interval);
         self.last_tick = now;
 
         let clock = self.clock;
         let lag = timing.straggler_lag();
         let latest_grant = self.followers.values().filter_map(|follower| follower.granted_at).max();
+
         let mut lapsed = Vec::new();
         for (tablet, follower) in &mut self.followers {
+            // A late permit counts only if another follower has granted one meanwhile.
             let owes_permit = follower.granted_at.is_some_and(|granted_at| {
                 clock >= granted_at + timing.permit_interval() + lag
                     && latest_grant >= Some(granted_at + lag)
             });
             let max_delay = lag + latencies.round_trip(*tablet);
-            let owes_entry = follower.awaited.is_some_and(|(.., since)| clock >= since + max_delay);
+            let owes_entry = follower.awaited.is_some_and(|entry| clock >= entry.since + max_delay);
 
             let was_straggling =
                 std::mem::replace(&mut follower.is_straggling, owes_permit || owes_entry);
@@ -169,12 +179,13 @@ impl Stragglers {
 
 impl FollowerLag {
     fn count_lapse(&mut self, clock: Duration, timing: &Timing) {
-        let quiet = clock - self.straggled_at;
+        let quiet_time = clock - self.straggled_at;
         let decay_period = timing.backoff_unit() * DECAY_PERIODS;
-        let forgotten =
-            u32::try_from(quiet.as_millis() / decay_period.as_millis().max(1)).unwrap_or(u32::MAX);
+        let decayed_lapses =
+            u32::try_from(quiet_time.as_millis() / decay_period.as_millis().max(1))
+                .unwrap_or(u32::MAX);
 
-        self.lapses = (self.lapses.saturating_sub(forgotten) + 1).min(MAX_LAPSES);
+        self.lapses = (self.lapses.saturating_sub(decayed_lapses) + 1).min(MAX_LAPSES);
     }
 
     fn is_in_backoff(&self, clock: Duration, timing: &Timing) -> bool {

@@ -66,7 +66,7 @@ impl Health {
     /// Returns the reason why the replica is corrupt or diverged, and therefore neither serves reads nor leads.
     #[must_use]
     pub fn quarantine(&self) -> Option<&str> {
-        self.corruption().or(self.divergence.as_ref().map(|diverged| diverged.reason.as_str()))
+        self.corruption().or(self.divergence.as_ref().map(|divergence| divergence.reason.as_str()))
     }
 
     /// Marks the replica as corrupt.
@@ -88,26 +88,26 @@ impl Health {
     /// Marks the replica as permanently diverged, because its data belongs to another table. Returns `false` if it
     /// already was.
     pub fn mark_permanently_diverged(&mut self, reason: &str) -> bool {
-        let before = self.divergence.replace(Divergence { reason: reason.into(), epoch: None });
-        before.is_none_or(|diverged| diverged.epoch.is_some())
+        let previous = self.divergence.replace(Divergence { reason: reason.into(), epoch: None });
+        previous.is_none_or(|divergence| divergence.epoch.is_some())
     }
 
     /// Clears a temporary divergence when a new epoch starts, because the new leader's log may match.
     pub fn clear_divergence(&mut self) {
-        self.divergence.take_if(|diverged| diverged.epoch.is_some());
+        self.divergence.take_if(|divergence| divergence.epoch.is_some());
     }
 
     /// Returns whether the replica is intact, and diverged because its leader lacks entries that are committed here.
     #[must_use]
     pub fn has_more_than_leader(&self) -> bool {
         self.is_intact()
-            && self.divergence.as_ref().is_some_and(|diverged| diverged.epoch.is_some())
+            && self.divergence.as_ref().is_some_and(|divergence| divergence.epoch.is_some())
     }
 
     /// Returns the last epoch in which the replica is diverged.
     #[must_use]
     pub fn diverged_until(&self) -> Option<Epoch> {
-        self.divergence.as_ref().map(|diverged| diverged.epoch.unwrap_or(Epoch(u64::MAX)))
+        self.divergence.as_ref().map(|divergence| divergence.epoch.unwrap_or(Epoch(u64::MAX)))
     }
 
     /// Returns whether the core is stopped.
@@ -132,7 +132,7 @@ impl Health {
     /// Stores a view that arrives during a suspension.
     pub fn defer_view(&mut self, view: View) {
         if let Some(suspended) = &mut self.suspended
-            && suspended.view.as_ref().is_none_or(|v| v.version <= view.version)
+            && suspended.view.as_ref().is_none_or(|deferred| deferred.version <= view.version)
         {
             suspended.view = Some(view);
         }
@@ -141,7 +141,7 @@ impl Health {
     /// Returns whether the suspension has expired.
     #[must_use]
     pub fn may_resume(&self, now: Millis) -> bool {
-        self.suspended.as_ref().is_some_and(|s| s.until <= now)
+        self.suspended.as_ref().is_some_and(|suspended| suspended.until <= now)
     }
 
     /// Clears the suspension, and returns the latest view.
