@@ -18,16 +18,18 @@ use super::{Gateway, TablePath, body, rows};
 
 fn openmldb_response(result: Result) -> Response {
     match result {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(Failure { refusal, stored }) => {
             let mut body =
                 Map::from_iter([("code".into(), json!(-1)), ("msg".into(), json!(refusal.text))]);
+
             // These fields are Stela's additions. OpenMLDB's clients ignore them.
             body.insert("reason".into(), json!(refusal.code as i32));
             if let Some(stored) = stored {
-                let none = (stored == Stored::Nothing).then_some(0);
-                body.insert("stored".into(), json!(none));
+                let stored_rows = (stored == Stored::Nothing).then_some(0);
+                body.insert("stored".into(), json!(stored_rows));
             }
+
             let is_limited = refusal.code == stela_client::Code::RateLimited;
             let status = if is_limited { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
             with_retry_after(response(status, &body), &refusal)
@@ -63,6 +65,7 @@ pub(super) async fn tables(
         let client = gateway.regular.client().await?;
         check_db(&gateway, &name.db).await?;
         let tables = client.tables(&name.db).await?;
+
         // The listing for a database also includes tables that belong to no database.
         let visible = tables.iter().map(|table| &table.definition);
         let visible = visible.filter(|table| may_read(caller.as_deref(), &table.db));
@@ -94,9 +97,9 @@ fn not_found(refusal: Refusal) -> Failure {
 }
 
 async fn check_db(gateway: &Gateway, db: &str) -> Result<()> {
-    let known =
-        db.is_empty() || gateway.regular.client().await?.databases().await?.iter().any(|d| d == db);
-    if known { Ok(()) } else { Err(openmldb_error("DB not found")) }
+    let exists = db.is_empty()
+        || gateway.regular.client().await?.databases().await?.iter().any(|name| name == db);
+    if exists { Ok(()) } else { Err(openmldb_error("DB not found")) }
 }
 
 /// `PUT /dbs/{db}/tables/{table}` with `{"value": [[..]]}`, where a row has one value per column. OpenMLDB accepts one
@@ -113,11 +116,15 @@ pub(super) async fn put(
     struct Put {
         value: Vec<Value>,
     }
+
     let upstream = gateway.upstream(lane);
     let put = async || {
         upstream.table(&name).await.map_err(Failure::nothing_stored)?;
         body::read(request, async |bytes| {
-            let (bytes, headers, disconnected) = (&bytes, &headers, &disconnected);
+            // The closure may run more than once, so its futures capture references.
+            let bytes = &bytes;
+            let headers = &headers;
+            let disconnected = &disconnected;
             let put = |table: Arc<_>| async move {
                 let Put { value } = body::parse_value(bytes)?;
                 if value.is_empty() || !value.iter().all(Value::is_array) {
@@ -133,7 +140,7 @@ pub(super) async fn put(
 }
 
 fn describe_table(table: &Table) -> Value {
-    let first = table.first_columns().min(table.columns.len());
+    let initial_count = table.first_columns().min(table.columns.len());
     let columns = |columns: &[Column]| columns.iter().map(describe_column).collect::<Value>();
     let mut description = json!({
         "name": table.name,
@@ -142,13 +149,14 @@ fn describe_table(table: &Table) -> Value {
         "partition_num": table.partition_num,
         "replica_num": table.replica_num,
         "compress_type": "nocompress",
-        "column_desc": columns(&table.columns[..first]),
-        "column_key": table.live_indexes().map(|(_, i)| describe_index(i)).collect::<Value>(),
-        "added_column_desc": columns(&table.columns[first..]),
+        "column_desc": columns(&table.columns[..initial_count]),
+        "column_key": table.live_indexes().map(|(_, index)| describe_index(index)).collect::<Value>(),
+        "added_column_desc": columns(&table.columns[initial_count..]),
         "db": table.db,
         "partition_key": [],
         "schema_versions": [],
     });
+
     // OpenMLDB's API server has no such fields, and its clients ignore them.
     for option in TableOption::ALL {
         let value = option.value(&table.options);
@@ -183,10 +191,12 @@ fn describe_index(index: &Index) -> Value {
     let ttl = json!({ "ttl_type": kind, "abs_ttl": index.ttl.abs, "lat_ttl": index.ttl.lat });
     let mut description =
         json!({ "index_name": index.name, "col_name": index.columns, "flag": 0, "ttl": ttl });
-    if let (Some(description), Some(ts)) = (description.as_object_mut(), &index.ts) {
-        description.insert("ts_name".into(), json!(ts));
-        description
-            .extend(index.time_unit.map(|unit| ("time_unit".into(), json!(unit.to_string()))));
+
+    if let Some(ts) = &index.ts {
+        description["ts_name"] = json!(ts);
+        if let Some(unit) = index.time_unit {
+            description["time_unit"] = json!(unit.to_string());
+        }
     }
     description
 }
