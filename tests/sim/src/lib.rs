@@ -1,68 +1,14 @@
-//! A deterministic simulation of replication and failover. It runs the servers' production decision logic under a
-//! single seeded scheduler.
+//! Deterministic simulations, which run the servers' production decision logic under injected faults.
 //!
-//! The production code under test is [`State::apply_with`](stela_meta_state::state::State::apply_with), the
-//! controller's [`VolatileState`](stela_meta::control::volatile_state::VolatileState) with its planner, and the
-//! tablet's replication logic in [`stela_replica`] and [`stela_shard`]. Everything around that code is simulated:
-//! * the rows and the log of each tablet
-//! * disks that lose unsynced data in a power cut
-//! * connections that break and lose messages
-//! * clocks that drift
-//! * a metadata group whose proposals are delayed, lost, duplicated or never answered
-//! * a failure detector that suspects live tablets
+//! * [`replication`] checks replication and failover within a cluster.
+//! * [`placement`] checks where the controller puts replicas and leaders.
+//! * [`sites`] checks replication between clusters.
 //!
-//! The [`oracle`] checks the safety invariants after every step. At the end of a run all faults stop, and the cluster
-//! must recover within a bounded time. In some profiles one tablet first stays down or cut off, and the liveness oracle
-//! checks that the others make the partitions writable without it.
-//!
-//! Each tablet runs on its own machine. The code identifies both by the index of the machine, called `node`, and
-//! numbers the successive processes on a machine by `generation`.
-//!
-//! Faults are injected at random times, and at the protocol points where they do the most harm (see [`profile`]).
-//! [`coverage`] counts what a batch of seeds has exercised, because a passing batch with too little coverage proves
-//! nothing. The simulation must also detect every deliberate rule violation listed in [`mistake`].
-//!
-//! A seed and a profile fully determine a run. `stela-tests sim --seed N --trace` replays a run and prints each step.
-//!
-//! The module [`placement`] is a separate simulation, which checks where the controller puts replicas and leaders.
-//! The module [`sites`] simulates replication between clusters.
+//! The simulations share only the seeded random number generator. Reordering its draws changes what every seed does.
 
-mod client;
-mod clock;
-mod commands;
-mod context;
-mod controller;
-pub mod coverage;
-mod crash;
-mod directives;
-mod disk;
-mod fault;
-mod inject;
-mod links;
-pub mod liveness;
-pub mod mistake;
-mod nameserver;
-mod operator;
-pub mod oracle;
 pub mod placement;
-mod planning;
-mod point;
-mod procedures;
-pub mod profile;
 mod random;
-mod register;
-mod registry;
-pub mod report;
-mod retention;
-pub mod run;
-mod serve;
-mod shell;
+pub mod replication;
 pub mod sites;
-mod stale_disks;
-mod streams;
-mod tablet;
-#[cfg(test)]
-mod tests;
-mod timing;
-mod wire;
-mod world;
+
+pub use self::replication::{mistake, profile, report, run};

@@ -12,7 +12,7 @@ use super::clock::MS;
 use super::context::{Context, Event};
 use super::disk::WriteId;
 use super::fault::Fault;
-use super::random::Random;
+use crate::random::Random;
 
 /// The longest pause between two requests of a reader, in milliseconds.
 const MAX_READER_PAUSE_MS: u64 = 40;

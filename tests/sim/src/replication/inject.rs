@@ -4,8 +4,8 @@ use super::clock::MS;
 use super::context::{Event, NAMESERVER, trace};
 use super::fault::{Fault, FaultEnd, Role};
 use super::point::Point;
-use super::random::Random;
 use super::world::World;
+use crate::random::Random;
 
 impl World {
     /// Injects a random fault, and schedules the next one.

@@ -24,9 +24,9 @@ use super::nameserver::{ControllerMessage, MetaEvent};
 use super::oracle::{Oracle, ZonedWrite};
 use super::point::{Point, SeededTrigger};
 use super::profile::Profile;
-use super::random::Random;
 use super::timing::Timeouts;
 use super::wire::{Delivery, Frame, Link};
+use crate::random::Random;
 
 /// The pseudo node index that represents the nameservers in network routes.
 pub const NAMESERVER: usize = usize::MAX;

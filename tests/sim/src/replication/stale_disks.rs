@@ -127,8 +127,8 @@ impl SyncedPositions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::Context;
-    use crate::{profile, tablet};
+    use crate::replication::context::Context;
+    use crate::replication::{profile, tablet};
 
     #[test]
     fn snapshot_is_stale_once_a_later_position_is_recorded() {

@@ -4,7 +4,7 @@
 
 use stela_common::clock::Millis;
 
-use super::random::Random;
+use crate::random::Random;
 
 /// A point in simulated time, in microseconds since the start of the run.
 pub type SimTime = u64;

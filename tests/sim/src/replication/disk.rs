@@ -14,7 +14,7 @@ use stela_replica::epochs::Epochs;
 use stela_replica::message::Stored;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-use super::random::Random;
+use crate::random::Random;
 
 /// Identifies a client's write by session and sequence number, so that retries can be deduplicated (R32). The id also
 /// serves as the written value.

@@ -3,7 +3,7 @@
 
 use super::clock::MS;
 use super::fault::{Fault, named};
-use super::random::Random;
+use crate::random::Random;
 
 named! {
     /// A point in the protocol at which a fault can be triggered.
