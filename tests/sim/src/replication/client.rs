@@ -91,17 +91,16 @@ pub struct Client {
 impl Client {
     /// Creates a client whose home partition is `key`.
     pub fn new(index: usize, is_writer: bool, key: PartitionKey) -> Self {
-        let (last, seen) = (BTreeMap::new(), BTreeMap::new());
         Self {
             index,
             is_writer,
             home: key,
             key,
-            last_writes: last,
+            last_writes: BTreeMap::new(),
             in_flight: None,
             attempt: 0,
             target: 0,
-            seen,
+            seen: BTreeMap::new(),
         }
     }
 
@@ -111,6 +110,7 @@ impl Client {
             // The table was dropped, so the request is abandoned.
             return self.finish_request(context);
         }
+
         match event {
             ClientEvent::NextRequest if self.in_flight.is_none() => {
                 self.key = self.home;
@@ -118,23 +118,8 @@ impl Client {
                     self.key =
                         context.random.pick(&context.live_partitions).copied().unwrap_or(self.home);
                 }
-                let follower_read = context.random.chance(if self.is_writer { 100 } else { 350 });
-                self.in_flight = Some(if follower_read {
-                    ClientOp::FollowerRead(self.seen.get(&self.key).copied().unwrap_or_default())
-                } else if self.is_writer {
-                    let new_session = || WriteId { session: context.next_id(), seq: 0 };
-                    let id = self.last_writes.entry(self.key).or_insert_with(new_session);
-                    id.seq += 1;
-                    let id = *id;
-                    let level = match context.random.below(1000) {
-                        0..80 => Some(Ack::Leader),
-                        80..160 => Some(Ack::All),
-                        _ => None,
-                    };
-                    ClientOp::Put(id, level)
-                } else {
-                    ClientOp::Get
-                });
+
+                self.in_flight = Some(self.choose_op(context));
                 self.send(context);
             }
             ClientEvent::Redirect(attempt)
@@ -150,6 +135,28 @@ impl Client {
         }
     }
 
+    /// Chooses the next operation on the current partition.
+    fn choose_op(&mut self, context: &mut Context) -> ClientOp {
+        let is_follower_read = context.random.chance(if self.is_writer { 100 } else { 350 });
+        if is_follower_read {
+            return ClientOp::FollowerRead(self.seen.get(&self.key).copied().unwrap_or_default());
+        }
+        if !self.is_writer {
+            return ClientOp::Get;
+        }
+
+        let new_session = || WriteId { session: context.next_id(), seq: 0 };
+        let id = self.last_writes.entry(self.key).or_insert_with(new_session);
+        id.seq += 1;
+
+        let level = match context.random.below(1000) {
+            0..80 => Some(Ack::Leader),
+            80..160 => Some(Ack::All),
+            _ => None,
+        };
+        ClientOp::Put(*id, level)
+    }
+
     /// Sends one write to the home partition, which all in-sync replicas must acknowledge.
     pub fn start_write(&mut self, context: &mut Context) {
         let id = WriteId { session: context.next_id(), seq: 1 };
@@ -160,11 +167,14 @@ impl Client {
     fn send(&mut self, context: &mut Context) {
         let Some(op) = self.in_flight else { return };
         self.attempt += 1;
+
+        // Readers also try tablets at random, so that they reach leaders that have been replaced.
         let random_target = matches!(op, ClientOp::FollowerRead(_))
             || (!self.is_writer && context.random.chance(400));
         if random_target {
             self.target = context.random.index(context.profile.tablets);
         }
+
         let request = Request { client: self.index, attempt: self.attempt, key: self.key, op };
         let target = self.target;
         if !context.hits_message(Fault::LoseRequest, target, self.key) {
@@ -175,6 +185,8 @@ impl Client {
             let delay = context.random.between(MS, 1500 * MS);
             context.schedule_after(delay, Event::ClientRequest(target, request));
         }
+
+        // The timer is never canceled. It has no effect if the attempt has ended by then.
         let timeout_ms = if self.is_writer { context.random.between(100, 800) } else { 1200 };
         context.schedule_after(
             timeout_ms * MS,
@@ -185,10 +197,11 @@ impl Client {
     /// Handles a tablet's reply.
     pub fn handle_reply(&mut self, reply: Reply, context: &mut Context) {
         let request = reply.request;
+        let answers_write = |id| matches!(request.op, ClientOp::Put(write_id, _) if write_id == id);
+
         match (self.in_flight, reply.outcome) {
             // A late reply to an earlier attempt also completes the write.
-            (Some(ClientOp::Put(id, _)), Outcome::Done(position)) if matches!(request.op, ClientOp::Put(write_id, _) if write_id == id) =>
-            {
+            (Some(ClientOp::Put(id, _)), Outcome::Done(position)) if answers_write(id) => {
                 self.observe_position(request.key, position);
                 self.finish_request(context)
             }

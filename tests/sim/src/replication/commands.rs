@@ -21,6 +21,7 @@ impl Nameserver {
             return self.elect_unclean(tablet_id_of(node), context);
         }
         let Some(order) = self.build_command(fault, tablet_id_of(node), context) else { return };
+
         let allowed_with_failover = matches!(
             fault,
             Fault::AddReplica
@@ -30,12 +31,14 @@ impl Nameserver {
                 | Fault::RecoverData
         );
         let disable_failover = !allowed_with_failover || context.random.chance(300);
+
         let mut commands = Vec::new();
         if disable_failover && self.state.auto_failover() {
             commands.push(auto_failover(false));
             let duration_ms = context.random.between(200, 3000);
             context.schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FailoverDisabled));
         }
+
         commands.push(Command::Order(order));
         self.propose(commands, ProposalOrigin::Operator, 0, context);
     }
@@ -51,21 +54,23 @@ impl Nameserver {
         let endpoint = self.state.endpoint(tablet);
         let key = self.partition_for(fault, tablet, context)?;
         let partition = self.state.partitions.get(&key)?;
-        let (table, pid) = (TableRef::Id(key.tid), key.pid.0);
+        let table = TableRef::Id(key.tid);
+        let pid = key.pid.0;
         let pids = vec![pid];
         let random = &mut context.random;
         let concurrency = u32::from(random.chance(300));
+
         Some(match fault {
             Fault::AddReplica => Order::AddReplica { table, pids, endpoint },
             Fault::DelReplica => Order::DelReplica { table, pids, endpoint },
             Fault::Migrate => {
-                let free: Vec<_> = self
+                let targets: Vec<_> = self
                     .state
                     .tablets
                     .keys()
-                    .filter(|t| partition.replica(**t).is_none())
+                    .filter(|id| partition.replica(**id).is_none())
                     .collect();
-                let to = self.state.endpoint(**random.pick(&free)?);
+                let to = self.state.endpoint(**random.pick(&targets)?);
                 Order::Migrate { from: endpoint, table, pids, to }
             }
             Fault::ChangeLeader => {
@@ -101,7 +106,7 @@ impl Nameserver {
             }
             Fault::RecoverData => self.start_job_command(JobKind::RecoverData, &[]),
             Fault::ScaleIn => {
-                let leaving = self.state.tablets.values().any(|t| t.leaving);
+                let leaving = self.state.tablets.values().any(|registered| registered.leaving);
                 if leaving && random.chance(600) {
                     self.start_job_command(JobKind::ScaleOut, &[])
                 } else {
@@ -110,8 +115,8 @@ impl Nameserver {
             }
             Fault::Upgrade => {
                 let mut jobs = self.state.jobs.values().rev();
-                let before = jobs.find(|job| job.kind == JobKind::PreUpgrade);
-                match before.filter(|_| random.chance(500)) {
+                let pre_upgrade = jobs.find(|job| job.kind == JobKind::PreUpgrade);
+                match pre_upgrade.filter(|_| random.chance(500)) {
                     Some(job) => self.start_job_command(JobKind::PostUpgrade, &job.tablets),
                     None => self.start_job_command(JobKind::PreUpgrade, &[tablet]),
                 }
@@ -121,7 +126,7 @@ impl Nameserver {
     }
 
     fn start_job_command(&self, kind: JobKind, tablets: &[TabletId]) -> Order {
-        let endpoints = tablets.iter().map(|t| self.state.endpoint(*t)).collect();
+        let endpoints = tablets.iter().map(|id| self.state.endpoint(*id)).collect();
         Order::StartJob { kind, endpoints, allow_single_replica: true }
     }
 
@@ -139,10 +144,14 @@ impl Nameserver {
             }
             _ => partition.replica(tablet).is_some(),
         };
-        let all = &self.state.partitions;
-        let candidates: Vec<_> =
-            all.iter().filter(|(_, p)| applies(p)).map(|(key, _)| *key).collect();
-        let any = || all.keys().next().copied();
-        context.random.pick(&candidates).copied().or_else(any)
+
+        let partitions = &self.state.partitions;
+        let candidates: Vec<_> = partitions
+            .iter()
+            .filter(|(_, partition)| applies(partition))
+            .map(|(key, _)| *key)
+            .collect();
+        let first_key = || partitions.keys().next().copied();
+        context.random.pick(&candidates).copied().or_else(first_key)
     }
 }

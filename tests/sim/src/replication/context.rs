@@ -22,7 +22,7 @@ use super::coverage::Coverage;
 use super::fault::{Fault, FaultEnd, Role};
 use super::nameserver::{ControllerMessage, MetaEvent};
 use super::oracle::{Oracle, ZonedWrite};
-use super::point::{Point, SeededTrigger};
+use super::point::{Point, SeededTrigger, TriggeredFault};
 use super::profile::Profile;
 use super::timing::Timeouts;
 use super::wire::{Delivery, Frame, Link};
@@ -116,14 +116,14 @@ pub enum Event {
 }
 
 struct Scheduled {
-    at: SimTime,
+    time: SimTime,
     sequence: u64,
     event: Event,
 }
 
 impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
-        (self.at, self.sequence) == (other.at, other.sequence)
+        (self.time, self.sequence) == (other.time, other.sequence)
     }
 }
 
@@ -137,7 +137,7 @@ impl PartialOrd for Scheduled {
 
 impl Ord for Scheduled {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.sequence).cmp(&(other.at, other.sequence))
+        (self.time, self.sequence).cmp(&(other.time, other.sequence))
     }
 }
 
@@ -186,6 +186,7 @@ impl Context {
         let mut random = Random::new(seed);
         let seeded_triggers =
             (0..profile.seeded_triggers).map(|_| SeededTrigger::random(&mut random)).collect();
+
         Self {
             now: 0,
             queue: BinaryHeap::new(),
@@ -219,7 +220,7 @@ impl Context {
     pub fn schedule_at(&mut self, time: SimTime, event: Event) {
         self.last_sequence += 1;
         self.queue.push(Reverse(Scheduled {
-            at: time.max(self.now),
+            time: time.max(self.now),
             sequence: self.last_sequence,
             event,
         }));
@@ -228,12 +229,13 @@ impl Context {
     /// Pops the next event and advances the time to it. If no event is scheduled by `until`, advances the time to
     /// `until` and returns `None`.
     pub fn next_event(&mut self, until: SimTime) -> Option<Event> {
-        if self.queue.peek().is_none_or(|Reverse(next)| next.at > until) {
+        if self.queue.peek().is_none_or(|Reverse(next)| next.time > until) {
             self.now = until;
             return None;
         }
+
         let Reverse(next) = self.queue.pop()?;
-        self.now = next.at;
+        self.now = next.time;
         Some(next.event)
     }
 
@@ -269,13 +271,15 @@ impl Context {
             return;
         }
         self.coverage.record_point(point);
+
         for trigger in self.profile.triggers {
             let fired = trigger.try_fire(point, tablet, self.profile.tablets, &mut self.random);
-            if let Some((fault, victim, delay)) = fired {
+            if let Some(TriggeredFault { fault, victim, delay }) = fired {
                 let exact_point = (victim == tablet && delay == 0).then_some(point);
                 self.schedule_after(delay, Event::InjectFault(fault, victim, exact_point));
             }
         }
+
         for index in 0..self.seeded_triggers.len() {
             if let Some(fault) = self.seeded_triggers[index].on_visit(point) {
                 self.schedule_after(0, Event::InjectFault(fault, tablet, Some(point)));
@@ -287,7 +291,11 @@ impl Context {
     /// hit.
     pub fn hits_message(&mut self, fault: Fault, node: usize, key: PartitionKey) -> bool {
         let hit = !self.healed
-            && self.profile.triggers.iter().any(|a| a.hits_message(fault, &mut self.random));
+            && self
+                .profile
+                .triggers
+                .iter()
+                .any(|trigger| trigger.hits_message(fault, &mut self.random));
         if hit && let Some(role) = self.roles.get(&(node, key)) {
             self.coverage.record_fault(fault, *role);
         }
@@ -331,9 +339,9 @@ impl Context {
     /// Sends a frame from a leader to its follower. The frame is dropped if the connection is broken.
     pub fn send_to_follower(&mut self, conn: Conn, Frame { message, records }: Frame) {
         let message = Frame { message: round_trip(&message), records };
-        let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
+        let ends = self.links.get(&conn).map(|link| [link.leader.0, link.follower.0]);
         let arrives = self.now + self.latency_between(ends.unwrap_or_default());
-        if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
+        if let Some(link) = self.links.get_mut(&conn).filter(|link| !link.broken) {
             let arrival = link.to_follower.send(arrives, Delivery::Message(message));
             self.schedule_at(arrival, Event::DeliverToFollower(conn));
         }
@@ -342,9 +350,9 @@ impl Context {
     /// Sends a message from a follower to its leader. The message is dropped if the connection is broken.
     pub fn send_to_leader(&mut self, conn: Conn, message: pb::ToLeader) {
         let message = round_trip(&message);
-        let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
+        let ends = self.links.get(&conn).map(|link| [link.leader.0, link.follower.0]);
         let arrives = self.now + self.latency_between(ends.unwrap_or_default());
-        if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
+        if let Some(link) = self.links.get_mut(&conn).filter(|link| !link.broken) {
             let arrival = link.to_leader.send(arrives, Delivery::Message(message));
             self.schedule_at(arrival, Event::DeliverToLeader(conn));
         }
@@ -353,29 +361,34 @@ impl Context {
     /// Breaks a connection. If `lossy` is set, a random suffix of the in-flight messages is lost in each direction.
     /// Each end detects the failure after its own random delay.
     pub fn break_link(&mut self, conn: Conn, lossy: bool) {
-        let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) else { return };
+        let Some(link) = self.links.get_mut(&conn).filter(|link| !link.broken) else { return };
         link.broken = true;
         link.blocked_since = [None, None];
+
         if lossy {
-            let (down, up) = (link.to_follower.len(), link.to_leader.len());
-            link.to_follower.drop_after(self.random.index(down + 1));
-            link.to_leader.drop_after(self.random.index(up + 1));
+            link.to_follower.drop_after(self.random.index(link.to_follower.len() + 1));
+            link.to_leader.drop_after(self.random.index(link.to_leader.len() + 1));
         }
+
+        // An end that notices the failure late has a half-open connection until then.
         let half_open = self.profile.half_open_per_mille;
         let healed = self.healed;
-        let late = |random: &mut Random| {
-            let late = random.chance(half_open) && !healed;
-            if late { random.between(MS, 1500 * MS) } else { random.between(10, 20 * MS) }
+        let detection_delay = |random: &mut Random| {
+            let is_late = random.chance(half_open) && !healed;
+            if is_late { random.between(MS, 1500 * MS) } else { random.between(10, 20 * MS) }
         };
-        let (down, up) = (late(&mut self.random), late(&mut self.random));
+        let follower_delay = detection_delay(&mut self.random);
+        let leader_delay = detection_delay(&mut self.random);
+
         // In-flight messages may also arrive late, as they would after TCP retransmissions.
         if self.random.chance(half_open) && !healed {
-            link.to_follower.delay(self.random.below(down));
-            link.to_leader.delay(self.random.below(up));
+            link.to_follower.delay(self.random.below(follower_delay));
+            link.to_leader.delay(self.random.below(leader_delay));
         }
-        let down = link.to_follower.send(self.now + down, Delivery::End);
-        let up = link.to_leader.send(self.now + up, Delivery::End);
-        self.schedule_at(down, Event::DeliverToFollower(conn));
-        self.schedule_at(up, Event::DeliverToLeader(conn));
+
+        let follower_end = link.to_follower.send(self.now + follower_delay, Delivery::End);
+        let leader_end = link.to_leader.send(self.now + leader_delay, Delivery::End);
+        self.schedule_at(follower_end, Event::DeliverToFollower(conn));
+        self.schedule_at(leader_end, Event::DeliverToLeader(conn));
     }
 }

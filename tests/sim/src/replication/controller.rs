@@ -29,15 +29,18 @@ impl Nameserver {
         if !std::mem::replace(&mut self.up, false) {
             return;
         }
+
         trace!(context, "meta: the leading nameserver fails");
         self.planner_proposal = None;
         self.delayed_elections.clear();
         self.positions.discard_reports();
         self.pending.retain(|_, _| context.random.chance(500));
-        let sessions: Vec<u64> = self.streams.keys().copied().collect();
-        for stream_id in sessions {
+
+        let stream_ids: Vec<u64> = self.streams.keys().copied().collect();
+        for stream_id in stream_ids {
             self.close_stream(stream_id, context);
         }
+
         let delay = context.random.between(20 * MS, 1200 * MS);
         context.schedule_after(delay, Event::Meta(MetaEvent::TakeOver));
     }
@@ -47,6 +50,7 @@ impl Nameserver {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         stream.open = false;
         self.volatile.detector.on_stream_closed(tablet_id_of(stream.tablet.0), StreamId(stream_id));
+
         if context.random.chance(700) {
             let delay = context.latency();
             context.schedule_after(
@@ -62,7 +66,9 @@ impl Nameserver {
 
     /// Closes all heartbeat streams of a tablet without notifying the tablet.
     pub fn drop_streams_silently(&mut self, node: usize) {
-        for (stream_id, stream) in self.streams.iter_mut().filter(|(_, s)| s.tablet.0 == node) {
+        for (stream_id, stream) in
+            self.streams.iter_mut().filter(|(_, stream)| stream.tablet.0 == node)
+        {
             stream.open = false;
             self.volatile.detector.on_stream_closed(tablet_id_of(node), StreamId(*stream_id));
         }
@@ -84,23 +90,28 @@ impl Nameserver {
         if context.is_blocked(node, NAMESERVER) {
             return context.schedule_after(10 * MS, Event::Meta(MetaEvent::Heartbeat(stream_id)));
         }
+
         let Some((heartbeat, synced)) = stream.to_controller.pop_arrived(context.now) else {
             return;
         };
         if !stream.open {
             return;
         }
-        let (id, now) = (StreamId(stream_id), self.clock.at(context.now));
-        let first = stream.tracker.is_none();
-        if first {
+
+        // The first heartbeat determines from which Raft index on the tablet needs updates.
+        let id = StreamId(stream_id);
+        let now = self.clock.at(context.now);
+        let is_first = stream.tracker.is_none();
+        if is_first {
             stream.tracker = Some(updates::UpdateTracker::new(
                 tablet_id_of(node),
                 heartbeat.known_index,
                 Level::KNOWN,
             ));
         }
+
         let opened =
-            if first { self.volatile.open(&self.state, id, &heartbeat, now) } else { Ok(()) };
+            if is_first { self.volatile.open(&self.state, id, &heartbeat, now) } else { Ok(()) };
         if opened
             .and_then(|()| self.volatile.handle_heartbeat(&self.state, id, &heartbeat, now))
             .is_err()
@@ -108,12 +119,14 @@ impl Nameserver {
             // Another incarnation has registered in the meantime.
             return self.close_stream(stream_id, context);
         }
+
         let incarnation = Incarnation(heartbeat.incarnation);
         self.positions.report(incarnation, synced, context.now);
-        if first {
+        if is_first {
             // A tablet must receive the decisions that concern it before its first lease.
             self.send_update(stream_id, None, context);
         }
+
         if heartbeat.ask_lease {
             let read_latency = context.random.between(MS / 2, 4 * MS);
             context.schedule_after(
@@ -142,8 +155,9 @@ impl Nameserver {
         if !self.up {
             return;
         }
-        let sessions: Vec<u64> = self.streams.keys().copied().collect();
-        for stream_id in sessions {
+
+        let stream_ids: Vec<u64> = self.streams.keys().copied().collect();
+        for stream_id in stream_ids {
             if let Some(updates) =
                 self.take_updates(stream_id).filter(|updates| !updates.is_empty())
             {
@@ -167,57 +181,76 @@ impl Nameserver {
     /// Takes the changes that the tablet has not been sent yet. Returns `None` if the stream is closed or has not
     /// delivered a heartbeat yet.
     fn take_updates(&mut self, stream_id: u64) -> Option<TabletUpdate> {
-        let stream = self.streams.get_mut(&stream_id).filter(|s| s.open)?;
+        let stream = self.streams.get_mut(&stream_id).filter(|stream| stream.open)?;
         let tracker = stream.tracker.as_mut()?;
-        let news = tracker.next_update(&self.state, self.changes.since(tracker.upto()));
-        assert!(!news.more, "the updates of a simulated cluster must fit into one message");
-        Some(news)
+        let update = tracker.next_update(&self.state, self.changes.since(tracker.upto()));
+        assert!(!update.more, "the updates of a simulated cluster must fit into one message");
+        Some(update)
     }
 
     fn send(
         &mut self,
         stream_id: u64,
-        news: TabletUpdate,
+        update: TabletUpdate,
         lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
         let now = self.local_time(context);
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let (node, tablet) = (stream.tablet.0, stream.tablet_id());
-        if !news.is_empty() {
-            self.volatile.detector.on_update_sent(tablet, stream.incarnation, news.index, now);
+        let node = stream.tablet.0;
+        let tablet = stream.tablet_id();
+        if !update.is_empty() {
+            self.volatile.detector.on_update_sent(tablet, stream.incarnation, update.index, now);
         }
-        let tables = news.tables.iter().map(|table| {
+
+        // The update is decoded here, because the simulated stream carries typed messages.
+        let tables = update.tables.iter().map(|table| {
             let table = Table::try_from(table).expect("a definition that a tablet can read");
             (table.tid, table.options)
         });
-        let views = news.views.iter().filter_map(|view| {
+        let views = update.views.iter().filter_map(|view| {
             let view =
                 View::try_from(view.partition.as_ref()?).expect("a view that a tablet can read");
             Some((self.state.tables.get(&view.key.tid)?.options, view))
         });
-        let addresses = news.tablets.iter();
-        let addresses =
-            addresses.map(|t| (node_of(TabletId(t.id)), Incarnation(t.incarnation))).collect();
+        let addresses = update.tablets.iter();
+        let addresses = addresses
+            .map(|peer| (node_of(TabletId(peer.id)), Incarnation(peer.incarnation)))
+            .collect();
         let drains = self.volatile.drains_of(tablet).into_iter();
-        let drains = drains
-            .map(|d| (PartitionKey::new(d.tid, d.pid), Epoch(d.epoch), u64::from(d.deadline_ms)));
-        let removals =
-            news.drops.iter().filter_map(|d| Some((PartitionKey::new(d.tid, d.pid?), d.removal)));
+        let drains = drains.map(|drain| {
+            (
+                PartitionKey::new(drain.tid, drain.pid),
+                Epoch(drain.epoch),
+                u64::from(drain.deadline_ms),
+            )
+        });
+        let removals = update.drops.iter().filter_map(|deletion| {
+            Some((PartitionKey::new(deletion.tid, deletion.pid?), deletion.removal))
+        });
+
         let message = ControllerMessage {
             controller: self.controller_epoch,
-            index: news.index,
+            index: update.index,
             tables: tables.collect(),
             views: views.collect(),
-            drops: news.drops.iter().filter(|d| d.pid.is_none()).map(|d| TableId(d.tid)).collect(),
+            drops: update
+                .drops
+                .iter()
+                .filter(|deletion| deletion.pid.is_none())
+                .map(|deletion| TableId(deletion.tid))
+                .collect(),
             removals: removals.collect(),
             addresses,
             lease,
             drains: drains.collect(),
         };
+
+        // `Fault::OldView` delivers this message again later.
         if !message.views.is_empty() {
             self.last_messages.insert(node, (stream.tablet.1, message.clone()));
         }
+
         let arrives = context.now + context.latency();
         let arrives = stream.to_tablet.send(arrives, message);
         context.schedule_at(arrives, Event::DeliverToTablet(stream_id));
@@ -232,6 +265,7 @@ impl Nameserver {
     ) {
         let now = self.local_time(context);
         let Some(stream) = self.streams.remove(&stream_id) else { return };
+
         let tablet = tablet_id_of(stream.tablet.0);
         if self.volatile.detector.on_stream_closed(tablet, StreamId(stream_id)) && port_closed {
             // The tablet's port is closed or belongs to another incarnation, which starts an election immediately

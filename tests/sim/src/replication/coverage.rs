@@ -89,7 +89,7 @@ impl Coverage {
 
     /// Returns how often a fault hit, summed over all roles.
     fn hits(&self, fault: Fault) -> u64 {
-        Role::ALL.iter().map(|r| self.faults.get(&(fault, *r)).copied().unwrap_or(0)).sum()
+        Role::ALL.iter().map(|role| self.faults.get(&(fault, *role)).copied().unwrap_or(0)).sum()
     }
 
     /// Returns the number of kills and power cuts. Each is counted once per replica on the affected tablet.
@@ -99,12 +99,16 @@ impl Coverage {
 
     /// Describes the fault and role combinations, the crash points and the outcomes of writes that were never covered.
     pub fn missing(&self) -> Vec<String> {
-        let all = Fault::ALL.iter().flat_map(|f| Role::ALL.iter().map(|r| (*f, *r)));
-        let uncovered = all.filter(|(f, r)| {
-            f.applies_to(*r) && is_required_in_batch(*f) && !self.faults.contains_key(&(*f, *r))
+        let combinations =
+            Fault::ALL.iter().flat_map(|fault| Role::ALL.iter().map(|role| (*fault, *role)));
+        let uncovered = combinations.filter(|(fault, role)| {
+            fault.applies_to(*role)
+                && is_required_in_batch(*fault)
+                && !self.faults.contains_key(&(*fault, *role))
         });
         let uncovered = uncovered.map(|(fault, role)| format!("{fault} of a {role}"));
-        let points = Point::ALL.iter().filter(|p| self.crashed[**p as usize] == 0);
+        let points = Point::ALL.iter().filter(|point| self.crashed[**point as usize] == 0);
+
         let outcomes = [
             (self.zoned_acknowledgements, "an acknowledgement in several zones"),
             (self.zone_rejections, "a rejection for too few zones"),
@@ -113,8 +117,9 @@ impl Coverage {
         ];
         let outcomes =
             outcomes.into_iter().filter(|(times, _)| *times == 0).map(|(_, name)| name.into());
+
         uncovered
-            .chain(points.map(|p| format!("a crash at: {}", p.name())))
+            .chain(points.map(|point| format!("a crash at: {}", point.name())))
             .chain(outcomes)
             .collect()
     }
@@ -128,6 +133,7 @@ impl Coverage {
             self.points[*point as usize] += other.points[*point as usize];
             self.crashed[*point as usize] += other.crashed[*point as usize];
         }
+
         self.steps += other.steps;
         self.acknowledged += other.acknowledged;
         self.leader_changes += other.leader_changes;
@@ -150,6 +156,7 @@ impl fmt::Display for Coverage {
         for role in Role::ALL {
             write!(f, "{role:>11}")?;
         }
+
         for fault in Fault::ALL {
             write!(f, "\n{fault:<25}")?;
             for role in Role::ALL {
@@ -160,11 +167,14 @@ impl fmt::Display for Coverage {
                 }
             }
         }
+
         write!(f, "\n{:<28}{:>11}{:>11}", "point", "passed", "crashes")?;
         for point in Point::ALL {
-            let (passed, crashed) = (self.points[*point as usize], self.crashed[*point as usize]);
+            let passed = self.points[*point as usize];
+            let crashed = self.crashed[*point as usize];
             write!(f, "\n{:<28}{passed:>11}{crashed:>11}", point.name())?;
         }
+
         write!(
             f,
             "\n{} divergent entries truncated; {} unsynced records lost, {} behind them void; {} acknowledged writes \

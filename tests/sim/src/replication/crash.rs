@@ -18,28 +18,35 @@ impl World {
         let machine = &mut self.machines[node];
         let generation = machine.generation;
         let Some(process) = machine.process.take() else { return };
+
+        // A sync that is in progress may still reach the disk.
         if let Some(to) = process.syncing
             && self.context.random.chance(500)
         {
             machine.disk.sync(to);
         }
+
         let links: Vec<_> = self
             .context
             .links
             .iter()
-            .filter(|(_, l)| l.leader == (node, generation) || l.follower == (node, generation))
+            .filter(|(_, link)| {
+                link.leader == (node, generation) || link.follower == (node, generation)
+            })
             .map(|(conn, _)| *conn)
             .collect();
         for conn in links {
             let lossy = self.context.random.chance(700);
             self.context.break_link(conn, lossy);
         }
+
         if let Some(stream_id) = process.heartbeat_stream {
             let noticed = machine_up || self.context.random.chance(300);
             let delay = if noticed { self.context.random.between(MS, 60 * MS) } else { 3_000 * MS };
             self.context
                 .schedule_after(delay, Event::Meta(MetaEvent::StreamEnded(stream_id, noticed)));
         }
+
         machine.start_scheduled = true;
         let max_downtime_ms = self.context.profile.downtime_ms;
         let downtime_ms =
@@ -51,15 +58,17 @@ impl World {
     /// Kills the process and drops unsynced records from its disk.
     pub(super) fn power_cut(&mut self, node: usize) {
         self.kill(node, false);
+
         let machine = &mut self.machines[node];
         if machine.process.is_none() {
             let loss = machine.disk.power_cut(&mut self.context.random);
             trace!(self.context, "{node} loses {} unsynced records", loss.lost);
             self.context.coverage.lost_records += loss.lost;
             self.context.coverage.records_after_gap += loss.after_gap;
+
             machine.boot += 1;
             machine.clean = false;
-            if self.nameserver.state.partitions.values().any(|p| p.may_lose_tail) {
+            if self.nameserver.state.partitions.values().any(|partition| partition.may_lose_tail) {
                 self.mark_data_lost(node);
             }
         }
@@ -80,9 +89,12 @@ impl World {
         self.kill(node, false);
         let registered = self.registered_incarnation(node);
         let machine = &mut self.machines[node];
+
+        // The check of `min_insync_zones` still counts the writes that this disk has confirmed.
         if !self.context.profile.zones.is_empty() {
             machine.destroyed_disks.push(machine.disk.snapshot());
         }
+
         match fault {
             Fault::Wipe => machine.wipe(&mut self.context),
             Fault::RollBack => machine.roll_back(registered),
@@ -121,9 +133,15 @@ impl World {
         if machine.process.is_none() || machine.lost_data {
             return;
         }
-        let keys: Vec<_> =
-            machine.process.iter().flat_map(|p| p.shard.partitions.keys()).copied().collect();
+
+        let keys: Vec<_> = machine
+            .process
+            .iter()
+            .flat_map(|process| process.shard.partitions.keys())
+            .copied()
+            .collect();
         let Some(key) = self.context.random.pick(&keys).copied() else { return };
+
         trace!(self.context, "{node}: the log of {key} is found to be corrupt");
         machine.disk.mark_corrupt(key);
         machine.found_corrupt.insert(key);
@@ -134,9 +152,9 @@ impl World {
     /// time, the nameservers would treat it as a new tablet.
     pub(super) fn has_registered_identity(&self, node: usize) -> bool {
         let machine = &self.machines[node];
-        self.nameserver.state.tablets.get(&tablet_id_of(node)).is_some_and(|t| {
-            t.endpoint == machine.endpoint
-                && t.dir_uuid == format!("directory{}", machine.directory.id)
+        self.nameserver.state.tablets.get(&tablet_id_of(node)).is_some_and(|tablet| {
+            tablet.endpoint == machine.endpoint
+                && tablet.dir_uuid == format!("directory{}", machine.directory.id)
         })
     }
 
@@ -145,10 +163,12 @@ impl World {
     pub(super) fn register_clone(&mut self, node: usize) {
         let Some(original) = self.registration(node) else { return };
         self.kill(node, true);
+
         let incarnation = Incarnation(self.context.next_id() << 20);
         let starts = original.starts.into_iter().chain([incarnation]).collect();
         let generation = self.machines[node].generation;
         let register = Register { starts, ..original };
+
         let delay = self.context.latency();
         self.context
             .schedule_after(delay, Event::Meta(MetaEvent::Register((node, generation), register)));
@@ -164,14 +184,14 @@ impl World {
 
     fn registered_incarnation(&self, node: usize) -> Incarnation {
         let tablet = self.nameserver.state.tablets.get(&tablet_id_of(node));
-        tablet.map(|t| t.incarnation).unwrap_or_default()
+        tablet.map(|tablet| tablet.incarnation).unwrap_or_default()
     }
 
     /// Returns whether the fault is possible now and stays within the failure model that the guarantees assume.
     pub(super) fn can_inject(&self, fault: Fault, node: usize) -> bool {
         let machine = &self.machines[node];
         match fault {
-            Fault::PowerCut => self.may_lose_data(node, |p| p.may_lose_tail),
+            Fault::PowerCut => self.may_lose_data(node, |partition| partition.may_lose_tail),
             // A blackout is recoverable if the members lose only their unsynced log tails (R15).
             Fault::Blackout => self.context.profile.allow_total_loss || self.all_members_intact(),
             Fault::Restore => self.has_stale_snapshot(node) && self.may_lose_data(node, |_| true),
@@ -196,17 +216,18 @@ impl World {
     fn all_members_intact(&self) -> bool {
         let mut partitions = self.nameserver.state.partitions.values();
         self.nameserver.nodes_with_data_loss.is_empty()
-            && partitions.all(|p| p.in_sync.iter().all(|m| !m.untrusted))
+            && partitions.all(|partition| partition.in_sync.iter().all(|member| !member.untrusted))
     }
 
     /// Returns whether the node's disk may lose data. That requires another trusted, intact member in the in-sync set
     /// of every affected partition (guarantee 1), unless the profile allows total loss.
     fn may_lose_data(&self, node: usize, affected: impl Fn(&Partition) -> bool) -> bool {
-        let mut partitions = self.nameserver.state.partitions.iter().filter(|(_, p)| affected(p));
+        let mut partitions =
+            self.nameserver.state.partitions.iter().filter(|(_, partition)| affected(partition));
         self.context.profile.allow_total_loss
             || partitions.all(|(key, partition)| {
-                partition.in_sync.iter().filter(|m| !m.untrusted).any(|m| {
-                    let other = node_of(m.tablet);
+                partition.in_sync.iter().filter(|member| !member.untrusted).any(|member| {
+                    let other = node_of(member.tablet);
                     other != node
                         && !self.nameserver.nodes_with_data_loss.contains(&other)
                         && !self.machines[other].has_corrupt_replica(*key)

@@ -35,10 +35,12 @@ impl CriticalSection<'_> {
         {
             return false;
         }
+
         self.directory.controller = message.controller;
         if has_decisions {
             self.directory.decision = message.index;
         }
+
         for (node, incarnation) in &message.addresses {
             self.process.addresses.insert(*node, *incarnation);
         }
@@ -54,8 +56,11 @@ impl CriticalSection<'_> {
         {
             return false;
         }
+
         self.schedule_soon(TabletAction::ConnectFollowers);
         self.process.known_index = self.process.known_index.max(message.index);
+
+        // The lease counts from when the tablet requested it, so a delayed message cannot extend it.
         if let Some((sent, duration)) = message.lease {
             let until = sent.plus(duration);
             if until > self.process.lease_until {
@@ -64,6 +69,7 @@ impl CriticalSection<'_> {
                 self.context.reached(Point::ReceivesLease, self.node);
             }
         }
+
         for (key, epoch, duration) in &message.drains {
             let deadline = self.now.plus(ms(*duration));
             step(self, *key, Input::Drain { epoch: *epoch, deadline }, &[]);
@@ -79,17 +85,21 @@ impl CriticalSection<'_> {
             return;
         }
         self.context.reached(Point::ReceivesView, self.node);
+
         if !self.process.shard.partitions.contains_key(&key) {
             let identity = identity(self.process, self.context, key, options);
             let replica = SimReplica::load(self.make_core, identity, options, self.disk, self.now);
             self.process.shard.partitions.insert(key, replica);
         }
         self.set_options(key, options);
-        let in_sync = view.in_sync.iter().any(|m| m.tablet == self.process.tablet);
+
+        // A corrupt replica is replaced only once no election can rely on it.
+        let in_sync = view.in_sync.iter().any(|member| member.tablet == self.process.tablet);
         let is_eligible = view.eligibility.replicas.contains(&self.process.tablet);
         if !in_sync && !is_eligible && self.disk.is_corrupt(key) {
             self.replace_corrupt_replica(key);
         }
+
         trace!(
             self.context,
             "{}: {key} receives version {}: epoch {}, leader {}, in sync {:?}",
@@ -97,8 +107,12 @@ impl CriticalSection<'_> {
             view.version,
             view.epoch,
             node_of(view.leader),
-            view.in_sync.iter().map(|m| (node_of(m.tablet), m.untrusted)).collect::<Vec<_>>()
+            view.in_sync
+                .iter()
+                .map(|member| (node_of(member.tablet), member.untrusted))
+                .collect::<Vec<_>>()
         );
+
         if let Some(replica) = self.process.shard.partitions.get_mut(&key) {
             replica.record_min_insync();
         }
@@ -110,7 +124,7 @@ impl CriticalSection<'_> {
     /// Applies a table's new options to all its replicas on this tablet.
     fn update_table_options(&mut self, tid: TableId, options: Options) {
         let keys: Vec<_> =
-            self.directory.partitions.keys().filter(|k| k.tid == tid).copied().collect();
+            self.directory.partitions.keys().filter(|key| key.tid == tid).copied().collect();
         for key in keys {
             self.directory.partitions.insert(key, options);
             self.set_options(key, options);
@@ -124,6 +138,7 @@ impl CriticalSection<'_> {
             if options.min_insync_zones > replica.options.min_insync_zones {
                 replica.zones_raised_at = replica.core.commit();
             }
+
             replica.record_min_insync();
             replica.options = options;
             step(self, key, Input::Options(options), &[]);
@@ -136,18 +151,27 @@ impl CriticalSection<'_> {
     pub(super) fn replace_corrupt_replica(&mut self, key: PartitionKey) {
         flush(self);
         suspend(self, key, Duration::ZERO);
+
         let shard = &mut self.process.shard;
         if let Some(end) = self.disk.rebuild(key)
             && let Some(replica) = shard.partitions.get_mut(&key)
         {
-            let last_write =
-                shard.unsynced.iter().rev().find(|u| u.key == key).map_or(0, |u| u.write.0);
-            let (end, write) = (Position(end as u64), Write(last_write + 1));
+            let last_write = shard
+                .unsynced
+                .iter()
+                .rev()
+                .find(|unsynced| unsynced.key == key)
+                .map_or(0, |unsynced| unsynced.write.0);
+            let end = Position(end as u64);
+            let write = Write(last_write + 1);
             shard.unsynced.push_back(Unsynced { end, key, write });
+
             replica.truncated(Offset(0));
-            (replica.last, replica.exposed_commit) = (Offset(0), Offset(0));
+            replica.last = Offset(0);
+            replica.exposed_commit = Offset(0);
             replica.reload_entries(self.disk, key, Offset(0));
             replica.health.replaced();
+
             trace!(
                 self.context,
                 "{}: {key} is corrupt and restarts with an empty replica", self.node
@@ -156,13 +180,14 @@ impl CriticalSection<'_> {
             self.context.oracle.forget_replica(key, (self.node, self.process.incarnation));
             self.context.reached(Point::Rebuilt, self.node);
         }
+
         resume(self, key);
     }
 
     /// Deletes all replicas of a dropped table (R37). Returns `false` if the disk is full.
     fn drop_table(&mut self, tid: TableId) -> bool {
         let keys: Vec<_> =
-            self.directory.partitions.keys().filter(|k| k.tid == tid).copied().collect();
+            self.directory.partitions.keys().filter(|key| key.tid == tid).copied().collect();
         let Some(end) = self.purge(&keys) else { return false };
         self.process.dropping.insert(tid, end);
         trace!(self.context, "{}: table {tid} is dropped", self.node);
@@ -171,9 +196,10 @@ impl CriticalSection<'_> {
 
     /// Deletes a replica that was removed from its partition. Returns `false` if the disk is full.
     fn drop_replica(&mut self, key: PartitionKey, removal: u64) -> bool {
-        if self.process.removing.get(&key).is_some_and(|known| known.removal == removal) {
+        if self.process.removing.get(&key).is_some_and(|pending| pending.removal == removal) {
             return true;
         }
+
         let Some(end) = self.purge(&[key]) else { return false };
         self.process.removing.insert(key, ReplicaRemoval { removal, end: Some(end) });
         trace!(self.context, "{}: the replica of {key} is removed", self.node);
@@ -186,6 +212,7 @@ impl CriticalSection<'_> {
         flush(self);
         let records: Vec<_> = keys.iter().map(|key| Record::Purge(*key)).collect();
         let end = self.disk.append(&records)?;
+
         for key in keys {
             fail_all_waiters(self, *key, WriteFailure::NotLeading);
             self.process.shard.partitions.remove(key);

@@ -71,7 +71,7 @@ impl Log {
 
     /// Returns the epoch of the entry at an offset, or 0 if there is no such entry.
     pub fn epoch_at(&self, offset: Offset) -> Epoch {
-        self.entry(offset).map_or(Epoch(0), |e| e.epoch)
+        self.entry(offset).map_or(Epoch(0), |entry| entry.epoch)
     }
 
     /// Iterates over the entries from `first` on, with their offsets.
@@ -81,7 +81,7 @@ impl Log {
             .iter()
             .enumerate()
             .skip(skipped)
-            .map(|(index, e)| (Offset(index as u64 + 1), *e))
+            .map(|(index, entry)| (Offset(index as u64 + 1), *entry))
     }
 
     /// Returns the epoch history of the log.
@@ -99,8 +99,13 @@ impl Log {
 
     /// Returns the recovered state from which a replica core starts.
     pub fn stored(&self) -> Stored {
-        let commit =
-            self.entries.iter().map(|e| e.commit).max().unwrap_or_default().min(self.last());
+        let commit = self
+            .entries
+            .iter()
+            .map(|entry| entry.commit)
+            .max()
+            .unwrap_or_default()
+            .min(self.last());
         Stored {
             epoch: self.epoch,
             epochs: self.epochs(),
@@ -176,6 +181,7 @@ impl Disk {
         if self.full {
             return None;
         }
+
         for record in batch {
             if let Record::Truncate(key, to) = record {
                 self.truncated_unsaved |= !self.is_tail_saved(*key, *to);
@@ -225,14 +231,17 @@ impl Disk {
     /// disk is full.
     pub fn save_tail(&mut self, key: PartitionKey, to: Offset) {
         if !self.full {
-            let tail: Vec<_> =
-                self.written(key).entries_from(to.next()).map(|(_, e)| (key, e.id)).collect();
+            let tail: Vec<_> = self
+                .written(key)
+                .entries_from(to.next())
+                .map(|(_, entry)| (key, entry.id))
+                .collect();
             self.lost_found.extend(tail);
         }
     }
 
     fn is_tail_saved(&self, key: PartitionKey, to: Offset) -> bool {
-        self.written(key).entries_from(to.next()).all(|(_, e)| self.has_saved(key, e.id))
+        self.written(key).entries_from(to.next()).all(|(_, entry)| self.has_saved(key, entry.id))
     }
 
     /// Returns whether the write is in `lost+found`.
@@ -243,7 +252,7 @@ impl Disk {
     /// Returns whether the write is in the log or in `lost+found`.
     pub fn contains_write(&self, key: PartitionKey, id: WriteId) -> bool {
         self.has_saved(key, id)
-            || self.written(key).entries_from(Offset(1)).any(|(_, e)| e.id == id)
+            || self.written(key).entries_from(Offset(1)).any(|(_, entry)| entry.id == id)
     }
 
     /// Takes the logs of the replicas that were deleted since the last call.
@@ -263,6 +272,7 @@ impl Disk {
                 (kept, on_disk[kept..].iter().filter(|on_disk| **on_disk).count())
             }
         };
+
         self.tail.truncate(kept);
         self.recover();
         self.written = self.durable.clone();
@@ -279,7 +289,9 @@ impl Disk {
     pub fn corrupt_random_entry(&mut self, random: &mut Random) -> Option<PartitionKey> {
         let logs: Vec<_> = self.durable.iter().filter(|(_, log)| log.last().0 > 0).collect();
         let (key, log) = random.pick(&logs)?;
-        let (key, kept) = (**key, random.below(log.last().0));
+        let key = **key;
+        let kept = random.below(log.last().0);
+
         for contents in [&mut self.durable, &mut self.written] {
             contents.entry(key).or_default().apply(Record::Truncate(key, Offset(kept)));
         }

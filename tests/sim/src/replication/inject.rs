@@ -13,9 +13,11 @@ impl World {
         if self.context.healed {
             return;
         }
+
         let interval_ms = self.context.profile.fault_interval_ms;
         let next = self.context.random.between(interval_ms / 4, interval_ms * 7 / 4);
         self.context.schedule_after(next * MS, Event::NextFault);
+
         if let Some(fault) = pick_weighted(&mut self.context.random, self.context.profile.faults) {
             let victim = self.pick_victim(fault);
             self.inject(fault, victim, None);
@@ -25,13 +27,15 @@ impl World {
     /// Picks the tablet that a fault hits. The role is chosen first, because a uniform choice of tablet would mostly
     /// hit followers.
     fn pick_victim(&mut self, fault: Fault) -> usize {
-        let roles: Vec<Role> = Role::ALL.into_iter().filter(|r| fault.applies_to(*r)).collect();
+        let roles: Vec<Role> =
+            Role::ALL.into_iter().filter(|role| fault.applies_to(*role)).collect();
         let role = self.context.random.pick(&roles).copied();
         let in_role: Vec<usize> = (0..self.machines.len())
             .filter(|node| {
                 self.nameserver.state.partitions.keys().any(|key| self.role(*node, *key) == role)
             })
             .collect();
+
         match self.context.random.pick(&in_role) {
             Some(node) => *node,
             None => self.context.random.index(self.machines.len()),
@@ -40,8 +44,8 @@ impl World {
 
     /// Picks a random node other than `node`.
     fn pick_other_node(&mut self, node: usize) -> usize {
-        let n = self.machines.len();
-        (node + 1 + self.context.random.index(n - 1)) % n
+        let node_count = self.machines.len();
+        (node + 1 + self.context.random.index(node_count - 1)) % node_count
     }
 
     /// Counts the fault once for each partition in which the tablet has a role.
@@ -60,19 +64,31 @@ impl World {
         if self.context.healed || !self.can_inject(fault, node) {
             return;
         }
+
         for hit in (0..self.machines.len()).filter(|hit| fault.is_cluster_wide() || *hit == node) {
             self.record_coverage(fault, hit);
         }
-        if let Some(point) = point.filter(|_| {
-            matches!(fault, Fault::Kill | Fault::PowerCut) && self.machines[node].process.is_some()
-        }) {
+        if let Some(point) = point
+            && matches!(fault, Fault::Kill | Fault::PowerCut)
+            && self.machines[node].process.is_some()
+        {
             self.context.coverage.record_crash(point);
         }
+
         trace!(self.context, "---- {fault}: {node}");
+        self.start_fault(fault, node);
+    }
+
+    /// Makes a fault take effect, and schedules its end if it is temporary.
+    fn start_fault(&mut self, fault: Fault, node: usize) {
         match fault {
             Fault::Kill => self.kill(node, true),
             Fault::PowerCut => self.power_cut(node),
-            Fault::Blackout => (0..self.machines.len()).for_each(|node| self.power_cut(node)),
+            Fault::Blackout => {
+                for node in 0..self.machines.len() {
+                    self.power_cut(node);
+                }
+            }
             Fault::Stop => self.stop(node),
             Fault::Wipe | Fault::RollBack | Fault::Restore | Fault::LogCorruption => {
                 self.destroy_synced_data(fault, node)
@@ -84,15 +100,7 @@ impl World {
                 self.kill(node, true);
                 self.machines[node].endpoint = format!("moved{}", self.context.next_id());
             }
-            Fault::Exchange => {
-                let other = self.pick_other_node(node);
-                if self.has_registered_identity(other) {
-                    [node, other].into_iter().for_each(|node| self.kill(node, true));
-                    let theirs = self.machines[other].endpoint.clone();
-                    let ours = std::mem::replace(&mut self.machines[node].endpoint, theirs);
-                    self.machines[other].endpoint = ours;
-                }
-            }
+            Fault::Exchange => self.exchange_addresses(node),
             Fault::Clone => self.register_clone(node),
             Fault::Pause => {
                 let duration_ms = self.pause_process(node);
@@ -111,22 +119,9 @@ impl World {
                 let max_ms =
                     self.context.random.between(10, self.context.timeouts.replica_lag_ms());
                 self.context.extra_latency.insert(node, max_ms * MS);
-                let duration_ms = self.context.random.between(100, 2500);
-                self.context
-                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::ExtraLatency(node)));
+                self.schedule_end(100, 2500, FaultEnd::ExtraLatency(node));
             }
-            Fault::Break => {
-                let links: Vec<_> = self
-                    .context
-                    .links
-                    .iter()
-                    .filter(|(_, l)| !l.broken && (l.leader.0 == node || l.follower.0 == node))
-                    .map(|(conn, _)| *conn)
-                    .collect();
-                if let Some(conn) = self.context.random.pick(&links).copied() {
-                    self.context.break_link(conn, true);
-                }
-            }
+            Fault::Break => self.break_random_connection(node),
             Fault::Cut => {
                 let other = self.pick_other_node(node);
                 self.block_routes(vec![(node, other), (other, node)]);
@@ -136,40 +131,19 @@ impl World {
                 self.block_routes(vec![(node, other)]);
             }
             Fault::InboundBlocked => self.block_inbound(node),
-            Fault::CutOff => {
-                let both = vec![(node, NAMESERVER), (NAMESERVER, node)];
-                let routes = match self.context.random.below(4) {
-                    0 => both.into_iter().take(1).collect(),
-                    1 => both.into_iter().skip(1).collect(),
-                    _ => both,
-                };
-                self.block_routes(routes);
-            }
-            Fault::Isolate => {
-                let ends = (0..self.machines.len()).filter(|o| *o != node).chain([NAMESERVER]);
-                let routes: Vec<_> = ends.flat_map(|end| [(node, end), (end, node)]).collect();
-                self.context.blocked.extend(routes.iter().copied());
-                let (lag, lease) =
-                    (self.context.timeouts.replica_lag_ms(), self.context.timeouts.lease_ms);
-                let duration_ms = self.context.random.between(lag / 2, 2 * lease);
-                self.context
-                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
-            }
+            Fault::CutOff => self.cut_from_nameservers(node),
+            Fault::Isolate => self.isolate(node),
             Fault::Split => self.split(node),
             Fault::WrongSuspicion => self.nameserver.suspect(node, &self.context),
             Fault::SlowDisk => {
                 let hangs = self.context.random.chance(100);
-                let slow = if hangs { 4000 } else { 600 };
-                self.machines[node].extra_sync_ms = self.context.random.between(20, slow);
-                let duration_ms = self.context.random.between(100, 2500);
-                self.context
-                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::SlowDisk(node)));
+                let max_ms = if hangs { 4000 } else { 600 };
+                self.machines[node].extra_sync_ms = self.context.random.between(20, max_ms);
+                self.schedule_end(100, 2500, FaultEnd::SlowDisk(node));
             }
             Fault::FullDisk => {
                 self.machines[node].disk.full = true;
-                let duration_ms = self.context.random.between(5, 500);
-                self.context
-                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FullDisk(node)));
+                self.schedule_end(5, 500, FaultEnd::FullDisk(node));
             }
             Fault::NameserverFailover => self.nameserver.crash_controller(&mut self.context),
             Fault::NameserverPause => {
@@ -180,17 +154,7 @@ impl World {
             Fault::NameserverDrift => {
                 self.nameserver.clock.drift(self.context.now, &mut self.context.random);
             }
-            Fault::OldView => {
-                if let Some((generation, message)) =
-                    self.nameserver.last_messages.get(&node).cloned()
-                {
-                    let delay = self.context.random.between(0, 3000);
-                    self.context.schedule_after(
-                        delay * MS,
-                        Event::StaleMessage(node, generation, Box::new(message)),
-                    );
-                }
-            }
+            Fault::OldView => self.resend_last_message(node),
             Fault::PlannedSwitch => self.nameserver.start_planned_switch(node, &mut self.context),
             Fault::AddReplica
             | Fault::DelReplica
@@ -208,25 +172,89 @@ impl World {
             | Fault::ElectUnclean => self.nameserver.issue_command(fault, node, &mut self.context),
             Fault::Toggle => {
                 self.nameserver.set_auto_failover(false, &mut self.context);
-                let duration_ms = self.context.random.between(100, 2000);
-                self.context
-                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FailoverDisabled));
+                self.schedule_end(100, 2000, FaultEnd::FailoverDisabled);
             }
             Fault::NewTable => self.nameserver.create_table(&mut self.context),
             Fault::DropTable => self.nameserver.drop_table(&mut self.context),
             Fault::Options => self.nameserver.change_table(&mut self.context),
             Fault::ZoneUnset => {
                 self.nameserver.set_zone(node, "", &mut self.context);
-                let duration_ms = self.context.random.between(10, 400);
-                self.context
-                    .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::ZoneUnset(node)));
+                self.schedule_end(10, 400, FaultEnd::ZoneUnset(node));
             }
+
+            // Message faults are injected where the message is sent.
             Fault::HoldProposal
             | Fault::LoseReply
             | Fault::Repeat
             | Fault::LateRegistration
             | Fault::LoseRequest
             | Fault::RepeatRequest => {}
+        }
+    }
+
+    /// Schedules the end of a fault after a random time between the two bounds.
+    fn schedule_end(&mut self, min_ms: u64, max_ms: u64, end: FaultEnd) {
+        let duration_ms = self.context.random.between(min_ms, max_ms);
+        self.context.schedule_after(duration_ms * MS, Event::Heal(end));
+    }
+
+    /// Restarts this tablet and a random other one with their addresses swapped.
+    fn exchange_addresses(&mut self, node: usize) {
+        let other = self.pick_other_node(node);
+        if !self.has_registered_identity(other) {
+            return;
+        }
+
+        self.kill(node, true);
+        self.kill(other, true);
+
+        let other_endpoint = self.machines[other].endpoint.clone();
+        let own_endpoint = std::mem::replace(&mut self.machines[node].endpoint, other_endpoint);
+        self.machines[other].endpoint = own_endpoint;
+    }
+
+    /// Breaks one of the tablet's connections, which may lose messages in flight.
+    fn break_random_connection(&mut self, node: usize) {
+        let links: Vec<_> = self
+            .context
+            .links
+            .iter()
+            .filter(|(_, link)| !link.broken && (link.leader.0 == node || link.follower.0 == node))
+            .map(|(conn, _)| *conn)
+            .collect();
+
+        if let Some(conn) = self.context.random.pick(&links).copied() {
+            self.context.break_link(conn, true);
+        }
+    }
+
+    /// Blocks one or both directions between the tablet and the nameservers.
+    fn cut_from_nameservers(&mut self, node: usize) {
+        let routes = match self.context.random.below(4) {
+            0 => vec![(node, NAMESERVER)],
+            1 => vec![(NAMESERVER, node)],
+            _ => vec![(node, NAMESERVER), (NAMESERVER, node)],
+        };
+        self.block_routes(routes);
+    }
+
+    /// Cuts the tablet off from all other servers, possibly for longer than its lease.
+    fn isolate(&mut self, node: usize) {
+        let peers = (0..self.machines.len()).filter(|peer| *peer != node).chain([NAMESERVER]);
+        let routes: Vec<_> = peers.flat_map(|peer| [(node, peer), (peer, node)]).collect();
+        self.context.blocked.extend(routes.iter().copied());
+
+        let lag_ms = self.context.timeouts.replica_lag_ms();
+        let lease_ms = self.context.timeouts.lease_ms;
+        self.schedule_end(lag_ms / 2, 2 * lease_ms, FaultEnd::BlockedRoutes(routes));
+    }
+
+    /// Schedules a late duplicate of the last controller message that sent views to the tablet.
+    fn resend_last_message(&mut self, node: usize) {
+        if let Some((generation, message)) = self.nameserver.last_messages.get(&node).cloned() {
+            let delay_ms = self.context.random.between(0, 3000);
+            let event = Event::StaleMessage(node, generation, Box::new(message));
+            self.context.schedule_after(delay_ms * MS, event);
         }
     }
 
@@ -241,24 +269,29 @@ impl World {
     /// Blocks all messages from other tablets to this one. At random, it also blocks the reverse route to one of them,
     /// cuts a third tablet off from the nameservers, and has this tablet wrongly suspected without learning of it.
     fn block_inbound(&mut self, node: usize) {
-        let mut routes: Vec<_> =
-            (0..self.machines.len()).filter(|o| *o != node).map(|o| (o, node)).collect();
+        let mut routes: Vec<_> = (0..self.machines.len())
+            .filter(|peer| *peer != node)
+            .map(|peer| (peer, node))
+            .collect();
         let other = self.pick_other_node(node);
         if self.context.random.chance(600) {
             routes.push((node, other));
         }
-        if let Some(third) = (0..self.machines.len()).find(|t| *t != node && *t != other)
+
+        if let Some(third) = (0..self.machines.len()).find(|peer| *peer != node && *peer != other)
             && self.context.random.chance(300)
         {
             routes.push((third, NAMESERVER));
             self.nameserver.drop_streams_silently(third);
         }
+
         if self.context.random.chance(400) {
             routes.push((NAMESERVER, node));
             let delay = self.context.random.below(self.context.timeouts.replica_lag_ms() / 6);
             self.context
                 .schedule_after(delay * MS, Event::InjectFault(Fault::WrongSuspicion, node, None));
         }
+
         self.block_routes(routes);
     }
 
@@ -272,8 +305,7 @@ impl World {
         self.context.blocked.extend(routes.iter().copied());
 
         let lease_ms = self.context.timeouts.lease_ms;
-        let duration_ms = self.context.random.between(lease_ms, 3 * lease_ms);
-        self.context.schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
+        self.schedule_end(lease_ms, 3 * lease_ms, FaultEnd::BlockedRoutes(routes));
     }
 
     /// Blocks routes for a random time, usually too short for connections to time out.
@@ -281,8 +313,7 @@ impl World {
         self.context.blocked.extend(routes.iter().copied());
         let lag = self.context.timeouts.replica_lag_ms();
         let max_ms = if self.context.random.chance(200) { 5 * lag } else { 2 * lag };
-        let duration_ms = self.context.random.between(lag / 50, max_ms);
-        self.context.schedule_after(duration_ms * MS, Event::Heal(FaultEnd::BlockedRoutes(routes)));
+        self.schedule_end(lag / 50, max_ms, FaultEnd::BlockedRoutes(routes));
     }
 
     /// Ends a temporary fault.
@@ -313,6 +344,7 @@ impl World {
         self.nameserver.paused_until = 0;
         self.context.lasting_blocks.clear();
         self.nameserver.set_auto_failover(!self.context.is_recovering_manually, &mut self.context);
+
         for node in 0..self.machines.len() {
             let machine = &mut self.machines[node];
             machine.extra_sync_ms = 0;
@@ -333,7 +365,7 @@ fn pick_weighted(random: &mut Random, faults: &[(Fault, u32)]) -> Option<Fault> 
     let mut drawn = random.below(total);
     for (fault, weight) in faults {
         match drawn.checked_sub(u64::from(*weight)) {
-            Some(left) => drawn = left,
+            Some(remainder) => drawn = remainder,
             None => return Some(*fault),
         }
     }

@@ -17,6 +17,7 @@ impl World {
         if !self.is_running(from.0, from.1) {
             return;
         }
+
         let fail_dial = |context: &mut Context, delay: u64| {
             context
                 .schedule_after(delay, Event::Tablet(from.0, from.1, TabletAction::DialFailed(to)))
@@ -27,17 +28,22 @@ impl World {
         if let Some(until) = self.paused_until(to) {
             return self.context.schedule_at(until, Event::Dialed(from, to, incarnation));
         }
+
+        // The target may have restarted since the dialing tablet learned its incarnation.
         let machine = &mut self.machines[to];
-        let is_expected_peer = machine
-            .process
-            .as_ref()
-            .is_some_and(|p| p.incarnation == incarnation && p.tablet == tablet_id_of(to));
+        let is_expected_peer = machine.process.as_ref().is_some_and(|process| {
+            process.incarnation == incarnation && process.tablet == tablet_id_of(to)
+        });
         if !is_expected_peer {
             let delay = self.context.latency();
             return fail_dial(&mut self.context, delay);
         }
-        let leader =
-            self.machines[from.0].process.as_ref().map(|p| p.incarnation).unwrap_or_default();
+
+        let leader = self.machines[from.0]
+            .process
+            .as_ref()
+            .map(|process| process.incarnation)
+            .unwrap_or_default();
         let conn = Conn(self.context.next_id());
         let link = Link {
             leader: from,
@@ -48,6 +54,7 @@ impl World {
             blocked_since: [None, None],
         };
         self.context.links.insert(conn, link);
+
         trace!(self.context, "{} opens stream {} to {to}", from.0, conn.0);
         self.machines[to]
             .with_process(&mut self.context, |section| section.accept(conn, from.0, leader));
@@ -63,12 +70,14 @@ impl World {
         direction: usize,
     ) -> bool {
         let blocked = self.context.is_blocked(from, to);
-        let (now, timeout) = (self.context.now, self.context.timeouts.half_open_timeout_ms * MS);
+        let now = self.context.now;
+        let timeout = self.context.timeouts.half_open_timeout_ms * MS;
         let Some(link) = self.context.links.get_mut(&conn) else { return false };
         if link.broken || !blocked {
             link.blocked_since[direction] = None;
             return false;
         }
+
         let since = *link.blocked_since[direction].get_or_insert(now);
         if now - since > timeout {
             self.context.break_link(conn, true);
@@ -77,26 +86,28 @@ impl World {
     }
 
     pub(super) fn deliver_to_follower(&mut self, conn: Conn) {
-        let Some(((from, _), (to, generation))) =
-            self.context.links.get(&conn).map(|l| (l.leader, l.follower))
-        else {
-            return;
-        };
+        let Some(link) = self.context.links.get(&conn) else { return };
+        let (from, _) = link.leader;
+        let (to, generation) = link.follower;
+
         if let Some(until) = self.paused_until(to) {
             return self.context.schedule_at(until, Event::DeliverToFollower(conn));
         }
         if self.stall_if_blocked(conn, from, to, 0) {
             return self.context.schedule_after(10 * MS, Event::DeliverToFollower(conn));
         }
-        let Some(pipe) = self.context.links.get_mut(&conn).map(|l| &mut l.to_follower) else {
+
+        let Some(pipe) = self.context.links.get_mut(&conn).map(|link| &mut link.to_follower) else {
             return;
         };
         let Some(delivery) = pipe.pop_arrived(self.context.now) else {
             // The message was delayed, so delivery is rescheduled.
-            return pipe.next_arrival().into_iter().for_each(|arrival| {
-                self.context.schedule_at(arrival, Event::DeliverToFollower(conn))
-            });
+            if let Some(arrival) = pipe.next_arrival() {
+                self.context.schedule_at(arrival, Event::DeliverToFollower(conn));
+            }
+            return;
         };
+
         if self.is_running(to, generation) {
             self.machines[to].with_process(&mut self.context, |section| {
                 section.receive_from_leader(conn, delivery)
@@ -107,26 +118,28 @@ impl World {
     }
 
     pub(super) fn deliver_to_leader(&mut self, conn: Conn) {
-        let Some(((to, generation), (from, _))) =
-            self.context.links.get(&conn).map(|l| (l.leader, l.follower))
-        else {
-            return;
-        };
+        let Some(link) = self.context.links.get(&conn) else { return };
+        let (from, _) = link.follower;
+        let (to, generation) = link.leader;
+
         if let Some(until) = self.paused_until(to) {
             return self.context.schedule_at(until, Event::DeliverToLeader(conn));
         }
         if self.stall_if_blocked(conn, from, to, 1) {
             return self.context.schedule_after(10 * MS, Event::DeliverToLeader(conn));
         }
-        let Some(pipe) = self.context.links.get_mut(&conn).map(|l| &mut l.to_leader) else {
+
+        let Some(pipe) = self.context.links.get_mut(&conn).map(|link| &mut link.to_leader) else {
             return;
         };
         let Some(delivery) = pipe.pop_arrived(self.context.now) else {
             // The message was delayed, so delivery is rescheduled.
-            return pipe.next_arrival().into_iter().for_each(|arrival| {
-                self.context.schedule_at(arrival, Event::DeliverToLeader(conn))
-            });
+            if let Some(arrival) = pipe.next_arrival() {
+                self.context.schedule_at(arrival, Event::DeliverToLeader(conn));
+            }
+            return;
         };
+
         if self.is_running(to, generation) {
             if let Delivery::Message(message) = &delivery
                 && message.open.is_some()
@@ -147,7 +160,7 @@ impl World {
             .context
             .links
             .get(&conn)
-            .is_some_and(|l| l.broken && l.to_follower.len() + l.to_leader.len() == 0)
+            .is_some_and(|link| link.broken && link.to_follower.len() + link.to_leader.len() == 0)
         {
             self.context.links.remove(&conn);
         }

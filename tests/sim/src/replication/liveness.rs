@@ -176,6 +176,8 @@ impl World {
             client.start_write(&mut self.context);
             self.clients.push(client);
         }
+
+        // A write is in flight until it is acknowledged, because its client keeps retrying.
         let unwritable = |world: &Self| {
             let mut writes = keys.iter().zip(&world.clients[first_client..]);
             writes

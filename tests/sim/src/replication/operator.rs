@@ -19,11 +19,14 @@ impl Nameserver {
 
     /// Starts a planned switch (R12) for a random partition that this tablet leads.
     pub fn start_planned_switch(&mut self, node: usize, context: &mut Context) {
-        let led = self.state.partitions.iter().filter(|(_, p)| {
-            p.leader == tablet_id_of(node) && p.in_sync.len() > 1 && p.switch.is_none()
+        let led_keys = self.state.partitions.iter().filter(|(_, partition)| {
+            partition.leader == tablet_id_of(node)
+                && partition.in_sync.len() > 1
+                && partition.switch.is_none()
         });
-        let led: Vec<_> = led.map(|(key, _)| *key).collect();
-        if let Some(key) = context.random.pick(&led).copied() {
+        let led_keys: Vec<_> = led_keys.map(|(key, _)| *key).collect();
+
+        if let Some(key) = context.random.pick(&led_keys).copied() {
             let other = (node + 1 + context.random.index(context.profile.tablets - 1))
                 % context.profile.tablets;
             let target = context.random.chance(500).then_some(tablet_id_of(other));
@@ -47,6 +50,7 @@ impl Nameserver {
     /// Returns the command that creates the next table, with its replicas placed round-robin.
     pub fn next_create_command(&mut self, profile: &Profile, partitions: u32) -> Command {
         self.tables_created += 1;
+
         let replicas = |pid| {
             let first = usize::try_from(pid).unwrap_or(0);
             (0..profile.replicas)
@@ -55,13 +59,14 @@ impl Nameserver {
         };
         let placement =
             (0..partitions).map(|pid| pid + self.tables_created - 1).map(replicas).collect();
+
         Command::CreateTable { table: table(self.tables_created, profile, partitions), placement }
     }
 
     /// Drops one of the temporary tables.
     pub fn drop_table(&mut self, context: &mut Context) {
         let temporary: Vec<_> =
-            self.state.tables.values().filter(|t| t.tid != TableId(1)).collect();
+            self.state.tables.values().filter(|table| table.tid != TableId(1)).collect();
         if let Some(table) = context.random.pick(&temporary) {
             let command = Command::DropTable { db: table.db.clone(), name: table.name.clone() };
             self.submit(command, context);
@@ -73,7 +78,9 @@ impl Nameserver {
     pub fn change_table(&mut self, context: &mut Context) {
         let tables: Vec<_> = self.state.tables.values().collect();
         let Some(table) = context.random.pick(&tables) else { return };
-        let (db, name) = (table.db.clone(), table.name.clone());
+        let db = table.db.clone();
+        let name = table.name.clone();
+
         let min_insync = Some(1 + u32::from(context.random.chance(400)));
         let is_temporary = table.tid != TableId(1);
         let ack = if context.random.chance(500) { Ack::Leader } else { Ack::All };
@@ -82,6 +89,7 @@ impl Nameserver {
         // Several zones require `ack=all`.
         let min_insync_zones = (!context.profile.zones.is_empty())
             .then(|| 1 + u32::from(ack != Some(Ack::Leader) && context.random.chance(700)));
+
         let changes =
             OptionChanges { ack, min_insync, read, min_insync_zones, ..Default::default() };
         self.submit(Command::SetTable { db, name, changes }, context);
@@ -91,9 +99,12 @@ impl Nameserver {
     /// because nothing would retry a lost proposal.
     pub fn set_zone(&mut self, node: usize, zone: &str, context: &mut Context) {
         let tablet = tablet_id_of(node);
-        let Some(incarnation) = self.state.tablets.get(&tablet).map(|t| t.incarnation) else {
+        let Some(incarnation) =
+            self.state.tablets.get(&tablet).map(|registered| registered.incarnation)
+        else {
             return;
         };
+
         let locality = Locality::new(zone, "").expect("a profile must have valid zone names");
         self.apply_commands(context, &[Command::SetLocality { tablet, incarnation, locality }]);
         self.push_updates(context);
@@ -113,9 +124,10 @@ impl Nameserver {
             .state
             .partitions
             .iter()
-            .filter(|(_, p)| self.is_stuck(p, context))
-            .map(|(key, p)| (*key, p.version))
+            .filter(|(_, partition)| self.is_stuck(partition, context))
+            .map(|(key, partition)| (*key, partition.version))
             .collect();
+
         for (key, expected) in stuck {
             let Some(leader) = self.choose_unclean_leader(key, context) else { continue };
             self.submit_unclean_election(key, expected, leader, context);
@@ -128,10 +140,15 @@ impl Nameserver {
         let leaderless = self.state.partitions.iter().filter(|(key, partition)| {
             let report = self.volatile.report_of(&self.state, **key, leader);
             self.has_no_lease(partition, context)
-                && partition.in_sync.iter().all(|m| !self.state.is_electable(partition, m.tablet))
+                && partition
+                    .in_sync
+                    .iter()
+                    .all(|member| !self.state.is_electable(partition, member.tablet))
                 && report.is_some_and(|report| !report.quarantined)
         });
-        let leaderless: Vec<_> = leaderless.map(|(key, p)| (*key, p.version)).collect();
+        let leaderless: Vec<_> =
+            leaderless.map(|(key, partition)| (*key, partition.version)).collect();
+
         for (key, expected) in leaderless {
             self.submit_unclean_election(key, expected, leader, context);
         }
@@ -144,9 +161,12 @@ impl Nameserver {
         leader: TabletId,
         context: &mut Context,
     ) {
-        let Some(incarnation) = self.state.tablets.get(&leader).map(|t| t.incarnation) else {
+        let Some(incarnation) =
+            self.state.tablets.get(&leader).map(|registered| registered.incarnation)
+        else {
             return;
         };
+
         let unclean = Some("what each copy has".into());
         let chosen = Elect::automatic(key, expected, (leader, incarnation));
         let elect = Elect { auto: false, unclean, ..chosen };
@@ -156,18 +176,25 @@ impl Nameserver {
     /// Returns whether a partition needs an unclean election (R16): no member is electable although all its tablets are
     /// healthy, and the former leader's lease cannot be valid.
     fn is_stuck(&self, partition: &Partition, context: &Context) -> bool {
-        let none_electable =
-            partition.in_sync.iter().all(|m| !self.state.is_electable(partition, m.tablet));
-        let all_healthy = partition.replicas.iter().all(|r| self.state.is_healthy(r.tablet));
+        let none_electable = partition
+            .in_sync
+            .iter()
+            .all(|member| !self.state.is_electable(partition, member.tablet));
+        let all_healthy =
+            partition.replicas.iter().all(|replica| self.state.is_healthy(replica.tablet));
         none_electable && all_healthy && self.has_no_lease(partition, context)
     }
 
     /// Returns whether the partition's leader has been replaced by a new incarnation, or has been silent for so long
     /// that its lease has expired (R16).
     fn has_no_lease(&self, partition: &Partition, context: &Context) -> bool {
-        let (leader, incarnation) = (partition.leader, partition.leader_incarnation);
-        let superseded =
-            self.state.tablets.get(&leader).is_some_and(|t| t.incarnation != incarnation);
+        let leader = partition.leader;
+        let incarnation = partition.leader_incarnation;
+        let superseded = self
+            .state
+            .tablets
+            .get(&leader)
+            .is_some_and(|registered| registered.incarnation != incarnation);
         superseded
             || self
                 .volatile
@@ -187,6 +214,7 @@ impl Nameserver {
         });
         let mut intact: Vec<_> = intact.collect();
         intact.sort_unstable();
+
         if context.random.chance(100) && !context.healed {
             return context.random.pick(&intact).map(|(_, tablet)| *tablet);
         }

@@ -106,7 +106,7 @@ impl Oracle {
         key: PartitionKey,
         epoch: Epoch,
     ) -> Option<&mut PartitionHistory> {
-        self.history(key).filter(|p| epoch >= p.last_unclean_epoch)
+        self.history(key).filter(|history| epoch >= history.last_unclean_epoch)
     }
 
     /// Forgets a dropped table, to which the invariants no longer apply.
@@ -140,10 +140,10 @@ impl Oracle {
     /// Checks that a tablet does not send a message in a lower epoch than before.
     pub fn check_sent_epoch(&mut self, node: usize, key: PartitionKey, epoch: Epoch) {
         let Some(history) = self.history(key) else { return };
-        let before = history.highest_sent_epochs.insert(node, epoch).unwrap_or_default();
-        if before > epoch {
+        let previous_epoch = history.highest_sent_epochs.insert(node, epoch).unwrap_or_default();
+        if previous_epoch > epoch {
             self.report_violation(format_args!(
-                "{key}: {node} sends a message in epoch {epoch} after one in epoch {before}"
+                "{key}: {node} sends a message in epoch {epoch} after one in epoch {previous_epoch}"
             ));
         }
     }
@@ -159,12 +159,14 @@ impl Oracle {
     ) {
         let previous_epoch = log.epoch_at(Offset(offset.0 - 1));
         let Some(history) = self.history(key) else { return };
-        let new = (entry.id, previous_epoch);
-        let known = *history.written.entry((offset, entry.epoch)).or_insert(new);
-        if known != new {
+
+        // If all logs agree on each entry and on the epoch before it, they match by induction.
+        let appended = (entry.id, previous_epoch);
+        let recorded = *history.written.entry((offset, entry.epoch)).or_insert(appended);
+        if recorded != appended {
             self.report_violation(format_args!(
                 "{key}: log matching: entry {offset} of epoch {} on {node} is {:?} after an entry of epoch {previous_epoch}; elsewhere it is {:?} after one of epoch {}",
-                entry.epoch, entry.id, known.0, known.1
+                entry.epoch, entry.id, recorded.0, recorded.1
             ));
         }
     }
@@ -180,16 +182,17 @@ impl Oracle {
         log: &Log,
     ) {
         let Some(history) = self.history_in_epoch(key, epoch) else { return };
+
         let mut violation = None;
         for (offset, entry) in log.entries_from(from.next()).take_while(|(offset, _)| *offset <= to)
         {
             match history.agreed_entry(offset) {
-                Some(known) if known == (entry.epoch, entry.id) => {}
-                Some(known) => {
+                Some(agreed) if agreed == (entry.epoch, entry.id) => {}
+                Some(agreed) => {
                     let epoch = entry.epoch;
                     violation = Some(format!(
                         "{node} shows an entry of epoch {epoch} at {offset}; the agreed one is of epoch {}",
-                        known.0
+                        agreed.0
                     ));
                     break;
                 }
@@ -206,6 +209,7 @@ impl Oracle {
                 }
             }
         }
+
         if to > log.last() {
             violation = Some(format!(
                 "{node} shows entries up to {to}, but its log ends at {}",
@@ -232,7 +236,9 @@ impl Oracle {
     ) {
         let Some(history) = self.history(key) else { return };
         let mut removed = log.entries_from(to.next()).take_while(|(offset, _)| *offset <= exposed);
-        if removed.any(|(offset, e)| history.agreed_entry(offset) == Some((e.epoch, e.id))) {
+        if removed
+            .any(|(offset, entry)| history.agreed_entry(offset) == Some((entry.epoch, entry.id)))
+        {
             self.report_violation(format_args!(
                 "{key}: {node} truncates its log to {to} after showing {exposed} as committed"
             ));
@@ -251,6 +257,7 @@ impl Oracle {
         self.check_sent_epoch(process.0, key, epoch);
         let Some(history) = self.history_in_epoch(key, epoch) else { return };
         history.acknowledged = history.acknowledged.max(offset);
+
         let leader = *history.leaders.entry(epoch).or_insert(process);
         if leader != process {
             self.report_violation(format_args!(
@@ -279,6 +286,7 @@ impl Oracle {
                 process.0
             ));
         }
+
         self.acknowledged_count += u64::from(self.acknowledged.insert((key, id), offset).is_none());
     }
 
@@ -312,10 +320,12 @@ impl Oracle {
         if history.weak_durability {
             return;
         }
+
         let current_floor = history.acknowledged.max(history.read);
         let floor = floor_at_start
             .map_or(current_floor, |floor_at_start| floor_at_start.min(current_floor));
         history.read = history.read.max(returned);
+
         if returned < floor {
             self.report_violation(format_args!(
                 "{key}: a read at {node} in epoch {epoch} shows entries up to {returned}, but {floor} was acknowledged or read before"
@@ -335,11 +345,13 @@ impl Oracle {
         let Some(history) = self.history(key).filter(|history| !history.weak_durability) else {
             return;
         };
-        let before = history.follower_read_positions.insert(process, returned).unwrap_or_default();
+
+        let previous =
+            history.follower_read_positions.insert(process, returned).unwrap_or_default();
         let node = process.0;
-        if returned < before {
+        if returned < previous {
             self.report_violation(format_args!(
-                "{key}: a read at follower {node} shows {returned:?}, but an earlier one has shown {before:?}"
+                "{key}: a read at follower {node} shows {returned:?}, but an earlier one has shown {previous:?}"
             ));
         } else if returned < seen {
             self.report_violation(format_args!(
@@ -354,8 +366,11 @@ impl Oracle {
         let Some(history) = self.partitions.get(&key) else { return };
         let agreed = Offset(history.agreed.len() as u64);
         let Some((epoch, _)) = history.agreed.last() else { return };
+
+        // By log matching, a log that has the last agreed entry also has all earlier ones.
         if log.epoch_at(agreed) != *epoch {
-            let (acknowledged, epoch) = (history.acknowledged, *epoch);
+            let acknowledged = history.acknowledged;
+            let epoch = *epoch;
             self.report_violation(format_args!(
                 "{key}: {node} may be elected, but lacks committed entry {agreed} of epoch {epoch} (acknowledged: {acknowledged}); its log ends at {}",
                 log.last()
@@ -377,14 +392,14 @@ impl Oracle {
 
     /// Returns the length of the common prefix of `log` and the agreed log.
     pub fn agreed_prefix_len(&self, key: PartitionKey, log: &Log) -> usize {
-        let agreed = self.partitions.get(&key).map_or(&[][..], |p| &p.agreed);
-        let both = agreed.iter().zip(log.entries_from(Offset(1)));
-        both.take_while(|(agreed, (_, e))| **agreed == (e.epoch, e.id)).count()
+        let agreed = self.partitions.get(&key).map_or(&[][..], |history| &history.agreed);
+        let pairs = agreed.iter().zip(log.entries_from(Offset(1)));
+        pairs.take_while(|(agreed, (_, entry))| **agreed == (entry.epoch, entry.id)).count()
     }
 
     /// Returns the number of unclean elections that the oracle has seen in a partition.
     pub fn unclean_elections(&self, key: PartitionKey) -> u64 {
-        self.partitions.get(&key).map_or(0, |p| p.unclean_elections)
+        self.partitions.get(&key).map_or(0, |history| history.unclean_elections)
     }
 
     /// Starts an unclean epoch whose leader has `log` (R16). Truncates the agreed log to the common prefix, and returns
@@ -396,13 +411,18 @@ impl Oracle {
         log: &Log,
     ) -> Vec<WriteId> {
         let Some(history) = self.history(key) else { return Vec::new() };
-        (history.last_unclean_epoch, history.unclean_elections) = (epoch, unclean_elections);
-        let both = history.agreed.iter().zip(log.entries_from(Offset(1)));
-        let kept = both.take_while(|(agreed, (_, e))| **agreed == (e.epoch, e.id)).count();
+        history.last_unclean_epoch = epoch;
+        history.unclean_elections = unclean_elections;
+
+        let pairs = history.agreed.iter().zip(log.entries_from(Offset(1)));
+        let kept =
+            pairs.take_while(|(agreed, (_, entry))| **agreed == (entry.epoch, entry.id)).count();
         let discarded = history.agreed.split_off(kept);
         for (_, id) in &discarded {
             history.offsets_by_write.remove(id);
         }
+
+        // Later reads need not return what the election has discarded.
         let end = Offset(kept as u64);
         history.acknowledged = history.acknowledged.min(end);
         history.read = history.read.min(end);
@@ -419,7 +439,7 @@ mod tests {
     use super::*;
 
     const KEY: PartitionKey = PartitionKey { tid: TableId(1), pid: PartitionId(0) };
-    const RUN: ProcessId = (0, Incarnation(7));
+    const PROCESS: ProcessId = (0, Incarnation(7));
 
     fn position(offset: u64) -> ReadPosition {
         ReadPosition { unclean_elections: 0, offset: Offset(offset) }
@@ -444,7 +464,7 @@ mod tests {
         let mut oracle = Oracle::default();
         oracle.check_commit(0, (KEY, Epoch(1)), Offset(0), Offset(3), &log(1, 1..=3));
         for n in 1..=2 {
-            oracle.check_acknowledgement(KEY, Epoch(1), RUN, Offset(n), entry(1, n).id);
+            oracle.check_acknowledgement(KEY, Epoch(1), PROCESS, Offset(n), entry(1, n).id);
         }
         assert_eq!((oracle.violation(), oracle.acknowledged_count()), (None, 2));
         oracle
@@ -460,7 +480,9 @@ mod tests {
 
     #[test]
     fn detects_each_invariant_violation() {
-        let (other, third) = ((1, Incarnation(8)), (0, Incarnation(9)));
+        let other = (1, Incarnation(8));
+        let third = (0, Incarnation(9));
+
         assert_violation("lacks committed entry 3", |oracle| {
             oracle.check_member(1, KEY, &log(1, 1..=2))
         });
@@ -486,7 +508,7 @@ mod tests {
             oracle.check_acknowledgement(KEY, Epoch(1), third, Offset(3), entry(1, 3).id);
         });
         assert_violation("where None is committed", |oracle| {
-            oracle.check_acknowledgement(KEY, Epoch(1), RUN, Offset(4), entry(1, 4).id);
+            oracle.check_acknowledgement(KEY, Epoch(1), PROCESS, Offset(4), entry(1, 4).id);
         });
         assert_violation("in the zones {\"a\"}; 2 are required", |oracle| {
             let write =
@@ -502,11 +524,11 @@ mod tests {
             oracle.check_leader_read(1, (KEY, Epoch(2)), Offset(2), None);
         });
         assert_violation("an earlier one has shown", |oracle| {
-            oracle.check_follower_read(KEY, RUN, position(3), position(0));
-            oracle.check_follower_read(KEY, RUN, position(2), position(0));
+            oracle.check_follower_read(KEY, PROCESS, position(3), position(0));
+            oracle.check_follower_read(KEY, PROCESS, position(2), position(0));
         });
         assert_violation("its reader has seen", |oracle| {
-            oracle.check_follower_read(KEY, RUN, position(1), position(2));
+            oracle.check_follower_read(KEY, PROCESS, position(1), position(2));
         });
         assert_violation("after one in epoch 1", |oracle| {
             oracle.check_sent_epoch(0, KEY, Epoch(0))
@@ -523,7 +545,7 @@ mod tests {
         let lost = oracle.start_unclean_epoch(KEY, (Epoch(5), 1), &log(1, 1..=1));
         assert_eq!(lost, [entry(1, 2).id], "the second of two acknowledged writes");
         // Events from the old leader's epoch are ignored, while those from the new epoch are checked.
-        oracle.check_acknowledgement(KEY, Epoch(4), RUN, Offset(2), entry(1, 2).id);
+        oracle.check_acknowledgement(KEY, Epoch(4), PROCESS, Offset(2), entry(1, 2).id);
         oracle.check_truncation(0, KEY, Offset(1), Offset(3), &log(1, 1..=3));
         oracle.check_leader_read(1, (KEY, Epoch(5)), Offset(1), None);
         oracle.check_member(1, KEY, &log(1, 1..=1));

@@ -15,6 +15,7 @@ impl Nameserver {
         let now = self.local_time(context);
         self.volatile.tick(now);
         self.volatile.watch_dropped(&self.state, now.0, now);
+
         for (tablet, incarnation) in self.volatile.detector.suspects() {
             let delay = context.latency();
             context.schedule_after(
@@ -22,9 +23,12 @@ impl Nameserver {
                 Event::Meta(MetaEvent::Probed(tablet, incarnation, now, true)),
             );
         }
+
+        // The planner has at most one proposal in flight.
         if self.planner_proposal.is_some() {
             return;
         }
+
         let mut commands = (self.logic.plan)(&mut self.volatile, &self.state, now);
         self.send_drain_requests(context);
         if !commands.is_empty() {
@@ -32,10 +36,12 @@ impl Nameserver {
             commands = (self.logic.plan)(&mut self.volatile, &self.state, now);
         }
         commands.retain(|command| !self.should_delay_election(command, context));
+
         let positions = self.positions.take_overdue(context.now);
         if commands.is_empty() {
             return self.positions.record(positions);
         }
+
         self.volatile.deny_leases(&self.state, &commands);
         let proposal_id = self.propose(commands, ProposalOrigin::Planner, 0, context);
         if let Some(pending) = self.pending.get_mut(&proposal_id) {
@@ -47,10 +53,14 @@ impl Nameserver {
 
     /// Sends drain requests to the leaders that must surrender for a planned switch (R12).
     fn send_drain_requests(&mut self, context: &mut Context) {
-        let leaders: BTreeSet<TabletId> = self.volatile.drains().map(|d| d.leader).collect();
-        let open = self.streams.iter().filter(|(_, s)| s.open && leaders.contains(&s.tablet_id()));
-        let sessions: Vec<u64> = open.map(|(number, _)| *number).collect();
-        for stream_id in sessions {
+        let leaders: BTreeSet<TabletId> =
+            self.volatile.drains().map(|drain| drain.leader).collect();
+        let open = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.open && leaders.contains(&stream.tablet_id()));
+        let stream_ids: Vec<u64> = open.map(|(id, _)| *id).collect();
+        for stream_id in stream_ids {
             self.send_update(stream_id, None, context);
         }
     }
@@ -62,6 +72,7 @@ impl Nameserver {
         if elect.surrendered.is_none() {
             return false;
         }
+
         let slow = context.random.chance(context.profile.slow_switch_per_mille) && !context.healed;
         let until = context.now + if slow { 1500 * MS } else { 0 };
         let until = *self.delayed_elections.entry(elect.key).or_insert(until);

@@ -120,6 +120,16 @@ pub enum FaultTarget {
     Any,
 }
 
+/// A fault that a trigger has fired.
+pub struct TriggeredFault {
+    /// The fault to inject.
+    pub fault: Fault,
+    /// The node that the fault hits.
+    pub victim: usize,
+    /// The time until the fault hits, in microseconds.
+    pub delay: u64,
+}
+
 /// A rule that injects a fault with some probability whenever a protocol point is reached.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultTrigger {
@@ -147,37 +157,33 @@ impl FaultTrigger {
         Self { delay_ms: ms, ..self }
     }
 
-    /// Decides whether this visit to `point` fires the trigger. If so, returns the fault, the node that it hits and the
-    /// delay in microseconds.
+    /// Decides whether this visit to `point` fires the trigger.
     pub fn try_fire(
         &self,
         point: Point,
         tablet: usize,
         tablets: usize,
         random: &mut Random,
-    ) -> Option<(Fault, usize, u64)> {
+    ) -> Option<TriggeredFault> {
         if self.point != point || self.fault.is_message_fault() || !random.chance(self.per_mille) {
             return None;
         }
+
         let other = (tablet + 1 + random.index(tablets - 1)) % tablets;
         let victim = match self.target {
             FaultTarget::Same => tablet,
             FaultTarget::Other => other,
-            FaultTarget::Any => {
-                if random.chance(250) {
-                    other
-                } else {
-                    tablet
-                }
-            }
+            FaultTarget::Any if random.chance(250) => other,
+            FaultTarget::Any => tablet,
         };
+
         let immediate = random.chance(500);
         let delay = match self.delay_ms {
             0 if immediate => 0,
             0 => random.below(5 * MS),
             ms => random.between(ms * MS, 2 * ms * MS),
         };
-        Some((self.fault, victim, delay))
+        Some(TriggeredFault { fault: self.fault, victim, delay })
     }
 
     /// Decides whether this trigger applies `fault` to the message that is being sent. The trigger's point is ignored
@@ -214,12 +220,14 @@ impl SeededTrigger {
             Fault::SlowDisk,
             Fault::FullDisk,
         ];
+
         let point = Point::ALL[random.index(Point::ALL.len())];
         let fault = match random.below(10) {
             0..=4 => Fault::PowerCut,
             5 | 6 => Fault::Kill,
             _ => OTHERS[random.index(OTHERS.len())],
         };
+
         // The trigger first fires either on the first visit, or on a visit chosen log-uniformly among the first few
         // thousand.
         let period = if random.chance(500) { 1 } else { random.between(1, 3) << random.below(11) };
@@ -231,11 +239,14 @@ impl SeededTrigger {
         if self.point != point || self.remaining_fires == 0 {
             return None;
         }
+
         self.visits_until_fire -= 1;
-        (self.visits_until_fire == 0).then(|| {
-            self.visits_until_fire = self.period * 2;
-            self.remaining_fires -= 1;
-            self.fault
-        })
+        if self.visits_until_fire > 0 {
+            return None;
+        }
+
+        self.visits_until_fire = self.period * 2;
+        self.remaining_fires -= 1;
+        Some(self.fault)
     }
 }

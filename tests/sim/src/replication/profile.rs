@@ -687,8 +687,8 @@ pub const BY_NAME: [Profile; 3] = [DAMAGES, LATE_RETURNS, IMAGES];
 /// Returns whether a default batch must cover the fault, which is the case unless only the [`BY_NAME`] profiles list
 /// it.
 pub fn is_required_in_batch(fault: Fault) -> bool {
-    BY_NAME.iter().all(|p| p.faults.iter().all(|(listed, _)| *listed != fault))
-        || ALL.iter().any(|p| p.faults.iter().any(|(listed, _)| *listed == fault))
+    BY_NAME.iter().all(|profile| profile.faults.iter().all(|(listed, _)| *listed != fault))
+        || ALL.iter().any(|profile| profile.faults.iter().any(|(listed, _)| *listed == fault))
 }
 
 /// Returns the profile that a batch uses for a seed.

@@ -23,38 +23,40 @@ impl Nameserver {
     /// Applies commands to the metadata state immediately, and checks the invariants of the state.
     pub fn apply_commands(&mut self, context: &mut Context, commands: &[Command]) -> Vec<Reply> {
         let now = 1_000_000 + context.now / MS;
-        let orders = commands;
         let batch = batch(commands, now);
         let tables_before: Vec<TableId> = self.state.tables.keys().copied().collect();
         let before = self.logic.check_invariants.then(|| self.state.clone());
+
         let index = self.state.applied + 1;
         let mut changed = Changed::new();
         let replies = (self.logic.apply)(&mut self.state, index, &batch, &mut changed);
         self.changes.record(index, &changed);
+
         if let Some(before) = before {
             let outcome =
                 check::state(&self.state).and_then(|()| check::step(&before, &self.state));
             if let Err(violation) = outcome {
                 context.oracle.report_violation(format_args!("metadata: {violation}"));
             }
-            if let Some(key) = find_unrequested_election(&before, &self.state, orders) {
+            if let Some(key) = find_unrequested_election(&before, &self.state, commands) {
                 context.oracle.report_violation(format_args!(
                     "{key}: the epoch changed although auto_failover is off"
                 ));
             }
         }
+
+        // The oracle must learn which tables no longer have the full guarantees.
         for tid in tables_before.into_iter().filter(|tid| !self.state.tables.contains_key(tid)) {
             context.oracle.forget_table(tid);
         }
         context.live_partitions = self.state.partitions.keys().copied().collect();
-        let weak = |key: &&PartitionKey| {
-            self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
-        };
-        context
-            .live_partitions
-            .iter()
-            .filter(weak)
-            .for_each(|key| context.oracle.mark_weak_durability(*key));
+        for key in &context.live_partitions {
+            if self.state.tables.get(&key.tid).is_some_and(|table| table.options.ack == Ack::Leader)
+            {
+                context.oracle.mark_weak_durability(*key);
+            }
+        }
+
         replies
     }
 
@@ -85,12 +87,14 @@ impl Nameserver {
             // leave none is dropped. Other profiles cover total loss.
             return;
         }
+
         let replies = self.apply_commands(context, &pending.commands);
         self.positions.record(pending.positions);
         self.volatile.prune(&self.state);
         for (command, reply) in pending.commands.iter().zip(&replies) {
             self.observe_command(command, reply, context);
         }
+
         match pending.origin {
             ProposalOrigin::Planner => {
                 if self.planner_proposal == Some(proposal_id) {
@@ -98,29 +102,16 @@ impl Nameserver {
                     self.volatile.allow_leases();
                 }
             }
-            ProposalOrigin::Register((node, generation)) => {
-                let action = match &replies[..] {
-                    [Reply::Registered(id)] if node_of(*id) == node => {
-                        Some(TabletAction::Registered)
-                    }
-                    // As in a real tablet, a superseded incarnation is rejected permanently and its process exits.
-                    [reply] => reply
-                        .refusal()
-                        .filter(|r| [Code::InvalidParameter, Code::StaleEpoch].contains(&r.code))
-                        .map(|_| TabletAction::RegistrationRejected),
-                    _ => None,
-                };
-                if let Some(action) = action {
-                    self.reply_to_tablet((node, generation), action, context);
-                }
+            ProposalOrigin::Register(sender) => {
+                self.reply_to_registration(sender, &replies, context)
             }
             ProposalOrigin::Change(sender, change, deliver_reply) => {
-                let verdict = replies.first().map(Reply::verdict);
-                let applied = match verdict {
+                let applied = match replies.first().map(Reply::verdict) {
                     Some(Verdict::Applied(_)) => true,
                     Some(Verdict::Rejected) => false,
                     _ => return self.push_updates(context),
                 };
+
                 if applied {
                     context.reached(Point::Applied, sender.0);
                 }
@@ -136,25 +127,51 @@ impl Nameserver {
             }
             ProposalOrigin::TakeOver => {
                 if let [Reply::Controller(epoch)] = &replies[..] {
-                    self.controller_epoch = *epoch;
-                    self.up = true;
-                    self.volatile = VolatileState::new(timing(context), self.local_time(context));
-                    if context.random.chance(300) {
-                        // A newly started nameserver has no change history, so it sends the tablets everything.
-                        self.changes.forget(self.state.applied);
-                    }
-                    // The new controller has no streams. Tablets that have a stream to another nameserver must
-                    // reconnect.
-                    let sessions: Vec<u64> = self.streams.keys().copied().collect();
-                    sessions
-                        .into_iter()
-                        .for_each(|stream_id| self.close_stream(stream_id, context));
-                    trace!(context, "meta: a nameserver becomes controller with epoch {epoch}");
+                    self.become_controller(*epoch, context);
                 }
             }
             ProposalOrigin::Operator => {}
         }
+
         self.push_updates(context);
+    }
+
+    /// Sends the outcome of a registration if it is final. Without a reply, the process retries.
+    fn reply_to_registration(
+        &self,
+        sender: (usize, u64),
+        replies: &[Reply],
+        context: &mut Context,
+    ) {
+        // As in a real tablet, a superseded incarnation is rejected permanently and its process exits.
+        let is_permanent = |code| [Code::InvalidParameter, Code::StaleEpoch].contains(&code);
+
+        let action = match replies {
+            [Reply::Registered(id)] if node_of(*id) == sender.0 => TabletAction::Registered,
+            [reply] if reply.refusal().is_some_and(|refusal| is_permanent(refusal.code)) => {
+                TabletAction::RegistrationRejected
+            }
+            _ => return,
+        };
+        self.reply_to_tablet(sender, action, context);
+    }
+
+    /// Activates a new controller, which starts with empty volatile state.
+    fn become_controller(&mut self, epoch: u64, context: &mut Context) {
+        self.controller_epoch = epoch;
+        self.up = true;
+        self.volatile = VolatileState::new(timing(context), self.local_time(context));
+        if context.random.chance(300) {
+            // A newly started nameserver has no change history, so it sends the tablets everything.
+            self.changes.forget(self.state.applied);
+        }
+
+        // The new controller has no streams. Tablets that have a stream to another nameserver must reconnect.
+        let stream_ids: Vec<u64> = self.streams.keys().copied().collect();
+        for stream_id in stream_ids {
+            self.close_stream(stream_id, context);
+        }
+        trace!(context, "meta: a nameserver becomes controller with epoch {epoch}");
     }
 
     /// Returns whether the commands would leave a partition without a trusted member whose disk is intact.
@@ -164,16 +181,19 @@ impl Nameserver {
         {
             return false;
         }
+
         let has_intact_member = |partition: &Partition| {
-            let mut trusted = partition.in_sync.iter().filter(|m| !m.untrusted);
-            trusted.any(|m| !self.nodes_with_data_loss.contains(&node_of(m.tablet)))
+            let mut trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
+            trusted.any(|member| !self.nodes_with_data_loss.contains(&node_of(member.tablet)))
         };
+
+        // A trial on a copy of the state shows what the commands would do.
         let mut after = self.state.clone();
         let batch = batch(commands, self.state.applied);
         (self.logic.apply)(&mut after, self.state.applied + 1, &batch, &mut Changed::new());
         let lost = |(key, before): (&PartitionKey, &Partition)| {
             has_intact_member(before)
-                && after.partitions.get(key).is_some_and(|p| !has_intact_member(p))
+                && after.partitions.get(key).is_some_and(|partition| !has_intact_member(partition))
         };
         commands.iter().any(|command| self.leaves_no_intact_member(command))
             || self.state.partitions.iter().any(lost)
@@ -183,21 +203,27 @@ impl Nameserver {
     /// arrive late, when a clone of the directory was started and the original tablet has returned since.
     fn registers_other_disk(&self, command: &Command) -> bool {
         let Command::Register(register) = command else { return false };
-        let known = self.state.registered(&register.endpoint, &register.dir_uuid);
-        known.is_some_and(|(_, tablet)| !register.starts.contains(&tablet.incarnation))
+        let registered = self.state.registered(&register.endpoint, &register.dir_uuid);
+        registered.is_some_and(|(_, tablet)| !register.starts.contains(&tablet.incarnation))
     }
 
     /// Returns whether the command elects a leader that has lost data, or proposes an in-sync set without an intact,
     /// trusted member.
     fn leaves_no_intact_member(&self, command: &Command) -> bool {
-        let has_lost_data = |t: TabletId| self.nodes_with_data_loss.contains(&node_of(t));
+        let has_lost_data = |tablet: TabletId| self.nodes_with_data_loss.contains(&node_of(tablet));
         match command {
             Command::Elect(elect) => has_lost_data(elect.leader),
             Command::ChangeInSync(change) => {
                 let partition = self.state.partitions.get(&change.key);
-                let untrusted =
-                    |t| partition.and_then(|p| p.member(t)).is_some_and(|m| m.untrusted);
-                change.in_sync.iter().all(|m| has_lost_data(m.tablet) || untrusted(m.tablet))
+                let untrusted = |tablet| {
+                    partition
+                        .and_then(|partition| partition.member(tablet))
+                        .is_some_and(|member| member.untrusted)
+                };
+                change
+                    .in_sync
+                    .iter()
+                    .all(|member| has_lost_data(member.tablet) || untrusted(member.tablet))
             }
             _ => false,
         }
@@ -214,18 +240,22 @@ impl Nameserver {
         match (command, reply) {
             (Command::Elect(elect), Reply::Version(_)) => {
                 context.reached(Point::Elected, node_of(elect.leader));
-                let history = self.state.partitions.get(&elect.key).map(|p| &p.history[..]);
+                let history =
+                    self.state.partitions.get(&elect.key).map(|partition| &partition.history[..]);
                 let moved = matches!(history, Some([.., a, b]) if a.leader != b.leader);
                 if elect.unclean.is_some() && !elect.auto {
-                    let epoch = history.and_then(|h| h.last()).map(|l| l.epoch);
+                    let epoch = history
+                        .and_then(|history| history.last())
+                        .map(|leadership| leadership.epoch);
                     self.operator_epochs.extend(epoch.map(|epoch| (elect.key, epoch)));
                 }
+
                 context.coverage.leader_changes += u64::from(moved);
                 let is_from_outside = self
                     .state
                     .partitions
                     .get(&elect.key)
-                    .is_some_and(|p| p.eligibility.awaits_fencing);
+                    .is_some_and(|partition| partition.eligibility.awaits_fencing);
                 context.coverage.eligible_elections += u64::from(is_from_outside);
             }
             (Command::ChangeInSync(change), Reply::Version(_)) => {
@@ -271,33 +301,39 @@ fn find_unrequested_election(
     commands: &[Command],
 ) -> Option<PartitionKey> {
     let enables_failover =
-        |c: &Command| matches!(c, Command::SetConfig { value, .. } if value == "true");
+        |command: &Command| matches!(command, Command::SetConfig { value, .. } if value == "true");
     if before.allows_automatic_changes() || commands.iter().any(enables_failover) {
         return None;
     }
-    let epoch = |state: &State, key| state.partitions.get(key).map(|p| p.epoch);
-    let moved = after
-        .partitions
-        .keys()
-        .filter(|key| epoch(before, key).is_some_and(|known| Some(known) != epoch(after, key)));
-    moved.copied().find(|key| {
-        let requested = before.partitions.get(key).is_some_and(|p| p.switch.is_some());
-        // An operator may cancel a switch while its election is being proposed.
-        let cancelled = before.ops.values().any(|op| {
-            op.key == *key && op.kind.is_switch() && op.status == OpStatus::Canceled
-        });
-        // An operator may recover a replica or request another leader while the partition has none. Both require an
-        // election.
-        let recovering = before
-            .ops
-            .values()
-            .any(|op| op.key == *key && (op.kind == OpKind::ReAddReplica || op.kind.is_switch()) && !op.auto);
-        let requested = requested || cancelled || recovering;
-        let by_operator = |c: &Command| {
-            matches!(c, Command::Order(_))
-                || matches!(c, Command::Elect(e)
-                    if e.key == *key && !e.auto && (requested || e.surrendered.is_some() || e.unclean.is_some()))
-        };
-        !commands.iter().any(by_operator)
+
+    let epoch = |state: &State, key| state.partitions.get(key).map(|partition| partition.epoch);
+    let moved = after.partitions.keys().filter(|key| {
+        epoch(before, key).is_some_and(|old_epoch| Some(old_epoch) != epoch(after, key))
+    });
+
+    moved.copied().find(|key| !is_requested_election(before, *key, commands))
+}
+
+/// Returns whether an operator is responsible for the election that `commands` have caused in a partition.
+fn is_requested_election(before: &State, key: PartitionKey, commands: &[Command]) -> bool {
+    let is_switching =
+        before.partitions.get(&key).is_some_and(|partition| partition.switch.is_some());
+    let ops = || before.ops.values().filter(|op| op.key == key);
+
+    // An operator may cancel a switch while its election is being proposed.
+    let is_canceled = ops().any(|op| op.kind.is_switch() && op.status == OpStatus::Canceled);
+
+    // An operator may recover a replica or request another leader while the partition has none. Both require an
+    // election.
+    let is_recovering =
+        ops().any(|op| (op.kind == OpKind::ReAddReplica || op.kind.is_switch()) && !op.auto);
+    let is_requested = is_switching || is_canceled || is_recovering;
+
+    commands.iter().any(|command| match command {
+        Command::Order(_) => true,
+        Command::Elect(elect) if elect.key == key && !elect.auto => {
+            is_requested || elect.surrendered.is_some() || elect.unclean.is_some()
+        }
+        _ => false,
     })
 }

@@ -12,7 +12,7 @@ use super::context::{Event, NAMESERVER, TabletAction, trace};
 use super::fault::Fault;
 use super::nameserver::{HeartbeatStream, MetaEvent};
 use super::point::Point;
-use super::tablet::tablet_id_of;
+use super::tablet::{Machine, Process, tablet_id_of};
 use super::wire::Pipe;
 use super::world::World;
 
@@ -40,16 +40,19 @@ impl World {
     /// Sends the registration (R14), and retries until the process is registered.
     pub(super) fn register(&mut self, node: usize) {
         let generation = self.machines[node].generation;
-        if self.machines[node].process.as_ref().is_none_or(|p| p.tablet.0 != 0) {
+        if self.machines[node].process.as_ref().is_none_or(|process| process.tablet.0 != 0) {
             return;
         }
         let Some(register) = self.registration(node) else { return };
+
+        // The retry is scheduled first, because the request or its reply may be lost.
         let retry_ms = self.context.random.between(300, 2000);
         self.context
             .schedule_after(retry_ms * MS, Event::Tablet(node, generation, TabletAction::Register));
         if self.context.is_blocked(node, NAMESERVER) {
             return;
         }
+
         self.context.reached(Point::Registers, node);
         self.refresh_roles();
         let keys = self.context.live_partitions.clone();
@@ -57,6 +60,7 @@ impl World {
         for key in keys {
             copies += usize::from(self.context.hits_message(Fault::LateRegistration, node, key));
         }
+
         for duplicate in 0..copies {
             let late = if duplicate == 0 { 0 } else { self.context.random.between(0, 3000 * MS) };
             let delay = self.context.latency() + late;
@@ -70,17 +74,19 @@ impl World {
     /// Completes the registration, and starts the heartbeats and ticks of the process.
     pub(super) fn handle_registered(&mut self, node: usize) {
         let machine = &mut self.machines[node];
-        if machine.process.as_ref().is_some_and(|p| p.tablet.0 == 0) {
+        if machine.process.as_ref().is_some_and(|process| process.tablet.0 == 0) {
             machine.complete_registration(&self.context);
             trace!(
                 self.context,
                 "{node} is registered as incarnation {:?}",
-                machine.process.as_ref().map(|p| p.incarnation)
+                machine.process.as_ref().map(|process| process.incarnation)
             );
+
             machine.lost_data = false;
             machine.found_corrupt.clear();
             self.nameserver.nodes_with_data_loss.remove(&node);
             self.context.reached(Point::Registered, node);
+
             let generation = machine.generation;
             for action in
                 [TabletAction::OpenHeartbeatStream, TabletAction::Heartbeat, TabletAction::Tick]
@@ -92,11 +98,13 @@ impl World {
 
     pub(super) fn open_heartbeat_stream(&mut self, node: usize) {
         let machine = &mut self.machines[node];
-        let (generation, now) = (machine.generation, self.context.now);
+        let generation = machine.generation;
+        let now = self.context.now;
         let Some(process) = &mut machine.process else { return };
         if process.heartbeat_stream.is_some() {
             return;
         }
+
         if !self.nameserver.up || self.context.is_blocked(node, NAMESERVER) {
             let retry_delay = self.context.timeouts.retry_delay_ms * MS;
             return self.context.schedule_after(
@@ -104,11 +112,14 @@ impl World {
                 Event::Tablet(node, generation, TabletAction::OpenHeartbeatStream),
             );
         }
+
         // A late registration of an earlier incarnation may have superseded this one (R14). The process finds out here
         // and exits.
-        let known = self.nameserver.state.tablets.get(&tablet_id_of(node));
-        let registered = known.map(|t| t.incarnation);
-        if registered == Some(process.incarnation) && known.is_some_and(|t| t.is_displaced()) {
+        let tablet = self.nameserver.state.tablets.get(&tablet_id_of(node));
+        let registered = tablet.map(|tablet| tablet.incarnation);
+        if registered == Some(process.incarnation)
+            && tablet.is_some_and(|tablet| tablet.is_displaced())
+        {
             // A late registration of another tablet has taken this tablet's address, so the process registers again.
             process.tablet = TabletId(0);
             return self.register(node);
@@ -116,6 +127,7 @@ impl World {
         if process.tablet.0 != 0 && registered != Some(process.incarnation) {
             return self.kill(node, true);
         }
+
         let stream_id = self.context.next_id();
         process.heartbeat_stream = Some(stream_id);
         process.last_received_at = now;
@@ -128,6 +140,7 @@ impl World {
             open: true,
         };
         self.nameserver.streams.insert(stream_id, stream);
+
         self.context.reached(Point::Beats, node);
         trace!(self.context, "{node} has heartbeat stream {stream_id}");
         self.send_heartbeat(node);
@@ -136,8 +149,11 @@ impl World {
     /// Sends a heartbeat and schedules the next one. Abandons the stream instead if the controller has been silent for
     /// too long.
     pub(super) fn heartbeat_tick(&mut self, node: usize) {
-        let (now, generation) = (self.context.now, self.machines[node].generation);
+        let now = self.context.now;
+        let generation = self.machines[node].generation;
         let Some(process) = &mut self.machines[node].process else { return };
+
+        // State changes trigger additional heartbeats, which must not start a second timer.
         if process.next_heartbeat_at <= now {
             process.next_heartbeat_at = now + self.context.timeouts.heartbeat_interval_ms * MS;
             self.context.schedule_at(
@@ -145,6 +161,7 @@ impl World {
                 Event::Tablet(node, generation, TabletAction::Heartbeat),
             );
         }
+
         let Some(stream_id) = process.heartbeat_stream else { return };
         if now - process.last_received_at > self.context.timeouts.stream_timeout_ms * MS {
             let delay = self.context.latency();
@@ -157,34 +174,27 @@ impl World {
 
     pub(super) fn send_heartbeat(&mut self, node: usize) {
         let machine = &self.machines[node];
-        let sent = machine.local_time(&self.context);
         let Some(process) = &machine.process else { return };
         let Some(stream_id) = process.heartbeat_stream else { return };
-        let reports = process.shard.partitions.iter().map(|(key, replica)| {
-            let log = machine.disk.written(*key);
-            pb::ReplicaReport {
-                tid: key.tid.0,
-                pid: key.pid.0,
-                epoch: replica.core.epoch().0,
-                leading: replica.core.leads(),
-                serving: replica.core.serving() && !replica.health.is_suspended(),
-                quarantined: replica.health.quarantine().is_some() || replica.health.is_suspended(),
-                waits_for_others: replica.core.waits_for_others() && !replica.health.is_suspended(),
-                surrendered: process.surrendered.get(key).map_or(0, |epoch| epoch.0),
-                last_epoch: log.epoch_at(log.last()).0,
-                offset: log.last().0,
-                commit: replica.visible_position().offset.0,
-                eligible_version: replica.core.eligible_version().unwrap_or_default().0,
-                epoch_start: replica
-                    .served
-                    .filter(|(epoch, _)| *epoch == replica.core.epoch())
-                    .map(|(_, start)| start.0),
-                ..Default::default()
-            }
-        });
+        let heartbeat = self.build_heartbeat(node, process);
+
+        let arrives = self.context.now + self.context.latency();
+        let synced = machine.disk.synced();
+        if let Some(stream) = self.nameserver.streams.get_mut(&stream_id) {
+            let arrives = stream.to_controller.send(arrives, (heartbeat, synced));
+            self.context.schedule_at(arrives, Event::Meta(MetaEvent::Heartbeat(stream_id)));
+        }
+    }
+
+    /// Builds a heartbeat that reports every replica of the process.
+    fn build_heartbeat(&self, node: usize, process: &Process) -> pb::HeartbeatUp {
+        let machine = &self.machines[node];
+        let sent = machine.local_time(&self.context);
+
         // A tablet whose disk hangs must not be elected, so it requests no lease (R23).
         let hangs = process.syncing.is_some()
             && self.context.now - process.syncing_since > SYNC_HANG_THRESHOLD_MS * MS;
+
         // Unlike a real tablet, this one counts its own pauses as silence, which provokes false suspicions (R18b).
         let leaders = process.shard.incoming.values().map(|stream| {
             let silence = sent.since(process.shard.grants.last(stream.peer));
@@ -201,14 +211,15 @@ impl World {
                 .map(|(tablet, _)| tablet.0)
                 .collect()
         };
-        let heartbeat = pb::HeartbeatUp {
+
+        pb::HeartbeatUp {
             tablet: tablet_id_of(node).0,
             incarnation: process.incarnation.0,
             level: Level::KNOWN.0,
             sent: sent.0,
             ask_lease: !hangs,
             known_index: process.known_index,
-            reports: reports.collect(),
+            reports: replica_reports(machine, process),
             dropped: process
                 .dropping
                 .iter()
@@ -229,41 +240,43 @@ impl World {
             flapping: followers(true),
             steady: followers(false),
             ..Default::default()
-        };
-        let arrives = self.context.now + self.context.latency();
-        let synced = machine.disk.synced();
-        if let Some(stream) = self.nameserver.streams.get_mut(&stream_id) {
-            let arrives = stream.to_controller.send(arrives, (heartbeat, synced));
-            self.context.schedule_at(arrives, Event::Meta(MetaEvent::Heartbeat(stream_id)));
         }
     }
 
     /// Delivers the next controller message on a heartbeat stream. The tablet closes the stream if it cannot apply the
     /// message.
     pub(super) fn deliver_controller_message(&mut self, stream_id: u64) {
-        let Some((node, generation)) = self.nameserver.streams.get(&stream_id).map(|s| s.tablet)
+        let Some((node, generation)) =
+            self.nameserver.streams.get(&stream_id).map(|stream| stream.tablet)
         else {
             return;
         };
+
+        // A pause or a blocked route delays the message without losing it.
         if let Some(until) = self.paused_until(node) {
             return self.context.schedule_at(until, Event::DeliverToTablet(stream_id));
         }
         if self.context.is_blocked(NAMESERVER, node) {
             return self.context.schedule_after(10 * MS, Event::DeliverToTablet(stream_id));
         }
+
         let now = self.context.now;
-        let Some(message) =
-            self.nameserver.streams.get_mut(&stream_id).and_then(|s| s.to_tablet.pop_arrived(now))
+        let Some(message) = self
+            .nameserver
+            .streams
+            .get_mut(&stream_id)
+            .and_then(|stream| stream.to_tablet.pop_arrived(now))
         else {
             return;
         };
         let is_current_stream = self.machines[node]
             .process
             .as_ref()
-            .is_some_and(|p| p.heartbeat_stream == Some(stream_id));
+            .is_some_and(|process| process.heartbeat_stream == Some(stream_id));
         if !self.is_running(node, generation) || !is_current_stream {
             return;
         }
+
         let applied = self.machines[node]
             .with_process(&mut self.context, |section| section.apply_controller_message(&message));
         self.send_proposals(node);
@@ -271,6 +284,7 @@ impl World {
             self.context.schedule_after(0, Event::Meta(MetaEvent::StreamEnded(stream_id, true)));
             return self.handle_stream_closed(node, stream_id);
         }
+
         if let Some(process) = &mut self.machines[node].process {
             process.last_received_at = now;
         }
@@ -279,8 +293,10 @@ impl World {
     /// Handles the end of a heartbeat stream at the tablet, which reconnects after a delay.
     pub(super) fn handle_stream_closed(&mut self, node: usize, stream_id: u64) {
         let generation = self.machines[node].generation;
-        if let Some(process) =
-            self.machines[node].process.as_mut().filter(|p| p.heartbeat_stream == Some(stream_id))
+        if let Some(process) = self.machines[node]
+            .process
+            .as_mut()
+            .filter(|process| process.heartbeat_stream == Some(stream_id))
         {
             process.heartbeat_stream = None;
             let retry_delay = self.context.timeouts.retry_delay_ms * MS;
@@ -298,6 +314,7 @@ impl World {
         let Some(process) = &mut self.machines[node].process else { return };
         let incarnation = process.incarnation;
         let connected = process.heartbeat_stream.is_some();
+
         for (key, proposal) in std::mem::take(&mut process.shard.proposals) {
             trace!(
                 self.context,
@@ -306,6 +323,7 @@ impl World {
             if !connected || self.context.is_blocked(node, NAMESERVER) {
                 continue;
             }
+
             self.context.reached(Point::Proposed, node);
             self.refresh_roles();
             let change = ChangeInSync {
@@ -321,25 +339,54 @@ impl World {
                     EligibilityChange::default()
                 },
             };
-            let duplicated = self.context.hits_message(Fault::Repeat, node, key);
-            for _ in 0..=u32::from(duplicated) {
-                let mut extra_delay = 0;
-                if self.context.hits_message(Fault::HoldProposal, node, key) {
-                    if self.context.random.chance(300) {
-                        continue;
-                    }
-                    extra_delay = self.context.random.between(20 * MS, 1500 * MS);
-                }
-                let deliver_reply = !self.context.hits_message(Fault::LoseReply, node, key);
-                let delay = self.context.latency();
-                let event = MetaEvent::Propose(
-                    (node, generation),
-                    change.clone(),
-                    extra_delay,
-                    deliver_reply,
-                );
-                self.context.schedule_after(delay, Event::Meta(event));
-            }
+            self.send_proposal((node, generation), &change);
         }
     }
+
+    /// Sends one proposal, which message faults may duplicate, delay, lose or leave unanswered.
+    fn send_proposal(&mut self, sender: (usize, u64), change: &ChangeInSync) {
+        let (node, _) = sender;
+        let is_duplicated = self.context.hits_message(Fault::Repeat, node, change.key);
+
+        for _ in 0..=u32::from(is_duplicated) {
+            let mut extra_delay = 0;
+            if self.context.hits_message(Fault::HoldProposal, node, change.key) {
+                if self.context.random.chance(300) {
+                    continue;
+                }
+                extra_delay = self.context.random.between(20 * MS, 1500 * MS);
+            }
+
+            let deliver_reply = !self.context.hits_message(Fault::LoseReply, node, change.key);
+            let delay = self.context.latency();
+            let event = MetaEvent::Propose(sender, change.clone(), extra_delay, deliver_reply);
+            self.context.schedule_after(delay, Event::Meta(event));
+        }
+    }
+}
+
+/// Describes each replica of the process for a heartbeat.
+fn replica_reports(machine: &Machine, process: &Process) -> Vec<pb::ReplicaReport> {
+    let reports = process.shard.partitions.iter().map(|(key, replica)| {
+        let log = machine.disk.written(*key);
+        let served = replica.served.filter(|(epoch, _)| *epoch == replica.core.epoch());
+
+        pb::ReplicaReport {
+            tid: key.tid.0,
+            pid: key.pid.0,
+            epoch: replica.core.epoch().0,
+            leading: replica.core.leads(),
+            serving: replica.core.serving() && !replica.health.is_suspended(),
+            quarantined: replica.health.quarantine().is_some() || replica.health.is_suspended(),
+            waits_for_others: replica.core.waits_for_others() && !replica.health.is_suspended(),
+            surrendered: process.surrendered.get(key).map_or(0, |epoch| epoch.0),
+            last_epoch: log.epoch_at(log.last()).0,
+            offset: log.last().0,
+            commit: replica.visible_position().offset.0,
+            eligible_version: replica.core.eligible_version().unwrap_or_default().0,
+            epoch_start: served.map(|(_, start)| start.0),
+            ..Default::default()
+        }
+    });
+    reports.collect()
 }

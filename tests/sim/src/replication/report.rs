@@ -38,18 +38,18 @@ struct Metric {
 
 /// The metrics that a batch must satisfy.
 const METRICS: [Metric; 6] = [
-    Metric { name: "partitions", value: |r| r.partitions, required_range: (2, 3) },
-    Metric { name: "replicas", value: |r| r.replicas, required_range: (3, 3) },
-    Metric { name: "steps", value: |r| r.steps, required_range: (300, u64::MAX) },
+    Metric { name: "partitions", value: |metrics| metrics.partitions, required_range: (2, 3) },
+    Metric { name: "replicas", value: |metrics| metrics.replicas, required_range: (3, 3) },
+    Metric { name: "steps", value: |metrics| metrics.steps, required_range: (300, u64::MAX) },
     Metric {
         name: "changes of leader",
-        value: |r| r.leader_changes,
+        value: |metrics| metrics.leader_changes,
         required_range: (2, u64::MAX),
     },
-    Metric { name: "crashes", value: |r| r.crashes, required_range: (1, u64::MAX) },
+    Metric { name: "crashes", value: |metrics| metrics.crashes, required_range: (1, u64::MAX) },
     Metric {
         name: "acknowledged writes",
-        value: |r| r.acknowledged,
+        value: |metrics| metrics.acknowledged,
         required_range: (20, u64::MAX),
     },
 ];
@@ -90,6 +90,7 @@ impl Report {
             crashes: coverage.crashes(),
             acknowledged: coverage.acknowledged,
         });
+
         self.coverage.add(coverage);
         self.max_recovery_ms = self.max_recovery_ms.max(result.recovery_ms);
         self.violations.extend(result.violation.map(|description| Violation {
@@ -104,7 +105,7 @@ impl Report {
         self.coverage.add(&other.coverage);
         self.max_recovery_ms = self.max_recovery_ms.max(other.max_recovery_ms);
         self.violations.extend(other.violations);
-        self.violations.sort_by_key(|b| b.seed);
+        self.violations.sort_by_key(|violation| violation.seed);
     }
 
     /// Returns the number of runs.
@@ -120,12 +121,13 @@ impl Report {
 
     /// Describes everything that the batch did not cover sufficiently.
     pub fn coverage_gaps(&self) -> Vec<String> {
-        let out_of_range = METRICS.iter().filter(|f| {
-            let median = self.median(f);
-            median < f.required_range.0 || median > f.required_range.1
+        let out_of_range = METRICS.iter().filter(|metric| {
+            let median = self.median(metric);
+            median < metric.required_range.0 || median > metric.required_range.1
         });
-        let out_of_range =
-            out_of_range.map(|f| format!("{} {} in the median", self.median(f), f.name));
+        let out_of_range = out_of_range
+            .map(|metric| format!("{} {} in the median", self.median(metric), metric.name));
+
         out_of_range
             .chain(self.coverage.missing().into_iter().map(|gap| format!("never happened: {gap}")))
             .collect()
@@ -148,9 +150,11 @@ impl fmt::Display for Report {
             coverage.crashes(),
             self.max_recovery_ms
         )?;
+
         let medians = METRICS.map(|metric| format!("{} {}", self.median(&metric), metric.name));
         writeln!(f, "median of a seed: {}", medians.join(", "))?;
         write!(f, "{coverage}")?;
+
         for gap in self.coverage_gaps() {
             write!(f, "\nnot covered enough: {gap}")?;
         }
@@ -171,11 +175,14 @@ pub fn run_batch(
     time_limit: Option<Duration>,
     profile_for: impl Fn(u64) -> Profile + Sync,
 ) -> Report {
-    let (started, next) = (Instant::now(), AtomicU64::new(from));
+    let started = Instant::now();
+    let next_seed = AtomicU64::new(from);
+
+    // Each worker claims one seed at a time, so that slow seeds leave no core idle.
     let work = || {
         let mut report = Report::default();
         while time_limit.is_none_or(|time_limit| started.elapsed() < time_limit) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= from.saturating_add(seeds) {
                 break;
             }
@@ -184,6 +191,7 @@ pub fn run_batch(
         }
         report
     };
+
     let mut report = Report::default();
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -193,6 +201,7 @@ pub fn run_batch(
             report.merge(worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
     });
+
     report.elapsed = started.elapsed();
     report
 }

@@ -19,8 +19,9 @@ pub(super) struct DiscardedWrite {
 impl World {
     /// Records a discarded write together with the nodes that have it.
     pub(super) fn record_discarded_write(&mut self, key: PartitionKey, id: WriteId) {
-        let with_write = self.machines.iter().filter(|m| m.disk.contains_write(key, id));
-        let holders = with_write.map(|m| (m.node, m.losses)).collect();
+        let with_write =
+            self.machines.iter().filter(|machine| machine.disk.contains_write(key, id));
+        let holders = with_write.map(|machine| (machine.node, machine.losses)).collect();
         self.discarded_writes.push(DiscardedWrite { key, id, holders });
     }
 
@@ -46,7 +47,8 @@ impl World {
     pub(super) fn check_acknowledged_zones(&mut self) {
         for write in std::mem::take(&mut self.context.zoned_writes) {
             let machines = self.machines.iter().zip(self.context.profile.zones);
-            let zones = machines.filter(|(m, _)| m.has_synced(&write)).map(|(_, zone)| *zone);
+            let zones =
+                machines.filter(|(machine, _)| machine.has_synced(&write)).map(|(_, zone)| *zone);
             self.context.oracle.check_zones(&write, &zones.collect());
             self.context.coverage.zoned_acknowledgements += 1;
         }
@@ -65,13 +67,18 @@ impl World {
     fn check_deletion(&mut self, node: usize, key: PartitionKey, log: &Log) {
         let Some(partition) = self.nameserver.state.partitions.get(&key) else { return };
         let committed = self.context.oracle.agreed_prefix_len(key, log);
-        let members = partition.in_sync.iter().filter(|m| !m.untrusted);
-        let members = members.map(|m| &self.machines[node_of(m.tablet)]);
-        let intact = members.filter(|m| m.node != node && m.is_intact(key));
+
+        let members = partition.in_sync.iter().filter(|member| !member.untrusted);
+        let members = members.map(|member| &self.machines[node_of(member.tablet)]);
+        let intact = members.filter(|machine| machine.node != node && machine.is_intact(key));
         let kept = intact
-            .map(|m| self.context.oracle.agreed_prefix_len(key, m.stable_log(key, partition)))
+            .map(|machine| {
+                self.context.oracle.agreed_prefix_len(key, machine.stable_log(key, partition))
+            })
             .max();
         let kept = kept.unwrap_or(0);
+
+        // No intact member has the committed entries after `kept`, so they must have been saved.
         let disk = &self.machines[node].disk;
         let mut only_here = log.entries_from(Offset(1)).take(committed).skip(kept);
         if only_here.any(|(_, entry)| !disk.has_saved(key, entry.id)) {
@@ -93,7 +100,8 @@ impl Machine {
     fn has_synced(&self, write: &ZonedWrite) -> bool {
         let ZonedWrite { key, offset, id, .. } = *write;
         let has_write = |disk: &Disk| {
-            disk.durable(key).entry(offset).is_some_and(|e| e.id == id) || disk.has_saved(key, id)
+            disk.durable(key).entry(offset).is_some_and(|entry| entry.id == id)
+                || disk.has_saved(key, id)
         };
         has_write(&self.disk) || self.destroyed_disks.iter().any(has_write)
     }

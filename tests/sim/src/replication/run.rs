@@ -15,18 +15,19 @@ use super::world::{RunResult, World};
 
 /// Runs one seed. A panic counts as a safety violation.
 pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> RunResult {
-    let make_core =
-        mistake.map_or(make_core::<replication::NoMutations> as MakeCore, |m| m.make_core);
+    let make_core = mistake
+        .map_or(make_core::<replication::NoMutations> as MakeCore, |mistake| mistake.make_core);
     let logic = mistake.map_or_else(
         || MetaLogic::with_mutations::<metadata::NoMutations>(true),
-        |m| (m.meta_logic)(),
+        |mistake| (mistake.meta_logic)(),
     );
-    let run = || World::new(seed, profile, make_core, logic, traced).run();
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+
+    let simulate = || World::new(seed, profile, make_core, logic, traced).run();
+    catch_unwind(AssertUnwindSafe(simulate)).unwrap_or_else(|panic| {
         let message = panic
             .downcast_ref::<String>()
             .cloned()
-            .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
+            .or_else(|| panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))
             .unwrap_or_default();
         RunResult {
             violation: Some(format!("panicked: {message}")),

@@ -44,14 +44,16 @@ impl CriticalSection<'_> {
         let hint = self.process.leader_hint(key);
         let replica = self.process.shard.partitions.get(&key);
         let tablet = self.process.tablet;
-        let readable = replica.filter(|c| {
-            c.health.quarantine().is_none()
-                && !c.health.is_suspended()
-                && !c.awaits_initial_data(tablet)
+
+        let readable = replica.filter(|replica| {
+            replica.health.quarantine().is_none()
+                && !replica.health.is_suspended()
+                && !replica.awaits_initial_data(tablet)
         });
         let Some(replica) = readable else {
             return self.reply_to_client(request, Outcome::Rejected(hint));
         };
+
         let visible = replica.visible_position();
         if visible < seen {
             // A leader has all surviving entries, so it may answer anyway. The client may have seen an `ack=leader`
@@ -62,6 +64,7 @@ impl CriticalSection<'_> {
                 return self.reply_to_client(request, Outcome::Rejected(hint));
             }
         }
+
         let process = (self.node, self.process.incarnation);
         self.context.oracle.check_follower_read(key, process, visible, seen);
         self.context.coverage.follower_reads += 1;
@@ -71,9 +74,10 @@ impl CriticalSection<'_> {
     pub(super) fn accept_queued_writes(&mut self) {
         self.process.accept_scheduled = false;
         for request in std::mem::take(&mut self.process.inbox) {
-            if let ClientOp::Put(id, level) = request.op {
-                let outcome = self.accept_write(request, id, level);
-                outcome.into_iter().for_each(|outcome| self.reply_to_client(request, outcome));
+            if let ClientOp::Put(id, level) = request.op
+                && let Some(outcome) = self.accept_write(request, id, level)
+            {
+                self.reply_to_client(request, outcome);
             }
         }
     }
@@ -96,35 +100,35 @@ impl CriticalSection<'_> {
         if !replica.core.leads() {
             return Some(Outcome::Rejected(hint));
         }
-        let (table_ack, min_zones) = (replica.options.ack, replica.options.min_insync_zones);
+
+        let table_ack = replica.options.ack;
+        let min_zones = replica.options.min_insync_zones;
         let waiter =
             Waiter { request, id, level: replica.core.ack_level(requested_ack), table_ack };
-        let known = replica.dedup.lookup(id.session, id.seq, true);
-        match writes::enqueue(
-            self,
-            key,
-            (RequestId { session: id.session, seq: id.seq }, known),
-            id,
-            waiter,
-        ) {
+        let request_id = RequestId { session: id.session, seq: id.seq };
+        let dedup_status = replica.dedup.lookup(id.session, id.seq, true);
+
+        match writes::enqueue(self, key, (request_id, dedup_status), id, waiter) {
             WriteStatus::Waits => None,
             WriteStatus::Done(offset, waiter) => {
+                // The request is a retry of a completed write. The same guarantees apply to its reply.
                 let replica = self.process.shard.partitions.get(&key)?;
-                let (epoch, process) =
-                    (replica.core.epoch(), (self.node, self.process.incarnation));
-                let done = ReadPosition { unclean_elections: replica.uncleans, offset };
+                let epoch = replica.core.epoch();
+                let process = (self.node, self.process.incarnation);
+
+                let position = ReadPosition { unclean_elections: replica.uncleans, offset };
                 if waiter.level == Ack::All {
                     self.context.oracle.check_write_committed(key, epoch, process, offset, id);
                 }
                 if min_zones > 1 {
                     self.context.zoned_writes.push(ZonedWrite { key, offset, id, min_zones });
                 }
-                Some(Outcome::Done(done))
+                Some(Outcome::Done(position))
             }
             WriteStatus::Unknown(_) => Some(Outcome::Unknown),
             WriteStatus::Refused(Refusal::NotEnoughInSync, _) if min_zones > 1 => {
                 let view = self.process.shard.partitions.get(&key)?.core.view()?;
-                let zones = view.zone_count(view.in_sync.iter().map(|m| m.tablet));
+                let zones = view.zone_count(view.in_sync.iter().map(|member| member.tablet));
                 self.context.coverage.zone_rejections +=
                     u64::from((zones as u64) < u64::from(min_zones));
                 Some(Outcome::Rejected(None))
@@ -144,25 +148,33 @@ impl CriticalSection<'_> {
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let shard = &self.process.shard;
-        let is_active =
-            |c: &&SimReplica| c.health.quarantine().is_none() && !c.health.is_suspended();
+        let is_active = |replica: &&SimReplica| {
+            replica.health.quarantine().is_none() && !replica.health.is_suspended()
+        };
         let replica = shard.partitions.get(&key).filter(is_active);
-        let Some(replica) = replica.filter(|c| c.core.leads()) else {
+        let Some(replica) = replica.filter(|replica| replica.core.leads()) else {
             return self.reply_to_client(request, Outcome::Rejected(hint));
         };
+
         let env = shard.env();
-        let permitted = replica.core.may_read(start.at, self.now, &env);
-        match permitted.and_then(|()| {
-            replica.has_applied_inherited_entries().then_some(()).ok_or(Refusal::NotServing)
-        }) {
+        let mut permitted = replica.core.may_read(start.at, self.now, &env);
+        if permitted.is_ok() && !replica.has_applied_inherited_entries() {
+            permitted = Err(Refusal::NotServing);
+        }
+
+        match permitted {
             Ok(()) => {
-                let (node, applied, epoch) = (self.node, replica.applied, replica.core.epoch());
+                let node = self.node;
+                let applied = replica.applied;
+                let epoch = replica.core.epoch();
                 let visible = replica.visible_position();
+
                 // A confirmed read takes effect at its arrival, and one with unexpired permits takes effect now.
                 let is_confirmed = replica.options.read == Read::Confirm
                     || replica.core.may_read(self.now, self.now, &env).is_err();
                 let floor_at_start = is_confirmed.then_some(start.floor);
                 self.context.oracle.check_leader_read(node, (key, epoch), applied, floor_at_start);
+
                 self.context.coverage.reads += 1;
                 self.context.reached(Point::Served, node);
                 self.reply_to_client(request, Outcome::Done(visible));

@@ -65,6 +65,7 @@ impl Machine {
             work: PendingWork::default(),
         };
         let result = f(&mut section);
+
         step::finish(&mut section);
         section.schedule_sends();
         section.start_sync();
@@ -109,41 +110,47 @@ impl Host for CriticalSection<'_> {
         let count =
             if split { 1 + self.context.random.index(records.len()) } else { records.len() };
         let records = &records[..count];
+
         let batch: Vec<Record> =
             records.iter().map(|(key, record)| to_disk_record(*key, record)).collect();
         let Some(end) = self.disk.append(&batch) else {
             return Err(AppendError::Io(std::io::ErrorKind::StorageFull.into()));
         };
+
         if split && !self.context.healed && self.context.random.chance(100) {
             self.disk.full = true;
             let duration_ms = self.context.random.between(5, 500);
             self.context
                 .schedule_after(duration_ms * MS, Event::Heal(FaultEnd::FullDisk(self.node)));
         }
+
         for record in &batch {
             self.check_appended_record(record);
         }
         for (_, record) in records {
-            self.context.reached(
-                match record {
-                    batch::Record::New { .. } => Point::Accepted,
-                    batch::Record::Received { .. } => Point::Stored,
-                    batch::Record::Epoch { leads: true, .. } => Point::Activated,
-                    batch::Record::Epoch { .. } => Point::Followed,
-                    batch::Record::Truncate { .. } | batch::Record::Purge => Point::Cut,
-                },
-                self.node,
-            );
+            let point = match record {
+                batch::Record::New { .. } => Point::Accepted,
+                batch::Record::Received { .. } => Point::Stored,
+                batch::Record::Epoch { leads: true, .. } => Point::Activated,
+                batch::Record::Epoch { .. } => Point::Followed,
+                batch::Record::Truncate { .. } | batch::Record::Purge => Point::Cut,
+            };
+            self.context.reached(point, self.node);
         }
         self.context.reached(Point::Appended, self.node);
+
         let end = Position(end as u64);
         Ok(Appended { positions: vec![end; count], end })
     }
 
     fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError> {
         self.disk.save_tail(key, to);
-        let exposed =
-            self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.exposed_commit);
+        let exposed = self
+            .process
+            .shard
+            .partitions
+            .get(&key)
+            .map_or(Offset(0), |replica| replica.exposed_commit);
         let log = self.disk.written(key);
         self.context.oracle.check_truncation(self.node, key, to, exposed, log);
         self.context.coverage.truncated_entries += log.last().0.saturating_sub(to.0);
@@ -167,7 +174,10 @@ impl Host for CriticalSection<'_> {
         let late = self.context.random.chance(20);
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
         replica.apply(|| late, |_| Ok(Applied::Done))?;
-        let (epoch, to) = (replica.core.epoch(), replica.visible_position().offset);
+
+        // Entries that have become readable must match the agreed log, or extend it.
+        let epoch = replica.core.epoch();
+        let to = replica.visible_position().offset;
         if to > replica.exposed_commit {
             let log = self.disk.written(key);
             self.context.oracle.check_commit(
@@ -186,14 +196,18 @@ impl Host for CriticalSection<'_> {
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
         let Some(replica) = self.process.shard.partitions.get(&key) else { return };
         let process = (self.node, self.process.incarnation);
-        let (epoch, unclean_elections, min_insync) =
-            (replica.core.epoch(), replica.uncleans, u64::from(replica.options.min_insync));
+        let epoch = replica.core.epoch();
+        let unclean_elections = replica.uncleans;
+
+        // Writes that the core released before a change of the options or the view are exempt from the new minimums.
+        let min_insync = u64::from(replica.options.min_insync);
         let members = replica.in_sync_count();
         let min_insync_met_at = replica.min_insync_met_at;
-        let (min_zones, zones_raised_at) =
-            (replica.options.min_insync_zones, replica.zones_raised_at);
+        let min_zones = replica.options.min_insync_zones;
+        let zones_raised_at = replica.zones_raised_at;
+
         let waiters = done.into_iter().flat_map(|(entry_offset, waiters)| {
-            waiters.into_iter().map(move |w| (entry_offset, w))
+            waiters.into_iter().map(move |waiter| (entry_offset, waiter))
         });
         for (offset, waiter) in waiters {
             if min_zones > 1 && offset > zones_raised_at {
@@ -204,16 +218,19 @@ impl Host for CriticalSection<'_> {
                     min_zones,
                 });
             }
+
             if waiter.level == Ack::Leader {
                 self.acknowledge_early(waiter, ReadPosition { unclean_elections, offset });
                 continue;
             }
+
             if min_insync > members && offset > min_insync_met_at {
                 self.context.oracle.report_violation(format_args!(
                     "{key}: {} acknowledges in epoch {epoch} with {members} in sync; {min_insync} are required (R36)",
                     self.node
                 ));
             }
+
             self.context.oracle.check_acknowledgement(key, epoch, process, offset, waiter.id);
             self.reply_to_client(
                 waiter.request,
@@ -235,6 +252,7 @@ impl Host for CriticalSection<'_> {
 
     fn on_output(&mut self, key: PartitionKey, output: &Output) {
         trace!(self.context, "{}: {key}: {output:?}", self.node);
+
         let point = match output {
             Output::SendFollower(_, ToFollower::Lead { .. }) => Point::Leads,
             Output::SendFollower(_, ToFollower::CommonPoint { .. }) => Point::Truncating,
@@ -258,8 +276,12 @@ impl Host for CriticalSection<'_> {
             }
             Output::Serving { epoch, .. } => {
                 let log = self.disk.written(key);
-                let exposed =
-                    self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.exposed_commit);
+                let exposed = self
+                    .process
+                    .shard
+                    .partitions
+                    .get(&key)
+                    .map_or(Offset(0), |replica| replica.exposed_commit);
                 self.context.oracle.check_commit(self.node, (key, *epoch), Offset(0), exposed, log);
                 self.schedule_soon(TabletAction::RetryParkedReads);
                 self.schedule_soon(TabletAction::Heartbeat);
@@ -283,6 +305,7 @@ impl Host for CriticalSection<'_> {
             }
             _ => return,
         };
+
         self.context.reached(point, self.node);
     }
 
@@ -305,9 +328,11 @@ impl Host for CriticalSection<'_> {
 
     fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
         trace!(self.context, "{}: {key} is rebuilt from its log", self.node);
-        let Some(options) = self.process.shard.partitions.get(&key).map(|c| c.options) else {
+        let Some(options) = self.process.shard.partitions.get(&key).map(|replica| replica.options)
+        else {
             return false;
         };
+
         let identity = identity(self.process, self.context, key, options);
         if let Some(replica) = self.process.shard.partitions.get_mut(&key) {
             replica.reset(self.make_core, identity, self.disk, written, self.now);
@@ -357,6 +382,7 @@ impl CriticalSection<'_> {
                 request.key, self.node
             ));
         }
+
         self.context.reached(Point::AcknowledgedEarly, self.node);
         self.reply_to_client(request, Outcome::Done(position));
     }
@@ -378,6 +404,7 @@ impl CriticalSection<'_> {
         if self.process.syncing.is_some() || self.disk.synced() == self.disk.end() {
             return;
         }
+
         self.process.syncing = Some(self.disk.end());
         self.process.syncing_since = self.context.now;
         let max_delay = self.context.profile.max_sync_ms * MS;
@@ -449,6 +476,8 @@ impl CriticalSection<'_> {
     fn handle_synced(&mut self, to: usize) {
         self.process.syncing = None;
         step::synced(self, Position(to as u64));
+
+        // A deleted replica stays in the directory until its purge record is durable.
         self.directory
             .partitions
             .retain(|key, _| self.process.dropping.get(&key.tid).is_none_or(|end| *end > to));
@@ -457,6 +486,7 @@ impl CriticalSection<'_> {
                 self.directory.partitions.remove(key);
             }
         }
+
         self.context.reached(Point::Synced, self.node);
     }
 }

@@ -23,13 +23,13 @@ const RECORD_DEADLINE_MS: u64 = 1050;
 /// A snapshot of a machine's disk.
 pub struct DiskSnapshot {
     disk: Disk,
-    fences: DirectoryFiles,
+    directory: DirectoryFiles,
 }
 
 impl DiskSnapshot {
     /// Returns whether the snapshot predates the incarnation `registered`.
     fn predates(&self, registered: Incarnation) -> bool {
-        !self.fences.starts.contains(&registered)
+        !self.directory.starts.contains(&registered)
     }
 
     /// Returns whether the snapshot was taken during the incarnation `registered` and ends before the recorded
@@ -42,8 +42,10 @@ impl DiskSnapshot {
 impl Machine {
     /// Takes a snapshot of the disk, evicting the oldest one if necessary.
     pub fn take_snapshot(&mut self) {
-        self.snapshots
-            .push_back(DiskSnapshot { disk: self.disk.snapshot(), fences: self.directory.clone() });
+        self.snapshots.push_back(DiskSnapshot {
+            disk: self.disk.snapshot(),
+            directory: self.directory.clone(),
+        });
         if self.snapshots.len() > MAX_SNAPSHOTS {
             self.snapshots.pop_front();
         }
@@ -76,7 +78,8 @@ impl Machine {
 
     fn restore_snapshot(&mut self, snapshot: Option<usize>) {
         if let Some(snapshot) = snapshot.and_then(|index| self.snapshots.remove(index)) {
-            (self.disk, self.directory) = (snapshot.disk, snapshot.fences);
+            self.disk = snapshot.disk;
+            self.directory = snapshot.directory;
             self.snapshots.clear();
         }
     }
@@ -100,10 +103,14 @@ impl SyncedPositions {
     pub fn take_overdue(&mut self, now: SimTime) -> BTreeMap<Incarnation, usize> {
         let mut overdue = BTreeMap::new();
         for (incarnation, reports) in &mut self.reported {
-            let old = reports
+            let overdue_count = reports
                 .partition_point(|(reported_at, _)| *reported_at + RECORD_DEADLINE_MS * MS <= now);
-            overdue
-                .extend(reports.drain(..old).next_back().map(|(_, synced)| (*incarnation, synced)));
+            overdue.extend(
+                reports
+                    .drain(..overdue_count)
+                    .next_back()
+                    .map(|(_, synced)| (*incarnation, synced)),
+            );
         }
         overdue
     }
@@ -138,11 +145,13 @@ mod tests {
         machine.start(&mut context);
         let incarnation = machine.process.as_ref().unwrap().incarnation;
         assert!(machine.has_snapshot_before(incarnation), "each start takes a snapshot");
+
         machine.take_snapshot();
         assert!(
             !machine.has_snapshot_within(incarnation, 0)
                 && machine.has_snapshot_within(incarnation, 1)
         );
+
         let mut positions = SyncedPositions::default();
         positions.report(incarnation, 7, 100);
         assert!(positions.take_overdue(100).is_empty());

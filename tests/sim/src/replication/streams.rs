@@ -32,13 +32,19 @@ impl CriticalSection<'_> {
     }
 
     pub(super) fn dial(&mut self, peer: usize) {
-        let open = self.process.shard.outgoing.values().any(|o| o.peer == tablet_id_of(peer));
-        if open
+        let is_open = self
+            .process
+            .shard
+            .outgoing
+            .values()
+            .any(|outgoing| outgoing.peer == tablet_id_of(peer));
+        if is_open
             || self.process.dialing.contains(&peer)
             || !self.process.followers_wanted().contains(&peer)
         {
             return;
         }
+
         let Some(incarnation) = self.process.addresses.get(&peer).copied() else { return };
         self.process.dialing.insert(peer);
         let delay = self.context.latency();
@@ -94,7 +100,10 @@ impl CriticalSection<'_> {
                 sends.push(TabletAction::SendToLeader(*conn));
             }
         }
-        sends.into_iter().for_each(|action| self.schedule_soon(action));
+
+        for action in sends {
+            self.schedule_soon(action);
+        }
     }
 
     pub(super) fn send_to_follower(&mut self, conn: Conn) {
@@ -102,10 +111,14 @@ impl CriticalSection<'_> {
         let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return };
         outgoing.queue.send_scheduled = false;
         let mut batch = outgoing.queue.next.take_batch();
-        let (mut runs, mut records) = (Vec::new(), Vec::new());
+
+        let mut headers = Vec::new();
+        let mut records = Vec::new();
         for key in std::mem::take(&mut batch.dirty) {
-            let ship = outgoing.ships.get_mut(&key);
-            let (Some(ship), Some(replica)) = (ship, shard.partitions.get(&key)) else { continue };
+            let Some(ship) = outgoing.ships.get_mut(&key) else { continue };
+            let Some(replica) = shard.partitions.get(&key) else { continue };
+
+            // A random limit varies where the frames split the log.
             let log = self.disk.written(key);
             let max_entries = 1 + self.context.random.below(MAX_FRAME_ENTRIES);
             let entries: Vec<_> = log
@@ -113,14 +126,16 @@ impl CriticalSection<'_> {
                 .take(usize::try_from(max_entries).unwrap_or(1))
                 .collect();
             let Some((last, entry)) = entries.last().copied() else { continue };
-            runs.push(ship.batch_header(key, &replica.core, Some((last, entry.epoch))));
+
+            headers.push(ship.batch_header(key, &replica.core, Some((last, entry.epoch))));
             if ship.next <= log.last() {
                 outgoing.queue.next.dirty(key);
             }
             records.push(entries);
         }
-        if !runs.is_empty() || !batch.is_empty() {
-            let message = batch.into_message(runs, Level::FIRST);
+
+        if !headers.is_empty() || !batch.is_empty() {
+            let message = batch.into_message(headers, Level::FIRST);
             self.context.send_to_follower(conn, Frame { message, records });
         }
     }
@@ -137,7 +152,10 @@ impl CriticalSection<'_> {
 
     /// Handles a frame from a leader, or the end of its stream.
     pub fn receive_from_leader(&mut self, conn: Conn, delivery: Delivery<Frame>) {
-        let Some(peer) = self.process.shard.incoming.get(&conn).map(|i| i.peer) else { return };
+        let Some(peer) = self.process.shard.incoming.get(&conn).map(|incoming| incoming.peer)
+        else {
+            return;
+        };
         let Frame { message: frame, records } = match delivery {
             Delivery::Message(frame) => frame,
             Delivery::End => {
@@ -145,22 +163,20 @@ impl CriticalSection<'_> {
                 return leader_disconnected(self, conn, peer);
             }
         };
-        let runs = frame.runs.iter().zip(records).map(|(run, records)| {
-            let entries = records.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
-            (
-                wire::records(run, entries),
-                records
-                    .into_iter()
-                    .map(|(entry_offset, e)| ReceivedEntry(entry_offset, e))
-                    .collect(),
-            )
+
+        // The entries travel beside the encoded message, and are paired with their headers again here.
+        let batches = frame.runs.iter().zip(records).map(|(header, records)| {
+            let epochs = records.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
+            let entries = records.into_iter().map(|(offset, entry)| ReceivedEntry(offset, entry));
+            (wire::records(header, epochs), entries.collect())
         });
         let without_records = |received| (received, Vec::new());
         let received = wire::before_records(&frame)
             .map(without_records)
-            .chain(runs)
+            .chain(batches)
             .chain(wire::after_records(&frame).map(without_records))
             .collect::<Vec<_>>();
+
         for (received, _) in &received {
             let point = match received.message {
                 ToFollower::Lead { .. } => Point::ReceivesLead,
@@ -173,12 +189,13 @@ impl CriticalSection<'_> {
             self.context.reached(point, self.node);
         }
         handle_leader_messages(self, conn, received);
+
         if frame.asked_at != 0 {
             // The cores must run before the permit is granted, so that a core that has left its epoch sends `Left` no
             // later than the grant (R11).
             finish(self);
-            let (now, shard) = (self.now, &mut self.process.shard);
-            shard.grants.grant(peer, now);
+            let shard = &mut self.process.shard;
+            shard.grants.grant(peer, self.now);
             if let Some(incoming) = shard.incoming.get_mut(&conn) {
                 incoming.queue.next.granted = frame.asked_at;
             }
@@ -195,26 +212,19 @@ impl CriticalSection<'_> {
     ) {
         let message = match delivery {
             Delivery::Message(message) => message,
-            Delivery::End => {
-                if disconnected(self, conn).is_some() {
-                    self.context.reached(Point::Disconnected, self.node);
-                }
-                self.process.dialing.remove(&peer);
-                let delay = self.context.timeouts.retry_delay_ms * MS;
-                return self.context.schedule_after(
-                    delay,
-                    Event::Tablet(self.node, self.generation, TabletAction::Dial(peer)),
-                );
-            }
+            Delivery::End => return self.handle_follower_disconnect(conn, peer),
         };
+
         if let Some(open) = &message.open {
             self.process.dialing.remove(&peer);
-            let (incarnation, ships) = (Incarnation(open.incarnation), BTreeMap::new());
+            let incarnation = Incarnation(open.incarnation);
+            let ships = BTreeMap::new();
             let queue = Outbox::default();
             connected(self, conn, Outgoing { peer: tablet_id_of(peer), incarnation, queue, ships });
             self.schedule_soon(TabletAction::KeepAlive(conn));
             self.context.reached(Point::Connected, self.node);
         }
+
         if !self.process.shard.outgoing.contains_key(&conn) {
             return;
         }
@@ -224,6 +234,7 @@ impl CriticalSection<'_> {
                 .oracle
                 .report_violation(format_args!("{peer} sends a malformed message"));
         };
+
         for (_, message) in &messages {
             let point = match message {
                 ToLeader::Left { .. } => Point::ReceivesLeft,
@@ -232,15 +243,31 @@ impl CriticalSection<'_> {
             };
             self.context.reached(point, self.node);
         }
+
         if !message.acks.is_empty() {
             self.set_commit_linger(conn, true);
         }
         handle_follower_messages(self, conn, messages, message.granted);
+
         if message.granted != 0 {
             self.context.reached(Point::ReceivesGrant, self.node);
             if !self.process.parked.is_empty() {
                 self.schedule_soon(TabletAction::RetryParkedReads);
             }
         }
+    }
+
+    /// Handles the end of a stream to a follower, and dials again after a delay.
+    fn handle_follower_disconnect(&mut self, conn: Conn, peer: usize) {
+        if disconnected(self, conn).is_some() {
+            self.context.reached(Point::Disconnected, self.node);
+        }
+
+        self.process.dialing.remove(&peer);
+        let delay = self.context.timeouts.retry_delay_ms * MS;
+        self.context.schedule_after(
+            delay,
+            Event::Tablet(self.node, self.generation, TabletAction::Dial(peer)),
+        );
     }
 }

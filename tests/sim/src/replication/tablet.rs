@@ -322,13 +322,17 @@ impl Machine {
     /// Starts a process, which recovers the log and loads every replica as a follower (R1).
     pub fn start(&mut self, context: &mut Context) {
         self.generation += 1;
-        (self.paused_until, self.frozen_until) = (0, 0);
+        self.paused_until = 0;
+        self.frozen_until = 0;
         self.start_scheduled = false;
         let incarnation = Incarnation(context.next_id() << 20 | context.random.below(1 << 20));
+
+        // The snapshot does not list the new incarnation yet, so `Fault::RollBack` can restore it later.
         self.disk.recover();
         self.take_snapshot();
         let now = self.local_time(context);
         self.directory.clean &= std::mem::take(&mut self.clean);
+
         let mut process = Process {
             tablet: TabletId(0),
             cores_have_id: false,
@@ -352,6 +356,7 @@ impl Machine {
             dropping: BTreeMap::new(),
             removing: BTreeMap::new(),
         };
+
         for (key, options) in &self.directory.partitions {
             let identity = identity(&process, context, *key, *options);
             let replica = SimReplica::load(self.make_core, identity, *options, &self.disk, now);
@@ -359,6 +364,7 @@ impl Machine {
         }
         process.shard.stragglers.set_level(context.profile.level);
         self.process = Some(process);
+
         if self.directory.starts.last() != Some(&incarnation) {
             self.directory.starts.push(incarnation);
         }
@@ -371,12 +377,14 @@ impl Machine {
         process.tablet = tablet_id_of(self.node);
         self.directory.starts = vec![process.incarnation];
         self.directory.clean = true;
+
         if std::mem::replace(&mut process.cores_have_id, true) {
             return;
         }
         let keys: Vec<PartitionKey> = process.shard.partitions.keys().copied().collect();
         for key in keys {
-            let Some(options) = process.shard.partitions.get(&key).map(|c| c.options) else {
+            let Some(options) = process.shard.partitions.get(&key).map(|replica| replica.options)
+            else {
                 continue;
             };
             let identity = identity(process, context, key, options);
@@ -393,7 +401,8 @@ impl Machine {
 
     /// Replaces the disk with an empty one.
     pub fn wipe(&mut self, context: &mut Context) {
-        (self.disk, self.directory) = (Disk::default(), DirectoryFiles::empty(context));
+        self.disk = Disk::default();
+        self.directory = DirectoryFiles::empty(context);
         self.snapshots.clear();
     }
 
@@ -454,7 +463,7 @@ impl SimReplica {
     /// Builds a replica from the log. Entries that are known to be committed are readable immediately. With
     /// `ack=leader`, all entries are (R34).
     pub fn load(
-        make: MakeCore,
+        make_core: MakeCore,
         identity: Identity,
         options: Options,
         disk: &Disk,
@@ -465,7 +474,8 @@ impl SimReplica {
         let stored = Stored { corrupt, ..log.stored() };
         let commit = stored.commit;
         let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
-        let state = ReplicaState::new(make(identity.clone(), stored, now), corruption);
+        let state = ReplicaState::new(make_core(identity.clone(), stored, now), corruption);
+
         let mut replica = Self {
             state,
             last: log.last(),
@@ -474,11 +484,9 @@ impl SimReplica {
             zones_raised_at: Offset(0),
             min_insync_met_at: Offset(0),
         };
-        replica.reload_entries(
-            disk,
-            identity.key,
-            if options.ack == Ack::Leader { replica.last } else { commit },
-        );
+
+        let last_readable = if options.ack == Ack::Leader { replica.last } else { commit };
+        replica.reload_entries(disk, identity.key, last_readable);
         replica
     }
 
@@ -489,20 +497,24 @@ impl SimReplica {
             dedup.appended(offset, entry.id.session, entry.id.seq);
         }
         dedup.committed(to);
-        (self.dedup, self.applied) = (dedup, to);
+
+        self.dedup = dedup;
+        self.applied = to;
     }
 
     /// Returns whether the replica is still waiting for its initial data. Such a replica must not serve reads, because
     /// other replicas may have rows.
     pub fn awaits_initial_data(&self, tablet: TabletId) -> bool {
-        let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
+        let in_sync = |view: &View| {
+            view.in_sync.iter().any(|member| member.tablet == tablet && !member.untrusted)
+        };
         self.last == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
 
     /// Rebuilds the core from the log. `written` is the previous core's last write that is not synced yet.
     pub fn reset(
         &mut self,
-        make: MakeCore,
+        make_core: MakeCore,
         identity: Identity,
         disk: &Disk,
         written: Write,
@@ -516,18 +528,22 @@ impl SimReplica {
             ..disk.written(identity.key).stored()
         };
         self.exposed_commit = stored.commit;
-        self.core = make(identity, stored, now);
+        self.core = make_core(identity, stored, now);
     }
 }
 
 impl Process {
     /// Returns the node of a partition's leader, as far as this tablet knows.
     pub fn leader_hint(&self, key: PartitionKey) -> Option<usize> {
-        self.shard.partitions.get(&key).and_then(|c| c.core.leader()).map(|(id, _)| node_of(id))
+        self.shard
+            .partitions
+            .get(&key)
+            .and_then(|replica| replica.core.leader())
+            .map(|(id, _)| node_of(id))
     }
 
     /// Returns the nodes to which this tablet needs a replication stream.
     pub fn followers_wanted(&self) -> BTreeSet<usize> {
-        self.shard.followers_wanted().filter(|t| *t != self.tablet).map(node_of).collect()
+        self.shard.followers_wanted().filter(|tablet| *tablet != self.tablet).map(node_of).collect()
     }
 }

@@ -34,9 +34,11 @@ fn a_write_that_was_released_before_the_in_sync_set_shrank_is_no_violation() {
 
 #[test]
 fn same_seed_produces_same_run() {
-    let (one, two) = (run(7, profile::MIXED, None, false), run(7, profile::MIXED, None, false));
-    assert_eq!(format!("{one:?}"), format!("{two:?}"));
-    assert!(one.coverage.steps > 1000, "{one:?}");
+    let first = run(7, profile::MIXED, None, false);
+    let second = run(7, profile::MIXED, None, false);
+
+    assert_eq!(format!("{first:?}"), format!("{second:?}"));
+    assert!(first.coverage.steps > 1000, "{first:?}");
 }
 
 /// Asserts that the liveness oracle finds this obstacle under the rules of format level 4.

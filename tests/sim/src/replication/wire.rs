@@ -14,7 +14,7 @@ use super::disk::Entry;
 pub struct Frame {
     /// The wire message, without the bytes of the records.
     pub message: pb::ToFollower,
-    /// The entries for each run of records in `message`.
+    /// The entries for each batch of records in `message`.
     pub records: Vec<Vec<(Offset, Entry)>>,
 }
 

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 
 use stela_meta_state::command::{Command, Register};
 use stela_meta_state::reply::Reply;
+use stela_meta_state::state::Partition;
 use stela_types::ids::{PartitionKey, TableId};
 
 use super::client::{Client, ClientEvent, Outcome, Reply as Answer, Request};
 use super::clock::{MS, SimTime};
 use super::context::{Context, Event, NAMESERVER, TabletAction, trace};
 use super::coverage::Coverage;
+use super::disk::{Log, WriteId};
 use super::fault::Role;
 use super::liveness::FormerMembers;
 use super::nameserver::{MetaEvent, MetaLogic, Nameserver, OPERATOR_INTERVAL_MS};
@@ -62,6 +64,7 @@ impl World {
         let machines =
             (0..profile.tablets).map(|node| Machine::new(node, &mut context, make_core)).collect();
         let nameserver = Nameserver::new(logic, &mut context);
+
         let mut world = Self {
             context,
             machines,
@@ -79,6 +82,8 @@ impl World {
         let profile = self.context.profile;
         self.apply_commands(&[Command::Bootstrap { cluster: "simulation".into() }]);
         self.apply_commands(&[Command::SetLevel { level: profile.level }]);
+
+        // The first registrations are applied directly, so that the tablet ids follow the order of the nodes.
         for node in 0..profile.tablets {
             self.machines[node].start(&mut self.context);
             let Some(register) = self.registration(node) else { continue };
@@ -86,9 +91,11 @@ impl World {
             assert_eq!(replies, [Reply::Registered(tablet_id_of(node))]);
             self.nameserver.restore_zone(node, &mut self.context);
         }
+
         let command = self.nameserver.next_create_command(&profile, profile.partitions);
         let replies = self.apply_commands(&[command]);
         assert_eq!(replies, [Reply::Created(TableId(1))]);
+
         self.context.schedule_after(0, Event::Meta(MetaEvent::TakeOver));
         self.context.schedule_after(0, Event::Meta(MetaEvent::PlannerPass));
         if profile.allow_total_loss {
@@ -98,6 +105,7 @@ impl World {
         for node in 0..profile.tablets {
             self.handle_registered(node);
         }
+
         let keys: Vec<PartitionKey> = self.nameserver.state.partitions.keys().copied().collect();
         for client in 0..profile.writers + profile.readers {
             let key = keys[client % keys.len()];
@@ -115,6 +123,8 @@ impl World {
     pub fn run(mut self) -> RunResult {
         let fault_phase_end = self.context.profile.fault_phase_ms * MS;
         self.run_until(fault_phase_end);
+
+        // The liveness checks apply only as long as no invariant has been violated.
         let mut is_safety_violation = true;
         let mut recovery_ms = 0;
         if self.context.oracle.violation().is_none()
@@ -123,6 +133,7 @@ impl World {
             is_safety_violation = false;
             self.context.oracle.report_violation(format_args!("{reason}"));
         }
+
         if self.context.oracle.violation().is_none() {
             let healed_at = self.context.now;
             self.heal();
@@ -144,6 +155,7 @@ impl World {
                 ));
             }
         }
+
         self.check_discarded_writes();
         let mut coverage = std::mem::take(&mut self.context.coverage);
         coverage.acknowledged = self.context.oracle.acknowledged_count();
@@ -183,54 +195,49 @@ impl World {
     pub(super) fn check_invariants(&mut self) {
         self.check_deletions();
         self.check_acknowledged_zones();
-        let mut discarded = Vec::new();
         if self.context.coverage.steps.is_multiple_of(64) {
             self.refresh_roles();
         }
+
+        let discarded = self.check_partitions();
+        self.track_former_members();
+        for (key, id) in discarded {
+            self.record_discarded_write(key, id);
+        }
+
+        if let Some(machine) = self.machines.iter().find(|machine| machine.disk.truncated_unsaved) {
+            let node = machine.node;
+            self.context.oracle.report_violation(format_args!(
+                "{node} truncated entries that are not in lost+found"
+            ));
+        }
+    }
+
+    /// Checks that every replica that may be elected has the agreed log. Returns the acknowledged writes that unclean
+    /// elections have discarded in this step.
+    fn check_partitions(&mut self) -> Vec<(PartitionKey, WriteId)> {
+        let mut discarded = Vec::new();
         for (key, partition) in &self.nameserver.state.partitions {
+            // An unclean election shortens the agreed log, so it must be handled before the members are checked.
             if partition.uncleans > self.context.oracle.unclean_elections(*key) {
                 let log = self.machines[node_of(partition.leader)].stable_log(*key, partition);
-                // Unless an operator chose the leader or the profile allows total loss, no former member of the in-sync
-                // set may have more agreed entries than the elected leader (R15).
-                let kept = self.context.oracle.agreed_prefix_len(*key, log);
-                let members = self
-                    .in_sync_sets
-                    .get(key)
-                    .into_iter()
-                    .flatten()
-                    .map(|node| &self.machines[*node]);
-                let longer = members
-                    .map(|m| {
-                        (
-                            m.node,
-                            self.context
-                                .oracle
-                                .agreed_prefix_len(*key, m.stable_log(*key, partition)),
-                        )
-                    })
-                    .find(|(_, known)| *known > kept);
-                let by_operator =
-                    self.nameserver.operator_epochs.contains(&(*key, partition.last_unclean));
-                if let Some((node, known)) =
-                    longer.filter(|_| !(self.context.profile.allow_total_loss || by_operator))
-                {
-                    self.context.oracle.report_violation(format_args!(
-                        "{key}: {} was elected with {kept} agreed entries, but member {node} has {known} (R15)",
-                        node_of(partition.leader)
-                    ));
+                if let Some(violation) = self.find_avoidable_loss(*key, partition, log) {
+                    self.context.oracle.report_violation(format_args!("{violation}"));
                 }
+
                 let election = (partition.last_unclean, partition.uncleans);
                 let lost = self.context.oracle.start_unclean_epoch(*key, election, log);
                 discarded.extend(lost.into_iter().map(|id| (*key, id)));
             }
-            let set = self.in_sync_sets.entry(*key).or_default();
-            set.clear();
-            set.extend(partition.in_sync.iter().map(|m| node_of(m.tablet)));
-            let members = partition.in_sync.iter().filter(|m| !m.untrusted).map(|m| m.tablet);
+
+            let in_sync = self.in_sync_sets.entry(*key).or_default();
+            in_sync.clear();
+            in_sync.extend(partition.in_sync.iter().map(|member| node_of(member.tablet)));
+
+            let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
             let eligible = partition.eligibility.replicas.iter().copied();
-            for tablet in
-                members.chain(eligible.filter(|tablet| partition.is_confirmed_eligible(*tablet)))
-            {
+            let confirmed = eligible.filter(|tablet| partition.is_confirmed_eligible(*tablet));
+            for tablet in trusted.map(|member| member.tablet).chain(confirmed) {
                 let machine = &self.machines[node_of(tablet)];
                 if machine.is_intact(*key) {
                     let log = machine.stable_log(*key, partition);
@@ -238,16 +245,35 @@ impl World {
                 }
             }
         }
-        self.track_former_members();
-        for (key, id) in discarded {
-            self.record_discarded_write(key, id);
+        discarded
+    }
+
+    /// Describes a former member of the in-sync set that has more agreed entries than the uncleanly elected leader.
+    /// That is a violation unless an operator chose the leader or the profile allows total loss (R15).
+    fn find_avoidable_loss(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        leader_log: &Log,
+    ) -> Option<String> {
+        let by_operator = self.nameserver.operator_epochs.contains(&(key, partition.last_unclean));
+        if self.context.profile.allow_total_loss || by_operator {
+            return None;
         }
-        if let Some(machine) = self.machines.iter().find(|m| m.disk.truncated_unsaved) {
-            let node = machine.node;
-            self.context.oracle.report_violation(format_args!(
-                "{node} truncated entries that are not in lost+found"
-            ));
+
+        let oracle = &self.context.oracle;
+        let leader = node_of(partition.leader);
+        let kept = oracle.agreed_prefix_len(key, leader_log);
+        for &node in self.in_sync_sets.get(&key)? {
+            let agreed =
+                oracle.agreed_prefix_len(key, self.machines[node].stable_log(key, partition));
+            if agreed > kept {
+                return Some(format!(
+                    "{key}: {leader} was elected with {kept} agreed entries, but member {node} has {agreed} (R15)"
+                ));
+            }
         }
+        None
     }
 
     /// Refreshes the cached role of each tablet in each partition.
@@ -265,14 +291,15 @@ impl World {
         if let Some((id, op)) = state.ops.iter().find(|(_, op)| !op.status.is_final()) {
             return Some(format!("operation {id} has not ended: {op:?}"));
         }
-        if let Some((key, gone)) = state.removals.first_key_value() {
-            return Some(format!("removed replicas of {key} are still there: {gone:?}"));
+        if let Some((key, removals)) = state.removals.first_key_value() {
+            return Some(format!("removed replicas of {key} are still there: {removals:?}"));
         }
+
         for (key, partition) in &state.partitions {
             let leader = node_of(partition.leader);
             let replica_on =
                 |node: usize| self.machines.get(node)?.process.as_ref()?.shard.partitions.get(key);
-            let Some(core) = replica_on(leader).map(|c| &c.core) else {
+            let Some(core) = replica_on(leader).map(|replica| &replica.core) else {
                 return Some(format!("the leader of {key} does not run"));
             };
             if !core.serving() || core.epoch() != partition.epoch {
@@ -281,23 +308,24 @@ impl World {
                     partition.epoch
                 ));
             }
+
             if partition.in_sync.len() != partition.replicas.len()
-                || partition.in_sync.iter().any(|m| m.untrusted)
+                || partition.in_sync.iter().any(|member| member.untrusted)
             {
                 return Some(format!(
                     "{key}: only these members are in sync: {:?}",
                     partition.in_sync
                 ));
             }
+
+            // Every replica must have applied the leader's entire log.
             for replica in &partition.replicas {
                 let node = node_of(replica.tablet);
                 let Some(local_replica) = replica_on(node) else {
                     return Some(format!("{key} has no replica at {node}"));
                 };
-                let (replica_offsets, leader_offsets) = (
-                    (local_replica.core.last(), local_replica.applied),
-                    (core.last(), core.commit()),
-                );
+                let replica_offsets = (local_replica.core.last(), local_replica.applied);
+                let leader_offsets = (core.last(), core.commit());
                 if replica_offsets != leader_offsets || replica_offsets.0 != replica_offsets.1 {
                     return Some(format!(
                         "{key}: last and commit are {replica_offsets:?} at {node} and {leader_offsets:?} at leader {leader}"
@@ -305,7 +333,8 @@ impl World {
                 }
             }
         }
-        let waiting = self.clients.iter().filter(|c| c.in_flight.is_some()).count();
+
+        let waiting = self.clients.iter().filter(|client| client.in_flight.is_some()).count();
         (waiting > 0).then(|| format!("{waiting} clients wait for a reply"))
     }
 
@@ -314,22 +343,7 @@ impl World {
             Event::Tablet(node, generation, action) => {
                 self.handle_tablet_action(node, generation, action)
             }
-            Event::DiskSynced(node, generation, to) => {
-                let frozen = self.machines[node].frozen_until;
-                if frozen > self.context.now {
-                    return self
-                        .context
-                        .schedule_at(frozen, Event::DiskSynced(node, generation, to));
-                }
-                let machine = &mut self.machines[node];
-                if machine.generation == generation && machine.process.is_some() {
-                    machine.disk.sync(to);
-                    self.context.schedule_after(
-                        0,
-                        Event::Tablet(node, generation, TabletAction::Synced(to)),
-                    );
-                }
-            }
+            Event::DiskSynced(node, generation, to) => self.complete_sync(node, generation, to),
             Event::DeliverToFollower(conn) => self.deliver_to_follower(conn),
             Event::DeliverToLeader(conn) => self.deliver_to_leader(conn),
             Event::Dialed(from, to, incarnation) => self.handle_dial(from, to, incarnation),
@@ -343,30 +357,7 @@ impl World {
                 }
             }
             Event::DeliverToTablet(stream_id) => self.deliver_controller_message(stream_id),
-            Event::Meta(event)
-                if self.nameserver.paused_until > self.context.now
-                    && !matches!(event, MetaEvent::Commit(_)) =>
-            {
-                // The controller is paused, so its events are deferred.
-                self.context.schedule_at(self.nameserver.paused_until, Event::Meta(event));
-            }
-            Event::Meta(MetaEvent::Register((node, generation), register))
-                if !self.is_running(node, generation) && self.has_live_duplicate(&register) => {}
-            Event::Meta(MetaEvent::Probed(tablet, suspected, started_at, _)) => {
-                let found = self.machines.get(node_of(tablet)).and_then(|m| m.process.as_ref());
-                let gone = found.is_none_or(|p| p.incarnation != suspected);
-                let event = MetaEvent::Probed(tablet, suspected, started_at, gone);
-                self.nameserver.handle_event(event, &mut self.context);
-            }
-            Event::Meta(MetaEvent::StreamEnded(stream_id, true)) => {
-                // The port refuses connections only if the process has exited by now.
-                let process = self.nameserver.streams.get(&stream_id).map(|s| s.tablet);
-                let gone =
-                    process.is_some_and(|(node, generation)| !self.is_running(node, generation));
-                self.nameserver
-                    .handle_event(MetaEvent::StreamEnded(stream_id, gone), &mut self.context);
-            }
-            Event::Meta(event) => self.nameserver.handle_event(event, &mut self.context),
+            Event::Meta(event) => self.handle_meta_event(event),
             Event::Start(node) => self.start(node),
             Event::NextFault => self.inject_random_fault(),
             Event::InjectFault(fault, node, point) => self.inject(fault, node, point),
@@ -385,17 +376,65 @@ impl World {
         }
     }
 
+    /// Completes a sync, unless its process has exited. A frozen machine completes it when it resumes.
+    fn complete_sync(&mut self, node: usize, generation: u64, to: usize) {
+        let frozen_until = self.machines[node].frozen_until;
+        if frozen_until > self.context.now {
+            return self.context.schedule_at(frozen_until, Event::DiskSynced(node, generation, to));
+        }
+
+        if self.is_running(node, generation) {
+            self.machines[node].disk.sync(to);
+            self.context
+                .schedule_after(0, Event::Tablet(node, generation, TabletAction::Synced(to)));
+        }
+    }
+
+    /// Passes an event to the nameservers, with the results that their probes of the machines would have now.
+    fn handle_meta_event(&mut self, event: MetaEvent) {
+        // The events of a paused controller are deferred, while the group keeps committing.
+        let paused_until = self.nameserver.paused_until;
+        if paused_until > self.context.now && !matches!(event, MetaEvent::Commit(_)) {
+            return self.context.schedule_at(paused_until, Event::Meta(event));
+        }
+
+        let event = match event {
+            MetaEvent::Register((node, generation), register)
+                if !self.is_running(node, generation) && self.has_live_duplicate(&register) =>
+            {
+                return;
+            }
+            MetaEvent::Probed(tablet, suspected, started_at, _) => {
+                let process =
+                    self.machines.get(node_of(tablet)).and_then(|machine| machine.process.as_ref());
+                let is_gone = process.is_none_or(|process| process.incarnation != suspected);
+                MetaEvent::Probed(tablet, suspected, started_at, is_gone)
+            }
+            MetaEvent::StreamEnded(stream_id, true) => {
+                // The port refuses connections only if the process has exited by now.
+                let process = self.nameserver.streams.get(&stream_id).map(|stream| stream.tablet);
+                let is_gone =
+                    process.is_some_and(|(node, generation)| !self.is_running(node, generation));
+                MetaEvent::StreamEnded(stream_id, is_gone)
+            }
+            event => event,
+        };
+        self.nameserver.handle_event(event, &mut self.context);
+    }
+
     /// Returns whether the process with this generation is running on the node.
     pub(super) fn is_running(&self, node: usize, generation: u64) -> bool {
-        self.machines.get(node).is_some_and(|m| m.generation == generation && m.process.is_some())
+        self.machines
+            .get(node)
+            .is_some_and(|machine| machine.generation == generation && machine.process.is_some())
     }
 
     /// Returns whether another process still answers for the directory or address that is being registered. The
     /// nameserver checks this before it proposes a registration.
     fn has_live_duplicate(&self, register: &Register) -> bool {
         let state = &self.nameserver.state;
-        let known = state.registered(&register.endpoint, &register.dir_uuid);
-        known.into_iter().chain(state.tablet(&register.endpoint)).any(|(id, tablet)| {
+        let registered = state.registered(&register.endpoint, &register.dir_uuid);
+        registered.into_iter().chain(state.tablet(&register.endpoint)).any(|(id, tablet)| {
             let node = node_of(id);
             let process = self.machines.get(node).and_then(|machine| machine.process.as_ref());
             tablet.healthy
@@ -408,7 +447,10 @@ impl World {
 
     /// Returns the time until which the tablet is paused, or `None` if it is not paused.
     pub(super) fn paused_until(&self, node: usize) -> Option<SimTime> {
-        self.machines.get(node).map(|m| m.paused_until).filter(|until| *until > self.context.now)
+        self.machines
+            .get(node)
+            .map(|machine| machine.paused_until)
+            .filter(|until| *until > self.context.now)
     }
 
     pub(super) fn handle_tablet_action(
@@ -423,6 +465,7 @@ impl World {
         if let Some(until) = self.paused_until(node) {
             return self.context.schedule_at(until, Event::Tablet(node, generation, action));
         }
+
         match action {
             TabletAction::Register => self.register(node),
             TabletAction::Registered => self.handle_registered(node),
@@ -453,6 +496,7 @@ impl World {
         if let Some(until) = self.paused_until(node) {
             return self.context.schedule_at(until, Event::ClientRequest(node, request));
         }
+
         let handled = self.machines[node]
             .with_process(&mut self.context, |section| section.handle_request(request))
             .is_some();
@@ -468,17 +512,16 @@ impl World {
         let process = self.machines.get(node)?.process.as_ref()?;
         let partition = self.nameserver.state.partitions.get(&key)?;
         let core = &process.shard.partitions.get(&key)?.core;
-        Some(
-            if (partition.leader, partition.leader_incarnation)
-                != (tablet_id_of(node), process.incarnation)
-            {
-                Role::Follower
-            } else if core.serving() && core.epoch() == partition.epoch {
-                Role::Leader
-            } else {
-                Role::Candidate
-            },
-        )
+
+        let is_elected = partition.leader == tablet_id_of(node)
+            && partition.leader_incarnation == process.incarnation;
+        if !is_elected {
+            Some(Role::Follower)
+        } else if core.serving() && core.epoch() == partition.epoch {
+            Some(Role::Leader)
+        } else {
+            Some(Role::Candidate)
+        }
     }
 
     /// Starts a process on the node, if a start is scheduled and none is running.
@@ -487,12 +530,13 @@ impl World {
         if machine.process.is_some() || !machine.start_scheduled {
             return;
         }
+
         machine.start(&mut self.context);
         let generation = machine.generation;
         trace!(
             self.context,
             "{node} starts as incarnation {:?}",
-            machine.process.as_ref().map(|p| p.incarnation)
+            machine.process.as_ref().map(|process| process.incarnation)
         );
         self.context.schedule_after(0, Event::Tablet(node, generation, TabletAction::Register));
     }
