@@ -109,6 +109,7 @@ impl Situation {
     pub fn measure(self, size: Size) -> Result<Measurement, Violation> {
         let mut cluster = self.build(size)?;
         self.disturb(&mut cluster)?;
+
         for _ in 0..STEPS {
             cluster.advance_time()?;
             for _ in 0..MAX_PASSES_PER_STEP {
@@ -117,6 +118,8 @@ impl Situation {
                 }
             }
         }
+
+        // A fast pass proves nothing if the controller has skipped its work.
         let copies = cluster.state.ops.values().filter(|op| op.kind.is_transfer()).count();
         if copies == 0 && self.needs_copies() {
             let description = format!("no replica moved in the situation '{}'", self.description());
@@ -135,20 +138,23 @@ impl Situation {
         };
         let mut cluster = Cluster { oracle: None, ..Cluster::empty() };
         cluster.bootstrap(Level::KNOWN, &(0..size.tablets).map(machine).collect::<Vec<_>>())?;
+
         let has_new_tablets = matches!(self, Self::NewTablets | Self::ScaleOut);
-        let used = if has_new_tablets { size.tablets * 9 / 10 } else { size.tablets };
+        let used_tablets = if has_new_tablets { size.tablets * 9 / 10 } else { size.tablets };
         let tablets_of =
-            |zone: u32| (zone + 1..=used).step_by(zones as usize).map(TabletId).cycle();
+            |zone: u32| (zone + 1..=used_tablets).step_by(zones as usize).map(TabletId).cycle();
         let mut next_tablets: Vec<_> = (0..zones).map(tablets_of).collect();
         let zone_stride = u32::from(self != Self::Misplaced);
+
         for table in 0..size.tables {
             let partitions = size.partitions_per_table;
             let place = |number: u32| -> Vec<TabletId> {
                 // The leaders change their zone after one round of its tablets, so that every tablet leads.
-                let leader_zone = number / (used / zones);
+                let leader_zone = number / (used_tablets / zones);
                 let replica_zones = (0..REPLICAS).map(|i| (leader_zone + i * zone_stride) % zones);
                 replica_zones.filter_map(|zone| next_tablets[zone as usize].next()).collect()
             };
+
             let placement = (table * partitions..(table + 1) * partitions).map(place).collect();
             let definition = Table::new(&format!("t{table}"), partitions, REPLICAS);
             let tid = cluster.create_table_on(definition, placement)?;
@@ -167,12 +173,14 @@ impl Situation {
                 tablet.machine.memory_limit = (tablet.usage().memory * 1000 / 899).max(MIB);
             }
         }
+
         if matches!(self, Self::ZoneLost | Self::ZoneLostWithoutRoom) {
             let lost = cluster.tablets.values().filter(|tablet| tablet.machine.zone == 1);
             for id in lost.map(|tablet| tablet.id).collect::<Vec<_>>() {
                 cluster.disconnect(id, NEVER);
             }
         }
+
         if self == Self::ScaleOut {
             cluster.start_job(JobKind::ScaleOut, &[])?;
         }

@@ -96,12 +96,16 @@ impl Cluster {
         let proposal =
             |command: &Command| Proposal { request: None, now, command: command.clone() };
         let batch = Batch { commands: commands.iter().map(proposal).collect() };
-        let (index, mut changed) = (self.state.applied + 1, Changed::new());
+
+        let index = self.state.applied + 1;
+        let mut changed = Changed::new();
         let replies = self.state.apply_tracked(index, &batch, &mut changed);
         for (command, reply) in commands.iter().zip(&replies) {
             self.trace(format_args!("{command:?} -> {reply:?}"));
         }
         self.controller.observe_changes(&self.state, &changed);
+
+        // The oracle is taken out while it judges, because it borrows the entire cluster.
         if let Some(mut oracle) = self.oracle.take() {
             let movements = oracle.judge(self, &changed);
             self.oracle = Some(oracle);
@@ -117,7 +121,8 @@ impl Cluster {
     pub fn step(&mut self) -> Verdict {
         self.advance_time()?;
         self.run_controller()?;
-        let awaits_return = |t: &Tablet| t.down_until.is_some_and(|until| until != NEVER);
+
+        let awaits_return = |tablet: &Tablet| tablet.down_until.is_some_and(|until| until != NEVER);
         if self.has_open_work() || self.tablets.values().any(awaits_return) {
             self.stay_active_for(Duration::ZERO);
         }
@@ -150,16 +155,21 @@ impl Cluster {
         self.now = self.now.plus(STEP);
         self.coverage.count(Counter::Step);
         self.controller.volatile.tick(self.now);
+
         for tablet in self.tablets.values_mut() {
             tablet.down_until = tablet.down_until.filter(|until| *until > self.now);
         }
         if self.has_noise && self.now.0.is_multiple_of(NOISE_INTERVAL_MS) {
             self.vary_sizes();
         }
+
         self.follow_metadata();
         self.delete_removed_replicas();
         self.advance_copies();
-        self.tablets.values_mut().for_each(|tablet| tablet.measure(self.now));
+
+        for tablet in self.tablets.values_mut() {
+            tablet.measure(self.now);
+        }
         self.send_heartbeats(|_| true)?;
         self.propose_in_sync_changes()
     }
@@ -171,6 +181,7 @@ impl Cluster {
                 return Ok(());
             }
         }
+
         let description =
             format!("the controller is still busy after {MAX_PASSES_PER_STEP} passes");
         Err(self.violation(Invariant::Converges, description))
@@ -182,6 +193,7 @@ impl Cluster {
         if has_applied {
             self.follow_metadata();
         }
+
         let has_surrendered = self.obey_drains();
         if has_applied || has_surrendered {
             self.send_heartbeats(Tablet::has_unreported_changes)?;

@@ -55,11 +55,14 @@ impl Controller {
 impl Cluster {
     /// Runs one planning pass and applies its commands. Returns whether any of them was accepted.
     pub fn run_pass(&mut self) -> Verdict<bool> {
-        let (started_at, wall_ms) = (Instant::now(), self.wall_ms());
+        let started_at = Instant::now();
+        let wall_ms = self.wall_ms();
         let volatile = &mut self.controller.volatile;
         let has_commands = volatile.begin_pass(&self.state, wall_ms, self.now);
         let commands = has_commands.then(|| volatile.confirm_pass(&self.state, self.now));
         let mut planning_time = started_at.elapsed();
+
+        // Applying the commands is the work of the state machine, so it does not count as planning time.
         let mut has_applied = false;
         if let Some(commands) = commands {
             for batch in commands.chunks(MAX_BATCH_COMMANDS) {
@@ -69,6 +72,7 @@ impl Cluster {
             self.controller.volatile.allow_leases();
             planning_time += started_at.elapsed();
         }
+
         self.controller.slowest_pass = self.controller.slowest_pass.max(planning_time);
         Ok(has_applied)
     }
@@ -85,14 +89,18 @@ impl Cluster {
         let slow = self.slow_followers(id);
         let Self { state, controller, tablets, now, .. } = self;
         let tablet = tablets.get_mut(&id).expect("every registered tablet is simulated");
+
         let is_first = tablet.stream.is_none();
         if is_first {
             controller.opened_streams += 1;
-            tablet.replicas.values_mut().for_each(|replica| replica.is_reported = false);
+            for replica in tablet.replicas.values_mut() {
+                replica.is_reported = false;
+            }
         }
         let stream = *tablet.stream.get_or_insert(StreamId(controller.opened_streams));
         let mut heartbeat = tablet.next_heartbeat(state.applied, *now);
         heartbeat.slow.extend(slow);
+
         let volatile = &mut controller.volatile;
         let opened = if is_first { volatile.open(state, stream, &heartbeat, *now) } else { Ok(()) };
         match opened.and_then(|()| volatile.handle_heartbeat(state, stream, &heartbeat, *now)) {
@@ -108,9 +116,14 @@ impl Cluster {
     fn slow_followers(&self, leader: TabletId) -> BTreeSet<u32> {
         let follows = |tablet: &Tablet| {
             let mut partitions = tablet.replicas.keys().map(|key| &self.state.partitions[key]);
-            partitions.any(|p| p.leader == leader && p.member(tablet.id).is_some())
+            partitions.any(|partition| {
+                partition.leader == leader && partition.member(tablet.id).is_some()
+            })
         };
-        let slow = self.tablets.values().filter(|t| t.has_slow_disk && t.is_up() && t.id != leader);
+        let slow = self
+            .tablets
+            .values()
+            .filter(|tablet| tablet.has_slow_disk && tablet.is_up() && tablet.id != leader);
         slow.filter(|tablet| follows(tablet)).map(|tablet| tablet.id.0).collect()
     }
 
@@ -126,13 +139,17 @@ impl Cluster {
     pub fn fail_over_controller(&mut self) -> Verdict {
         self.execute(Command::TakeOver { node: NodeId(1) })?;
         self.controller = Controller::new(self.now);
-        self.tablets.values_mut().for_each(|tablet| tablet.stream = None);
+        for tablet in self.tablets.values_mut() {
+            tablet.stream = None;
+        }
+
         let running = self.tablets.values().filter(|tablet| tablet.is_up());
         for id in running.map(|tablet| tablet.id).collect::<Vec<_>>() {
             self.run_pass()?;
             self.follow_metadata();
             self.send_heartbeat(id)?;
         }
+
         self.send_heartbeats(Tablet::has_unreported_changes)?;
         self.run_controller()
     }

@@ -57,7 +57,9 @@ impl Coverage {
 
     /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
-        self.0.iter_mut().zip(other.0).for_each(|(sum, count)| *sum += count);
+        for (sum, count) in self.0.iter_mut().zip(other.0) {
+            *sum += count;
+        }
     }
 
     /// Describes everything that was too rare for a batch of this many seeds.
@@ -70,7 +72,9 @@ impl Coverage {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut counters = COUNTERS.iter().zip(self.0);
-        counters.try_for_each(|((description, _), count)| writeln!(f, "{count:>10} {description}"))
+        for ((description, _), count) in COUNTERS.iter().zip(self.0) {
+            writeln!(f, "{count:>10} {description}")?;
+        }
+        Ok(())
     }
 }

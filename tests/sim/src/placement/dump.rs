@@ -25,19 +25,27 @@ impl fmt::Display for Cluster {
             state.auto_balance(),
             state.leaders_together()
         )?;
-        self.tablets.values().take(MAX_ROWS).try_for_each(|tablet| self.dump_tablet(f, tablet))?;
+        for tablet in self.tablets.values().take(MAX_ROWS) {
+            self.dump_tablet(f, tablet)?;
+        }
+
         writeln!(f, "replicas are tablet(zone/host); * marks the leader, ? a replica out of sync")?;
         for (key, partition) in state.partitions.iter().take(MAX_ROWS) {
             self.dump_partition(f, *key, partition)?;
         }
+
         for (id, job) in &state.jobs {
-            let (kind, status) = (job.kind.word(), job.status);
+            let kind = job.kind.word();
+            let status = job.status;
             writeln!(f, "  job {id}: {kind} {:?} {status:?} {}", job.tablets, job.reason)?;
         }
+
         for (id, op) in state.ops.iter().skip(state.ops.len().saturating_sub(MAX_OPS)) {
             let started = (op.start * 1000).saturating_sub(self.wall_ms() - self.now.0) / 1000;
             write!(f, "  op {id} at {started} s: {:?} of {} on {}", op.kind, op.key, op.tablet)?;
-            op.to.iter().try_for_each(|to| write!(f, " to {to}"))?;
+            if let Some(to) = op.to {
+                write!(f, " to {to}")?;
+            }
             writeln!(f, ", {:?} {}", op.status, op.reason)?;
         }
         Ok(())
@@ -46,7 +54,8 @@ impl fmt::Display for Cluster {
 
 impl Cluster {
     fn dump_tablet(&self, f: &mut fmt::Formatter<'_>, tablet: &Tablet) -> fmt::Result {
-        let (machine, usage) = (tablet.machine, tablet.usage());
+        let machine = tablet.machine;
+        let usage = tablet.usage();
         write!(
             f,
             "  tablet {:>2} ({}/{}): memory {:>5} of {:>5}, disk {:>6} with {:>6} free, load {:>3}% of {} \
@@ -63,10 +72,14 @@ impl Cluster {
             tablet.replicas.len(),
             tablet.replicas.values().filter(|replica| replica.is_leading).count(),
         )?;
+
         let conditions = [
             (!tablet.is_up(), "down"),
             (!self.state.is_healthy(tablet.id), "offline"),
-            (self.state.tablets.get(&tablet.id).is_some_and(|t| t.leaving), "leaving"),
+            (
+                self.state.tablets.get(&tablet.id).is_some_and(|registered| registered.leaving),
+                "leaving",
+            ),
             (tablet.is_low_on_space(), "low on space"),
             (tablet.is_disk_full, "full"),
             (tablet.has_slow_disk, "slow"),
@@ -84,8 +97,11 @@ impl Cluster {
         partition: &Partition,
     ) -> fmt::Result {
         let workload = self.workloads.get(&key).copied().unwrap_or_default();
-        let (disk, memory, cpu) = (workload.disk / MIB, workload.memory / MIB, workload.millicores);
+        let disk = workload.disk / MIB;
+        let memory = workload.memory / MIB;
+        let cpu = workload.millicores;
         write!(f, "  {:<6} disk {disk:>4}, memory {memory:>4}, CPU {cpu:>4}m:", key.to_string())?;
+
         for id in partition.replicas.iter().map(|replica| replica.tablet) {
             let machine = self.tablets[&id].machine;
             let mark = match partition.member(id) {
@@ -95,6 +111,7 @@ impl Cluster {
             };
             write!(f, " {mark}{id}({}/{})", machine.zone, machine.host)?;
         }
+
         let leader_zone = self.state.tables[&key.tid].options.leader_zone;
         if !leader_zone.is_none() {
             write!(f, ", leader_zone {leader_zone}")?;

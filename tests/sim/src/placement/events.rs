@@ -59,7 +59,8 @@ impl Event {
         random: &mut Random,
     ) -> Verdict {
         cluster.trace(format_args!("event: {self:?}"));
-        let happened = match self {
+
+        let counter = match self {
             Self::Join => {
                 cluster.add_tablet(topology.additional_machine(cluster, random))?;
                 Some(Counter::TabletJoined)
@@ -97,7 +98,8 @@ impl Event {
                 cluster.create_table(table)?.map(|_| Counter::TablePlacedByPolicy)
             }
         };
-        if let Some(counter) = happened {
+
+        if let Some(counter) = counter {
             cluster.coverage.count(counter);
         }
         Ok(())
@@ -115,7 +117,9 @@ fn running_tablet(
 
 /// Runs the cluster until a copy is running, if one starts soon.
 fn await_copy(cluster: &mut Cluster) -> Verdict {
-    cluster.run_until(MOVE_WAIT_TIMEOUT, |c| c.running_copies().next().is_some()).map(drop)
+    cluster
+        .run_until(MOVE_WAIT_TIMEOUT, |cluster| cluster.running_copies().next().is_some())
+        .map(drop)
 }
 
 /// Destroys a tablet that does not have the only in-sync replica of any partition.
@@ -127,6 +131,7 @@ fn lose_tablet(cluster: &mut Cluster, random: &mut Random) -> Option<Counter> {
         })
     };
     let id = running_tablet(cluster, random, is_redundant)?;
+
     cluster.trace(format_args!("tablet {id} is lost"));
     cluster.disconnect(id, NEVER);
     Some(Counter::TabletLost)
@@ -138,12 +143,12 @@ fn interrupt_move(cluster: &mut Cluster, random: &mut Random) -> Verdict<Option<
     let Some((_, op)) = cluster.running_copies().next() else { return Ok(None) };
     let partition = &cluster.state.partitions[&op.key];
     let victim = running_tablet(cluster, random, |tablet| partition.replica(tablet.id).is_some());
-    Ok(victim.map(|id| {
-        let duration = STEP * random.between(2, MAX_OUTAGE_STEPS) as u32;
-        cluster.trace(format_args!("tablet {id} is disconnected for {duration:?}"));
-        cluster.disconnect(id, cluster.now.plus(duration));
-        Counter::OutageDuringMove
-    }))
+    let Some(id) = victim else { return Ok(None) };
+
+    let duration = STEP * random.between(2, MAX_OUTAGE_STEPS) as u32;
+    cluster.trace(format_args!("tablet {id} is disconnected for {duration:?}"));
+    cluster.disconnect(id, cluster.now.plus(duration));
+    Ok(Some(Counter::OutageDuringMove))
 }
 
 /// Fills a disk entirely or nearly, preferably that of a tablet which is receiving a copy.

@@ -24,13 +24,16 @@ impl Tablet {
     /// Returns the next heartbeat, which reports the replicas that have changed.
     pub fn next_heartbeat(&mut self, known_index: u64, now: Millis) -> pb::HeartbeatUp {
         let mut reports = Vec::new();
-        for (key, replica) in self.replicas.iter_mut().filter(|(_, r)| !r.is_reported) {
+        for (key, replica) in self.replicas.iter_mut().filter(|(_, replica)| !replica.is_reported) {
             replica.is_reported = true;
             reports.push(report(*key, replica));
         }
-        let (machine, usage) = (self.machine, self.usage());
+
+        let machine = self.machine;
+        let usage = self.usage();
         let host =
             if machine.names_host { format!("host-{}", machine.host) } else { String::new() };
+
         pb::HeartbeatUp {
             tablet: self.id.0,
             incarnation: self.incarnation.0,
@@ -59,11 +62,16 @@ impl Tablet {
     }
 
     fn busiest_partitions(&self) -> Vec<pb::PartitionLoad> {
-        let led = self.replicas.iter().filter(|(_, r)| r.is_leading && r.workload.millicores > 0);
-        let mut led: Vec<_> = led.map(|(key, r)| (Reverse(r.workload.millicores), *key)).collect();
+        let led = self
+            .replicas
+            .iter()
+            .filter(|(_, replica)| replica.is_leading && replica.workload.millicores > 0);
+        let mut led: Vec<_> =
+            led.map(|(key, replica)| (Reverse(replica.workload.millicores), *key)).collect();
         let total: u64 = led.iter().map(|(Reverse(millicores), _)| millicores).sum();
         led.sort_unstable();
         led.truncate(MAX_BUSIEST_PARTITIONS);
+
         let load = |(Reverse(millicores), key): (Reverse<u64>, PartitionKey)| pb::PartitionLoad {
             tid: key.tid.0,
             pid: key.pid.0,

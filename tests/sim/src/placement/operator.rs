@@ -66,6 +66,7 @@ impl Cluster {
             level: if self.state.level >= Level(2) { Level::KNOWN } else { Level::FIRST },
             ..Register::default()
         };
+
         self.execute(Command::Register(register))?;
         self.follow_metadata();
         self.send_heartbeat(id)
@@ -101,7 +102,8 @@ impl Cluster {
 
     /// Changes a Boolean setting, as `confset` does.
     pub fn configure(&mut self, key: &str, value: bool) -> Verdict {
-        let (key, value) = (key.to_owned(), value.to_string());
+        let key = key.to_owned();
+        let value = value.to_string();
         self.execute(Command::SetConfig { key, value, by: String::new() }).map(drop)
     }
 
@@ -126,20 +128,24 @@ impl Cluster {
         if self.run_until(timeout, |cluster| cluster.state.jobs[&id].status.is_final())? {
             return Ok(Some(self.state.jobs[&id].status));
         }
+
         let description = format!("job {id} ({}) did not end within {timeout:?}", kind.word());
         Err(self.violation(Invariant::Converges, description))
     }
 
     /// Returns the running operations that copy a partition.
     pub fn running_copies(&self) -> impl Iterator<Item = (OpId, &Op)> {
-        let current = self.state.partitions.values().filter_map(|p| self.state.current_op(p));
+        let current =
+            self.state.partitions.values().filter_map(|partition| self.state.current_op(partition));
         current.filter(|(_, op)| op.status == OpStatus::Doing && op.copies_to().is_some())
     }
 
     /// Cancels an automatic move, as `cancelop` does. That may be rejected only if the source is already removed.
     pub fn cancel_move(&mut self, id: OpId) -> Verdict {
         self.stay_active_for(CANCEL_HOLD);
-        let (op, cancel) = (&self.state.ops[&id], Command::Order(Order::CancelOp(id)));
+
+        let op = &self.state.ops[&id];
+        let cancel = Command::Order(Order::CancelOp(id));
         match self.state.partitions[&op.key].replica(op.tablet) {
             Some(_) => self.execute(cancel).map(drop),
             None => self.apply(&[cancel]).map(drop),

@@ -20,7 +20,7 @@ impl Cluster {
     pub fn follow_metadata(&mut self) {
         for (key, partition) in &self.state.partitions {
             for id in partition.replicas.iter().map(|replica| replica.tablet) {
-                let Some(tablet) = self.tablets.get_mut(&id).filter(|t| t.is_up()) else {
+                let Some(tablet) = self.tablets.get_mut(&id).filter(|tablet| tablet.is_up()) else {
                     continue;
                 };
                 let replica = tablet.replicas.entry(*key).or_insert_with(|| Replica {
@@ -29,11 +29,14 @@ impl Cluster {
                     copied_per_mille: partition.member(id).map_or(0, |_| COMPLETE_PER_MILLE),
                     ..Replica::default()
                 });
+
+                // A leader that has restarted or surrendered must be elected again before it leads.
                 let is_leading = partition.leader == id
                     && partition.leader_incarnation == tablet.incarnation
                     && replica.surrendered != partition.epoch;
                 if (replica.epoch, replica.is_leading) != (partition.epoch, is_leading) {
-                    (replica.epoch, replica.is_leading) = (partition.epoch, is_leading);
+                    replica.epoch = partition.epoch;
+                    replica.is_leading = is_leading;
                     replica.is_reported = false;
                 }
             }
@@ -46,11 +49,12 @@ impl Cluster {
         for tablet in self.tablets.values_mut().filter(|tablet| tablet.stream.is_some()) {
             for drain in self.controller.volatile.drains_of(tablet.id) {
                 let replica = tablet.replicas.get_mut(&PartitionKey::new(drain.tid, drain.pid));
-                if let Some(replica) =
-                    replica.filter(|r| r.is_leading && r.epoch == Epoch(drain.epoch))
+                if let Some(replica) = replica
+                    .filter(|replica| replica.is_leading && replica.epoch == Epoch(drain.epoch))
                 {
                     replica.surrendered = replica.epoch;
-                    (replica.is_leading, replica.is_reported) = (false, false);
+                    replica.is_leading = false;
+                    replica.is_reported = false;
                     has_surrendered = true;
                 }
             }
@@ -64,8 +68,11 @@ impl Cluster {
             for (id, removal) in removals {
                 if let Some(tablet) = self.tablets.get_mut(id).filter(|tablet| tablet.is_up()) {
                     tablet.replicas.remove(key);
-                    let (tid, pid, removal) = (key.tid.0, key.pid.0, removal.version.0);
-                    tablet.deleted.push(pb::Removed { tid, pid, removal });
+                    tablet.deleted.push(pb::Removed {
+                        tid: key.tid.0,
+                        pid: key.pid.0,
+                        removal: removal.version.0,
+                    });
                 }
             }
         }
@@ -77,11 +84,14 @@ impl Cluster {
             if partition.in_sync.len() == partition.replicas.len() || !self.is_served(*key) {
                 continue;
             }
+
             for target in &partition.replicas {
                 let tablet = self.tablets.get_mut(&target.tablet);
                 let tablet = tablet.filter(|tablet| tablet.is_up() && !tablet.is_disk_full);
                 let replica = tablet.and_then(|tablet| tablet.replicas.get_mut(key));
-                if let Some(replica) = replica.filter(|r| r.copied_per_mille < COMPLETE_PER_MILLE) {
+                if let Some(replica) =
+                    replica.filter(|replica| replica.copied_per_mille < COMPLETE_PER_MILLE)
+                {
                     let share = (COPY_BYTES_PER_STEP * 1000).div_ceil(replica.workload.disk.max(1));
                     replica.copied_per_mille =
                         COMPLETE_PER_MILLE.min(replica.copied_per_mille + share);
@@ -94,7 +104,8 @@ impl Cluster {
     /// Lets each leader propose a new in-sync set if a follower has caught up or fallen behind.
     pub fn propose_in_sync_changes(&mut self) -> Verdict {
         let partitions = self.state.partitions.iter();
-        let changes = partitions.filter_map(|(key, p)| self.in_sync_change(*key, p));
+        let changes =
+            partitions.filter_map(|(key, partition)| self.in_sync_change(*key, partition));
         let commands: Vec<Command> = changes.map(Command::ChangeInSync).collect();
         if !commands.is_empty() {
             self.apply(&commands)?;
@@ -109,6 +120,7 @@ impl Cluster {
         if is_current || !self.is_served(key) {
             return None;
         }
+
         let member = |tablet: TabletId| {
             let incarnation = self.tablets[&tablet].incarnation;
             let new = Member { tablet, incarnation, untrusted: false };
@@ -155,7 +167,8 @@ impl Cluster {
         for holder in &self.state.partitions[&key].replicas {
             let tablet = self.tablets.get_mut(&holder.tablet);
             if let Some(replica) = tablet.and_then(|tablet| tablet.replicas.get_mut(&key)) {
-                (replica.workload, replica.is_reported) = (workload, false);
+                replica.workload = workload;
+                replica.is_reported = false;
             }
         }
     }

@@ -41,15 +41,19 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The smallest cluster is the easiest to understand.
         for violations in self.violations.values() {
-            if let Some((seed, violation)) = violations.iter().min_by_key(|(_, v)| v.dump.len()) {
+            if let Some((seed, violation)) =
+                violations.iter().min_by_key(|(_, violation)| violation.dump.len())
+            {
                 writeln!(f, "seed {seed} violates {violation}")?;
             }
         }
+
         writeln!(f, "{} seeds in {:.1} s", self.seeds, self.elapsed.as_secs_f64())?;
         write!(f, "{}", self.coverage)?;
         for gap in self.coverage_gaps() {
             writeln!(f, "not covered enough: {gap}")?;
         }
+
         for (invariant, violations) in &self.violations {
             let seeds: Vec<u64> = violations.keys().copied().collect();
             writeln!(f, "{invariant:?} is violated by {} seeds: {seeds:?}", seeds.len())?;
@@ -66,21 +70,30 @@ impl fmt::Display for Report {
 
 /// Runs `seeds` consecutive seeds on all CPU cores.
 pub fn run_batch(first_seed: u64, seeds: u64) -> Report {
-    let (started_at, started_runs) = (Instant::now(), AtomicU64::new(0));
+    let started_at = Instant::now();
+    let started_seeds = AtomicU64::new(0);
+
+    // Each worker claims one seed at a time, so that slow seeds leave no core idle.
     let work = || {
-        let numbers = std::iter::repeat_with(|| started_runs.fetch_add(1, Ordering::Relaxed));
-        let own_seeds = numbers.take_while(|n| *n < seeds).map(|n| first_seed.wrapping_add(n));
+        let numbers = std::iter::repeat_with(|| started_seeds.fetch_add(1, Ordering::Relaxed));
+        let own_seeds = numbers
+            .take_while(|number| *number < seeds)
+            .map(|number| first_seed.wrapping_add(number));
         own_seeds.map(|seed| (seed, run(seed, false))).collect::<Vec<_>>()
     };
+
     let mut report = Report::default();
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         for worker in workers {
             let results = worker.join().expect("a run catches its own panics");
-            results.into_iter().for_each(|(seed, result)| report.add(seed, result));
+            for (seed, result) in results {
+                report.add(seed, result);
+            }
         }
     });
+
     report.elapsed = started_at.elapsed();
     report
 }

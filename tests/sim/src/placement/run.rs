@@ -60,6 +60,7 @@ fn simulate(cluster: &mut Cluster, seed: u64) -> Verdict {
     let topology = Topology::random(random);
     topology.build(cluster, random)?;
     cluster.trace(format_args!("the cluster starts {cluster}"));
+
     // The first event rotates with the seed, so that even a small batch has each of them.
     let mut event = Event::ALL[(seed % Event::ALL.len() as u64) as usize];
     for _ in 0..random.between(1, MAX_EVENTS) {
@@ -67,6 +68,7 @@ fn simulate(cluster: &mut Cluster, seed: u64) -> Verdict {
         event.inject(cluster, &topology, random)?;
         event = one_of(random, Event::ALL);
     }
+
     cluster.converge()?;
     retry_failed_scalein(cluster)?;
     cluster.check_outcome_and_stillness()?;
@@ -89,17 +91,19 @@ fn retry_failed_scalein(cluster: &mut Cluster) -> Verdict {
 impl Cluster {
     /// Returns the time within which the cluster must converge.
     pub(super) fn convergence_timeout(&self) -> Duration {
-        let replicas = self.state.tables.values().map(|t| t.partition_num * t.replica_num);
+        let replicas =
+            self.state.tables.values().map(|table| table.partition_num * table.replica_num);
         MIN_CONVERGENCE_TIMEOUT + CONVERGENCE_TIME_PER_REPLICA * replicas.sum::<u32>()
     }
 
     /// Runs until nothing moves any more. A tablet that is recovering from a shortage may still receive leaders.
     pub(super) fn converge(&mut self) -> Verdict {
         self.run_until_quiet(Duration::ZERO)?;
+
         let is_recovering = |tablet: &Tablet| {
             let was_low = tablet
                 .low_on_space_at
-                .is_some_and(|at| self.now.since(at) <= RECOVERY_PERIOD + QUIET_PERIOD);
+                .is_some_and(|time| self.now.since(time) <= RECOVERY_PERIOD + QUIET_PERIOD);
             was_low && tablet.is_nearly_low_on_space() && !tablet.is_low_on_space()
         };
         if self.tablets.values().any(is_recovering) {
@@ -112,10 +116,13 @@ impl Cluster {
     fn run_until_quiet(&mut self, delay: Duration) -> Verdict {
         self.stay_active_for(delay);
         let timeout = self.convergence_timeout();
-        if self.run_until(timeout, |c| c.now.since(c.active_until) >= QUIET_PERIOD)? {
+        if self
+            .run_until(timeout, |cluster| cluster.now.since(cluster.active_until) >= QUIET_PERIOD)?
+        {
             self.trace(format_args!("the cluster has converged"));
             return Ok(());
         }
+
         let description = format!("the cluster is still moving after {timeout:?}");
         Err(self.violation(Invariant::Converges, description))
     }
@@ -125,6 +132,7 @@ impl Cluster {
         for check in oracle::check_outcome(self)? {
             self.coverage.count(check);
         }
+
         let still_since = self.active_until;
         if self.run_until(STILL_PERIOD, |cluster| cluster.active_until != still_since)? {
             let description = format!("a move started after {:?}", self.now.since(still_since));

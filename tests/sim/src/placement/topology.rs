@@ -54,6 +54,7 @@ impl Topology {
         if random.chance(100) {
             cluster.configure(LEADERS_TOGETHER, true)?;
         }
+
         for _ in 0..random.between(1, 4) {
             let table = self.table(cluster, random);
             let tid = if random.chance(500) {
@@ -64,6 +65,7 @@ impl Topology {
                 let placement = random_placement(cluster, &table, random);
                 Some(cluster.create_table_on(table, placement)?)
             };
+
             if let Some(tid) = tid {
                 self.fill_table(cluster, tid, random);
             }
@@ -78,7 +80,9 @@ impl Topology {
             zones => (1..=zones as ZoneNumber, if zones == 1 { 5 } else { 3 }),
         };
         let max_tablets_per_host = random.between(1, 3);
-        let (mut machines, mut host) = (Vec::new(), 0);
+
+        let mut machines = Vec::new();
+        let mut host = 0;
         for zone in zones {
             for _ in 0..random.between(1, max_hosts) {
                 host += 1;
@@ -104,14 +108,16 @@ impl Topology {
 
     /// Returns a machine for a joining tablet: on a known host, on a new host, or in a new zone.
     pub fn additional_machine(&self, cluster: &Cluster, random: &mut Random) -> Machine {
-        let known: Vec<Machine> = cluster.tablets.values().map(|tablet| tablet.machine).collect();
-        let neighbor = known[random.index(known.len())];
-        let new_host = known.iter().map(|machine| machine.host).max().unwrap_or(0) + 1;
+        let machines: Vec<Machine> =
+            cluster.tablets.values().map(|tablet| tablet.machine).collect();
+        let neighbor = machines[random.index(machines.len())];
+        let new_host = machines.iter().map(|machine| machine.host).max().unwrap_or(0) + 1;
         let (zone, host) = match random.below(4) {
             0 => (neighbor.zone, neighbor.host),
             1 if self.zones > 0 => (self.zones as ZoneNumber + 1, new_host),
             _ => (neighbor.zone, new_host),
         };
+
         let mut machine = self.machine(zone, host, random);
         if random.chance(200) {
             machine.memory_limit /= 8;
@@ -126,6 +132,7 @@ impl Topology {
         let partitions = random.between(1, MAX_PARTITIONS_PER_TABLE);
         let name = format!("t{}", cluster.state.counters.table + 1);
         let mut table = Table::new(&name, partitions as u32, replicas as u32);
+
         if self.zones > 0 && random.chance(300) {
             let zone = zone_name(random.between(1, self.zones) as ZoneNumber);
             table.options.leader_zone = zone.parse().expect("a generated zone name is valid");
@@ -136,7 +143,9 @@ impl Topology {
     /// Gives each partition a size and a load. A tablet may end up low on space, but it stays within its limits.
     fn fill_table(&self, cluster: &mut Cluster, tid: TableId, random: &mut Random) {
         let typical_disk = one_of(random, [0, MIB, 64 * MIB, 256 * MIB, GIB]);
-        let (memory_percent, skew_percent) = (random.between(3, 30), one_of(random, [0, 20, 90]));
+        let memory_percent = random.between(3, 30);
+        let skew_percent = one_of(random, [0, 20, 90]);
+
         for pid in 0..cluster.state.tables[&tid].partition_num {
             let key = PartitionKey::new(tid.0, pid);
             let disk = typical_disk * random.between(100 - skew_percent, 100 + skew_percent) / 100;
@@ -166,6 +175,7 @@ fn random_placement(cluster: &Cluster, table: &Table, random: &mut Random) -> Ve
     if random.chance(300) {
         tablets.truncate(replicas + random.index(tablets.len()));
     }
+
     let mut place_partition = || {
         let mut unused = tablets.clone();
         (0..replicas).map(|_| unused.swap_remove(random.index(unused.len()))).collect()

@@ -73,6 +73,7 @@ impl Cluster {
         });
         commands.push(Command::Register(registration()));
         commands.extend(group_changes(id, count, first).into_iter().map(Command::Replication));
+
         for command in commands {
             assert!(cluster.apply(command, 0), "cannot set up the cluster");
         }
@@ -121,6 +122,7 @@ fn group_changes(id: u64, count: u64, generation: Generation) -> Vec<Replication
             membership: membership(0..count),
         }];
     }
+
     let add = |other| ReplicationChange::AddStandby {
         group: GROUP,
         membership: membership(id..id + 1),

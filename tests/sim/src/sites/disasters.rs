@@ -49,9 +49,10 @@ impl World {
         if snapshot.role != self.clusters[cluster].role {
             self.oracle.on_forgotten_role();
         }
-        match self.random.chance(700) {
-            true => self.with_loss(|world| world.roll_back(cluster, snapshot)),
-            false => self.with_loss(|world| world.recover_metadata(cluster, snapshot)),
+        if self.random.chance(700) {
+            self.with_loss(|world| world.roll_back(cluster, snapshot));
+        } else {
+            self.with_loss(|world| world.recover_metadata(cluster, snapshot));
         }
         self.restart(cluster);
     }
@@ -59,11 +60,14 @@ impl World {
     fn roll_back(&mut self, cluster: usize, snapshot: Cluster) {
         self.record(Event::Rollback, cluster, format_args!("to {:?}", snapshot.role));
         let lost = std::mem::replace(&mut self.clusters[cluster], snapshot);
+
+        // Tables that were created after the snapshot need an empty partition, so that the indexes stay aligned.
         for (partition, state) in lost.partitions.iter().enumerate() {
             if self.clusters[cluster].partitions.len() == partition {
                 let empty = self.empty_partition(cluster);
                 self.clusters[cluster].partitions.push(empty);
             }
+
             self.oracle.on_removal(&state.lost_and_found, self.time_ms);
             let restored = &self.clusters[cluster].partitions[partition].leader;
             self.oracle.on_removal(
@@ -110,23 +114,22 @@ impl World {
         else {
             return;
         };
+
         let is_held = self.clusters[standby].state.catalog_record().held.contains_key(&stream);
         if !is_held && !self.clusters[standby].divergence.partitions.contains_key(&stream) {
             return;
         }
 
         let definition = match self.table(primary, partition) {
-            Some(own) => mirror::restored(table, own),
+            Some(primary_table) => mirror::restored(table, primary_table),
             None => Some(mirror::new_copy(&self.clusters[primary].state, table, u32::MAX)),
         };
-        let (source, target, restored) = match definition.filter(|_| keeps_standby) {
-            Some(table) => (
-                standby,
-                primary,
-                is_held.then(|| Box::new(RestoredTable { table, placement: placement() })),
-            ),
-            None => (primary, standby, None),
-        };
+        let definition = definition.filter(|_| keeps_standby);
+        let source = if definition.is_some() { standby } else { primary };
+        let target = if definition.is_some() { primary } else { standby };
+        let restored = definition
+            .filter(|_| is_held)
+            .map(|table| Box::new(RestoredTable { table, placement: placement() }));
 
         let is_new = self.table(target, partition).is_none();
         let repair = Repair {
@@ -154,6 +157,7 @@ impl World {
             else {
                 continue;
             };
+
             let is_primary = self.clusters[cluster].role.mode() != Mode::Standby;
             let lacks_source =
                 is_primary && self.table(repair.from.0 as usize, partition).is_none();

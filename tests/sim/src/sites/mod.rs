@@ -2,8 +2,8 @@
 //!
 //! Clients write and retry on any cluster while an operator starts, aborts and forces changes of the primary. Messages
 //! between clusters are delayed, reordered, duplicated, and lost in one-way cuts. Replication inside a cluster is
-//! modeled by its guarantees, which the main simulation checks: see `partition.rs`. At the end of a run all faults stop,
-//! and the clusters must converge. `oracle.rs` lists the invariants.
+//! modeled by its guarantees (see [`partition`]), which [`crate::replication`] checks. In the end all faults stop,
+//! and the clusters must converge. [`oracle`] lists the invariants.
 //!
 //! Users change tables, and clusters go backwards by unclean elections, rollbacks and recoveries of their metadata. The
 //! metadata is the real state machine with its planner, and the controller around them is modeled.

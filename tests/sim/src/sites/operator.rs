@@ -68,8 +68,9 @@ impl World {
             state
                 .completeness
                 .latest(generation, &state.leader.committed_history())
-                .map(|w| w.time_ms)
+                .map(|watermark| watermark.time_ms)
         };
+
         let complete_until_ms =
             self.clusters[cluster].partitions.iter().map(complete_until).collect();
         FailoverPreview { generation, complete_until_ms }
@@ -79,11 +80,14 @@ impl World {
         if !self.change(cluster, ReplicationChange::FailOver(preview.generation)) {
             return;
         }
+
         let lineage = self.clusters[cluster].role.generation().lineage;
         self.record(Event::Failover, cluster, format_args!("{lineage:?}"));
         if self.clusters[cluster].partitions.iter().any(|state| state.leader.log.is_empty()) {
             self.record(Event::PromotionWithoutCopy, cluster, format_args!("{lineage:?}"));
         }
+
+        // The oracle holds the failover to the times that its preview has shown.
         for (partition, until) in preview.complete_until_ms.iter().enumerate() {
             let Some(complete_until_ms) = *until else { continue };
             let details = format_args!("partition {partition} until {complete_until_ms}");
@@ -108,6 +112,7 @@ impl World {
         if self.makes(Mistake::PromoteWithoutHandover) {
             self.promote_if_sealed(cluster);
         }
+
         let state = &self.clusters[cluster];
         let Mode::Draining { successor } = state.role.mode() else { return };
         let reported =
@@ -115,12 +120,15 @@ impl World {
         let visible =
             (0..self.streams.len()).filter(|partition| self.is_visible(cluster, *partition));
         let mut seals: Vec<_> = visible.map(reported).collect();
+
         let current = state.role.generation();
         if self.makes(Mistake::CompleteAfterFirstSeal) && seals.contains(&Some(current)) {
             seals.fill(Some(current));
         }
         if self.makes(Mistake::ReuseAbortedSeals) {
-            seals.iter_mut().flatten().for_each(|generation| *generation = current);
+            for generation in seals.iter_mut().flatten() {
+                *generation = current;
+            }
         }
 
         let catalog = (current, state.state.catalog_record().revisions);
@@ -142,7 +150,8 @@ impl World {
     fn promote_if_sealed(&mut self, cluster: usize) {
         let state = &self.clusters[cluster];
         let generation = state.role.generation();
-        let is_sealed = |p: &Partition| p.leader.committed_history().seal() == Some(generation);
+        let is_sealed =
+            |partition: &Partition| partition.leader.committed_history().seal() == Some(generation);
         if state.role.mode() == Mode::Standby && state.partitions.iter().all(is_sealed) {
             self.observe(cluster, generation.after_switchover(ClusterId(cluster as u64)));
         }

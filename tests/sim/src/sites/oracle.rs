@@ -64,6 +64,7 @@ impl Oracle {
         if ack.generation < *writer && ack.generation.primary != writer.primary && !is_exempt {
             return Err(format!("{ack:?} follows an acknowledgement in {writer:?}"));
         }
+
         *writer = ack.generation.max(*writer);
         self.acknowledgements.push(ack);
         Ok(())
@@ -112,6 +113,7 @@ impl Oracle {
                 || (ack.generation.lineage == copied.lineage && !self.has_forgotten_role);
             is_known && ack.time_ms < watermark.time_ms
         };
+
         match self.missing_from(partition, log).find(is_covered) {
             Some(ack) => {
                 Err(format!("a standby is complete until {}, but lacks {ack:?}", watermark.time_ms))
@@ -125,6 +127,7 @@ impl Oracle {
         let is_expected = |ack: &&Acknowledgement| {
             !self.destroyed.contains(&ack.write) && !self.dropped.contains(&ack.partition)
         };
+
         match self
             .acknowledgements
             .iter()
@@ -154,6 +157,7 @@ impl Oracle {
         let Some(announced) = self.announcements.remove(&(lineage, partition)) else {
             return Ok(());
         };
+
         let is_promised = |ack: &&Acknowledgement| {
             ack.generation.lineage == announced.abandoned
                 && ack.time_ms < announced.complete_until_ms
@@ -179,6 +183,7 @@ impl Oracle {
         if writes(log).collect::<BTreeSet<_>>().len() != writes(log).count() {
             return Err(format!("partition {partition} has a write twice"));
         }
+
         let is_promised =
             |ack: &&Acknowledgement| ack.generation.lineage == lineage && !self.has_forgotten_role;
         match self.missing_from(partition, log).find(is_promised) {
@@ -195,8 +200,9 @@ impl Oracle {
     ) -> impl Iterator<Item = &Acknowledgement> {
         let present: BTreeSet<_> = writes(log).collect();
         self.acknowledgements.iter().filter(move |ack| {
-            let was_removed =
-                || self.removed_at_ms.get(&ack.write).is_some_and(|at| *at >= ack.time_ms);
+            let was_removed = || {
+                self.removed_at_ms.get(&ack.write).is_some_and(|time_ms| *time_ms >= ack.time_ms)
+            };
             ack.partition == partition
                 && !present.contains(&ack.write)
                 && !was_removed()

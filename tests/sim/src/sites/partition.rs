@@ -73,7 +73,8 @@ pub(super) fn history_of(entries: &[Entry]) -> History {
 impl Leader {
     /// Removes the entries after the first `kept`, and returns them.
     pub fn truncate(&mut self, kept: usize) -> Vec<Entry> {
-        (self.committed, self.trimmed) = (self.committed.min(kept), self.trimmed.min(kept));
+        self.committed = self.committed.min(kept);
+        self.trimmed = self.trimmed.min(kept);
         self.log.split_off(kept)
     }
 

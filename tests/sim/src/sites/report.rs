@@ -101,6 +101,7 @@ impl fmt::Display for Report {
         for (event, count) in &self.coverage {
             writeln!(f, "{count:>10} {event:?}")?;
         }
+
         for gap in self.coverage_gaps() {
             writeln!(f, "not covered enough: {gap}")?;
         }

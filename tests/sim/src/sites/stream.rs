@@ -106,6 +106,7 @@ impl World {
         if self.table(from, partition).is_none() {
             return;
         }
+
         let reports_early = self.makes(Mistake::ReportUncommittedSeal);
         let is_followed =
             self.clusters[from].controller.followed.contains(&self.streams[partition]);
@@ -113,13 +114,13 @@ impl World {
         let leader = &mut state.leader;
         let history = leader.history();
         leader.log.extend(leader.view.marker_to_append(history.last_marker()).map(Entry::Marker));
+
         if leader.view.role.mode() != Mode::Standby {
-            let source = state.repair.as_ref().map(|repair| repair.from.0 as usize);
-            return self.in_flight.extend(source.map(|to| Message {
-                from,
-                to,
-                body: Body::Repair { partition },
-            }));
+            if let Some(repair) = &state.repair {
+                let to = repair.from.0 as usize;
+                self.in_flight.push(Message { from, to, body: Body::Repair { partition } });
+            }
+            return;
         }
         if !is_followed {
             return;
@@ -139,6 +140,7 @@ impl World {
         if self.in_flight.is_empty() {
             return Ok(());
         }
+
         let message = self.in_flight.swap_remove(self.random.index(self.in_flight.len()));
         if self.random.chance(100) {
             self.in_flight.push(message.clone());
@@ -158,10 +160,11 @@ impl World {
             Body::Standby { generation, catalog_index, applied } => {
                 self.observe(to, generation);
                 let cluster = &mut self.clusters[to];
-                cluster
-                    .controller
-                    .applied
-                    .extend(applied.map(|applied| (from, (generation, applied))));
+                if let Some(applied) = applied {
+                    cluster.controller.applied.insert(from, (generation, applied));
+                }
+
+                // A standby ignores catalogs below its own index, so a primary that has gone backwards must advance.
                 let is_primary =
                     cluster.role.generation() == generation && cluster.role.mode() != Mode::Standby;
                 if is_primary && catalog_index > cluster.state.catalog_index() {
@@ -197,6 +200,7 @@ impl World {
         Ok(())
     }
 
+    /// Answers a standby's fetch request. Sometimes the deposed leader answers instead of the current one.
     fn answer(
         &mut self,
         cluster: usize,
@@ -205,7 +209,9 @@ impl World {
     ) -> Option<Reply> {
         let state = &self.clusters[cluster].partitions[partition];
         let deposed = state.deposed.as_ref().filter(|_| self.random.chance(200));
-        let (leader, is_deposed) = (deposed.unwrap_or(&state.leader), deposed.is_some());
+        let leader = deposed.unwrap_or(&state.leader);
+        let is_deposed = deposed.is_some();
+
         let end =
             if self.makes(Mistake::SendUncommitted) { leader.log.len() } else { leader.committed };
         let history = history_of(&leader.log[..end]);
@@ -219,9 +225,11 @@ impl World {
                     (None, &leader.log[..leader.trimmed.max(common.0 as usize)])
                 }
             };
+
         let mut watermark = Watermark::new(&history, self.time_ms);
         if self.makes(Mistake::WatermarkAfterSeal) {
-            let (time_ms, offset) = (self.time_ms, history.last());
+            let time_ms = self.time_ms;
+            let offset = history.last();
             watermark = history.last_marker().map(|marker| Watermark {
                 marker,
                 time_ms,
@@ -229,10 +237,12 @@ impl World {
                 filled_version: 0,
             });
         }
+
         // A deposed leader has no permits.
         let watermark =
             watermark.filter(|_| !is_deposed || self.makes(Mistake::WatermarkWithoutPermit));
         let reply = Reply { history, watermark, after, entries: entries.to_vec() };
+
         if is_deposed {
             self.record(
                 Event::ReplyFromDeposedLeader,
@@ -261,24 +271,30 @@ impl World {
         }
     }
 
+    /// Appends a reply's entries, rewinds the log or installs a snapshot, as the leader's view decides.
     fn accept(&mut self, cluster: usize, partition: usize, reply: Reply) -> Verdict {
         let appends_by_offset = self.makes(Mistake::AppendByOffset);
         let state = &mut self.clusters[cluster].partitions[partition];
         if let Some(watermark) = reply.watermark {
             state.completeness.receive(watermark, &state.leader.committed_history());
         }
-        let (view, log) = (state.leader.view, state.leader.history());
+
+        let view = state.leader.view;
+        let log = state.leader.history();
         let action = match reply.after {
             Some(_) if appends_by_offset && view.role.mode() == Mode::Standby => Action::Append,
             Some(_) => view.on_entries(&log, Offset(state.leader.trimmed as u64), &reply.history),
             None => view.on_snapshot(&log, Offset(reply.entries.len() as u64), &reply.history),
         };
+
         match action {
             Action::Ignore => Ok(()),
             Action::Append => {
-                let known = reply.after.and_then(|after| state.leader.log.len().checked_sub(after));
-                let new = known.and_then(|known| reply.entries.get(known..));
-                state.leader.log.extend(new.unwrap_or_default());
+                // A delayed or duplicated reply may start with entries that the log already has.
+                let overlap =
+                    reply.after.and_then(|after| state.leader.log.len().checked_sub(after));
+                let new_entries = overlap.and_then(|overlap| reply.entries.get(overlap..));
+                state.leader.log.extend(new_entries.unwrap_or_default());
                 Ok(())
             }
             Action::Rewind(common) => self.replace(cluster, partition, common.0 as usize, None),
@@ -301,6 +317,7 @@ impl World {
             trimmed if self.makes(Mistake::SaveOnlyTheLog) => trimmed.saturating_sub(kept),
             _ => 0,
         };
+
         let state = &mut self.clusters[cluster].partitions[partition];
         let view = state.leader.view;
         let removed = state.truncate(kept);

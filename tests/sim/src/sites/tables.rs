@@ -35,7 +35,7 @@ impl World {
     }
 
     fn partition_of(&self, stream: StreamId) -> usize {
-        self.streams.iter().position(|known| *known == stream).unwrap_or(usize::MAX)
+        self.streams.iter().position(|id| *id == stream).unwrap_or(usize::MAX)
     }
 
     /// Creates a table, if the cluster is the primary.
@@ -55,6 +55,8 @@ impl World {
         let stream = self.clusters[cluster].state.table("", &name).and_then(|table| table.stream);
         let stream = stream.filter(|stream| !self.streams.contains(stream));
         self.streams.push(stream.ok_or("a new table has no stream ID of its own")?);
+
+        // A partition has the same index in every cluster, even before the table exists there.
         for other in 0..self.clusters.len() {
             let partition = self.empty_partition(other);
             self.clusters[other].partitions.push(partition);
@@ -73,6 +75,7 @@ impl World {
         if choice >= 7 && self.streams.len() < MAX_TABLES {
             return self.create_table(cluster);
         }
+
         let Some(table) = self
             .table(cluster, partition)
             .filter(|_| self.clusters[cluster].role.mode() == Mode::Primary)
@@ -90,6 +93,7 @@ impl World {
             (Some(_), 0) => Command::Purge { tid: table.tid },
             (Some(_), _) => Command::Order(Order::Undrop { table: id, name: String::new() }),
         };
+
         let is_undrop = matches!(command, Command::Order(Order::Undrop { .. }));
         let event = if is_undrop { Event::Undrop } else { Event::TableChange };
         self.record(event, cluster, format_args!("partition {partition}: {command:?}"));
@@ -117,6 +121,7 @@ impl World {
         if self.makes(Mistake::AssumeCatalogHistory) {
             catalog.revisions = Revisions::new(&[1]);
         }
+
         let is_newer = catalog.version.index >= self.highest_catalog_index(cluster);
         let standby = &mut self.clusters[cluster];
         if is_newer && catalog.version.generation == standby.role.generation() {
@@ -145,6 +150,7 @@ impl World {
         else {
             return;
         };
+
         let readiness = |tid: TableId| {
             let partition =
                 self.partition_of(standby.state.tables[&tid].stream.unwrap_or_default());
@@ -172,6 +178,7 @@ impl World {
             {
                 break;
             }
+
             match change {
                 MirrorChange::Unlink(stream) => self.erase(cluster, self.partition_of(stream)),
                 MirrorChange::CreateTable(table, _) => {
@@ -194,6 +201,7 @@ impl World {
         let diverged = (0..self.streams.len()).filter(is_diverged);
         let diverged =
             diverged.map(|partition| (self.streams[partition], [PartitionId(0)].into())).collect();
+
         if standby.divergence.partitions != diverged {
             self.change(cluster, ReplicationChange::RecordDivergence(diverged));
         }

@@ -130,14 +130,17 @@ impl World {
             self.clusters[primary].partitions[partition].leader.log.extend(earlier);
         }
 
-        (0..STEPS_WITH_FAULTS).try_for_each(|_| self.step())?;
+        for _ in 0..STEPS_WITH_FAULTS {
+            self.step()?;
+        }
         self.recover()?;
 
         self.check_false_alarms()?;
         self.oracle.check_readable(&self.surviving_writes())?;
         let lineage = self.clusters[0].role.generation().lineage;
         self.visible_partitions().try_for_each(|partition| {
-            let copies: Vec<_> = self.clusters.iter().map(|c| &c.partitions[partition]).collect();
+            let copies: Vec<_> =
+                self.clusters.iter().map(|cluster| &cluster.partitions[partition]).collect();
             self.oracle.check_final_state(lineage, partition, &copies)
         })
     }
@@ -154,10 +157,11 @@ impl World {
             Event::Failover,
             Event::Undrop,
         ];
-        match occurred(&[Event::Divergence, Event::TableHeld]) && !occurred(&causes) {
-            true => Err("a table has diverged, although no cluster has gone backwards".into()),
-            false => Ok(()),
+
+        if occurred(&[Event::Divergence, Event::TableHeld]) && !occurred(&causes) {
+            return Err("a table has diverged, although no cluster has gone backwards".into());
         }
+        Ok(())
     }
 
     fn visible_partitions(&self) -> impl Iterator<Item = usize> {
@@ -168,6 +172,8 @@ impl World {
         self.time_ms += 1;
         let cluster = self.random.index(self.clusters.len());
         let partition = self.random.index(self.streams.len());
+
+        // The width of each range is the frequency of its action, per mille. All other steps deliver a message.
         match self.random.below(1000) {
             0..100 => return self.write(cluster, partition),
             100..230 => return self.commit(cluster, partition),
@@ -177,9 +183,10 @@ impl World {
             460..500 => self.act_as_nameserver(cluster),
             500..525 => self.act_as_operator(cluster),
             525..540 if self.stalled != Some(cluster) => {
-                match self.allows_unclean_elections && self.random.chance(100) {
-                    true => self.with_loss(|world| world.elect(cluster, partition, true)),
-                    false => self.elect(cluster, partition, false),
+                if self.allows_unclean_elections && self.random.chance(100) {
+                    self.with_loss(|world| world.elect(cluster, partition, true));
+                } else {
+                    self.elect(cluster, partition, false);
                 }
             }
             540..550 => return self.check_status(cluster, partition),
@@ -206,6 +213,7 @@ impl World {
             if round % ROUNDS_PER_INTERVENTION == 0 {
                 self.intervene(round == ROUNDS_PER_INTERVENTION);
             }
+
             for cluster in 0..self.clusters.len() {
                 self.time_ms += 1;
                 self.act_as_nameserver(cluster);
@@ -217,6 +225,7 @@ impl World {
                     self.commit(cluster, partition)?;
                 }
             }
+
             while let Some(message) = self.in_flight.pop() {
                 self.deliver(message)?;
             }
@@ -256,8 +265,9 @@ impl World {
 
         (0..self.clusters.len()).all(|cluster| {
             self.clusters[cluster].role.generation() == role.generation()
-                && (0..self.streams.len())
-                    .all(|at| columns(cluster, at) == columns(self.primary(), at))
+                && (0..self.streams.len()).all(|partition| {
+                    columns(cluster, partition) == columns(self.primary(), partition)
+                })
                 && self.visible_partitions().all(|partition| has_primarys_log(cluster, partition))
         })
     }
@@ -267,6 +277,7 @@ impl World {
         if !self.is_visible(cluster, partition) {
             return Ok(());
         }
+
         let leader = &self.clusters[cluster].partitions[partition].leader;
         let history = leader.history();
         let ignores_seal =
@@ -276,9 +287,12 @@ impl World {
         {
             return Ok(());
         }
+
+        // An age of 0 stands for a new write. The ID includes the partition, so that it is unique across tables.
         let age = if self.random.chance(300) { self.random.index(RETRIED_WRITES) } else { 0 };
         self.next_write += usize::from(age == 0);
         let write = self.next_write.saturating_sub(age) * MAX_TABLES + partition;
+
         let state = &mut self.clusters[cluster].partitions[partition];
         match state.leader.log.iter().position(|entry| *entry == Entry::Write(write)) {
             None => {
@@ -310,13 +324,15 @@ impl World {
             let position = state.leader.committed;
             let Some(&entry) = state.leader.log.get(position) else { break };
             state.leader.committed += 1;
+
             match entry {
                 Entry::Write(write) if state.waiting.contains(&position) => {
                     self.acknowledge(cluster, partition, write)?;
                 }
                 Entry::Write(_) => {}
                 Entry::Marker(marker) => {
-                    let (lineage, log) = (marker.generation.lineage, &state.leader.log[..position]);
+                    let lineage = marker.generation.lineage;
+                    let log = &state.leader.log[..position];
                     self.oracle.on_marker_committed(lineage, partition, log)?;
                 }
             }
@@ -337,6 +353,7 @@ impl World {
     pub fn update_view(&mut self, cluster: usize, partition: usize) {
         let is_dropped = self.table(cluster, partition).is_some_and(|table| table.hidden.is_some());
         let is_implied = is_dropped || self.makes(Mistake::FollowPrimaryBackwards);
+
         let cluster = &mut self.clusters[cluster];
         let state = &mut cluster.partitions[partition];
         state.repair = cluster.divergence.repairs.get(&self.streams[partition]).cloned();
@@ -348,21 +365,25 @@ impl World {
         };
     }
 
+    /// Elects a new leader, which may lack uncommitted entries or, in an unclean election, committed ones too.
     pub fn elect(&mut self, cluster: usize, partition: usize, is_unclean: bool) {
         let has_new_epoch = is_unclean || !self.makes(Mistake::NoMarkerAfterCleanElection);
         let state = &mut self.clusters[cluster].partitions[partition];
+
         let offline = state.offline.take_if(|_| is_unclean && self.random.chance(500));
         let mut leader = offline.unwrap_or_else(|| {
             let mut follower = state.leader.clone();
-            follower.truncate(if is_unclean && self.random.chance(200) {
+            let kept = if is_unclean && self.random.chance(200) {
                 0
             } else if is_unclean {
                 follower.committed.saturating_sub(self.random.index(6))
             } else {
                 follower.committed + self.random.index(follower.log.len() - follower.committed + 1)
-            });
+            };
+            follower.truncate(kept);
             follower
         });
+
         let epoch = Epoch(state.leader.view.epoch.0 + u64::from(has_new_epoch));
         leader.view = state.leader.view;
         leader.view.epoch = epoch;
@@ -370,6 +391,7 @@ impl World {
         if is_unclean {
             leader.committed = leader.log.len();
         }
+
         if self.random.chance(300) {
             state.offline = Some(state.leader.clone());
         }

@@ -30,14 +30,19 @@ pub fn find_leader_imbalance(survey: &Survey<'_>, key: PartitionKey) -> Option<S
     let state = &survey.cluster.state;
     let partition = &state.partitions[&key];
     let from = Some(partition.leader).filter(|id| survey.is_unimpaired(*id))?;
-    let led = |id: TabletId| state.partitions_of(key.tid).filter(|(_, p)| p.leader == id).count();
+
+    let leader_count = |id: TabletId| {
+        state.partitions_of(key.tid).filter(|(_, partition)| partition.leader == id).count()
+    };
     let to = survey.successors(partition).into_iter().find(|&to| {
-        led(to) + 2 <= led(from) && !survey.leaves_leader_zone(key, Candidate { from, to })
+        leader_count(to) + 2 <= leader_count(from)
+            && !survey.leaves_leader_zone(key, Candidate { from, to })
     })?;
+
     Some(format!(
         "tablet {from} leads {} partitions of the table, and tablet {to}, which can lead {key}, only {}",
-        led(from),
-        led(to)
+        leader_count(from),
+        leader_count(to)
     ))
 }
 
@@ -46,29 +51,34 @@ pub fn find_leader_imbalance(survey: &Survey<'_>, key: PartitionKey) -> Option<S
 pub fn find_byte_imbalance(survey: &Survey<'_>, key: PartitionKey) -> Option<String> {
     let current = survey.tolerance(key);
     let (Candidate { from, to }, _) =
-        survey.candidates(key).into_iter().find(|(it, tolerance)| {
+        survey.candidates(key).into_iter().find(|(candidate, tolerance)| {
             *tolerance >= current
-                && !survey.leaves_leader_zone(key, *it)
-                && is_overdue(survey, key, *it)
+                && !survey.leaves_leader_zone(key, *candidate)
+                && is_overdue(survey, key, *candidate)
         })?;
     Some(format!("tablet {from} would be much fuller than tablet {to} even after giving it {key}"))
 }
 
 fn is_overdue(survey: &Survey<'_>, key: PartitionKey, Candidate { from, to }: Candidate) -> bool {
-    let [source, target] = [from, to].map(|id| &survey.cluster.tablets[&id]);
+    let source = &survey.cluster.tablets[&from];
+    let target = &survey.cluster.tablets[&to];
+
     // Whether or not the reserve and other applications reduce the capacity, the source is at least this full and the
     // target at most.
     let usable_disk = target.disk_free(Workload::default()).saturating_sub(DISK_RESERVE_BYTES);
     let source_capacity = Workload::idle(source.machine.disk_capacity, source.machine.memory_limit);
     let target_capacity = Workload::idle(usable_disk, target.machine.memory_limit);
+
     let replicas = source.replicas.len() as f64;
-    let resources: [fn(Workload) -> f64; 2] = [|w| w.memory as f64, |w| w.disk as f64];
+    let resources: [fn(Workload) -> f64; 2] =
+        [|workload| workload.memory as f64, |workload| workload.disk as f64];
     resources.into_iter().all(|bytes| {
         let moved = bytes(survey.weight(key));
-        let (source, target) = (bytes(survey.committed(from)), bytes(survey.committed(to)));
-        let source_utilization = (source - moved) / bytes(source_capacity);
-        let target_utilization = (target + moved) / bytes(target_capacity);
-        moved >= source / replicas * MIN_RELEVANT_SHARE
+        let source_bytes = bytes(survey.committed(from));
+        let target_bytes = bytes(survey.committed(to));
+        let source_utilization = (source_bytes - moved) / bytes(source_capacity);
+        let target_utilization = (target_bytes + moved) / bytes(target_capacity);
+        moved >= source_bytes / replicas * MIN_RELEVANT_SHARE
             && source_utilization > target_utilization * MAX_UTILIZATION_RATIO
     })
 }

@@ -58,6 +58,7 @@ impl MoveOracle {
             }
         }
         self.judged_ops = cluster.state.counters.op;
+
         for key in changed {
             if let Key::Partition(key) = key {
                 self.judge_partition(cluster, *key, &mut movements)?;
@@ -81,6 +82,7 @@ impl MoveOracle {
             original: replicas.clone(),
             scalein: None,
         });
+
         for target in replicas.iter().filter(|id| !previous.replicas.contains(id)) {
             check_fit(cluster, key, *target)?;
             movements.push(Counter::CopyStarted);
@@ -92,6 +94,8 @@ impl MoveOracle {
         if partition.leader != previous.leader {
             movements.push(Counter::LeaderMoved);
         }
+
+        // While a move has added an extra replica, the original set stays the baseline for its removal.
         if partition.queue.is_empty() || replicas.len() <= replication_factor(cluster, key) {
             previous.original.clone_from(&replicas);
         }
@@ -119,6 +123,7 @@ fn check_auto_balance(cluster: &Cluster, op: &Op, previous: &Previous) -> Verdic
     if !op.maintains || cluster.state.auto_balance() {
         return Ok(());
     }
+
     let leader = &cluster.tablets[&previous.leader];
     let relieves_leader = op.kind == OpKind::ChangeLeader
         && (leader.has_slow_disk || leader.is_nearly_low_on_space());
@@ -127,6 +132,7 @@ fn check_auto_balance(cluster: &Cluster, op: &Op, previous: &Previous) -> Verdic
     if relieves_leader || replaces || finishes_move {
         return Ok(());
     }
+
     let description = format!("{:?} of {} was queued with auto_balance off", op.kind, op.key);
     Err(cluster.violation(Invariant::RespectsAutoBalance, description))
 }
@@ -134,10 +140,12 @@ fn check_auto_balance(cluster: &Cluster, op: &Op, previous: &Previous) -> Verdic
 /// Checks that a tablet can hold all its replicas once they are complete, including the one that it has just received.
 fn check_fit(cluster: &Cluster, key: PartitionKey, target: TabletId) -> Verdict {
     let tablet = &cluster.tablets[&target];
-    let held = cluster.workloads.iter();
-    let held = held.filter(|(key, _)| cluster.state.partitions[*key].replica(target).is_some());
-    let needed: Workload = held.map(|(_, workload)| *workload).sum();
+    let workloads = cluster.workloads.iter();
+    let workloads =
+        workloads.filter(|(key, _)| cluster.state.partitions[*key].replica(target).is_some());
+    let needed: Workload = workloads.map(|(_, workload)| *workload).sum();
     let needed = needed.scaled(MIN_OBSERVED_SIZE_PER_MILLE);
+
     let problem = if needed.memory * 100 > tablet.machine.memory_limit * MAX_MEMORY_PERCENT {
         "exceeds 90% of its memory limit"
     } else if tablet.disk_free(needed) < DISK_RESERVE_BYTES {
@@ -173,19 +181,25 @@ fn check_removal(
     before.retain(|id| is_healthy(id) && previous.original.contains(id));
     let mut after = members_of(&cluster.state.partitions[&key]);
     after.retain(is_healthy);
-    let wanted = replication_factor(cluster, key);
-    if !before.contains(&source) || (before.len() > wanted && after.len() >= wanted) {
+
+    // Removing a replica that did not count, or a surplus one, is always allowed.
+    let replica_num = replication_factor(cluster, key);
+    if !before.contains(&source) || (before.len() > replica_num && after.len() >= replica_num) {
         return Ok(None);
     }
-    let (old, new) = (Tolerance::of(cluster, &before), Tolerance::of(cluster, &after));
+
+    let old = Tolerance::of(cluster, &before);
+    let new = Tolerance::of(cluster, &after);
     if new >= old {
         return Ok((new > old).then_some(Counter::SpreadImproved));
     }
+
+    // Only a `scalein` may lower the tolerance, and no further than it has to.
     let mut description = format!(
         "{key} went from tablets {before:?} with {old:?} to tablets {after:?} with {new:?}"
     );
     match previous.scalein.as_ref().filter(|_| after.len() >= before.len()) {
-        Some(Achievable(Some(best))) if after.len() == wanted && *best > new => {
+        Some(Achievable(Some(best))) if after.len() == replica_num && *best > new => {
             description += &format!(", although the scalein could have kept {best:?}");
         }
         Some(_) => return Ok(Some(Counter::SpreadForcedLower)),

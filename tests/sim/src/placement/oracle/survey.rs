@@ -41,6 +41,7 @@ impl<'a> Survey<'a> {
                 && !(tablet.has_slow_disk || tablet.is_nearly_low_on_space())
         });
         let unimpaired = unimpaired.map(|tablet| tablet.id).collect();
+
         let mut survey = Self { cluster, committed: BTreeMap::new(), unimpaired };
         for (key, partition) in &state.partitions {
             let mut holders: BTreeSet<TabletId> = replicas_of(partition).into_iter().collect();
@@ -81,6 +82,7 @@ impl<'a> Survey<'a> {
             needed.memory * 100 <= tablet.machine.memory_limit * CLEAR_FIT_PERCENT
                 && needed.disk * 100 <= disk * CLEAR_FIT_PERCENT
         };
+
         self.unimpaired.iter().copied().filter(is_free).filter(fits).collect()
     }
 
@@ -93,13 +95,15 @@ impl<'a> Survey<'a> {
     /// Returns whether the replica on `from` can clearly move. The partition must have a leader and the configured
     /// number of replicas, and all other replicas must be in sync. A leader also needs a successor.
     pub fn is_movable(&self, key: PartitionKey, from: TabletId) -> bool {
-        let (state, partition) = (&self.cluster.state, &self.cluster.state.partitions[&key]);
+        let state = &self.cluster.state;
+        let partition = &state.partitions[&key];
         let replicas = replicas_of(partition);
         let stays = |id: TabletId| {
             state.is_alive(partition, id)
                 && self.cluster.tablets[&id].is_up()
                 && !state.tablets[&id].leaving
         };
+
         self.cluster.is_served(key)
             && replicas.len() == state.tables[&key.tid].replica_num as usize
             && replicas.iter().all(|id| *id == from || stays(*id))
@@ -112,7 +116,9 @@ impl<'a> Survey<'a> {
     /// Replicas on offline or leaving tablets are left to other checks.
     pub fn candidates(&self, key: PartitionKey) -> Vec<(Candidate, Tolerance)> {
         let state = &self.cluster.state;
-        let (replicas, targets) = (replicas_of(&state.partitions[&key]), self.targets(key));
+        let replicas = replicas_of(&state.partitions[&key]);
+        let targets = self.targets(key);
+
         let mut candidates = Vec::new();
         for from in replicas.iter().copied() {
             let source = &state.tablets[&from];

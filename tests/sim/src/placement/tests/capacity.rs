@@ -63,7 +63,8 @@ fn move_to_a_disk_that_fills_fails_immediately_and_blocks_no_job() -> Verdict {
 #[test]
 fn tablet_that_runs_out_of_space_gives_up_its_leaders_and_then_replicas() -> Verdict {
     let mut cluster = start(&hosts(4))?;
-    let (tid, low) = (cluster.add_table(12, 2, SMALL)?, TabletId(1));
+    let tid = cluster.add_table(12, 2, SMALL)?;
+    let low = TabletId(1);
     let before = cluster.placement();
     assert!(cluster.leaders(tid).contains_key(&low));
     cluster.tablet_mut(low).fill_disk(DISK_RESERVE_BYTES * 9 / 8);

@@ -51,7 +51,8 @@ fn overloaded_tablet_sheds_busy_leaders_although_their_counts_are_even() -> Verd
 fn tablet_that_leads_everything_gives_up_its_leaders_if_its_disk_is_slow() -> Verdict {
     let mut cluster = start(&hosts(3))?;
     cluster.configure(LEADERS_TOGETHER, true)?;
-    let (tid, slow) = (cluster.add_table_on(&[1, 2, 3], 8, SMALL)?, TabletId(1));
+    let tid = cluster.add_table_on(&[1, 2, 3], 8, SMALL)?;
+    let slow = TabletId(1);
     cluster.tablet_mut(slow).has_slow_disk = true;
     cluster.step()?;
     assert!(!cluster.leaders(tid).contains_key(&slow), "{cluster}");
@@ -102,7 +103,8 @@ fn new_tablet_leads_partitions_of_every_table_after_a_rolling_upgrade() -> Verdi
 #[test]
 fn tablet_in_pre_upgrade_gets_no_leaders() -> Verdict {
     let mut cluster = start(&hosts(3))?;
-    let (old, upgrading) = (cluster.add_table(12, 2, SMALL)?, TabletId(1));
+    let old = cluster.add_table(12, 2, SMALL)?;
+    let upgrading = TabletId(1);
     cluster.complete_job(JobKind::PreUpgrade, &[upgrading])?;
     let new = cluster.add_table(12, 2, SMALL)?;
     let leads = |c: &Cluster| [old, new].iter().any(|tid| c.leaders(*tid).contains_key(&upgrading));

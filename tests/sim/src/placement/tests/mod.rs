@@ -97,7 +97,8 @@ impl Cluster {
             leader_zone: Some(zone_name(zone).parse().unwrap()),
             ..Default::default()
         };
-        let (db, name) = (String::new(), self.state.tables[&tid].name.clone());
+        let db = String::new();
+        let name = self.state.tables[&tid].name.clone();
         self.execute(Command::SetTable { db, name, changes }).map(drop)
     }
 
@@ -158,7 +159,9 @@ impl Cluster {
 
 fn count<T: Ord>(items: impl Iterator<Item = T>) -> BTreeMap<T, usize> {
     let mut counts = BTreeMap::new();
-    items.for_each(|item| *counts.entry(item).or_default() += 1);
+    for item in items {
+        *counts.entry(item).or_default() += 1;
+    }
     counts
 }
 

@@ -62,7 +62,8 @@ fn balancing_with_auto_balance_off_is_detected() -> Verdict {
     let mut cluster = start(&hosts(2))?;
     cluster.configure(AUTO_BALANCE, false)?;
     let key = PartitionKey::new(cluster.add_table_on(&[1, 2], 1, SMALL)?.0, 0);
-    let (kind, tablet) = (OpKind::ChangeLeader, TabletId(2));
+    let kind = OpKind::ChangeLeader;
+    let tablet = TabletId(2);
     let maintain = Command::Maintain { work: vec![Work { kind, key, tablet, to: Some(tablet) }] };
     assert_eq!(violated(cluster.execute(maintain)), Some(Invariant::RespectsAutoBalance));
     Ok(())
