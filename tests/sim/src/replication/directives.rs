@@ -19,8 +19,9 @@ use super::context::{TabletAction, trace};
 use super::disk::Record;
 use super::nameserver::ControllerMessage;
 use super::point::Point;
+use super::replica::SimReplica;
 use super::shell::CriticalSection;
-use super::tablet::{ReplicaRemoval, SimReplica, identity, node_of};
+use super::tablet::{ReplicaRemoval, identity, node_of};
 
 impl CriticalSection<'_> {
     /// Handles a controller message: first the fencing checks (R20), then the changes, then the lease (R17). Returns

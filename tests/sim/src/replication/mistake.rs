@@ -5,7 +5,7 @@ use stela_replica::mutations as replication;
 
 use super::nameserver::MetaLogic;
 use super::profile::{self, Profile};
-use super::tablet::{MakeCore, make_core};
+use super::replica::{MakeCore, make_core};
 
 macro_rules! mistakes {
     (

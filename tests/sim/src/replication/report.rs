@@ -7,25 +7,8 @@ use std::time::{Duration, Instant};
 use super::coverage::Coverage;
 use super::point::Point;
 use super::profile::Profile;
-use super::run::run;
+use super::run::{Violation, run};
 use super::world::RunResult;
-
-/// An invariant violation, with the run that produced it.
-#[derive(Clone, Debug)]
-pub struct Violation {
-    /// The seed of the run.
-    pub seed: u64,
-    /// The profile of the run.
-    pub profile: &'static str,
-    /// A description of the violation.
-    pub description: String,
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "seed {} ({}): {}", self.seed, self.profile, self.description)
-    }
-}
 
 /// A per-run metric whose median over a batch must lie in a given range.
 #[derive(Clone, Copy, Debug)]

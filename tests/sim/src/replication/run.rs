@@ -1,5 +1,6 @@
 //! Entry points for running one seed, and for searching for a seed that detects a mistake.
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use stela_meta_state::mutations as metadata;
@@ -9,9 +10,25 @@ use super::coverage::Coverage;
 use super::mistake::Mistake;
 use super::nameserver::MetaLogic;
 use super::profile::Profile;
-use super::report::Violation;
-use super::tablet::{MakeCore, make_core};
+use super::replica::{MakeCore, make_core};
 use super::world::{RunResult, World};
+
+/// An invariant violation, with the run that produced it.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    /// The seed of the run.
+    pub seed: u64,
+    /// The profile of the run.
+    pub profile: &'static str,
+    /// A description of the violation.
+    pub description: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "seed {} ({}): {}", self.seed, self.profile, self.description)
+    }
+}
 
 /// Runs one seed. A panic counts as a safety violation.
 pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> RunResult {

@@ -13,8 +13,9 @@ use super::context::{Event, TabletAction};
 use super::disk::WriteId;
 use super::oracle::ZonedWrite;
 use super::point::Point;
+use super::replica::{SimReplica, Waiter};
 use super::shell::CriticalSection;
-use super::tablet::{ReadStart, SimReplica, Waiter};
+use super::tablet::ReadStart;
 
 /// The maximum time that a read waits for a permit, in milliseconds.
 const PERMIT_WAIT_TIMEOUT_MS: u64 = 1000;

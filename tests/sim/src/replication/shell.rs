@@ -22,9 +22,8 @@ use super::disk::{Disk, Entry, Record};
 use super::fault::FaultEnd;
 use super::oracle::ZonedWrite;
 use super::point::Point;
-use super::tablet::{
-    DirectoryFiles, Machine, MakeCore, Outbox, Process, ReceivedEntry, SimReplica, Waiter, identity,
-};
+use super::replica::{MakeCore, Outbox, ReceivedEntry, SimReplica, Waiter};
+use super::tablet::{DirectoryFiles, Machine, Process, identity};
 
 /// One critical section of a tablet process, with exclusive access to the process and its disk.
 pub struct CriticalSection<'a> {

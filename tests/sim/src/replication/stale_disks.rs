@@ -135,12 +135,12 @@ impl SyncedPositions {
 mod tests {
     use super::*;
     use crate::replication::context::Context;
-    use crate::replication::{profile, tablet};
+    use crate::replication::{profile, replica};
 
     #[test]
     fn snapshot_is_stale_once_a_later_position_is_recorded() {
         let mut context = Context::new(1, profile::MIXED, false);
-        let make_core = tablet::make_core::<stela_replica::mutations::NoMutations>;
+        let make_core = replica::make_core::<stela_replica::mutations::NoMutations>;
         let mut machine = Machine::new(0, &mut context, make_core);
         machine.start(&mut context);
         let incarnation = machine.process.as_ref().unwrap().incarnation;

@@ -17,8 +17,9 @@ use stela_types::level::Level;
 use super::clock::MS;
 use super::context::{Event, TabletAction};
 use super::point::Point;
+use super::replica::{Outbox, ReceivedEntry};
 use super::shell::CriticalSection;
-use super::tablet::{Outbox, ReceivedEntry, tablet_id_of};
+use super::tablet::tablet_id_of;
 use super::wire::{Delivery, Frame};
 
 /// The maximum number of entries per partition in one frame.
