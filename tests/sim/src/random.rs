@@ -1,5 +1,5 @@
-//! The random number generator. It is implemented here so that a seed produces the same run on every machine and with
-//! every version of the dependencies.
+//! The random number generator. It is implemented here so that a seed produces the same execution on every machine and
+//! with every version of the dependencies.
 
 /// A SplitMix64 generator.
 #[derive(Clone, Debug)]

@@ -24,7 +24,7 @@ use super::workload::{NOISE_INTERVAL_MS, Workload};
 /// The simulated time that one step takes.
 pub const STEP: Duration = Duration::from_secs(5);
 
-/// The wall-clock time at which a run starts, in ms since 1970.
+/// The wall-clock time at which an execution starts, in ms since 1970.
 const WALL_CLOCK_START_MS: u64 = 1_700_000_000_000;
 
 /// A controller that needs more planning passes than this within one step is in a busy loop.
@@ -73,7 +73,7 @@ impl Cluster {
         self.tablets.get_mut(&id).expect("every registered tablet is simulated")
     }
 
-    /// Prints a line if the run is traced.
+    /// Prints a line if the execution is traced.
     pub fn trace(&self, line: fmt::Arguments<'_>) {
         if self.is_traced {
             println!("{:>6} s  {line}", self.now.0 / 1000);

@@ -1,11 +1,11 @@
-//! Counts what a batch of runs has exercised. A batch in which nothing moved, or in which a check never applied, would
-//! pass without proving anything.
+//! Counts what a batch of executions has exercised. A batch in which nothing moved, or in which a check never applied,
+//! would pass without proving anything.
 
 use std::fmt;
 
 macro_rules! counters {
     ($($name:ident: $description:literal, $max_seeds:literal;)*) => {
-        /// Something that can happen in a run.
+        /// Something that can happen in an execution.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Counter {
             $($name,)*
@@ -46,7 +46,7 @@ counters! {
     ByteBalanceChecked: "final checks of the byte balance", 10;
 }
 
-/// The counters of one run or of a batch of runs.
+/// The counters of one execution or of a batch of executions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Coverage([u64; COUNTERS.len()]);
 
@@ -55,7 +55,7 @@ impl Coverage {
         self.0[counter as usize] += 1;
     }
 
-    /// Adds the counters of another run.
+    /// Adds the counters of another execution.
     pub fn add(&mut self, other: &Self) {
         for (sum, count) in self.0.iter_mut().zip(other.0) {
             *sum += count;

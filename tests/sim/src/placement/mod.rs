@@ -5,10 +5,11 @@
 //! their commands. The tablets are models that copy replicas, hand over leadership and report their resources. They
 //! store no rows, because the replication protocol is the subject of the other simulation in this crate.
 //!
-//! The oracle judges a run only by where replicas and leaders end up, and shares no code with the planner.
+//! The oracle judges an execution only by where replicas and leaders end up, and shares no code with the planner.
 //! [`Invariant`] lists what it demands.
 //!
-//! A seed fully determines a run. `stela-tests placement --seed N --trace` replays a run and prints each step.
+//! A seed fully determines an execution. `stela-tests placement --seed N --trace` replays an execution and prints each
+//! step.
 //!
 //! [`VolatileState`]: stela_meta::control::volatile_state::VolatileState
 
@@ -33,5 +34,5 @@ mod violation;
 mod workload;
 
 pub use self::report::{Report, run_batch};
-pub use self::run::{RunResult, run};
+pub use self::run::{SeedResult, run};
 pub use self::violation::{Invariant, Violation};

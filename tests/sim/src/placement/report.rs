@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::coverage::Coverage;
-use super::run::{RunResult, run};
+use super::run::{SeedResult, run};
 use super::violation::{Invariant, Violation};
 
 /// The number of violations of each invariant that a report describes. It lists only the seeds of the others.
 const MAX_DESCRIBED_VIOLATIONS: usize = 3;
 
-/// The results of a batch of runs.
+/// The results of a batch of executions.
 #[derive(Debug, Default)]
 pub struct Report {
     /// The violations of each invariant, by seed.
@@ -28,7 +28,7 @@ impl Report {
         self.coverage.gaps(self.seeds)
     }
 
-    pub(super) fn add(&mut self, seed: u64, result: RunResult) {
+    pub(super) fn add(&mut self, seed: u64, result: SeedResult) {
         self.seeds += 1;
         self.coverage.add(&result.coverage);
         if let Some(violation) = result.violation {

@@ -37,14 +37,14 @@ const MAX_STEPS_BETWEEN_EVENTS: u64 = 24;
 
 /// The result of one seed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RunResult {
-    /// The first violation, which ended the run.
+pub struct SeedResult {
+    /// The first violation, which ended the execution.
     pub violation: Option<Violation>,
     pub(super) coverage: Coverage,
 }
 
 /// Runs one seed. If `traced` is set, every event and command is printed, and the cluster before and after.
-pub fn run(seed: u64, traced: bool) -> RunResult {
+pub fn run(seed: u64, traced: bool) -> SeedResult {
     let mut cluster = Cluster { is_traced: traced, ..Cluster::empty() };
     let verdict = catch_unwind(AssertUnwindSafe(|| simulate(&mut cluster, seed)));
     let verdict = verdict.unwrap_or_else(|panic| {
@@ -52,7 +52,7 @@ pub fn run(seed: u64, traced: bool) -> RunResult {
         let message = message.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();
         Err(cluster.violation(Invariant::StaysConsistent, format!("panicked: {message}")))
     });
-    RunResult { violation: verdict.err(), coverage: cluster.coverage }
+    SeedResult { violation: verdict.err(), coverage: cluster.coverage }
 }
 
 fn simulate(cluster: &mut Cluster, seed: u64) -> Verdict {

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-/// The result of a part of a run.
+/// The result of a part of an execution.
 pub type Verdict<T = ()> = Result<T, Violation>;
 
-/// A property that every run must have.
+/// A property that every execution must have.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Invariant {
     /// No move lowers the fault tolerance of a partition's in-sync set. A `scalein` may lower it only as far as the

@@ -6,7 +6,7 @@ use stela_common::clock::Millis;
 
 use crate::random::Random;
 
-/// A point in simulated time, in microseconds since the start of the run.
+/// A point in simulated time, in microseconds since the start of the execution.
 pub type SimTime = u64;
 
 /// One millisecond in units of simulated time.

@@ -1,8 +1,8 @@
-//! The state that all components of a run share: simulated time and its event queue, the random number generator, the
-//! network between tablets, and the observers (oracle, coverage and trace).
+//! The state that all components of an execution share: simulated time and its event queue, the random number
+//! generator, the network between tablets, and the observers (oracle, coverage and trace).
 //!
 //! All events come from one queue, ordered by time and then by insertion, and all random numbers come from one
-//! generator. A seed and a profile therefore determine a run.
+//! generator. A seed and a profile therefore determine an execution.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -25,7 +25,7 @@ use super::oracle::{Oracle, ZonedWrite};
 use super::point::{Point, SeededTrigger, TriggeredFault};
 use super::profile::Profile;
 use super::timing::Timeouts;
-use super::wire::{Delivery, Frame, Link};
+use super::wire::{Connection, Delivery, Frame};
 use crate::random::Random;
 
 /// The pseudo node index that represents the nameservers in network routes.
@@ -141,22 +141,22 @@ impl Ord for Scheduled {
     }
 }
 
-/// The shared state of a run.
+/// The shared state of an execution.
 pub struct Context {
     /// The current simulated time.
     pub now: SimTime,
     queue: BinaryHeap<Reverse<Scheduled>>,
     last_sequence: u64,
-    /// The run's only random number generator.
+    /// The execution's only random number generator.
     pub random: Random,
-    /// The profile of the run.
+    /// The profile of the execution.
     pub profile: Profile,
     /// The timeouts and intervals of the simulated servers.
     pub timeouts: Timeouts,
     /// Whether the final, fault-free phase has started.
     pub healed: bool,
     /// The connections between tablets.
-    pub links: BTreeMap<Conn, Link>,
+    pub connections: BTreeMap<Conn, Connection>,
     /// The blocked network routes, as `(from, to)` pairs.
     pub blocked: BTreeSet<(usize, usize)>,
     /// The routes that the lasting fault blocks. The end of another fault does not unblock them.
@@ -167,7 +167,7 @@ pub struct Context {
     pub oracle: Oracle,
     /// The writes that the current step has acknowledged and that must be on disk in several zones.
     pub zoned_writes: Vec<ZonedWrite>,
-    /// The coverage counters of the run.
+    /// The coverage counters of the execution.
     pub coverage: Coverage,
     /// The partitions that currently exist.
     pub live_partitions: Vec<PartitionKey>,
@@ -181,7 +181,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Creates the context of a new run.
+    /// Creates the context of a new execution.
     pub fn new(seed: u64, profile: Profile, traced: bool) -> Self {
         let mut random = Random::new(seed);
         let seeded_triggers =
@@ -195,7 +195,7 @@ impl Context {
             profile,
             timeouts: profile.timeouts,
             healed: false,
-            links: BTreeMap::new(),
+            connections: BTreeMap::new(),
             blocked: BTreeSet::new(),
             lasting_blocks: BTreeSet::new(),
             is_recovering_manually: false,
@@ -239,7 +239,7 @@ impl Context {
         Some(next.event)
     }
 
-    /// Returns an id that is unique within the run, for a connection, stream, session, proposal or incarnation.
+    /// Returns an id that is unique within the execution, for a connection, stream, session, proposal or incarnation.
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -313,7 +313,7 @@ impl Context {
         self.blocked.contains(&(from, to)) || self.lasting_blocks.contains(&(from, to))
     }
 
-    /// Prints a step of the run, if a trace was requested.
+    /// Prints a step of the execution, if a trace was requested.
     pub fn trace(&self, message: fmt::Arguments<'_>) {
         if self.traced {
             println!("{:>9}.{:03} {message}", self.now / MS, self.now % MS);
@@ -321,7 +321,7 @@ impl Context {
     }
 }
 
-/// Prints a step of the run, if a trace was requested.
+/// Prints a step of the execution, if a trace was requested.
 macro_rules! trace {
     ($context:expr, $($what:tt)*) => { $context.trace(format_args!($($what)*)) };
 }
@@ -339,10 +339,15 @@ impl Context {
     /// Sends a frame from a leader to its follower. The frame is dropped if the connection is broken.
     pub fn send_to_follower(&mut self, conn: Conn, Frame { message, records }: Frame) {
         let message = Frame { message: round_trip(&message), records };
-        let ends = self.links.get(&conn).map(|link| [link.leader.0, link.follower.0]);
+        let ends = self
+            .connections
+            .get(&conn)
+            .map(|connection| [connection.leader.0, connection.follower.0]);
         let arrives = self.now + self.latency_between(ends.unwrap_or_default());
-        if let Some(link) = self.links.get_mut(&conn).filter(|link| !link.broken) {
-            let arrival = link.to_follower.send(arrives, Delivery::Message(message));
+        if let Some(connection) =
+            self.connections.get_mut(&conn).filter(|connection| !connection.broken)
+        {
+            let arrival = connection.to_follower.send(arrives, Delivery::Message(message));
             self.schedule_at(arrival, Event::DeliverToFollower(conn));
         }
     }
@@ -350,24 +355,33 @@ impl Context {
     /// Sends a message from a follower to its leader. The message is dropped if the connection is broken.
     pub fn send_to_leader(&mut self, conn: Conn, message: pb::ToLeader) {
         let message = round_trip(&message);
-        let ends = self.links.get(&conn).map(|link| [link.leader.0, link.follower.0]);
+        let ends = self
+            .connections
+            .get(&conn)
+            .map(|connection| [connection.leader.0, connection.follower.0]);
         let arrives = self.now + self.latency_between(ends.unwrap_or_default());
-        if let Some(link) = self.links.get_mut(&conn).filter(|link| !link.broken) {
-            let arrival = link.to_leader.send(arrives, Delivery::Message(message));
+        if let Some(connection) =
+            self.connections.get_mut(&conn).filter(|connection| !connection.broken)
+        {
+            let arrival = connection.to_leader.send(arrives, Delivery::Message(message));
             self.schedule_at(arrival, Event::DeliverToLeader(conn));
         }
     }
 
     /// Breaks a connection. If `lossy` is set, a random suffix of the in-flight messages is lost in each direction.
     /// Each end detects the failure after its own random delay.
-    pub fn break_link(&mut self, conn: Conn, lossy: bool) {
-        let Some(link) = self.links.get_mut(&conn).filter(|link| !link.broken) else { return };
-        link.broken = true;
-        link.blocked_since = [None, None];
+    pub fn break_connection(&mut self, conn: Conn, lossy: bool) {
+        let Some(connection) =
+            self.connections.get_mut(&conn).filter(|connection| !connection.broken)
+        else {
+            return;
+        };
+        connection.broken = true;
+        connection.blocked_since = [None, None];
 
         if lossy {
-            link.to_follower.drop_after(self.random.index(link.to_follower.len() + 1));
-            link.to_leader.drop_after(self.random.index(link.to_leader.len() + 1));
+            connection.to_follower.drop_after(self.random.index(connection.to_follower.len() + 1));
+            connection.to_leader.drop_after(self.random.index(connection.to_leader.len() + 1));
         }
 
         // An end that notices the failure late has a half-open connection until then.
@@ -382,12 +396,12 @@ impl Context {
 
         // In-flight messages may also arrive late, as they would after TCP retransmissions.
         if self.random.chance(half_open) && !healed {
-            link.to_follower.delay(self.random.below(follower_delay));
-            link.to_leader.delay(self.random.below(leader_delay));
+            connection.to_follower.delay(self.random.below(follower_delay));
+            connection.to_leader.delay(self.random.below(leader_delay));
         }
 
-        let follower_end = link.to_follower.send(self.now + follower_delay, Delivery::End);
-        let leader_end = link.to_leader.send(self.now + leader_delay, Delivery::End);
+        let follower_end = connection.to_follower.send(self.now + follower_delay, Delivery::End);
+        let leader_end = connection.to_leader.send(self.now + leader_delay, Delivery::End);
         self.schedule_at(follower_end, Event::DeliverToFollower(conn));
         self.schedule_at(leader_end, Event::DeliverToLeader(conn));
     }

@@ -1,4 +1,4 @@
-//! Coverage counters. If a fault never hit a tablet in some role, the runs prove nothing about that combination.
+//! Coverage counters. If a fault never hit a tablet in some role, the executions prove nothing about that combination.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use super::fault::{Fault, Role};
 use super::point::Point;
 use super::profile::is_required_in_batch;
 
-/// The coverage counters of one run or of a batch of runs.
+/// The coverage counters of one execution or of a batch of executions.
 #[derive(Clone, Debug)]
 pub struct Coverage {
     faults: BTreeMap<(Fault, Role), u64>,
@@ -124,7 +124,7 @@ impl Coverage {
             .collect()
     }
 
-    /// Adds the counters of another run.
+    /// Adds the counters of another execution.
     pub fn add(&mut self, other: &Self) {
         for (key, times) in &other.faults {
             *self.faults.entry(*key).or_default() += times;

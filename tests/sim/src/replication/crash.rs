@@ -26,18 +26,18 @@ impl World {
             machine.disk.sync(to);
         }
 
-        let links: Vec<_> = self
+        let connections: Vec<_> = self
             .context
-            .links
+            .connections
             .iter()
-            .filter(|(_, link)| {
-                link.leader == (node, generation) || link.follower == (node, generation)
+            .filter(|(_, connection)| {
+                connection.leader == (node, generation) || connection.follower == (node, generation)
             })
             .map(|(conn, _)| *conn)
             .collect();
-        for conn in links {
+        for conn in connections {
             let lossy = self.context.random.chance(700);
-            self.context.break_link(conn, lossy);
+            self.context.break_connection(conn, lossy);
         }
 
         if let Some(stream_id) = process.heartbeat_stream {
@@ -145,7 +145,7 @@ impl World {
         trace!(self.context, "{node}: the log of {key} is found to be corrupt");
         machine.disk.mark_corrupt(key);
         machine.found_corrupt.insert(key);
-        machine.with_process(&mut self.context, |section| section.quarantine(key));
+        machine.with_process(&mut self.context, |shard_context| shard_context.quarantine(key));
     }
 
     /// Returns whether the tablet is registered with its current directory and address. If both changed at the same

@@ -20,10 +20,10 @@ use super::disk::Record;
 use super::nameserver::ControllerMessage;
 use super::point::Point;
 use super::replica::SimReplica;
-use super::shell::CriticalSection;
+use super::shell::ShardContext;
 use super::tablet::{ReplicaRemoval, identity, node_of};
 
-impl CriticalSection<'_> {
+impl ShardContext<'_> {
     /// Handles a controller message: first the fencing checks (R20), then the changes, then the lease (R17). Returns
     /// `false` if the message is stale, or if a deletion failed because the disk is full.
     pub fn apply_controller_message(&mut self, message: &ControllerMessage) -> bool {

@@ -215,16 +215,18 @@ impl World {
 
     /// Breaks one of the tablet's connections, which may lose messages in flight.
     fn break_random_connection(&mut self, node: usize) {
-        let links: Vec<_> = self
+        let connections: Vec<_> = self
             .context
-            .links
+            .connections
             .iter()
-            .filter(|(_, link)| !link.broken && (link.leader.0 == node || link.follower.0 == node))
+            .filter(|(_, connection)| {
+                !connection.broken && (connection.leader.0 == node || connection.follower.0 == node)
+            })
             .map(|(conn, _)| *conn)
             .collect();
 
-        if let Some(conn) = self.context.random.pick(&links).copied() {
-            self.context.break_link(conn, true);
+        if let Some(conn) = self.context.random.pick(&connections).copied() {
+            self.context.break_connection(conn, true);
         }
     }
 

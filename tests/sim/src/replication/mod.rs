@@ -11,9 +11,9 @@
 //! * a metadata group whose proposals are delayed, lost, duplicated or never answered
 //! * a failure detector that suspects live tablets
 //!
-//! The [`oracle`] checks the safety invariants after every step. At the end of a run all faults stop, and the cluster
-//! must recover within a bounded time. In some profiles one tablet first stays down or cut off, and the liveness oracle
-//! checks that the others make the partitions writable without it.
+//! The [`oracle`] checks the safety invariants after every step. At the end of an execution all faults stop, and the
+//! cluster must recover within a bounded time. In some profiles one tablet first stays down or cut off, and the
+//! liveness oracle checks that the others make the partitions writable without it.
 //!
 //! Each tablet runs on its own machine. The code identifies both by the index of the machine, called `node`, and
 //! numbers the successive processes on a machine by `generation`.
@@ -22,11 +22,13 @@
 //! [`coverage`] counts what a batch of seeds has exercised, because a passing batch with too little coverage proves
 //! nothing. The simulation must also detect every deliberate rule violation listed in [`mistake`].
 //!
-//! A seed and a profile fully determine a run. `stela-tests sim --seed N --trace` replays one and prints each step.
+//! A seed and a profile fully determine an execution. `stela-tests sim --seed N --trace` replays one and prints each
+//! step.
 
 mod client;
 mod clock;
 mod commands;
+mod connections;
 mod context;
 mod controller;
 pub mod coverage;
@@ -36,7 +38,6 @@ mod disk;
 mod fault;
 mod inject;
 mod invariants;
-mod links;
 pub mod liveness;
 pub mod mistake;
 mod nameserver;

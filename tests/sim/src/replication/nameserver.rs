@@ -2,8 +2,8 @@
 //! controller. Proposals may be delayed, lost, applied twice or never answered.
 //!
 //! The active controller runs production code from `stela-meta`. [`VolatileState`] processes heartbeats, detects
-//! failures, plans and grants leases, and [`updates::UpdateTracker`] selects the updates for each tablet. The streams, the
-//! linearizable read before each lease (R17) and the Raft replication of proposals are simulated.
+//! failures, plans and grants leases, and [`updates::UpdateTracker`] selects the updates for each tablet. The streams,
+//! the linearizable read before each lease (R17) and the Raft replication of proposals are simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -271,7 +271,7 @@ impl Nameserver {
     }
 }
 
-/// Returns the failure detector's timing for this run's profile.
+/// Returns the failure detector's timing for this execution's profile.
 pub(super) fn timing(context: &Context) -> Timing {
     Timing {
         silence: ms(context.timeouts.lease_ms / 4),

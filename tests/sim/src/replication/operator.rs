@@ -74,7 +74,7 @@ impl Nameserver {
     }
 
     /// Changes the options of a random table. The permanent table keeps its ack level, so that its durability
-    /// guarantees hold for the entire run.
+    /// guarantees hold for the entire execution.
     pub fn change_table(&mut self, context: &mut Context) {
         let tables: Vec<_> = self.state.tables.values().collect();
         let Some(table) = context.random.pick(&tables) else { return };

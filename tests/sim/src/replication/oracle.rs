@@ -79,7 +79,7 @@ impl PartitionHistory {
 }
 
 impl Oracle {
-    /// Records a violation. Only the first violation of a run is kept.
+    /// Records a violation. Only the first violation of an execution is kept.
     pub fn report_violation(&mut self, description: fmt::Arguments<'_>) {
         self.violation.get_or_insert_with(|| description.to_string());
     }

@@ -195,7 +195,7 @@ impl FaultTrigger {
 
 /// A trigger whose fault and protocol point are both chosen by the seed. It fires on the n-th visit to the point and
 /// then on every 2n-th visit, at most four times. Over many seeds this covers all points, including rare ones, both
-/// early and late in a run.
+/// early and late in an execution.
 #[derive(Clone, Copy, Debug)]
 pub struct SeededTrigger {
     point: Point,

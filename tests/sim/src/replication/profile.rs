@@ -1,4 +1,4 @@
-//! Run profiles, which define the cluster, the frequency of each fault, and the protocol points that trigger faults.
+//! Profiles, which define the cluster, the frequency of each fault, and the protocol points that trigger faults.
 
 use stela_types::level::Level;
 
@@ -7,7 +7,7 @@ use super::liveness::LastingFault;
 use super::point::{FaultTarget, FaultTrigger, Point};
 use super::timing::Timeouts;
 
-/// The cluster configuration, workload and fault mix of a run.
+/// The cluster configuration, workload and fault mix of an execution.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
     /// The name by which `--profile` selects the profile.

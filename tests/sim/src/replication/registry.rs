@@ -277,8 +277,9 @@ impl World {
             return;
         }
 
-        let applied = self.machines[node]
-            .with_process(&mut self.context, |section| section.apply_controller_message(&message));
+        let applied = self.machines[node].with_process(&mut self.context, |shard_context| {
+            shard_context.apply_controller_message(&message)
+        });
         self.send_proposals(node);
         if applied != Some(true) {
             self.context.schedule_after(0, Event::Meta(MetaEvent::StreamEnded(stream_id, true)));

@@ -8,13 +8,13 @@ use super::coverage::Coverage;
 use super::point::Point;
 use super::profile::Profile;
 use super::run::{Violation, run};
-use super::world::RunResult;
+use super::world::SeedResult;
 
-/// A per-run metric whose median over a batch must lie in a given range.
+/// A per-seed metric whose median over a batch must lie in a given range.
 #[derive(Clone, Copy, Debug)]
 struct Metric {
     name: &'static str,
-    value: fn(&RunMetrics) -> u64,
+    value: fn(&SeedMetrics) -> u64,
     /// The inclusive range of medians that counts as sufficient coverage.
     required_range: (u64, u64),
 }
@@ -37,9 +37,9 @@ const METRICS: [Metric; 6] = [
     },
 ];
 
-/// The metrics of one run.
+/// The metrics of one execution.
 #[derive(Clone, Copy, Debug)]
-struct RunMetrics {
+struct SeedMetrics {
     partitions: u64,
     replicas: u64,
     steps: u64,
@@ -48,11 +48,11 @@ struct RunMetrics {
     acknowledged: u64,
 }
 
-/// The results of a batch of runs.
+/// The results of a batch of executions.
 #[derive(Clone, Default, Debug)]
 pub struct Report {
-    runs: Vec<RunMetrics>,
-    /// The combined coverage of all runs.
+    metrics: Vec<SeedMetrics>,
+    /// The combined coverage of all executions.
     pub coverage: Coverage,
     /// The longest time that a cluster took to recover after the faults, in milliseconds.
     pub max_recovery_ms: u64,
@@ -63,9 +63,9 @@ pub struct Report {
 }
 
 impl Report {
-    fn add(&mut self, seed: u64, profile: Profile, result: RunResult) {
+    fn add(&mut self, seed: u64, profile: Profile, result: SeedResult) {
         let coverage = &result.coverage;
-        self.runs.push(RunMetrics {
+        self.metrics.push(SeedMetrics {
             partitions: u64::from(profile.partitions),
             replicas: profile.replicas as u64,
             steps: coverage.steps,
@@ -84,20 +84,20 @@ impl Report {
     }
 
     fn merge(&mut self, other: Self) {
-        self.runs.extend(other.runs);
+        self.metrics.extend(other.metrics);
         self.coverage.add(&other.coverage);
         self.max_recovery_ms = self.max_recovery_ms.max(other.max_recovery_ms);
         self.violations.extend(other.violations);
         self.violations.sort_by_key(|violation| violation.seed);
     }
 
-    /// Returns the number of runs.
+    /// Returns the number of executions.
     pub fn seeds(&self) -> usize {
-        self.runs.len()
+        self.metrics.len()
     }
 
     fn median(&self, metric: &Metric) -> u64 {
-        let mut values: Vec<u64> = self.runs.iter().map(metric.value).collect();
+        let mut values: Vec<u64> = self.metrics.iter().map(metric.value).collect();
         values.sort_unstable();
         values.get(values.len() / 2).copied().unwrap_or(0)
     }
@@ -151,7 +151,7 @@ impl fmt::Display for Report {
 /// Runs `seeds` consecutive seeds on all CPU cores. No further seed is started once `time_limit` has elapsed.
 ///
 /// # Panics
-/// Panics if a worker panics outside of a run. A panic inside a run is reported as a violation.
+/// Panics if a worker panics outside of an execution. A panic inside an execution is reported as a violation.
 pub fn run_batch(
     from: u64,
     seeds: u64,

@@ -11,14 +11,14 @@ use super::mistake::Mistake;
 use super::nameserver::MetaLogic;
 use super::profile::Profile;
 use super::replica::{MakeCore, make_core};
-use super::world::{RunResult, World};
+use super::world::{SeedResult, World};
 
-/// An invariant violation, with the run that produced it.
+/// An invariant violation, with the execution that produced it.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The seed of the run.
+    /// The seed of the execution.
     pub seed: u64,
-    /// The profile of the run.
+    /// The profile of the execution.
     pub profile: &'static str,
     /// A description of the violation.
     pub description: String,
@@ -31,7 +31,7 @@ impl fmt::Display for Violation {
 }
 
 /// Runs one seed. A panic counts as a safety violation.
-pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> RunResult {
+pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> SeedResult {
     let make_core = mistake
         .map_or(make_core::<replication::NoMutations> as MakeCore, |mistake| mistake.make_core);
     let logic = mistake.map_or_else(
@@ -46,7 +46,7 @@ pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool)
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))
             .unwrap_or_default();
-        RunResult {
+        SeedResult {
             violation: Some(format!("panicked: {message}")),
             is_safety_violation: true,
             coverage: Coverage::default(),

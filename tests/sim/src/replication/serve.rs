@@ -14,13 +14,13 @@ use super::disk::WriteId;
 use super::oracle::ZonedWrite;
 use super::point::Point;
 use super::replica::{SimReplica, Waiter};
-use super::shell::CriticalSection;
+use super::shell::ShardContext;
 use super::tablet::ReadStart;
 
 /// The maximum time that a read waits for a permit, in milliseconds.
 const PERMIT_WAIT_TIMEOUT_MS: u64 = 1000;
 
-impl CriticalSection<'_> {
+impl ShardContext<'_> {
     /// Handles a client's request.
     pub fn handle_request(&mut self, request: Request) {
         match request.op {

@@ -26,12 +26,12 @@ use super::replica::{MakeCore, Outbox, ReceivedEntry, SimReplica, Waiter};
 use super::tablet::{DirectoryFiles, Machine, Process, identity};
 
 /// One critical section of a tablet process, with exclusive access to the process and its disk.
-pub struct CriticalSection<'a> {
+pub struct ShardContext<'a> {
     /// The index of the machine.
     pub node: usize,
     /// The state of the process.
     pub process: &'a mut Process,
-    /// The shared state of the run.
+    /// The shared state of the execution.
     pub context: &'a mut Context,
     pub(super) disk: &'a mut Disk,
     pub(super) directory: &'a mut DirectoryFiles,
@@ -48,10 +48,10 @@ impl Machine {
     pub fn with_process<R>(
         &mut self,
         context: &mut Context,
-        f: impl FnOnce(&mut CriticalSection<'_>) -> R,
+        f: impl FnOnce(&mut ShardContext<'_>) -> R,
     ) -> Option<R> {
         let now = self.clock.at(context.now);
-        let mut section = CriticalSection {
+        let mut shard_context = ShardContext {
             node: self.node,
             process: self.process.as_mut()?,
             context,
@@ -63,20 +63,22 @@ impl Machine {
             extra_sync_ms: self.extra_sync_ms,
             work: PendingWork::default(),
         };
-        let result = f(&mut section);
+        let result = f(&mut shard_context);
 
-        step::finish(&mut section);
-        section.schedule_sends();
-        section.start_sync();
-        if !section.process.shard.behind.is_empty() && !section.process.catch_up_scheduled {
-            section.process.catch_up_scheduled = true;
-            section.schedule_soon(TabletAction::CatchUp);
+        step::finish(&mut shard_context);
+        shard_context.schedule_sends();
+        shard_context.start_sync();
+        if !shard_context.process.shard.behind.is_empty()
+            && !shard_context.process.catch_up_scheduled
+        {
+            shard_context.process.catch_up_scheduled = true;
+            shard_context.schedule_soon(TabletAction::CatchUp);
         }
         Some(result)
     }
 }
 
-impl Host for CriticalSection<'_> {
+impl Host for ShardContext<'_> {
     type Replica = SimReplica;
 
     fn shard(&mut self) -> &mut Shard<SimReplica> {
@@ -341,7 +343,7 @@ impl Host for CriticalSection<'_> {
     }
 
     fn close(&mut self, conn: Conn, _: Incoming<Outbox<stela_shard::outbox::LeaderOutbox>>) {
-        self.context.break_link(conn, false);
+        self.context.break_connection(conn, false);
     }
 }
 
@@ -361,7 +363,7 @@ fn to_disk_record(key: PartitionKey, record: &batch::Record<SimReplica>) -> Reco
     }
 }
 
-impl CriticalSection<'_> {
+impl ShardContext<'_> {
     fn check_appended_record(&mut self, record: &Record) {
         if let Record::Entry(key, offset, entry) = record {
             let log = self.disk.written(*key);

@@ -3,8 +3,8 @@
 //!
 //! A snapshot from an earlier incarnation is detectable because it does not list the registered incarnation (R14). A
 //! snapshot from the current incarnation is detectable if its log ends before a position that the tablet has reported
-//! as synced. The nameservers record such a position within [`RECORD_DEADLINE_MS`] of the report. A more recent snapshot may
-//! pass for the current disk, which is a documented limit, so the simulation never restores one.
+//! as synced. The nameservers record such a position within [`RECORD_DEADLINE_MS`] of the report. A more recent
+//! snapshot may pass for the current disk, which is a documented limit, so the simulation never restores one.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -18,14 +18,14 @@ use super::clock::MS;
 use super::context::{Event, TabletAction};
 use super::point::Point;
 use super::replica::{Outbox, ReceivedEntry};
-use super::shell::CriticalSection;
+use super::shell::ShardContext;
 use super::tablet::tablet_id_of;
 use super::wire::{Delivery, Frame};
 
 /// The maximum number of entries per partition in one frame.
 const MAX_FRAME_ENTRIES: u64 = 16;
 
-impl CriticalSection<'_> {
+impl ShardContext<'_> {
     pub(super) fn connect_followers(&mut self) {
         for peer in self.process.followers_wanted() {
             self.dial(peer);

@@ -137,7 +137,8 @@ pub struct Machine {
     pub losses: u64,
     /// The most recent disk snapshots, taken at each process start and by injected faults.
     pub snapshots: VecDeque<DiskSnapshot>,
-    /// The synced contents of the disk before each fault that destroyed synced data. Only profiles with zones keep them.
+    /// The synced contents of the disk before each fault that destroyed synced data. Only profiles with zones keep
+    /// them.
     pub destroyed_disks: Vec<Disk>,
     /// The extra duration of each sync while the disk is slow, in milliseconds.
     pub extra_sync_ms: u64,

@@ -45,7 +45,7 @@ impl Timeouts {
         half_open_timeout_ms: 4000,
     };
 
-    /// The production values scaled to about a third, so that more happens in a run.
+    /// The production values scaled to about a third, so that more happens in an execution.
     pub const FAST: Self = Self {
         timing: Timing {
             read_lease: ms(100),

@@ -83,7 +83,7 @@ pub enum Delivery<T> {
 
 /// A connection from a leader tablet to a follower tablet, between one process of each.
 #[derive(Debug)]
-pub struct Link {
+pub struct Connection {
     /// The node and generation of the process that opened the connection.
     pub leader: (usize, u64),
     /// The node and generation of the process that accepted the connection.

@@ -1,5 +1,5 @@
-//! The event loop of a run, which drives the machines, nameservers and clients. A phase with faults is followed by a
-//! fault-free recovery phase.
+//! The event loop of an execution, which drives the machines, nameservers and clients. A phase with faults is followed
+//! by a fault-free recovery phase.
 
 use std::collections::BTreeMap;
 
@@ -22,14 +22,14 @@ use super::tablet::{Machine, node_of, tablet_id_of};
 /// The time within which the cluster must recover after the last fault, in milliseconds.
 const RECOVERY_TIMEOUT_MS: u64 = 15_000;
 
-/// The result of a run.
+/// The result of an execution.
 #[derive(Clone, Debug)]
-pub struct RunResult {
+pub struct SeedResult {
     /// The first violation, if any.
     pub violation: Option<String>,
     /// Whether the violation concerns safety rather than a failure to recover in time.
     pub is_safety_violation: bool,
-    /// The coverage counters of the run.
+    /// The coverage counters of the execution.
     pub coverage: Coverage,
     /// How long the cluster took to recover after the last fault, in milliseconds.
     pub recovery_ms: u64,
@@ -119,7 +119,7 @@ impl World {
     }
 
     /// Runs the simulation to its end.
-    pub fn run(mut self) -> RunResult {
+    pub fn run(mut self) -> SeedResult {
         let fault_phase_end = self.context.profile.fault_phase_ms * MS;
         self.run_until(fault_phase_end);
 
@@ -158,7 +158,7 @@ impl World {
         self.check_discarded_writes();
         let mut coverage = std::mem::take(&mut self.context.coverage);
         coverage.acknowledged = self.context.oracle.acknowledged_count();
-        RunResult {
+        SeedResult {
             violation: self.context.oracle.violation().map(str::to_owned),
             is_safety_violation,
             coverage,
@@ -224,10 +224,10 @@ impl World {
             Event::Heal(healing) => self.end_fault(healing),
             Event::StaleMessage(node, generation, message) => {
                 if self.is_running(node, generation) && self.paused_until(node).is_none() {
-                    self.machines[node].with_process(&mut self.context, |section| {
+                    self.machines[node].with_process(&mut self.context, |shard_context| {
                         for (options, view) in &message.views {
-                            if section.process.shard.partitions.contains_key(&view.key) {
-                                section.apply_view(*options, view.clone());
+                            if shard_context.process.shard.partitions.contains_key(&view.key) {
+                                shard_context.apply_view(*options, view.clone());
                             }
                         }
                     });
@@ -345,8 +345,9 @@ impl World {
                 self.handle_stream_closed(node, stream_id)
             }
             action => {
-                self.machines[node]
-                    .with_process(&mut self.context, |section| section.handle_action(action));
+                self.machines[node].with_process(&mut self.context, |shard_context| {
+                    shard_context.handle_action(action)
+                });
                 self.send_proposals(node);
             }
         }
@@ -358,7 +359,7 @@ impl World {
         }
 
         let handled = self.machines[node]
-            .with_process(&mut self.context, |section| section.handle_request(request))
+            .with_process(&mut self.context, |shard_context| shard_context.handle_request(request))
             .is_some();
         if !handled {
             let answer = Answer { request, outcome: Outcome::Rejected(None) };

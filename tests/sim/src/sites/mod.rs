@@ -8,7 +8,7 @@
 //! Users change tables, and clusters go backwards by unclean elections, rollbacks and recoveries of their metadata. The
 //! metadata is the real state machine with its planner, and the controller around them is modeled.
 //!
-//! A seed fully determines a run. `stela-tests standby-sim --seed N --trace` replays one.
+//! A seed fully determines an execution. `stela-tests standby-sim --seed N --trace` replays one.
 
 mod cluster;
 mod disasters;

@@ -63,7 +63,7 @@ impl Event {
 /// The number of occurrences of each event.
 pub(super) type Coverage = BTreeMap<Event, u64>;
 
-/// The results of a batch of runs.
+/// The results of a batch of executions.
 #[derive(Debug, Default)]
 pub struct Report {
     /// The first violation of each failed seed.

@@ -1,4 +1,4 @@
-//! The clusters, their clients and the scheduler of one run.
+//! The clusters, their clients and the scheduler of one execution.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,7 +30,7 @@ pub(super) const MAX_TABLES: usize = 4;
 /// During the recovery, the operator intervenes once in this many rounds.
 const ROUNDS_PER_INTERVENTION: u64 = 10;
 
-/// The state of one run. A cluster's index is its ID.
+/// The state of one execution. A cluster's index is its ID.
 pub(super) struct World {
     pub random: Random,
     /// The simulated time, which advances by one for each step.
@@ -46,7 +46,7 @@ pub(super) struct World {
     /// A cluster whose leaders currently hear nothing from their nameservers.
     pub stalled: Option<usize>,
     pub oracle: Oracle,
-    /// Half of the runs have no failover, so that they must lose nothing.
+    /// Half of the executions have no failover, so that they must lose nothing.
     pub allows_failovers: bool,
     allows_unclean_elections: bool,
     allows_restores: bool,
@@ -113,7 +113,7 @@ impl World {
         self.clusters[0].role.generation().primary.0 as usize
     }
 
-    /// Counts an event, and prints it in a traced run.
+    /// Counts an event, and prints it in a traced execution.
     pub fn record(&mut self, event: Event, cluster: usize, details: fmt::Arguments<'_>) {
         *self.coverage.entry(event).or_default() += 1;
         if self.is_traced {

@@ -1,4 +1,4 @@
-//! Judges a run by where replicas and leaders end up.
+//! Judges an execution by where replicas and leaders end up.
 //!
 //! The oracle reads the metadata and the true state of the simulated tablets. It never calls the planner or reads the
 //! controller's observations, so a fault in either cannot hide itself. Where the policy has a threshold, the oracle

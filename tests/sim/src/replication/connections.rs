@@ -7,7 +7,7 @@ use stela_types::ids::Incarnation;
 use super::clock::MS;
 use super::context::{Context, Event, TabletAction, trace};
 use super::tablet::tablet_id_of;
-use super::wire::{Delivery, Link, Pipe};
+use super::wire::{Connection, Delivery, Pipe};
 use super::world::World;
 
 impl World {
@@ -45,7 +45,7 @@ impl World {
             .map(|process| process.incarnation)
             .unwrap_or_default();
         let conn = Conn(self.context.next_id());
-        let link = Link {
+        let connection = Connection {
             leader: from,
             follower: (to, self.machines[to].generation),
             to_follower: Pipe::default(),
@@ -53,11 +53,12 @@ impl World {
             broken: false,
             blocked_since: [None, None],
         };
-        self.context.links.insert(conn, link);
+        self.context.connections.insert(conn, connection);
 
         trace!(self.context, "{} opens stream {} to {to}", from.0, conn.0);
-        self.machines[to]
-            .with_process(&mut self.context, |section| section.accept(conn, from.0, leader));
+        self.machines[to].with_process(&mut self.context, |shard_context| {
+            shard_context.accept(conn, from.0, leader)
+        });
     }
 
     /// Returns whether the messages in one direction (0 to the follower, 1 to the leader) are held up by a blocked
@@ -72,23 +73,23 @@ impl World {
         let blocked = self.context.is_blocked(from, to);
         let now = self.context.now;
         let timeout = self.context.timeouts.half_open_timeout_ms * MS;
-        let Some(link) = self.context.links.get_mut(&conn) else { return false };
-        if link.broken || !blocked {
-            link.blocked_since[direction] = None;
+        let Some(connection) = self.context.connections.get_mut(&conn) else { return false };
+        if connection.broken || !blocked {
+            connection.blocked_since[direction] = None;
             return false;
         }
 
-        let since = *link.blocked_since[direction].get_or_insert(now);
+        let since = *connection.blocked_since[direction].get_or_insert(now);
         if now - since > timeout {
-            self.context.break_link(conn, true);
+            self.context.break_connection(conn, true);
         }
         true
     }
 
     pub(super) fn deliver_to_follower(&mut self, conn: Conn) {
-        let Some(link) = self.context.links.get(&conn) else { return };
-        let (from, _) = link.leader;
-        let (to, generation) = link.follower;
+        let Some(connection) = self.context.connections.get(&conn) else { return };
+        let (from, _) = connection.leader;
+        let (to, generation) = connection.follower;
 
         if let Some(until) = self.paused_until(to) {
             return self.context.schedule_at(until, Event::DeliverToFollower(conn));
@@ -97,7 +98,9 @@ impl World {
             return self.context.schedule_after(10 * MS, Event::DeliverToFollower(conn));
         }
 
-        let Some(pipe) = self.context.links.get_mut(&conn).map(|link| &mut link.to_follower) else {
+        let Some(pipe) =
+            self.context.connections.get_mut(&conn).map(|connection| &mut connection.to_follower)
+        else {
             return;
         };
         let Some(delivery) = pipe.pop_arrived(self.context.now) else {
@@ -109,18 +112,18 @@ impl World {
         };
 
         if self.is_running(to, generation) {
-            self.machines[to].with_process(&mut self.context, |section| {
-                section.receive_from_leader(conn, delivery)
+            self.machines[to].with_process(&mut self.context, |shard_context| {
+                shard_context.receive_from_leader(conn, delivery)
             });
             self.send_proposals(to);
         }
-        self.remove_link_if_drained(conn);
+        self.remove_connection_if_drained(conn);
     }
 
     pub(super) fn deliver_to_leader(&mut self, conn: Conn) {
-        let Some(link) = self.context.links.get(&conn) else { return };
-        let (from, _) = link.follower;
-        let (to, generation) = link.leader;
+        let Some(connection) = self.context.connections.get(&conn) else { return };
+        let (from, _) = connection.follower;
+        let (to, generation) = connection.leader;
 
         if let Some(until) = self.paused_until(to) {
             return self.context.schedule_at(until, Event::DeliverToLeader(conn));
@@ -129,7 +132,9 @@ impl World {
             return self.context.schedule_after(10 * MS, Event::DeliverToLeader(conn));
         }
 
-        let Some(pipe) = self.context.links.get_mut(&conn).map(|link| &mut link.to_leader) else {
+        let Some(pipe) =
+            self.context.connections.get_mut(&conn).map(|connection| &mut connection.to_leader)
+        else {
             return;
         };
         let Some(delivery) = pipe.pop_arrived(self.context.now) else {
@@ -146,23 +151,20 @@ impl World {
             {
                 trace!(self.context, "{to} has accepted stream {} from {from}", conn.0);
             }
-            self.machines[to].with_process(&mut self.context, |section| {
-                section.receive_from_follower(conn, from, delivery)
+            self.machines[to].with_process(&mut self.context, |shard_context| {
+                shard_context.receive_from_follower(conn, from, delivery)
             });
             self.send_proposals(to);
         }
-        self.remove_link_if_drained(conn);
+        self.remove_connection_if_drained(conn);
     }
 
     /// Removes a connection once it is broken and has no messages in flight.
-    pub(super) fn remove_link_if_drained(&mut self, conn: Conn) {
-        if self
-            .context
-            .links
-            .get(&conn)
-            .is_some_and(|link| link.broken && link.to_follower.len() + link.to_leader.len() == 0)
-        {
-            self.context.links.remove(&conn);
+    pub(super) fn remove_connection_if_drained(&mut self, conn: Conn) {
+        if self.context.connections.get(&conn).is_some_and(|connection| {
+            connection.broken && connection.to_follower.len() + connection.to_leader.len() == 0
+        }) {
+            self.context.connections.remove(&conn);
         }
     }
 }
