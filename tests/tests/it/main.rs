@@ -1,9 +1,10 @@
-//! End-to-end tests on clusters of real processes, and checks of the references in the documentation.
+//! End-to-end tests on clusters of real processes, and checks of the layering and of the documentation's references.
 
 mod compatibility;
 mod docs;
 mod drills;
 mod interleavings;
+mod layering;
 mod scripts;
 mod slots;
 mod time_limit;

@@ -1,0 +1,109 @@
+//! Checks the direction of dependencies, between the top-level modules of each product crate and between crates.
+
+mod graph;
+mod scan;
+mod syntax;
+mod tests;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde::Deserialize;
+use stela_common::fs;
+
+/// The output of `cargo metadata`.
+#[derive(Deserialize)]
+struct Workspace {
+    workspace_root: PathBuf,
+    packages: Vec<Package>,
+}
+
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    manifest_path: PathBuf,
+    targets: Vec<Target>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    src_path: PathBuf,
+}
+
+impl Workspace {
+    fn load() -> Self {
+        let metadata = cargo(&["metadata", "--no-deps", "--format-version=1"]);
+        serde_json::from_str(&metadata).expect("valid metadata")
+    }
+
+    fn is_under(&self, package: &Package, folder: &str) -> bool {
+        package.manifest_path.starts_with(self.workspace_root.join(folder))
+    }
+}
+
+impl Package {
+    /// Returns the root files of the library and the binaries.
+    fn crate_roots(&self) -> impl Iterator<Item = &Path> {
+        let source_dir = self.manifest_path.with_file_name("src");
+        let roots = self.targets.iter().map(|target| target.src_path.as_path());
+        roots.filter(move |root| root.starts_with(&source_dir))
+    }
+}
+
+fn cargo(args: &[&str]) -> String {
+    let mut command = Command::new(env!("CARGO"));
+    command.args(args).arg("--frozen").current_dir(env!("CARGO_MANIFEST_DIR"));
+    let output = command.output().expect("cargo starts");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Asserts that building `package` alone builds none of the `forbidden` crates.
+///
+/// This uses `cargo tree`, because `cargo metadata` includes the features that other workspace members enable.
+fn assert_independent(package: &str, feature_flags: &[&str], forbidden: &[&str]) {
+    let tree = |flag| {
+        cargo(&[&["tree", "--edges=no-dev", "--package", package, flag], feature_flags].concat())
+    };
+    let listing = tree("--prefix=none");
+    let built: BTreeSet<&str> = listing.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(built.contains(package), "unexpected output of cargo tree:\n{listing}");
+
+    if let Some(name) = forbidden.iter().find(|name| built.contains(**name)) {
+        panic!("{package} must not depend on {name}:\n{}", tree("--prefix=indent"));
+    }
+}
+
+#[test]
+fn top_level_modules_have_no_cycles() {
+    let workspace = Workspace::load();
+    let products =
+        workspace.packages.iter().filter(|package| !workspace.is_under(package, "tests"));
+    let roots: Vec<&Path> = products.flat_map(Package::crate_roots).collect();
+    assert!(!roots.is_empty());
+
+    let read = |file: &Path| fs::read_to_string(file).ok();
+    let cycles: Vec<String> =
+        roots.iter().flat_map(|root| scan::module_graph(root, &read).describe_cycles()).collect();
+    assert!(
+        cycles.is_empty(),
+        "top-level modules must not form a cycle; move the shared items to a lower module:\n\n{}",
+        cycles.join("\n\n")
+    );
+}
+
+#[test]
+fn client_does_not_depend_on_common() {
+    let workspace = Workspace::load();
+    let common = workspace.packages.iter().filter(|package| workspace.is_under(package, "common"));
+    let names: Vec<&str> = common.map(|package| package.name.as_str()).collect();
+    assert!(!names.is_empty());
+
+    assert_independent("stela-client", &["--all-features"], &names);
+}
+
+#[test]
+fn engine_does_not_depend_on_a_runtime_or_the_network() {
+    assert_independent("stela-engine", &[], &["tokio", "tonic", "hyper", "axum"]);
+}
