@@ -69,7 +69,7 @@ dependency_audit() {
 }
 
 # The default tier documents only the libraries.
-all_documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked; }
+all_documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked; }
 
 workflow_lint() {
     if [ "$(actionlint --version 2>/dev/null | head -n 1)" != "$ACTIONLINT_VERSION" ]; then
