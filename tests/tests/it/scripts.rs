@@ -193,7 +193,7 @@ fn errors_state_the_problem_and_the_remedy() {
     );
     deployment.assert_fails(start(&deployment).env(unset, "/bin/ls"), &["is not Stela"]);
     deployment.assert_fails(
-        deployment.command("drills/manual-mode.sh").env(unset, "/no/stela"),
+        deployment.command("drills/manual-failover.sh").env(unset, "/no/stela"),
         &["no program"],
     );
 
