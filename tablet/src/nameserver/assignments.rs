@@ -1,8 +1,8 @@
 //! Creates, updates and removes the replicas on this tablet as the meta group decided.
 //!
 //! A replica is created when the meta group lists this tablet among a partition's replicas. It is dropped only by an
-//! order that names the creation index of its table (R20); `removal` handles orders for single replicas. A replica that
-//! the catalog does not know is kept and reported (R37), even if the catalog later reuses its table ID.
+//! order that names the creation index of its table (R20); [`removal`] handles orders for single replicas. A replica
+//! that the catalog does not know is kept and reported (R37), even if the catalog later reuses its table ID.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -15,20 +15,21 @@ use stela_shard::batch::apply_if_leader_ack;
 use stela_shard::outputs::commit;
 use stela_shard::restart::{apply_view, suspend};
 use stela_shard::step::step;
-use stela_types::ids::{Offset, PartitionKey, TableId};
+use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use stela_types::schema::{Hidden, Table};
-use stela_types::wire::{Member, View};
+use stela_types::wire::View;
 
 use super::directives::{DrainOrder, DropOrder, NameserverUpdate};
 use super::pacing::{PARTITIONS_PER_LOCK, Pacing};
-use super::removal;
+use super::{Applier, removal};
 use crate::directory::files::HostedTable;
-use crate::nameserver::Applier;
-use crate::node::{DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, ShardContext, discard_replica};
+use crate::node::{
+    Address, DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, ShardContext, discard_replica,
+};
 use crate::standby;
 use crate::write::expiry_rules;
 
-/// Upper limit on how long a drain order can stop a leader from admitting writes.
+/// Upper limit on how long a drain order can stop a leader from accepting writes.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Applies the nameserver's decisions in order: addresses, table definitions, new replicas, views and drops.
@@ -38,62 +39,98 @@ const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// again.
 pub fn apply(applier: &Arc<Applier>, update: NameserverUpdate) -> std::io::Result<()> {
     let node = &applier.node;
+
     // Hold the lock until the written files take effect. Otherwise a concurrent table removal could delete them.
     let files = applier.table_files.lock();
     let mut pacing = Pacing::of(applier, &update);
     let views = filter_applicable_views(node, update.views);
-    let held = tables_to_persist(node, &update.tables, &views);
-    // The replicas of a table that is being restored are untrusted and empty until they are loaded.
-    let expected =
-        views.iter().filter(|(table, _)| !matches!(table.hidden, Some(Hidden::Restoring(_))));
-    let untrusted_keys = expected.map(|(_, view)| view).filter(|view| {
-        view.in_sync.iter().any(|member| member.tablet == node.tablet() && member.untrusted)
-    });
-    let untrusted_keys: Vec<PartitionKey> = untrusted_keys.map(|view| view.key).collect();
-    for held in held.values() {
-        node.files.set_table(held).inspect_err(|e| node.resources.note_write_error(e))?;
+    let changed_tables = tables_to_persist(node, &update.tables, &views);
+    let untrusted_keys = untrusted_replicas(node, &views);
+
+    // Only this step can fail, so it comes before the decisions take effect.
+    for hosted in changed_tables.values() {
+        node.files.set_table(hosted).inspect_err(|e| node.resources.note_write_error(e))?;
         applier.record_progress();
     }
-    node.control().tables.extend(held);
-    let (mut activated, mut moved) = (false, !views.is_empty());
-    {
-        let mut addresses = node.cluster.addresses.write();
-        for (id, address) in update.addresses {
-            moved |= addresses.insert(id, address.clone()).is_none_or(|known| known != address);
-        }
-    }
+    node.control().tables.extend(changed_tables);
+
+    let addresses_changed = update_addresses(node, update.addresses);
+    let peers_changed = addresses_changed || !views.is_empty();
     for table in update.tables {
         update_table_definition(node, &table);
     }
+    let became_leader = apply_views(applier, views, &mut pacing);
+    warn_of_missing_copies(node, &untrusted_keys);
+
+    for DropOrder { tid, created_index } in update.drops {
+        drop_table(applier, tid, created_index, &mut pacing);
+    }
+    for order in update.removals {
+        removal::handle_removal_order(node, order);
+    }
+    for DrainOrder { key, epoch, timeout } in update.drains {
+        let deadline = Millis::now().plus(timeout.min(MAX_DRAIN_TIMEOUT));
+        node.with_shard(key, |context| step(context, key, Input::Drain { epoch, deadline }, &[]));
+    }
+
+    drop(files);
+    if peers_changed {
+        node.signals.peers.notify_one();
+    }
+    if became_leader {
+        node.signals.report.notify_one();
+    }
+    Ok(())
+}
+
+/// Stores the addresses of tablets. Returns whether any of them is new or has changed.
+fn update_addresses(node: &Node, updates: Vec<(TabletId, Address)>) -> bool {
+    let mut addresses = node.cluster.addresses.write();
+    let mut has_changed = false;
+    for (id, address) in updates {
+        let previous = addresses.insert(id, address.clone());
+        has_changed |= previous != Some(address);
+    }
+    has_changed
+}
+
+/// Applies the views in short critical sections. Returns whether this tablet becomes the leader of any partition.
+fn apply_views(
+    applier: &Arc<Applier>,
+    views: Vec<(Arc<Table>, View)>,
+    pacing: &mut Pacing,
+) -> bool {
+    let node = &applier.node;
     let views = node.by_shard(views.into_iter().map(|(table, view)| (view.key, (table, view))));
-    for (at, mut views) in views.into_iter().enumerate() {
+
+    let mut became_leader = false;
+    for (shard_index, mut views) in views.into_iter().enumerate() {
         while !views.is_empty() {
             let count = views.len().min(PARTITIONS_PER_LOCK);
-            node.with_shard_at(at, |context| {
-                for (_, view) in views.drain(..count) {
-                    activated |= apply_partition_view(applier, context, view);
+            node.with_shard_at(shard_index, |context| {
+                for (_, (table, view)) in views.drain(..count) {
+                    became_leader |= apply_partition_view(applier, context, table, view);
                 }
             });
             pacing.pause_after(applier, count);
         }
     }
-    warn_of_missing_copies(node, &untrusted_keys);
-    for DropOrder { tid, created_index: created } in update.drops {
-        drop_table(applier, tid, created, &mut pacing);
-    }
-    update.removals.into_iter().for_each(|removal| removal::handle_removal_order(node, removal));
-    for DrainOrder { key, epoch, timeout } in update.drains {
-        let deadline = Millis::now().plus(timeout.min(MAX_DRAIN_TIMEOUT));
-        node.with_shard(key, |context| step(context, key, Input::Drain { epoch, deadline }, &[]));
-    }
-    drop(files);
-    if moved {
-        node.signals.peers.notify_one();
-    }
-    if activated {
-        node.signals.report.notify_one();
-    }
-    Ok(())
+    became_leader
+}
+
+/// Returns the replicas that should have entries here, but which the nameserver does not trust to have kept them.
+fn untrusted_replicas(node: &Node, views: &[(Arc<Table>, View)]) -> Vec<PartitionKey> {
+    // The replicas of a table that is being restored are untrusted and empty until they are loaded.
+    views
+        .iter()
+        .filter(|(table, _)| !matches!(table.hidden, Some(Hidden::Restoring(_))))
+        .filter(|(_, view)| is_untrusted_member(node, view))
+        .map(|(_, view)| view.key)
+        .collect()
+}
+
+fn is_untrusted_member(node: &Node, view: &View) -> bool {
+    view.in_sync.iter().any(|member| member.tablet == node.tablet() && member.untrusted)
 }
 
 /// Warns if this directory lacks replicas that the cluster expects, which suggests that it is the wrong directory.
@@ -115,25 +152,26 @@ fn warn_of_missing_copies(node: &Node, untrusted_keys: &[PartitionKey]) {
 /// creation of the table, which happens when the catalog was lost and the table ID was reused (H26). Such a replica is
 /// kept but not served.
 fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, View)> {
-    let (ours, others) = views.into_iter().partition::<Vec<_>, _>(|(table, view)| {
-        let created = |created| created == table.created_index;
-        let held = node.control().tables.get(&table.tid).map(|held| held.table.created_index);
-        match (held, node.shard(view.key).orphans.get(&view.key)) {
-            (Some(held), _) => created(held),
+    let (applicable, foreign) = views.into_iter().partition::<Vec<_>, _>(|(table, view)| {
+        let hosted_index =
+            node.control().tables.get(&table.tid).map(|hosted| hosted.table.created_index);
+        match (hosted_index, node.shard(view.key).orphans.get(&view.key)) {
+            (Some(created_index), _) => created_index == table.created_index,
             (None, Some(orphan)) => match &orphan.snapshot {
-                Some(snapshot) => created(snapshot.header().created_index),
+                Some(snapshot) => snapshot.header().created_index == table.created_index,
                 None => orphan.last == Offset(0),
             },
             (None, None) => true,
         }
     });
-    for key in others.iter().map(|(_, view)| view.key) {
+
+    for key in foreign.iter().map(|(_, view)| view.key) {
         // The leader of the new table has no data that could replace this replica.
         let reason =
             "it is of another table that had this number before; it is kept, and not served";
         node.with_shard(key, |context| {
-            let known = context.shard.partitions.get_mut(&key);
-            if known.is_some_and(|p| p.health.mark_permanently_diverged(reason)) {
+            let replica = context.shard.partitions.get_mut(&key);
+            if replica.is_some_and(|replica| replica.health.mark_permanently_diverged(reason)) {
                 tracing::error!(%key, why = %reason, "replica has diverged");
                 suspend(context, key, Duration::ZERO);
                 node.signals.report.notify_one();
@@ -142,7 +180,7 @@ fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(
             }
         });
     }
-    ours
+    applicable
 }
 
 /// Returns the table records that must be persisted, with their current definitions and local partitions. The caller
@@ -154,38 +192,48 @@ fn tables_to_persist(
 ) -> BTreeMap<TableId, HostedTable> {
     let control = node.control();
     let mut changed: BTreeMap<TableId, HostedTable> = BTreeMap::new();
+
+    // A new definition is stored only if the table already has replicas here.
     for table in tables {
-        let known = control.tables.get(&table.tid);
-        let known = known.filter(|h| h.table.created_index == table.created_index);
-        if let Some(held) = known.filter(|h| h.table != **table) {
-            let held = HostedTable { table: (**table).clone(), pids: held.pids.clone() };
-            changed.insert(table.tid, held);
+        if let Some(hosted) = control.tables.get(&table.tid)
+            && hosted.table.created_index == table.created_index
+            && hosted.table != **table
+        {
+            let updated = HostedTable { table: (**table).clone(), pids: hosted.pids.clone() };
+            changed.insert(table.tid, updated);
         }
     }
-    for (table, view) in views.iter().filter(|(_, v)| v.replicas.contains(&node.tablet())) {
-        let (tid, pid) = (table.tid, view.key.pid);
-        let known = changed.get(&tid).or_else(|| control.tables.get(&tid));
-        if known.is_some_and(|h| h.pids.contains(&pid) && h.table == **table) {
+
+    // A view adds its partition to the record, and may bring a newer definition too.
+    for (table, view) in views.iter().filter(|(_, view)| view.replicas.contains(&node.tablet())) {
+        let tid = table.tid;
+        let pid = view.key.pid;
+        let current = changed.get(&tid).or_else(|| control.tables.get(&tid));
+        if current.is_some_and(|hosted| hosted.pids.contains(&pid) && hosted.table == **table) {
             continue;
         }
-        let pids = known.map(|h| h.pids.clone()).unwrap_or_default();
-        let held =
+
+        let pids = current.map(|hosted| hosted.pids.clone()).unwrap_or_default();
+        let hosted =
             changed.entry(tid).or_insert_with(|| HostedTable { table: (**table).clone(), pids });
-        if held.table != **table {
-            held.table = (**table).clone();
+        if hosted.table != **table {
+            hosted.table = (**table).clone();
         }
-        held.pids.insert(pid);
+        hosted.pids.insert(pid);
     }
+
     changed
 }
 
 /// Updates the table definition of all local replicas.
 fn update_table_definition(node: &Node, table: &Arc<Table>) {
-    for at in 0..node.shard_count() {
-        let here = node.shard_at(at).keys_of_table(table.tid);
-        for batch in here.chunks(PARTITIONS_PER_LOCK) {
-            node.with_shard_at(at, |context| {
-                batch.iter().for_each(|key| update_replica_definition(context, *key, table));
+    for shard_index in 0..node.shard_count() {
+        let keys = node.shard_at(shard_index).keys_of_table(table.tid);
+        for batch in keys.chunks(PARTITIONS_PER_LOCK) {
+            node.with_shard_at(shard_index, |context| {
+                for key in batch {
+                    update_replica_definition(context, *key, table);
+                }
             });
         }
     }
@@ -197,17 +245,25 @@ fn update_replica_definition(
     key: PartitionKey,
     table: &Arc<Table>,
 ) {
-    let same = |known: &Table| known.created_index == table.created_index && known != &**table;
-    let known = context.shard.partitions.get_mut(&key);
-    let Some(p) = known.filter(|p| same(p.store.table())) else { return };
-    expiry_rules::before_definition_change(context.node, p, key, &mut context.work, table);
-    p.store.set_table(table.clone());
+    let Some(replica) = context.shard.partitions.get_mut(&key) else { return };
+    let current: &Table = replica.store.table();
+    if current.created_index != table.created_index || current == &**table {
+        return;
+    }
+
+    expiry_rules::before_definition_change(context.node, replica, key, &mut context.work, table);
+    replica.store.set_table(table.clone());
+
     // The commit offset of an invalid core may be beyond the end of the log.
-    let committed = (!p.health.is_suspended()).then(|| p.core.commit());
+    let committed = (!replica.health.is_suspended()).then(|| replica.core.commit());
     step(context, key, Input::Options(table.options), &[]);
+
     // An entry may have waited for the definition of its index.
-    committed.into_iter().for_each(|to| commit(context, key, to));
+    if let Some(offset) = committed {
+        commit(context, key, offset);
+    }
     apply_if_leader_ack(context, key);
+
     context.shard.mark_report_changed(key);
 }
 
@@ -215,29 +271,32 @@ fn update_replica_definition(
 fn apply_partition_view(
     applier: &Arc<Applier>,
     context: &mut ShardContext<'_>,
-    (table, view): (Arc<Table>, View),
+    table: Arc<Table>,
+    view: View,
 ) -> bool {
     let node = &applier.node;
     let key = view.key;
     let shard = &mut *context.shard;
-    let is_untrusted_self = |m: &Member| m.tablet == node.tablet() && m.untrusted;
+
     if view.replicas.contains(&node.tablet()) && shard.leaving.remove(&key).is_some() {
         tracing::warn!(%key, "removal cancelled: the replica was added back");
         // A replica that is still loading resumes when it has loaded.
-        let loaded = shard.partitions.get_mut(&key).filter(|p| p.loading().is_none());
-        if let Some(p) = loaded {
-            p.health.end_suspension();
+        let loaded = shard.partitions.get_mut(&key).filter(|replica| replica.loading().is_none());
+        if let Some(replica) = loaded {
+            replica.health.end_suspension();
         }
     }
-    if let Some(p) = shard.partitions.get_mut(&key) {
-        if view.in_sync.iter().any(is_untrusted_self) {
+
+    if let Some(replica) = shard.partitions.get_mut(&key) {
+        if is_untrusted_member(node, &view) {
             // The nameserver needs this replica's log end again: if it is only now adopting the table, it has discarded
             // earlier reports.
-            p.reported.last = None;
+            replica.reported.last = None;
             shard.mark_report_changed(key);
         }
         update_replica_definition(context, key, &table);
     } else if view.replicas.contains(&node.tablet()) {
+        // The new replica adopts any entries that were recovered without a table.
         let loaded = shard.orphans.remove(&key).unwrap_or_default();
         tracing::info!(%key, offset = %loaded.last, "replica is created");
         if let Some(pending) = node.add_replica(shard, key, table, loaded) {
@@ -248,16 +307,17 @@ fn apply_partition_view(
     } else {
         return false;
     }
+
     standby::on_view(context, &view);
     apply_view(context, view)
 }
 
 /// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).
-/// [`maintenance`](crate::background::tick) confirms the drop once no replica can reappear after a crash.
+/// [`drops`](super::drops) confirms the drop once no replica can reappear after a crash.
 fn drop_table(applier: &Applier, tid: TableId, created: u64, pacing: &mut Pacing) {
     let node = &applier.node;
-    let held = node.control().tables.get(&tid).map(|held| held.table.created_index);
-    match held.map(|held| held.cmp(&created)) {
+    let hosted_index = node.control().tables.get(&tid).map(|hosted| hosted.table.created_index);
+    match hosted_index.map(|index| index.cmp(&created)) {
         Some(Ordering::Greater) => {
             tracing::warn!(%tid, created, "ignored a drop order for an earlier table with the same ID");
             return;
@@ -272,15 +332,19 @@ fn drop_table(applier: &Applier, tid: TableId, created: u64, pacing: &mut Pacing
     if node.control().dropping.contains(&tid) {
         return;
     }
-    for at in 0..node.shard_count() {
-        let here = node.shard_at(at).keys_of_table(tid);
-        for batch in here.chunks(PARTITIONS_PER_LOCK) {
-            node.with_shard_at(at, |context| {
-                batch.iter().for_each(|key| discard_replica(context, *key, DeletionProof::Dropped));
+
+    for shard_index in 0..node.shard_count() {
+        let keys = node.shard_at(shard_index).keys_of_table(tid);
+        for batch in keys.chunks(PARTITIONS_PER_LOCK) {
+            node.with_shard_at(shard_index, |context| {
+                for key in batch {
+                    discard_replica(context, *key, DeletionProof::Dropped);
+                }
             });
             pacing.pause_after(applier, batch.len());
         }
     }
+
     // This must come last, because the drop is confirmed as soon as the shards have no replica of the table left.
     node.control().dropping.insert(tid);
 }

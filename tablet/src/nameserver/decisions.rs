@@ -18,12 +18,11 @@ use stela_types::ids::{PartitionKey, TableId};
 use stela_types::level::{Level, PROOFS};
 use tokio::task::JoinHandle;
 
-use super::assignments;
 use super::directives::NameserverUpdate;
 use super::error::{HeartbeatEnd, JoinError};
+use super::{Applier, assignments};
 use crate::directory::files::Fences;
 use crate::directory::level::RaiseError;
-use crate::nameserver::Applier;
 use crate::node::Node;
 
 /// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
@@ -38,12 +37,16 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Default)]
 pub(crate) struct DecisionQueue {
     waiting: VecDeque<(pb::HeartbeatDown, NameserverUpdate)>,
-    /// The message being applied: the tables and partitions it affects, its task, and its start time.
-    in_progress: Option<(Vec<AffectedTarget>, ApplyTask, Instant)>,
+    in_progress: Option<ApplyTask>,
 }
 
-/// A task that applies a message and then returns it.
-type ApplyTask = JoinHandle<Result<pb::HeartbeatDown, HeartbeatEnd>>;
+/// A message that is being applied.
+struct ApplyTask {
+    targets: Vec<AffectedTarget>,
+    /// The task, which returns the message once it has applied it.
+    handle: JoinHandle<Result<pb::HeartbeatDown, HeartbeatEnd>>,
+    started_at: Instant,
+}
 
 /// A table, or one of its partitions, that a message affects.
 type AffectedTarget = (TableId, Option<PartitionKey>);
@@ -69,22 +72,23 @@ impl DecisionQueue {
         update: NameserverUpdate,
     ) {
         let node = &applier.node;
+
         // Grants need no disk, so they are not queued, where a later lease could supersede their message.
         if let Some(granted) = down.quotas.as_ref().filter(|_| is_current(node, &down)) {
             let mut quotas = applier.admission.quotas.lock();
             quotas.replace(&granted.grants, Instant::now());
             applier.admission.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
         }
+
         let until = lease_expiry(&down).filter(|_| !down.more && is_current(node, &down));
         // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
-        if self
-            .waiting
-            .back()
-            .is_some_and(|(before, _)| is_lease_only(before) && is_lease_only(&down))
-        {
+        let follows_lease =
+            self.waiting.back().is_some_and(|(previous, _)| is_lease_only(previous));
+        if follows_lease && is_lease_only(&down) {
             self.waiting.pop_back();
         }
         self.waiting.push_back((down, update));
+
         if let Some(until) = until {
             self.renew_unaffected(node, until);
         }
@@ -101,31 +105,39 @@ impl DecisionQueue {
     /// Extends the lease of the partitions that no pending message affects. Does nothing if no changes are pending,
     /// because applying the last message then renews all partitions.
     fn renew_unaffected(&self, node: &Node, until: Millis) {
-        let silent = |(_, _, began): &(_, _, Instant)| began.elapsed() > SILENCE_TIMEOUT;
-        if node.level() < PROGRESS_REPORT_LEVEL && self.in_progress.as_ref().is_some_and(silent) {
+        let is_silent = |task: &ApplyTask| task.started_at.elapsed() > SILENCE_TIMEOUT;
+        if node.level() < PROGRESS_REPORT_LEVEL && self.in_progress.as_ref().is_some_and(is_silent)
+        {
             return;
         }
+
         let waiting = self.waiting.iter().flat_map(|(_, update)| affected_targets(update));
-        let under_way = self.in_progress.iter().flat_map(|(names, ..)| names.iter().copied());
-        let mut names: Vec<AffectedTarget> = waiting.chain(under_way).collect();
-        if names.is_empty() && self.in_progress.is_none() {
+        let in_progress = self.in_progress.iter().flat_map(|task| task.targets.iter().copied());
+        let mut targets: Vec<AffectedTarget> = waiting.chain(in_progress).collect();
+        if targets.is_empty() && self.in_progress.is_none() {
             return;
         }
-        names.sort_unstable();
-        let has = |name: AffectedTarget| names.binary_search(&name).is_ok();
-        renew(node, until, |key| !has((key.tid, None)) && !has((key.tid, Some(key))));
+
+        targets.sort_unstable();
+        let is_affected = |target: AffectedTarget| targets.binary_search(&target).is_ok();
+        renew(node, until, |key| {
+            !is_affected((key.tid, None)) && !is_affected((key.tid, Some(key)))
+        });
     }
 
+    /// Starts to apply the oldest queued message, unless another one is being applied.
     fn start_next(&mut self, applier: &Arc<Applier>) {
         if self.in_progress.is_none()
             && let Some((down, update)) = self.waiting.pop_front()
         {
             self.publish_backlog(applier);
-            let (names, applier) = (affected_targets(&update), applier.clone());
-            let carried_out = tokio::task::spawn_blocking(move || {
+
+            let targets = affected_targets(&update);
+            let applier = applier.clone();
+            let handle = tokio::task::spawn_blocking(move || {
                 apply_message(&applier, &down, update).map(|()| down)
             });
-            self.in_progress = Some((names, carried_out, Instant::now()));
+            self.in_progress = Some(ApplyTask { targets, handle, started_at: Instant::now() });
         }
     }
 
@@ -138,22 +150,21 @@ impl DecisionQueue {
         &mut self,
         applier: &Arc<Applier>,
     ) -> Result<pb::HeartbeatDown, HeartbeatEnd> {
-        let Some((_, under_way, _)) = &mut self.in_progress else {
+        let Some(ApplyTask { handle, .. }) = &mut self.in_progress else {
             return std::future::pending().await;
         };
-        let ended = under_way.await;
+        let outcome = handle.await;
         self.in_progress = None;
-        let done = match ended {
-            Ok(ended) => ended?,
+        let down = match outcome {
+            Ok(outcome) => outcome?,
             // The task panicked, which exits the process, or the tablet is stopping.
             Err(_) => return Err(HeartbeatEnd::Reconnect(String::new())),
         };
-        applier
-            .node
-            .lease
-            .set_decisions_applied(self.waiting.is_empty() && !done.more, done.lease_ms);
+
+        let is_up_to_date = self.waiting.is_empty() && !down.more;
+        applier.node.lease.set_decisions_applied(is_up_to_date, down.lease_ms);
         self.start_next(applier);
-        Ok(done)
+        Ok(down)
     }
 
     /// Discards the queued messages after the stream has closed, and waits for the one being applied.
@@ -161,12 +172,13 @@ impl DecisionQueue {
         if !self.waiting.is_empty() || self.in_progress.is_some() {
             applier.node.lease.set_decisions_applied(false, 0);
         }
+
         self.waiting.clear();
         // The next nameserver may have urgent decisions.
         applier.decisions_waiting.store(true, Ordering::Relaxed);
-        if let Some((_, under_way, _)) = self.in_progress.take() {
+        if let Some(ApplyTask { handle, .. }) = self.in_progress.take() {
             // The nameserver resends whatever was not applied.
-            let _ = under_way.await;
+            let _ = handle.await;
         }
     }
 }
@@ -194,9 +206,9 @@ fn is_current(node: &Node, down: &pb::HeartbeatDown) -> bool {
     down.controller_epoch >= node.control().fences.controller
 }
 
-/// Extends the lease of the partitions selected by `which`.
-pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> bool) {
-    node.with_each_shard(|context| stela_shard::step::renew(context, until, &which));
+/// Extends the lease of the partitions selected by `is_selected`.
+pub(crate) fn renew(node: &Node, until: Millis, is_selected: impl Fn(PartitionKey) -> bool) {
+    node.with_each_shard(|context| stela_shard::step::renew(context, until, &is_selected));
 }
 
 /// Updates the fences, making them durable before they take effect. Only one thread calls this at a time: either the
@@ -208,6 +220,7 @@ pub(crate) fn set_fences(
     let node = &applier.node;
     let mut fences = node.control().fences.clone();
     change(&mut fences);
+
     match node.files.set_fences(&fences).inspect_err(|e| node.resources.note_write_error(e)) {
         // A tablet that cannot store its fences can apply no decision and would serve nothing.
         Err(e) if e.kind() == ErrorKind::StorageFull && node.log.release_spare() => {
@@ -216,6 +229,7 @@ pub(crate) fn set_fences(
         }
         stored => stored?,
     }
+
     node.control().fences = fences;
     applier.record_progress();
     Ok(())
@@ -224,15 +238,17 @@ pub(crate) fn set_fences(
 /// Stores the cluster ID of the nameserver that has registered this tablet.
 fn learn_cluster_id(applier: &Applier, id: &str) -> Result<(), HeartbeatEnd> {
     let node = &applier.node;
-    let known = node.config.guard.cluster_id();
-    if known == id {
+    let current_id = node.config.guard.cluster_id();
+    if current_id == id {
         return Ok(());
     }
+
     set_fences(applier, |fences| id.clone_into(&mut fences.cluster_id)).map_err(|error| {
         tracing::error!(%error, "cannot store the cluster ID");
         HeartbeatEnd::Reconnect(String::new())
     })?;
-    if !known.is_empty() {
+
+    if !current_id.is_empty() {
         // The clients inside this process are pinned to the old ID.
         let text =
             "the metadata was restored from a file without the cluster ID: start the tablet again";
@@ -256,49 +272,11 @@ fn apply_message(
             HeartbeatEnd::Reconnect(String::new())
         }
     })?;
-    let has_orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
-    {
-        let fences = node.control().fences.clone();
-        if !is_current(node, down) || (has_orders && down.index < fences.decision) {
-            tracing::warn!(
-                controller = down.controller_epoch,
-                index = down.index,
-                "rejected a message from a former nameserver leader"
-            );
-            return Err(HeartbeatEnd::Reconnect(String::new()));
-        }
-        if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision)
-        {
-            set_fences(applier, |fences| {
-                fences.controller = down.controller_epoch;
-                fences.decision = fences.decision.max(down.index);
-            })
-            .map_err(|e| {
-                tracing::error!(error = %e, "cannot store the fences; the order was not applied");
-                HeartbeatEnd::Reconnect(String::new())
-            })?;
-        }
-    }
+    advance_fences(applier, down)?;
+
     learn_cluster_id(applier, &down.cluster_id)?;
     node.time.learn(down.time);
-    if !down.access.is_empty() {
-        match serde_json::from_str(&down.access) {
-            Ok(access) => {
-                if node.config.guard.update_policy(&access)
-                    && let Err(error) =
-                        set_fences(applier, |fences| fences.encrypted = access.needs_tls())
-                {
-                    tracing::warn!(%error, "cannot store whether connections must be encrypted");
-                }
-            }
-            Err(error) => {
-                tracing::error!(%error, "cannot read the access policy; keeping the current one")
-            }
-        }
-    } else if node.config.guard.access().is_none() {
-        // Nameservers of the first release have no users and send no access policy.
-        node.config.guard.update_policy(&Access::default());
-    }
+    update_access_policy(applier, &down.access);
 
     // A leader that has lost its quorum still opens streams, but it grants no lease.
     let freshness = &node.config.guard.policy_freshness;
@@ -313,6 +291,7 @@ fn apply_message(
     if !down.nameservers.is_empty() {
         node.cluster.known_nameservers.write().clone_from(&down.nameservers);
     }
+
     // The role comes first, so that no replica leads under an older one than its predecessor.
     node.cluster.sites.update(down).map_err(|error| {
         tracing::error!(%error, "the nameserver's message is invalid");
@@ -322,24 +301,88 @@ fn apply_message(
         tracing::error!(error = %e, "cannot apply the nameserver's decisions");
         HeartbeatEnd::Reconnect(String::new())
     })?;
-    if down.more {
-        return Ok(());
+
+    if !down.more {
+        finish_update(node, down);
     }
+    Ok(())
+}
+
+/// Rejects a message from a former nameserver leader, or else raises the fences to those of the message (R20).
+fn advance_fences(applier: &Applier, down: &pb::HeartbeatDown) -> Result<(), HeartbeatEnd> {
+    let node = &applier.node;
+    let has_orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
+    let fences = node.control().fences.clone();
+    if !is_current(node, down) || (has_orders && down.index < fences.decision) {
+        tracing::warn!(
+            controller = down.controller_epoch,
+            index = down.index,
+            "rejected a message from a former nameserver leader"
+        );
+        return Err(HeartbeatEnd::Reconnect(String::new()));
+    }
+
+    // A message without orders from the same leader, such as a lease renewal, needs no write to the disk.
+    if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision) {
+        set_fences(applier, |fences| {
+            fences.controller = down.controller_epoch;
+            fences.decision = fences.decision.max(down.index);
+        })
+        .map_err(|e| {
+            tracing::error!(error = %e, "cannot store the fences; the order was not applied");
+            HeartbeatEnd::Reconnect(String::new())
+        })?;
+    }
+    Ok(())
+}
+
+/// Activates the access policy of a message. `json` is empty if the message has none.
+fn update_access_policy(applier: &Applier, json: &str) {
+    let guard = &applier.node.config.guard;
+    if json.is_empty() {
+        // Nameservers of the first release have no users and send no access policy.
+        if guard.access().is_none() {
+            guard.update_policy(&Access::default());
+        }
+        return;
+    }
+
+    let access: Access = match serde_json::from_str(json) {
+        Ok(access) => access,
+        Err(error) => {
+            tracing::error!(%error, "cannot read the access policy; keeping the current one");
+            return;
+        }
+    };
+
+    if guard.update_policy(&access)
+        && let Err(error) = set_fences(applier, |fences| fences.encrypted = access.needs_tls())
+    {
+        tracing::warn!(%error, "cannot store whether connections must be encrypted");
+    }
+}
+
+/// Records the Raft index and extends the lease, once the last message of an update has been applied.
+fn finish_update(node: &Node, down: &pb::HeartbeatDown) {
     {
         let mut control = node.control();
         if down.index >= control.known_index {
-            (control.known_index, control.known_term) = (down.index, down.term);
+            control.known_index = down.index;
+            control.known_term = down.term;
         }
         if down.lease_sent != 0 {
             control.count_confirmation();
         }
     }
+
     if !(down.tables.is_empty() && down.drops.is_empty()) {
         // The nameserver acknowledges a change to a table only after the tablets have reported its index.
         node.signals.report.notify_one();
     }
-    if let Some(until) = lease_expiry(down).filter(|until| node.lease.extend(*until)) {
+
+    if let Some(until) = lease_expiry(down)
+        && node.lease.extend(until)
+    {
         renew(node, until, |_| true);
     }
-    Ok(())
 }

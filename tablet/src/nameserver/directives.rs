@@ -72,48 +72,50 @@ impl TableDefinitionCache {
             self.0.insert(table.tid, table.clone());
             update.tables.push(table);
         }
-        let mut last = None;
+
+        // A view that carries no definition uses the one that the stream has sent before.
+        let mut last_table = None;
         for view in &down.views {
             let partition: View =
                 view.partition.as_ref().ok_or(Malformed("view.partition"))?.try_into()?;
             let table = match &view.table {
-                Some(table) => decode_shared_table(&mut last, table)?,
+                Some(table) => decode_shared_table(&mut last_table, table)?,
                 None => self.0.get(&partition.key.tid).cloned(),
             };
-            let table = table.filter(|t| t.tid == partition.key.tid);
+            let table = table.filter(|table| table.tid == partition.key.tid);
             update.views.push((table.ok_or(Malformed("view.table"))?, partition));
         }
-        for d in &down.drops {
-            match d.pid {
+
+        // A drop that names a partition removes only this tablet's replica of it.
+        for order in &down.drops {
+            match order.pid {
                 None => {
-                    self.0.remove(&TableId(d.tid));
-                    update
-                        .drops
-                        .push(DropOrder { tid: TableId(d.tid), created_index: d.created_index });
+                    let tid = TableId(order.tid);
+                    self.0.remove(&tid);
+                    update.drops.push(DropOrder { tid, created_index: order.created_index });
                 }
                 Some(pid) => update.removals.push(RemovalOrder {
-                    key: PartitionKey::new(d.tid, pid),
-                    created: d.created_index,
-                    index: d.removal,
-                    leader: (d.leader != 0).then_some(TabletId(d.leader)),
-                    epoch: Epoch(d.epoch),
+                    key: PartitionKey::new(order.tid, pid),
+                    created: order.created_index,
+                    index: order.removal,
+                    leader: (order.leader != 0).then_some(TabletId(order.leader)),
+                    epoch: Epoch(order.epoch),
                 }),
             }
         }
-        update.addresses.extend(down.tablets.iter().map(|t| {
-            (
-                TabletId(t.id),
-                Address {
-                    endpoint: t.endpoint.clone(),
-                    incarnation: Incarnation(t.incarnation),
-                    is_offline: !t.healthy,
-                },
-            )
+
+        update.addresses.extend(down.tablets.iter().map(|tablet| {
+            let address = Address {
+                endpoint: tablet.endpoint.clone(),
+                incarnation: Incarnation(tablet.incarnation),
+                is_offline: !tablet.healthy,
+            };
+            (TabletId(tablet.id), address)
         }));
-        update.drains.extend(down.drains.iter().map(|d| DrainOrder {
-            key: PartitionKey::new(d.tid, d.pid),
-            epoch: Epoch(d.epoch),
-            timeout: Duration::from_millis(u64::from(d.deadline_ms)),
+        update.drains.extend(down.drains.iter().map(|order| DrainOrder {
+            key: PartitionKey::new(order.tid, order.pid),
+            epoch: Epoch(order.epoch),
+            timeout: Duration::from_millis(u64::from(order.deadline_ms)),
         }));
         Ok(update)
     }
@@ -171,21 +173,23 @@ mod tests {
             ..Default::default()
         };
         let second = pb::HeartbeatDown { views: vec![view(7, 1, None)], ..Default::default() };
+
         let first = stream.decode_update(&first).unwrap();
         let update = stream.decode_update(&second).unwrap();
         assert!(update.tables.is_empty());
         assert!(Arc::ptr_eq(&update.views[0].0, &first.tables[0]), "it is there once");
+
         // Definitions from another stream, or of a dropped table, are not used.
-        let what = |read: Result<NameserverUpdate, Malformed>| read.err().map(|e| e.0);
+        let invalid_field = |read: Result<NameserverUpdate, Malformed>| read.err().map(|e| e.0);
         assert_eq!(
-            what(TableDefinitionCache::default().decode_update(&second)),
+            invalid_field(TableDefinitionCache::default().decode_update(&second)),
             Some("view.table")
         );
         let dropped = pb::Dropped { tid: 7, created_index: 1, ..Default::default() };
         stream
             .decode_update(&pb::HeartbeatDown { drops: vec![dropped], ..Default::default() })
             .unwrap();
-        assert_eq!(what(stream.decode_update(&second)), Some("view.table"));
+        assert_eq!(invalid_field(stream.decode_update(&second)), Some("view.table"));
     }
 
     #[test]
@@ -198,6 +202,7 @@ mod tests {
         let key = PartitionKey::new;
         assert_eq!(names, [("t", key(7, 0)), ("t", key(7, 1)), ("u", key(8, 0))]);
         assert!(Arc::ptr_eq(&update.views[0].0, &update.views[1].0));
+
         // The definition is not that of the partition's table.
         let invalid = vec![view(7, 0, Some(table(8, "u")))];
         let down = pb::HeartbeatDown { views: invalid, ..Default::default() };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use stela_engine::snapshot::files as snapshots;
 use stela_types::ids::{PartitionKey, TableId};
 
+use super::Applier;
 use crate::background::tick::TICK_INTERVAL;
-use crate::nameserver::Applier;
 use crate::node::{DROP_CONFIRM_HEARTBEATS, Node, RemovalConfirmation};
 use crate::replication::rebuild;
 
@@ -42,21 +42,23 @@ fn confirm_drops(applier: &Applier) {
     if tables.is_empty() && replicas.is_empty() {
         return;
     }
+
     // If a snapshot is being made or replaced, retry on the next tick.
     let Ok(_snapshots) = applier.maintenance.snapshot_lock.try_lock() else { return };
-    let dropped = |key: &PartitionKey| {
+    let is_dropped = |key: &PartitionKey| {
         tables.contains(&key.tid) || replicas.iter().any(|(removed, _)| removed == key)
     };
-    let listed = snapshots::list(&node.files.snapshots());
-    let removed = listed.and_then(|listed| {
-        let mut gone = listed.into_keys().filter(dropped);
-        gone.try_for_each(|key| node.remove_snapshots(key))
+    let listing = snapshots::list(&node.files.snapshots());
+    let removed = listing.and_then(|listing| {
+        let mut dropped_keys = listing.into_keys().filter(is_dropped);
+        dropped_keys.try_for_each(|key| node.remove_snapshots(key))
     });
     if let Err(error) = removed {
         tracing::error!(%error, "cannot remove the snapshots of dropped replicas; will retry");
         return;
     }
     rebuild::remove_stale_partial_files(node);
+
     for tid in tables {
         confirm_table(applier, tid);
     }
@@ -65,6 +67,7 @@ fn confirm_drops(applier: &Applier) {
     }
 }
 
+/// Deletes the file of a dropped table, and lets the next heartbeats confirm the drop.
 fn confirm_table(applier: &Applier, tid: TableId) {
     let node = &applier.node;
     let _files = applier.table_files.lock();
@@ -72,6 +75,7 @@ fn confirm_table(applier: &Applier, tid: TableId) {
         tracing::error!(%tid, %error, "cannot remove a dropped table; will retry");
         return;
     }
+
     for mut shard in node.shards() {
         shard.purging.retain(|key, _| key.tid != tid);
     }
@@ -87,26 +91,31 @@ fn confirm_replicas(applier: &Applier, replicas: &[(PartitionKey, u64)]) {
     let node = &applier.node;
     let Some(tid) = replicas.first().map(|(key, _)| key.tid) else { return };
     let _files = applier.table_files.lock();
-    let rest = node.control().tables.get(&tid).cloned().and_then(|mut held| {
-        held.pids.retain(|pid| replicas.iter().all(|(key, _)| key.pid != *pid));
-        (!held.pids.is_empty()).then_some(held)
+
+    // The table's file is deleted with its last replica on this tablet.
+    let remaining_table = node.control().tables.get(&tid).cloned().and_then(|mut hosted| {
+        hosted.pids.retain(|pid| replicas.iter().all(|(key, _)| key.pid != *pid));
+        (!hosted.pids.is_empty()).then_some(hosted)
     });
-    let stored = match &rest {
-        Some(held) => node.files.set_table(held),
+    let stored = match &remaining_table {
+        Some(hosted) => node.files.set_table(hosted),
         None => node.files.remove_table(tid),
     };
     if let Err(error) = stored {
         tracing::error!(%tid, %error, "cannot remove dropped replicas; will retry");
         return;
     }
+
     for (key, _) in replicas {
         node.shard(*key).purging.remove(key);
     }
     let mut control = node.control();
-    match rest {
-        Some(held) => drop(control.tables.insert(tid, held)),
+    match remaining_table {
+        Some(hosted) => drop(control.tables.insert(tid, hosted)),
         None => drop(control.tables.remove(&tid)),
     }
+
+    // The next heartbeats carry the confirmations.
     for (key, removal) in replicas {
         control.removing.remove(key);
         control.removed.insert(

@@ -19,6 +19,7 @@ pub(crate) enum HeartbeatEnd {
     Failed(Box<tonic::Status>),
     /// The nameserver does not know this incarnation, so the tablet must register again.
     UnknownIncarnation,
+    /// The cluster does not accept this tablet, so retrying is pointless.
     Rejected(JoinError),
 }
 

@@ -33,10 +33,9 @@ use tonic::transport::Endpoint;
 use super::decisions::{DecisionQueue, set_fences};
 use super::directives::TableDefinitionCache;
 use super::error::{HeartbeatEnd, JoinError};
-use super::{proposals, report};
+use super::{Applier, proposals, report};
 use crate::admission::Admission;
 use crate::background::Utilization;
-use crate::nameserver::Applier;
 use crate::node::Node;
 use crate::replication::stream::Streams;
 use crate::standby::Standby;
@@ -86,33 +85,37 @@ pub async fn run(heartbeats: Arc<Heartbeats>, ready: watch::Sender<bool>) -> Res
     let leader = watch::Sender::new(None);
     let proposer = tokio::spawn(proposals::run(Arc::clone(node), leader.subscribe()));
     let mut registered = false;
-    let mut hint = String::new();
+    let mut leader_hint = String::new();
     let mut nameserver_index = 0;
-    let mut warned = Millis::default();
+    let mut warned_at = Millis::default();
     let mut decisions = DecisionQueue::default();
+
     let outcome = loop {
         if node.stop.is_cancelled() {
             break Ok(());
         }
-        let endpoint = if hint.is_empty() {
+
+        // Without a hint, the nameservers are tried in turn.
+        let endpoint = if leader_hint.is_empty() {
             let nameservers = node.nameservers();
             nameserver_index = (nameserver_index + 1) % nameservers.len();
             nameservers[nameserver_index].clone()
         } else {
-            std::mem::take(&mut hint)
+            std::mem::take(&mut leader_hint)
         };
-        let ended = tokio::select! {
+        let end = tokio::select! {
             () = node.stop.cancelled() => break Ok(()),
-            ended = run_session(&heartbeats, &endpoint, &mut registered, &mut decisions, &leader, &ready) => ended,
+            end = run_session(&heartbeats, &endpoint, &mut registered, &mut decisions, &leader, &ready) => end,
         };
+
         node.cluster.lifecycle.on_stream_closed();
         decisions.discard_and_wait(&heartbeats.applier).await;
         leader.send_replace(None);
-        match ended {
+        match end {
             HeartbeatEnd::Rejected(reason) => break Err(reason),
-            HeartbeatEnd::Reconnect(to) => {
+            HeartbeatEnd::Reconnect(next_endpoint) => {
                 problems.record_success(&endpoint);
-                hint = to;
+                leader_hint = next_endpoint;
             }
             HeartbeatEnd::Failed(status) => problems.record_failure(&endpoint, &status),
             HeartbeatEnd::UnknownIncarnation => {
@@ -121,11 +124,12 @@ pub async fn run(heartbeats: Arc<Heartbeats>, ready: watch::Sender<bool>) -> Res
                     "the nameserver does not know this incarnation of the tablet; registering again"
                 );
                 registered = false;
-                hint = endpoint;
+                leader_hint = endpoint;
             }
         }
-        if Millis::now().since(warned) > WARNING_INTERVAL && !*ready.borrow() {
-            warned = Millis::now();
+
+        if Millis::now().since(warned_at) > WARNING_INTERVAL && !*ready.borrow() {
+            warned_at = Millis::now();
             tracing::warn!(
                 nameservers = node.nameservers().join(","),
                 why = problems.current(false),
@@ -134,6 +138,7 @@ pub async fn run(heartbeats: Arc<Heartbeats>, ready: watch::Sender<bool>) -> Res
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     };
+
     proposer.abort();
     // Wait for the running decision, which may be writing to the directory that is closed next.
     decisions.discard_and_wait(&heartbeats.applier).await;
@@ -165,15 +170,17 @@ async fn run_session(
         Ok(client) => client,
         Err(error) => return Status::from_error(error.into()).into(),
     };
+
     if !*registered {
         match register(&heartbeats.applier, &mut client).await {
             Ok(()) => *registered = true,
-            Err(ended) => return ended,
+            Err(end) => return end,
         }
     }
+
     match exchange_heartbeats(heartbeats, &mut client, decisions, leader, ready).await {
         Ok(()) => HeartbeatEnd::Reconnect(String::new()),
-        Err(ended) => ended,
+        Err(end) => end,
     }
 }
 
@@ -181,81 +188,103 @@ async fn run_session(
 /// the current one and synced again before anything is served.
 async fn register(applier: &Arc<Applier>, client: &mut LeaderClient) -> Result<(), HeartbeatEnd> {
     let node = &applier.node;
-    let disk = |e: std::io::Error| {
+    let disk_error = |e: std::io::Error| {
         HeartbeatEnd::Rejected(JoinError::Refused(format!(
             "cannot write the directory's fences: {e}"
         )))
     };
+
     set_fences(applier, |fences| {
         if fences.starts.last() != Some(&node.cluster.incarnation) {
             fences.starts.push(node.cluster.incarnation);
         }
     })
-    .map_err(disk)?;
-    let identity = node.files.identity().ok().flatten();
-    let (fences, known_index, known_term) = {
-        let control = node.control();
-        (control.fences.clone(), control.known_index, control.known_term)
-    };
-    let decided = known_index.max(fences.decision);
-    let request = {
-        pb::RegisterRequest {
-            cluster: node.config.cluster.clone(),
-            endpoint: node.config.endpoint.clone(),
-            starts: fences.starts.iter().map(|i| i.0).collect(),
-            dir_uuid: identity.map(|i| i.dir_uuid).unwrap_or_default(),
-            boot_id: stela_common::clock::boot_id(),
-            clean: !fences.unclean,
-            inventory: report::inventory(node),
-            level: Level::KNOWN.0,
-            // An incarnation that registers again has lost nothing, so it reports the synced end of its log.
-            log_end: if fences.log_end.is_start() { node.log.synced() } else { fences.log_end }.0,
-            known_index: if Some(decided) > fences.foreign { decided } else { 0 },
-            cluster_id: fences.cluster_id.clone(),
-            known_term,
-            locality: Some((&node.config.locality).into()),
-        }
-    };
+    .map_err(disk_error)?;
+
+    let (request, last_decision) = build_request(node);
+
     let call = client.registry.register(request);
     let reply = secure::timeout(&client.endpoint, SILENCE_TIMEOUT * 2, call).await;
     let reply = reply.map_err(Status::from)??.into_inner();
-    match wire::outcome(reply.status.as_ref()) {
-        Ok(()) => {}
-        Err(r) if r.code == Code::WrongCluster => {
-            return Err(HeartbeatEnd::Rejected(JoinError::WrongCluster(r.text)));
-        }
-        // A stale registration means that a newer incarnation has replaced this one, which must not rejoin (R14).
-        Err(r) if matches!(r.code, Code::InvalidParameter | Code::StaleEpoch) => {
-            return Err(HeartbeatEnd::Rejected(JoinError::Refused(r.text)));
-        }
-        Err(_) => return Err(HeartbeatEnd::Reconnect(reply.leader)),
-    }
+    check_reply(&reply)?;
+
     // The Raft group recorded this registration at `reply.index`. If the tablet knows a later index, that decision came
     // from an earlier cluster. The term is learned again from the next message.
     let is_foreign =
-        reply.index != 0 && reply.index < decided && node.level() >= FOREIGN_FENCE_LEVEL;
+        reply.index != 0 && reply.index < last_decision && node.level() >= FOREIGN_FENCE_LEVEL;
     node.control().known_term = 0;
     set_fences(applier, |fences| {
         if is_foreign {
-            fences.foreign = Some(decided);
+            fences.foreign = Some(last_decision);
         }
         fences.starts = vec![node.cluster.incarnation];
         fences.unclean = false;
         fences.log_end = Position::default();
     })
-    .map_err(disk)?;
-    let (known, tablet) = (node.tablet(), TabletId(reply.tablet));
-    if known == TabletId(0) {
-        node.set_tablet_id(tablet);
-    } else if known != tablet {
-        // The replicas have acted under the old ID, so only a new incarnation can adopt a different one.
-        let text = format!("the tablet ID changed from {known} to {tablet}: restart the tablet");
-        return Err(HeartbeatEnd::Rejected(JoinError::Refused(text)));
-    }
+    .map_err(disk_error)?;
+
+    adopt_tablet_id(node, TabletId(reply.tablet))?;
     tracing::info!(tablet = reply.tablet, incarnation = node.cluster.incarnation.0, "registered");
     Ok(())
 }
 
+/// Returns the registration request, and the Raft index of the last decision that this tablet knows.
+fn build_request(node: &Node) -> (pb::RegisterRequest, u64) {
+    let identity = node.files.identity().ok().flatten();
+
+    let control = node.control();
+    let fences = control.fences.clone();
+    let last_decision = control.known_index.max(fences.decision);
+    let known_term = control.known_term;
+    drop(control);
+
+    let request = pb::RegisterRequest {
+        cluster: node.config.cluster.clone(),
+        endpoint: node.config.endpoint.clone(),
+        starts: fences.starts.iter().map(|incarnation| incarnation.0).collect(),
+        dir_uuid: identity.map(|identity| identity.dir_uuid).unwrap_or_default(),
+        boot_id: stela_common::clock::boot_id(),
+        clean: !fences.unclean,
+        inventory: report::inventory(node),
+        level: Level::KNOWN.0,
+        // An incarnation that registers again has lost nothing, so it reports the synced end of its log.
+        log_end: if fences.log_end.is_start() { node.log.synced() } else { fences.log_end }.0,
+        known_index: if Some(last_decision) > fences.foreign { last_decision } else { 0 },
+        cluster_id: fences.cluster_id.clone(),
+        known_term,
+        locality: Some((&node.config.locality).into()),
+    };
+    (request, last_decision)
+}
+
+/// Checks that the registration was accepted, and separates permanent rejections from retryable ones.
+fn check_reply(reply: &pb::RegisterReply) -> Result<(), HeartbeatEnd> {
+    wire::outcome(reply.status.as_ref()).map_err(|refusal| match refusal.code {
+        Code::WrongCluster => HeartbeatEnd::Rejected(JoinError::WrongCluster(refusal.text)),
+        // A stale registration means that a newer incarnation has replaced this one, which must not rejoin (R14).
+        Code::InvalidParameter | Code::StaleEpoch => {
+            HeartbeatEnd::Rejected(JoinError::Refused(refusal.text))
+        }
+        _ => HeartbeatEnd::Reconnect(reply.leader.clone()),
+    })
+}
+
+/// Takes the ID from the first registration, and checks that later ones return the same.
+fn adopt_tablet_id(node: &Node, new_id: TabletId) -> Result<(), HeartbeatEnd> {
+    let current_id = node.tablet();
+    if current_id == TabletId(0) {
+        node.set_tablet_id(new_id);
+    } else if current_id != new_id {
+        // The replicas have acted under the old ID, so only a new incarnation can adopt a different one.
+        let text =
+            format!("the tablet ID changed from {current_id} to {new_id}: restart the tablet");
+        return Err(HeartbeatEnd::Rejected(JoinError::Refused(text)));
+    }
+    Ok(())
+}
+
+/// Sends heartbeats and queues the replies until the stream ends or falls silent. `leader` and `ready` are set as the
+/// first replies are applied.
 async fn exchange_heartbeats(
     heartbeats: &Arc<Heartbeats>,
     client: &mut LeaderClient,
@@ -265,20 +294,19 @@ async fn exchange_heartbeats(
 ) -> Result<(), HeartbeatEnd> {
     let node = &heartbeats.node;
     let (up, requests) = mpsc::channel(4);
-    node.shards().for_each(|mut shard| shard.forget_reports());
-    send_heartbeat(heartbeats, &up);
-    let call = client.registry.heartbeat(ReceiverStream::new(requests));
-    let answers = secure::timeout(&client.endpoint, SILENCE_TIMEOUT, call).await;
-    let mut answers = answers.map_err(Status::from)??.into_inner();
+    let mut replies = open_stream(heartbeats, client, &up, requests).await?;
+
     // A separate task sends the heartbeats, so that this loop cannot delay them.
-    let mut beats = tokio::task::JoinSet::new();
-    beats.spawn(send_heartbeats(heartbeats.clone(), up.clone()));
+    let mut sender_task = tokio::task::JoinSet::new();
+    sender_task.spawn(send_heartbeats(heartbeats.clone(), up.clone()));
+
     let mut timer = tokio::time::interval(node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut last_received = tokio::time::Instant::now();
     let mut next_report_at = tokio::time::Instant::now();
     let mut definitions = TableDefinitionCache::default();
-    let mut first = Some(InitialSyncStats::default());
+    let mut initial_sync = Some(InitialSyncStats::default());
+
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return Ok(()),
@@ -294,10 +322,10 @@ async fn exchange_heartbeats(
                 send_heartbeat(heartbeats, &up);
                 next_report_at = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
             }
-            answer = answers.next(), if decisions.has_capacity() => {
-                let Some(down) = answer else { return Ok(()) };
+            reply = replies.next(), if decisions.has_capacity() => {
+                let Some(down) = reply else { return Ok(()) };
                 let down = down.inspect_err(log_oversized_message)?;
-                check(&down)?;
+                check_status(&down)?;
                 let update = definitions.decode_update(&down).map_err(|e| {
                     tracing::error!(error = %e, "the nameserver's message is invalid");
                     HeartbeatEnd::Reconnect(String::new())
@@ -305,25 +333,57 @@ async fn exchange_heartbeats(
                 decisions.add(&heartbeats.applier, down, update);
                 last_received = tokio::time::Instant::now();
             }
-            done = decisions.next(&heartbeats.applier) => {
-                let down = done?;
-                if let Some(row) = &mut first {
-                    row.add(&down);
-                }
-                if !down.more && let Some(InitialSyncStats { partitions, messages, largest }) = first.take() {
-                    tracing::info!(partitions, messages, largest, "received the list of its replicas");
-                }
-                let has_replicas = !node.control().tables.is_empty();
-                if !down.more && node.cluster.lifecycle.on_message(down.lifecycle, has_replicas, Instant::now()) {
-                    node.signals.report.notify_one();
-                }
-                leader.send_if_modified(|l| l.is_none() && { *l = Some(client.clone()); true });
-                ready.send_if_modified(|r| !down.more && !std::mem::replace(r, true));
+            outcome = decisions.next(&heartbeats.applier) => {
+                let down = outcome?;
+                on_applied(node, &down, &mut initial_sync);
+                leader.send_if_modified(|current| {
+                    let is_new = current.is_none();
+                    current.get_or_insert_with(|| client.clone());
+                    is_new
+                });
+                ready.send_if_modified(|is_ready| !down.more && !std::mem::replace(is_ready, true));
             }
         }
     }
 }
 
+/// Opens the stream with a first heartbeat. All replicas are reported anew, because the nameserver may know none.
+async fn open_stream(
+    heartbeats: &Heartbeats,
+    client: &mut LeaderClient,
+    up: &mpsc::Sender<pb::HeartbeatUp>,
+    requests: mpsc::Receiver<pb::HeartbeatUp>,
+) -> Result<tonic::Streaming<pb::HeartbeatDown>, HeartbeatEnd> {
+    for mut shard in heartbeats.node.shards() {
+        shard.forget_reports();
+    }
+    send_heartbeat(heartbeats, up);
+
+    let call = client.registry.heartbeat(ReceiverStream::new(requests));
+    let response = secure::timeout(&client.endpoint, SILENCE_TIMEOUT, call).await;
+    Ok(response.map_err(Status::from)??.into_inner())
+}
+
+/// Tracks the initial sync and the tablet's lifecycle after a message has been applied.
+fn on_applied(node: &Node, down: &pb::HeartbeatDown, initial_sync: &mut Option<InitialSyncStats>) {
+    if let Some(stats) = initial_sync {
+        stats.add(down);
+    }
+    if down.more {
+        return;
+    }
+
+    if let Some(InitialSyncStats { partitions, messages, largest }) = initial_sync.take() {
+        tracing::info!(partitions, messages, largest, "received the list of its replicas");
+    }
+
+    let has_replicas = !node.control().tables.is_empty();
+    if node.cluster.lifecycle.on_message(down.lifecycle, has_replicas, Instant::now()) {
+        node.signals.report.notify_one();
+    }
+}
+
+/// Sends the regular heartbeats until the task is aborted.
 async fn send_heartbeats(heartbeats: Arc<Heartbeats>, up: mpsc::Sender<pb::HeartbeatUp>) {
     let mut timer = tokio::time::interval(heartbeats.node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -379,7 +439,7 @@ fn send_heartbeat(heartbeats: &Heartbeats, up: &mpsc::Sender<pb::HeartbeatUp>) {
 ///
 /// # Errors
 /// Fails if the nameserver is not the leader, does not know this incarnation, or belongs to another cluster.
-fn check(down: &pb::HeartbeatDown) -> Result<(), HeartbeatEnd> {
+fn check_status(down: &pb::HeartbeatDown) -> Result<(), HeartbeatEnd> {
     let Some(status) = &down.status else { return Ok(()) };
     match Code::from_number(status.code) {
         Some(Code::Ok) => Ok(()),
@@ -392,22 +452,16 @@ fn check(down: &pb::HeartbeatDown) -> Result<(), HeartbeatEnd> {
     }
 }
 
+/// Builds the next heartbeat, which must be sent: the reports in it are marked as reported.
 fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
     let node = &heartbeats.node;
+
     // Read the index before the reports, so that they reflect every decision up to it.
     let known_index = node.control().known_index;
     let reports = report::take_changed_reports(node);
-    let now = Millis::now();
-    let mut slow = BTreeSet::new();
-    let mut flapping = BTreeSet::new();
-    let mut followers = BTreeSet::new();
-    for shard in node.shards() {
-        slow.extend(shard.paces.too_slow(now, &node.config.timing).map(|tablet| tablet.0));
-        for (tablet, is_flapping) in shard.stragglers.verdicts(&node.config.timing) {
-            followers.insert(tablet.0);
-            flapping.extend(is_flapping.then_some(tablet.0));
-        }
-    }
+
+    let followers = FollowerVerdicts::collect(node);
+
     let (sync_us, slow_syncs) = {
         let syncs = heartbeats.utilization.sync_latency.lock();
         (syncs.average_micros(), syncs.is_slow())
@@ -416,7 +470,13 @@ fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
     let busiest = busiest_leaders(heartbeats);
     let demands = heartbeats.admission.quotas.lock().demands(Instant::now());
     let snapshots = incoming_snapshots(node);
+
     let control = node.control();
+    let removed = control.removed.iter().map(|(key, removal)| pb::Removed {
+        tid: key.tid.0,
+        pid: key.pid.0,
+        removal: removal.order_index,
+    });
     pb::HeartbeatUp {
         cluster: node.config.cluster.clone(),
         tablet: node.tablet().0,
@@ -424,16 +484,8 @@ fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
         sent: Millis::now().0,
         known_index,
         reports,
-        dropped: control.dropped.keys().map(|t| t.0).collect(),
-        removed: control
-            .removed
-            .iter()
-            .map(|(key, removal)| pb::Removed {
-                tid: key.tid.0,
-                pid: key.pid.0,
-                removal: removal.order_index,
-            })
-            .collect(),
+        dropped: control.dropped.keys().map(|tid| tid.0).collect(),
+        removed: removed.collect(),
         ask_lease: !check_disk_hung(heartbeats),
         level: Level::KNOWN.0,
         wall: wall_ms(),
@@ -441,7 +493,7 @@ fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
         version: version::with_commit(),
         log_synced: node.log.synced().0,
         progress: heartbeats.applier.progress(),
-        slow: slow.into_iter().collect(),
+        slow: followers.slow.into_iter().collect(),
         load: heartbeats.utilization.load.load(Ordering::Relaxed),
         threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
         known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
@@ -456,8 +508,36 @@ fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
         peers: heartbeats.streams.silence_timers.report(),
         standby: heartbeats.standby.take_reports(),
         snapshots,
-        steady: followers.difference(&flapping).copied().collect(),
-        flapping: flapping.into_iter().collect(),
+        steady: followers.observed.difference(&followers.flapping).copied().collect(),
+        flapping: followers.flapping.into_iter().collect(),
+    }
+}
+
+/// The IDs of this tablet's followers, by how well they keep up in any shard.
+#[derive(Default)]
+struct FollowerVerdicts {
+    slow: BTreeSet<u32>,
+    /// The followers that are known to be either steady or flapping.
+    observed: BTreeSet<u32>,
+    flapping: BTreeSet<u32>,
+}
+
+impl FollowerVerdicts {
+    fn collect(node: &Node) -> Self {
+        let now = Millis::now();
+        let timing = &node.config.timing;
+
+        let mut verdicts = Self::default();
+        for shard in node.shards() {
+            verdicts.slow.extend(shard.paces.too_slow(now, timing).map(|tablet| tablet.0));
+            for (tablet, is_flapping) in shard.stragglers.verdicts(timing) {
+                verdicts.observed.insert(tablet.0);
+                if is_flapping {
+                    verdicts.flapping.insert(tablet.0);
+                }
+            }
+        }
+        verdicts
     }
 }
 
@@ -472,12 +552,12 @@ fn incoming_snapshots(node: &Node) -> Vec<pb::SnapshotProgress> {
     snapshots.collect()
 }
 
-/// Returns the busiest partitions of the last load window that this tablet still leads.
+/// Returns the busiest partitions of the last measuring interval that this tablet still leads.
 fn busiest_leaders(heartbeats: &Heartbeats) -> Vec<pb::PartitionLoad> {
     let mut busiest = heartbeats.utilization.busiest.lock().clone();
     busiest.retain(|load| {
         let key = PartitionKey::new(load.tid, load.pid);
-        heartbeats.node.shard(key).partitions.get(&key).is_some_and(|p| p.core.leads())
+        heartbeats.node.shard(key).partitions.get(&key).is_some_and(|replica| replica.core.leads())
     });
     busiest
 }
@@ -486,9 +566,10 @@ fn busiest_leaders(heartbeats: &Heartbeats) -> Vec<pb::PartitionLoad> {
 /// other replicas take over (R23).
 fn check_disk_hung(heartbeats: &Heartbeats) -> bool {
     let since = heartbeats.node.log.syncing_since();
-    let hangs = since.is_some_and(|since| Millis::now().since(since) > DISK_HANG_THRESHOLD);
-    if heartbeats.disk_hung.swap(hangs, Ordering::Relaxed) != hangs {
-        if hangs {
+    let is_hung = since.is_some_and(|since| Millis::now().since(since) > DISK_HANG_THRESHOLD);
+
+    if heartbeats.disk_hung.swap(is_hung, Ordering::Relaxed) != is_hung {
+        if is_hung {
             tracing::error!(
                 "the disk has not finished a sync for {DISK_HANG_THRESHOLD:?}: not requesting a lease; check the disk"
             );
@@ -496,7 +577,7 @@ fn check_disk_hung(heartbeats: &Heartbeats) -> bool {
             tracing::info!("log syncs have resumed");
         }
     }
-    hangs
+    is_hung
 }
 
 /// Generates a random, nonzero ID that distinguishes this process from all other incarnations (R14).

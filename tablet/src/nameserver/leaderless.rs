@@ -40,7 +40,10 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = node.stop.cancelled() => return,
             () = sleep(pause) => {}
         }
-        let (now, until) = (Millis::now(), node.lease.until());
+
+        // The nameservers are probed only while a lease is running out without being renewed.
+        let now = Millis::now();
+        let until = node.lease.until();
         let is_renewed = until.since(now) > lease * 5 / 8;
         if lease.is_zero()
             || now >= until
@@ -49,8 +52,11 @@ pub(crate) async fn run(node: Arc<Node>) {
         {
             continue;
         }
-        if Millis::now() < until && node.lease.extend(now.plus(lease / 2)) {
-            decisions::renew(&node, now.plus(lease / 2), |_| true);
+
+        // The lease may have expired during the probe.
+        let extended_until = now.plus(lease / 2);
+        if Millis::now() < until && node.lease.extend(extended_until) {
+            decisions::renew(&node, extended_until, |_| true);
         }
     }
 }
@@ -60,13 +66,13 @@ async fn is_quorum_lost(nameservers: &[String], probe_timeout: Duration) -> bool
     let probes = nameservers.iter().map(async |endpoint| {
         timeout(probe_timeout, has_no_majority(endpoint)).await.unwrap_or(false)
     });
-    let without = join_all(probes).await.into_iter().filter(|without| *without).count();
-    is_majority_impossible(nameservers.len(), without)
+    let excluded = join_all(probes).await.into_iter().filter(|excluded| *excluded).count();
+    is_majority_impossible(nameservers.len(), excluded)
 }
 
-/// Returns whether a majority is impossible when `without` of `all` nameservers are known not to be part of one.
-fn is_majority_impossible(all: usize, without: usize) -> bool {
-    (all - without) * 2 <= all && all > 0
+/// Returns whether a majority is impossible when `excluded` of `total` nameservers are known not to be part of one.
+fn is_majority_impossible(total: usize, excluded: usize) -> bool {
+    (total - excluded) * 2 <= total && total > 0
 }
 
 /// Returns whether a nameserver is down or reports that it has no quorum. A nameserver that does not answer may still
@@ -89,7 +95,7 @@ mod tests {
 
     #[test]
     fn majority_is_impossible_only_if_enough_nameservers_are_excluded() {
-        for (all, without, expected) in [
+        for (total, excluded, expected) in [
             (1, 0, false),
             (1, 1, true),
             (3, 1, false),
@@ -98,7 +104,7 @@ mod tests {
             (5, 3, true),
             (0, 0, false),
         ] {
-            assert_eq!(is_majority_impossible(all, without), expected, "{without} of {all}");
+            assert_eq!(is_majority_impossible(total, excluded), expected, "{excluded} of {total}");
         }
     }
 

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use stela_types::ids::Epoch;
 
+use super::Applier;
 use super::directives::{DropOrder, NameserverUpdate};
-use crate::nameserver::Applier;
 use crate::node::Node;
 use crate::replica::creation::{TIME_PER_REPLICA, creation_time};
 
@@ -69,11 +69,11 @@ impl Pacing {
 
 /// Returns the time after which the pauses of a message end.
 pub(crate) fn max_duration(update: &NameserverUpdate) -> Duration {
-    let allowed = update.views.iter().map(|(table, view)| match view.epoch {
+    let creation_times = update.views.iter().map(|(table, view)| match view.epoch {
         Epoch(1) => creation_time(table.partition_num),
         _ => Duration::ZERO,
     });
-    MAX_DURATION.max(allowed.min().unwrap_or_default())
+    MAX_DURATION.max(creation_times.min().unwrap_or_default())
 }
 
 /// Returns the number of replicas that a message creates or drops, or 0 if it also changes any other replica.

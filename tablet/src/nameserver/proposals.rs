@@ -42,6 +42,7 @@ pub(crate) async fn run(node: Arc<Node>, mut leader: watch::Receiver<Option<Lead
     // The partitions whose last proposal has received no verdict.
     let mut unanswered: BTreeSet<PartitionKey> = BTreeSet::new();
     loop {
+        // Proposals stay in their shards until there is a leader and a free request slot.
         let limits = if node.level() >= BATCH_LEVEL { BATCHED } else { UNBATCHED };
         let client = leader.borrow_and_update().clone();
         while let Some(client) = client.as_ref().filter(|_| requests.len() < limits.requests) {
@@ -56,9 +57,9 @@ pub(crate) async fn run(node: Arc<Node>, mut leader: watch::Receiver<Option<Lead
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.signals.propose.notified() => {}
-            Some(ended) = requests.join_next(), if !requests.is_empty() => {
-                for answered in ended.unwrap_or_default() {
-                    unanswered.remove(&answered);
+            Some(outcome) = requests.join_next(), if !requests.is_empty() => {
+                for key in outcome.unwrap_or_default() {
+                    unanswered.remove(&key);
                 }
             }
             changed = leader.changed() => {

@@ -59,13 +59,19 @@ pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
     let key = removal.key;
     {
         let mut control = node.control();
-        let held = control.tables.get(&key.tid);
-        let other = held.is_some_and(|h| h.table.created_index != removal.created);
-        if other || control.dropping.contains(&key.tid) || control.removing.contains_key(&key) {
+        let hosted = control.tables.get(&key.tid);
+        let is_other_table =
+            hosted.is_some_and(|hosted| hosted.table.created_index != removal.created);
+        if is_other_table
+            || control.dropping.contains(&key.tid)
+            || control.removing.contains_key(&key)
+        {
             return;
         }
         control.removed.remove(&key);
     }
+
+    // A replica without entries is deleted immediately. Any other is suspended until `run` has saved its data.
     let is_deferred = node.with_shard(key, |context| {
         match context.shard.last(key) {
             None => return false,
@@ -80,6 +86,7 @@ pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
         }
         true
     });
+
     if is_deferred {
         node.signals.leaving.notify_one();
     } else {
@@ -92,32 +99,41 @@ pub async fn run(maintenance: Arc<Maintenance>) {
     let node = &maintenance.node;
     let mut last_warned: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
     loop {
-        let leaving: Vec<RemovalOrder> =
-            node.shards().flat_map(|s| s.leaving.values().copied().collect::<Vec<_>>()).collect();
+        let leaving: Vec<RemovalOrder> = node
+            .shards()
+            .flat_map(|shard| shard.leaving.values().copied().collect::<Vec<_>>())
+            .collect();
         last_warned.retain(|key, _| leaving.iter().any(|removal| removal.key == *key));
-        let idle = leaving.is_empty();
-        let tried = futures::stream::iter(leaving)
+        let is_idle = leaving.is_empty();
+
+        let attempts = futures::stream::iter(leaving)
             .map(|removal| {
                 let maintenance = maintenance.clone();
                 async move { (removal.key, save_and_delete(&maintenance, removal).await) }
             })
             .buffer_unordered(MAX_CONCURRENT_REMOVALS)
             .collect::<Vec<_>>();
-        let tried = tokio::select! {
+        let outcomes = tokio::select! {
             () = node.stop.cancelled() => return,
-            tried = tried => tried,
+            outcomes = attempts => outcomes,
         };
-        for (key, reason) in tried.into_iter().filter_map(|(key, done)| Some((key, done.err()?))) {
+
+        for (key, outcome) in outcomes {
+            let Err(reason) = outcome else { continue };
             let now = Millis::now();
-            if last_warned.get(&key).is_none_or(|at| now.since(*at) > WARNING_INTERVAL) {
+            if last_warned
+                .get(&key)
+                .is_none_or(|warned_at| now.since(*warned_at) > WARNING_INTERVAL)
+            {
                 last_warned.insert(key, now);
                 tracing::warn!(%key, why = reason.to_string(), "cannot delete a removed replica yet; will retry");
             }
         }
+
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.signals.leaving.notified() => {}
-            () = tokio::time::sleep(RETRY_DELAY), if !idle => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_idle => {}
         }
     }
 }
@@ -128,24 +144,29 @@ async fn save_and_delete(
     removal: RemovalOrder,
 ) -> Result<(), RemovalError> {
     let node = &maintenance.node;
+
     let key = removal.key;
     let leader_log = fetch_leader_log(node, removal).await?;
-    let (lock, saving) =
-        (maintenance.snapshot_lock.clone().lock_owned().await, maintenance.clone());
+
     // The thread owns the lock, because it continues if this task is cancelled.
-    let save = move || (saving.save_divergent_data(key, &leader_log), lock);
-    let (saved, _snapshot_lock) = tokio::task::spawn_blocking(save).await?;
-    let saved = saved?;
-    let gone = node.with_shard(key, |context| {
+    let lock = maintenance.snapshot_lock.clone().lock_owned().await;
+    let maintenance = maintenance.clone();
+    let save = move || (maintenance.save_divergent_data(key, &leader_log), lock);
+    let (outcome, _snapshot_lock) = tokio::task::spawn_blocking(save).await?;
+    let last_saved = outcome?;
+
+    let is_deleted = node.with_shard(key, |context| {
         let shard = &context.shard;
         // The replica may have been added back, or the order may name a different leader by now.
-        let leaves = shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(saved);
-        if leaves {
-            discard_replica(context, key, DeletionProof::PreservedUpTo(saved));
+        let may_delete =
+            shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(last_saved);
+        if may_delete {
+            discard_replica(context, key, DeletionProof::PreservedUpTo(last_saved));
         }
-        leaves
+        may_delete
     });
-    if gone {
+
+    if is_deleted {
         node.control().removing.insert(key, removal.index);
     }
     Ok(())
@@ -154,21 +175,27 @@ async fn save_and_delete(
 /// Fetches a summary of the leader's log, whose entries need not be saved.
 async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog, RemovalError> {
     let key = removal.key;
-    let (last, joined) = {
+    let (last, has_joined) = {
         let shard = node.shard(key);
-        let Some(p) = shard.partitions.get(&key) else {
+        let Some(replica) = shard.partitions.get(&key) else {
             // The table of an orphan is unknown, so the leader cannot be asked.
             return Ok(PeerLog::default());
         };
-        let present = removal.leader.is_some() && p.core.epoch() == removal.epoch;
-        (p.last(), p.core.has_joined() && present)
+        let is_leaders_epoch = removal.leader.is_some() && replica.core.epoch() == removal.epoch;
+        (replica.last(), replica.core.has_joined() && is_leaders_epoch)
     };
+
+    // If the order names no leader, every other tablet is asked.
     let candidates: Vec<String> = {
         let addresses = node.cluster.addresses.read();
         let others = addresses.iter().filter(|(id, _)| **id != node.tablet());
-        let leader = |id| removal.leader.is_none_or(|leader| leader == id);
-        others.filter(|(id, _)| leader(**id)).map(|(_, a)| a.endpoint.clone()).collect()
+        let may_lead = |id| removal.leader.is_none_or(|leader| leader == id);
+        others
+            .filter(|(id, _)| may_lead(**id))
+            .map(|(_, address)| address.endpoint.clone())
+            .collect()
     };
+
     let mut reason = RemovalError::NoLeader;
     let mut leader_is_old_version = false;
     for endpoint in candidates {
@@ -186,15 +213,17 @@ async fn fetch_leader_log(node: &Node, removal: RemovalOrder) -> Result<PeerLog,
             }
         }
     }
+
     if !leader_is_old_version {
         return Err(reason);
     }
     // A leader of an earlier version does not support the comparison, but it has the entire log of any follower that
     // joined it.
-    let common = if joined { last } else { Offset(0) };
+    let common = if has_joined { last } else { Offset(0) };
     Ok(PeerLog { common, ..PeerLog::default() })
 }
 
+/// Sends a `Compare` request for a log that ends at `last`.
 async fn request_comparison(
     node: &Node,
     endpoint: &str,
@@ -205,6 +234,7 @@ async fn request_comparison(
     let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(unavailable)?;
     let channel =
         secure::connect(&address.connect_timeout(CONNECT_TIMEOUT)).await.map_err(unavailable)?;
+
     let mut request = tonic::Request::new(pb::CompareRequest {
         cluster: node.config.cluster.clone(),
         tid: removal.key.tid.0,
@@ -213,10 +243,9 @@ async fn request_comparison(
         last: last.0,
     });
     request.set_timeout(secure::extend_timeout(endpoint, COMPARE_TIMEOUT));
-    Ok(ReplicationClient::new(channel.for_cluster(&node.config.guard.cluster_id()))
-        .compare(request)
-        .await?
-        .into_inner())
+
+    let mut client = ReplicationClient::new(channel.for_cluster(&node.config.guard.cluster_id()));
+    Ok(client.compare(request).await?.into_inner())
 }
 
 /// Handles a `Compare` request by reporting which entries this leader has.
@@ -228,24 +257,30 @@ pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareR
     if request.cluster != node.config.cluster {
         return refuse(format!("this is cluster {}", node.config.cluster));
     }
+
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
     let replica = shard.partitions.get(&key);
-    let Some(p) = replica.filter(|p| p.store.table().created_index == request.created_index) else {
+    let Some(replica) =
+        replica.filter(|replica| replica.store.table().created_index == request.created_index)
+    else {
         return refuse(format!("partition {key} is not here"));
     };
-    if !p.health.is_intact() {
+    if !replica.health.is_intact() {
         return refuse(format!("the leader's replica of partition {key} is corrupt"));
     }
-    if !p.core.serving() || p.health.is_suspended() {
+    if !replica.core.serving() || replica.health.is_suspended() {
         return refuse(format!("it does not serve as the leader of partition {key}"));
     }
-    let commit = p.core.commit();
-    if commit < p.last().min(Offset(request.last)) {
+
+    // The caller deletes the entries that this reply covers, so only committed ones count.
+    let commit = replica.core.commit();
+    if commit < replica.last().min(Offset(request.last)) {
         return Err(Status::unavailable(format!(
             "the last writes of partition {key} are not committed yet"
         )));
     }
-    let history = starts(&p.entries.epochs);
-    Ok(pb::CompareReply { epoch: p.core.epoch().0, history, last: commit.0 })
+
+    let history = starts(&replica.entries.epochs);
+    Ok(pb::CompareReply { epoch: replica.core.epoch().0, history, last: commit.0 })
 }
