@@ -1,12 +1,12 @@
 //! Fetches the files of a snapshot from the leader, and resumes where an earlier attempt has stopped.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
-use stela_common::fs;
+use stela_common::fs::{self, Disk};
 use stela_engine::snapshot::manifest::ManifestRun;
 use stela_engine::snapshot::{Header, RunFile, SnapshotFile, files};
 use stela_proto::replication as pb;
@@ -21,11 +21,47 @@ use crate::node::transfer::{MAX_CHUNK_BYTES, TransferProgress};
 
 /// The file to fetch.
 #[derive(Clone, Copy)]
-enum Wanted {
+enum TargetFile {
     /// The leader's newest snapshot file, or the one that is partly here.
     Snapshot,
     /// A run of a snapshot. `progress` counts the snapshot's runs that are complete.
     Run { snapshot_id: u64, run_id: u64, progress: TransferProgress },
+}
+
+impl TargetFile {
+    fn kind(self) -> PartKind {
+        match self {
+            Self::Snapshot => PartKind::Snapshot,
+            Self::Run { .. } => PartKind::Run,
+        }
+    }
+
+    /// Returns the request for the bytes that `partial` lacks.
+    fn request(self, partial: Option<&PartialSnapshot>) -> FileRequest {
+        let offset = partial.map_or(0, PartialSnapshot::len);
+        match self {
+            Self::Snapshot => FileRequest {
+                snapshot_id: partial.map_or(0, PartialSnapshot::id),
+                run_id: 0,
+                offset,
+            },
+            Self::Run { snapshot_id, run_id, .. } => FileRequest { snapshot_id, run_id, offset },
+        }
+    }
+
+    /// Returns the progress of the whole transfer when `partial` has arrived.
+    fn progress(self, partial: &PartialSnapshot) -> Option<TransferProgress> {
+        match self {
+            // The file may be a small manifest, whose completion says nothing about the runs that follow.
+            Self::Snapshot if partial.is_complete() => None,
+            Self::Snapshot => {
+                Some(TransferProgress { done: partial.len(), total: partial.total() })
+            }
+            Self::Run { progress, .. } => {
+                Some(TransferProgress { done: progress.done + partial.len(), ..progress })
+            }
+        }
+    }
 }
 
 /// The part of a file that is still missing.
@@ -49,6 +85,7 @@ pub(crate) trait Sender: Sync {
         &self,
         file: FileRequest,
     ) -> impl Future<Output = Result<Chunks, RebuildError>> + Send;
+
     /// Returns whether the snapshot is still needed.
     fn is_wanted(&self) -> bool;
 }
@@ -68,19 +105,23 @@ impl<S: Sender> Source<'_, S> {
         &self,
         check: impl FnOnce(&Header) -> io::Result<()> + Send + 'static,
     ) -> Result<(PathBuf, Header), RebuildError> {
-        let path = self.fetch(Wanted::Snapshot).await?;
-        let (disk, opened) = (self.node.files.disk().clone(), path.clone());
-        let checked = blocking(move || {
-            let header = SnapshotFile::open(&disk, &opened)?.header().clone();
+        let path = self.fetch(TargetFile::Snapshot).await?;
+
+        // An unusable file is removed, because the next attempt would otherwise find it complete.
+        let disk = self.node.files.disk().clone();
+        let snapshot_path = path.clone();
+        let validation = blocking(move || {
+            let header = SnapshotFile::open(&disk, &snapshot_path)?.header().clone();
             check(&header).map(|()| header)
         });
-        let header = match checked.await {
+        let header = match validation.await {
             Ok(header) => header,
             Err(error) => {
                 fs::remove(self.node.files.disk(), &path)?;
                 return Err(error.into());
             }
         };
+
         if let Err(error) = self.fetch_runs(&header).await {
             if matches!(error, RebuildError::Replaced(_)) {
                 // The complete runs stay, because the next snapshot probably shares most of them.
@@ -93,41 +134,32 @@ impl<S: Sender> Source<'_, S> {
 
     /// Fetches and verifies the runs of a snapshot that are not in the directory of incoming files yet.
     async fn fetch_runs(&self, header: &Header) -> Result<(), RebuildError> {
-        let (key, disk, dir) = (self.key, self.node.files.disk(), self.node.files.incoming_dir());
+        let key = self.key;
+        let disk = self.node.files.disk();
+        let dir = self.node.files.incoming_dir();
         let runs: Vec<ManifestRun> =
-            header.manifest.iter().flat_map(|m| m.runs()).copied().collect();
-        let total = runs.iter().map(|run| run.bytes).fold(0, u64::saturating_add);
-        let (own_disk, own_dir) = (disk.clone(), dir.clone());
-        let (missing, missing_bytes) = blocking(move || {
-            let (mut missing, ids) =
-                (runs.clone(), runs.iter().map(|run| run.id).collect::<Vec<_>>());
-            partial_file::remove_other_runs(&own_disk, &own_dir, key, &ids)?;
-            // A run that cannot be opened any more is fetched again.
-            missing.retain(|run| {
-                let opened = RunFile::open(
-                    &own_disk,
-                    &files::run_of_partition(&own_dir, key, run.id),
-                    run.id,
-                );
-                !opened.is_ok_and(|opened| opened.file().bytes() == run.bytes)
-            });
-            let bytes = missing.iter().map(|run| run.bytes).fold(0, u64::saturating_add);
-            if bytes > 0 {
-                partial_file::check_space(&own_dir, bytes)?;
-            }
-            Ok((missing, bytes))
-        })
-        .await?;
-        let mut progress = TransferProgress { done: total - missing_bytes, total };
-        for run in missing {
-            let wanted = Wanted::Run { snapshot_id: header.id, run_id: run.id, progress };
-            let (from, disk) = (self.fetch(wanted).await?, disk.clone());
-            let to = files::run_of_partition(&dir, key, run.id);
+            header.manifest.iter().flat_map(|manifest| manifest.runs()).copied().collect();
+        let total = total_bytes(&runs);
+
+        let missing_runs = {
+            let disk = disk.clone();
+            let dir = dir.clone();
+            blocking(move || prepare_directory(&disk, &dir, key, runs)).await?
+        };
+
+        let mut progress = TransferProgress { done: total - total_bytes(&missing_runs), total };
+        for run in missing_runs {
+            let target = TargetFile::Run { snapshot_id: header.id, run_id: run.id, progress };
+            let partial_path = self.fetch(target).await?;
+
+            // Only a verified run gets its final name, under which later attempts reuse it.
+            let final_path = files::run_of_partition(&dir, key, run.id);
+            let disk = disk.clone();
             blocking(move || {
-                let verified =
-                    RunFile::open(&disk, &from, run.id).and_then(|run| run.file().read_back(&disk));
-                verified.inspect_err(|_| _ = fs::remove(&disk, &from))?;
-                files::publish(&disk, &from, &to)
+                let verified = RunFile::open(&disk, &partial_path, run.id)
+                    .and_then(|run| run.file().read_back(&disk));
+                verified.inspect_err(|_| _ = fs::remove(&disk, &partial_path))?;
+                files::publish(&disk, &partial_path, &final_path)
             })
             .await?;
             progress.done += run.bytes;
@@ -136,91 +168,123 @@ impl<S: Sender> Source<'_, S> {
     }
 
     /// Fetches one file. Returns the path of the complete file.
-    async fn fetch(&self, wanted: Wanted) -> Result<PathBuf, RebuildError> {
+    async fn fetch(&self, target: TargetFile) -> Result<PathBuf, RebuildError> {
         let Self { node, key, created, .. } = *self;
-        let (disk, dir) = (node.files.disk().clone(), node.files.incoming_dir());
-        let (find_disk, find_dir) = (disk.clone(), dir.clone());
-        let kind =
-            if matches!(wanted, Wanted::Snapshot) { PartKind::Snapshot } else { PartKind::Run };
-        let mut part =
-            blocking(move || PartialSnapshot::find(&find_disk, &find_dir, kind, key, created))
-                .await?;
-        if let Wanted::Run { run_id, .. } = wanted {
-            part.take_if(|part| part.id() != run_id);
+
+        // An earlier attempt may have left the beginning of this file.
+        let disk = node.files.disk().clone();
+        let dir = node.files.incoming_dir();
+        let kind = target.kind();
+        let mut partial =
+            blocking(move || PartialSnapshot::find(&disk, &dir, kind, key, created)).await?;
+        if let TargetFile::Run { run_id, .. } = target {
+            partial.take_if(|partial| partial.id() != run_id);
         }
-        if let Some(complete) = part.take_if(|p| p.is_complete()) {
+        if let Some(complete) = partial.take_if(|partial| partial.is_complete()) {
             // An earlier request fetched this file. Its entries are committed, so it may still be usable.
             return Ok(blocking(move || complete.finish()).await?);
         }
-        let (snapshot_id, run_id) = match wanted {
-            Wanted::Snapshot => (part.as_ref().map_or(0, PartialSnapshot::id), 0),
-            Wanted::Run { snapshot_id, run_id, .. } => (snapshot_id, run_id),
-        };
-        let offset = part.as_ref().map_or(0, PartialSnapshot::len);
+
         // The leader may have to make the snapshot first, so wait without a timeout for as long as it is needed.
-        let request = self.sender.request(FileRequest { snapshot_id, run_id, offset });
+        let request = self.sender.request(target.request(partial.as_ref()));
         let mut chunks = self.while_wanted(request).await??;
         while let Some(chunk) = self.while_wanted(chunks.try_next()).await?? {
-            let resumes = part.as_ref().is_some_and(|p| {
-                (p.id(), p.total(), p.len()) == (chunk.snapshot_id, chunk.total, chunk.offset)
-            });
-            let so_far = part.take_if(|_| resumes);
-            if so_far.is_none() && chunk.offset != 0 {
-                return Err(RebuildError::Refused(
-                    "the leader sent a chunk at an unexpected offset".into(),
-                ));
-            }
-            if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
-                return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
-            }
-            let (disk, dir, receiver) = (disk.clone(), dir.clone(), node.clone());
-            let appended = blocking(move || {
-                let mut part = match so_far {
-                    Some(part) => part,
-                    None => PartialSnapshot::begin(
-                        &disk,
-                        &dir,
-                        kind,
-                        key,
-                        created,
-                        (chunk.snapshot_id, chunk.total),
-                    )?,
-                };
-                part.append(&chunk.data).inspect_err(|e| receiver.resources.note_write_error(e))?;
-                Ok(part)
-            });
-            let appended = appended.await?;
-            let progress = match wanted {
-                // The file may be a small manifest, whose completion says nothing about the runs that follow.
-                Wanted::Snapshot if appended.is_complete() => None,
-                Wanted::Snapshot => {
-                    Some(TransferProgress { done: appended.len(), total: appended.total() })
-                }
-                Wanted::Run { progress, .. } => {
-                    Some(TransferProgress { done: progress.done + appended.len(), ..progress })
-                }
-            };
-            if let Some(progress) = progress {
+            let file = self.store_chunk(kind, partial.take(), chunk).await?;
+            if let Some(progress) = target.progress(&file) {
                 node.transfers.jobs.lock().record_progress(key, progress);
             }
-            part = Some(appended);
+            partial = Some(file);
         }
-        match part {
-            Some(part) if part.is_complete() => Ok(blocking(move || part.finish()).await?),
+
+        match partial {
+            Some(partial) if partial.is_complete() => Ok(blocking(move || partial.finish()).await?),
             _ => {
                 Err(RebuildError::Transient("the stream ended before the file was complete".into()))
             }
         }
     }
 
+    /// Verifies a chunk and appends it to `partial`, or to a new file if the sender has started over.
+    async fn store_chunk(
+        &self,
+        kind: PartKind,
+        partial: Option<PartialSnapshot>,
+        chunk: pb::FetchChunk,
+    ) -> Result<PartialSnapshot, RebuildError> {
+        let partial = partial.filter(|file| {
+            file.id() == chunk.snapshot_id
+                && file.total() == chunk.total
+                && file.len() == chunk.offset
+        });
+        if partial.is_none() && chunk.offset != 0 {
+            return Err(RebuildError::Refused(
+                "the leader sent a chunk at an unexpected offset".into(),
+            ));
+        }
+        if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
+            return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
+        }
+
+        let Self { key, created, .. } = *self;
+        let node = self.node.clone();
+        let append = move || {
+            let mut file = match partial {
+                Some(file) => file,
+                None => {
+                    let dir = node.files.incoming_dir();
+                    let id_and_size = (chunk.snapshot_id, chunk.total);
+                    PartialSnapshot::begin(
+                        node.files.disk(),
+                        &dir,
+                        kind,
+                        key,
+                        created,
+                        id_and_size,
+                    )?
+                }
+            };
+            file.append(&chunk.data).inspect_err(|e| node.resources.note_write_error(e))?;
+            Ok(file)
+        };
+        Ok(blocking(append).await?)
+    }
+
+    /// Waits for `work`, and cancels it if the snapshot is no longer needed.
     async fn while_wanted<T>(&self, work: impl Future<Output = T>) -> Result<T, RebuildError> {
         let mut work = std::pin::pin!(work);
         while self.sender.is_wanted() {
             tokio::select! {
-                done = &mut work => return Ok(done),
+                output = &mut work => return Ok(output),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
         Err(RebuildError::Unwanted)
     }
+}
+
+/// Removes the incoming runs that are not among `runs`, and returns the missing ones if the disk has space for them.
+fn prepare_directory(
+    disk: &Disk,
+    dir: &Path,
+    key: PartitionKey,
+    mut runs: Vec<ManifestRun>,
+) -> io::Result<Vec<ManifestRun>> {
+    let ids: Vec<u64> = runs.iter().map(|run| run.id).collect();
+    partial_file::remove_other_runs(disk, dir, key, &ids)?;
+
+    // A run that cannot be opened any more is fetched again.
+    runs.retain(|run| {
+        let path = files::run_of_partition(dir, key, run.id);
+        !RunFile::open(disk, &path, run.id).is_ok_and(|local| local.file().bytes() == run.bytes)
+    });
+
+    let missing_bytes = total_bytes(&runs);
+    if missing_bytes > 0 {
+        partial_file::check_space(dir, missing_bytes)?;
+    }
+    Ok(runs)
+}
+
+fn total_bytes(runs: &[ManifestRun]) -> u64 {
+    runs.iter().map(|run| run.bytes).fold(0, u64::saturating_add)
 }

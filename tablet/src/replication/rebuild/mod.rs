@@ -14,16 +14,17 @@
 //! * No node lock is held while reading, sending or receiving. All outgoing transfers share one rate limit, and the
 //!   number of concurrent transfers in each direction is limited.
 //!
-//! `send` is the leader's side, `receive` the follower's side, and `partial_file` the file that `fetch` writes. A
-//! standby cluster gets its first copy through the same code.
+//! [`send`] is the leader's side. On the follower, [`receive`] schedules the transfers and installs their snapshots,
+//! [`fetch`] downloads the files, and [`partial_file`] stores them. A standby cluster gets its first copy through the
+//! same code.
 
 mod fetch;
 mod partial_file;
 mod receive;
 mod send;
 
-pub(crate) use fetch::{Chunks, FileRequest, Sender, Source};
-pub use receive::run;
-pub(crate) use receive::{RebuildError, remove_incoming_files, remove_stale_partial_files};
-pub use send::serve;
-pub(crate) use send::{OutgoingFile, blocking};
+pub(crate) use self::fetch::{Chunks, FileRequest, Sender, Source};
+pub(crate) use self::receive::{
+    RebuildError, remove_incoming_files, remove_stale_partial_files, run,
+};
+pub(crate) use self::send::{OutgoingFile, blocking, serve};

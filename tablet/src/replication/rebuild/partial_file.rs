@@ -52,14 +52,24 @@ fn name(kind: PartKind, key: PartitionKey, created: u64, id: u64, total: u64) ->
     format!("{key}_{created}_{id:016x}_{total}{}", kind.suffix())
 }
 
-/// Parses the partition, creation index, ID and total size from a file name.
-fn parse(kind: PartKind, path: &Path) -> Option<(PartitionKey, u64, u64, u64)> {
+/// The fields in the name of a partial file.
+struct FileName {
+    key: PartitionKey,
+    /// The creation index of the table.
+    created: u64,
+    /// The ID of the snapshot or run.
+    id: u64,
+    /// The size of the complete file.
+    total: u64,
+}
+
+fn parse(kind: PartKind, path: &Path) -> Option<FileName> {
     let mut words = path.file_name()?.to_str()?.strip_suffix(kind.suffix())?.split('_');
     let key = PartitionKey::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
     let created = words.next()?.parse().ok()?;
     let id = u64::from_str_radix(words.next()?, 16).ok()?;
     let total = words.next()?.parse().ok()?;
-    words.next().is_none().then_some((key, created, id, total))
+    words.next().is_none().then_some(FileName { key, created, id, total })
 }
 
 impl PartialSnapshot {
@@ -74,21 +84,20 @@ impl PartialSnapshot {
         if !fs::exists(dir) {
             return Ok(None);
         }
-        let mut found = None;
+
+        let mut partial = None;
         for path in fs::read_dir(dir)? {
-            let Some((of, creation, id, total)) = parse(kind, &path) else { continue };
-            if of != key {
-                continue;
-            }
+            let Some(name) = parse(kind, &path).filter(|name| name.key == key) else { continue };
+
             let file = disk.open_write(&path)?;
             let len = file.len()?;
-            if found.is_some() || creation != created || len > total {
+            if partial.is_some() || name.created != created || len > name.total {
                 fs::remove(disk, &path)?;
                 continue;
             }
-            found = Some(Self { path, file, id, total, len, synced: 0 });
+            partial = Some(Self { path, file, id: name.id, total: name.total, len, synced: 0 });
         }
-        Ok(found)
+        Ok(partial)
     }
 
     /// Creates a partial file, and removes the partition's other partial files.
@@ -101,8 +110,9 @@ impl PartialSnapshot {
         (id, total): (u64, u64),
     ) -> io::Result<Self> {
         fs::create_dir_all(disk, dir)?;
-        remove_matching(disk, dir, |path| parse(kind, path).is_some_and(|(of, ..)| of == key))?;
+        remove_matching(disk, dir, |path| parse(kind, path).is_some_and(|name| name.key == key))?;
         check_space(dir, total)?;
+
         let path = dir.join(name(kind, key, created, id, total));
         let file = disk.create_new(&path)?;
         disk.sync_dir(dir, SyncReason::Replace)?;
@@ -133,6 +143,7 @@ impl PartialSnapshot {
                 "more bytes arrive than the snapshot has",
             ));
         }
+
         self.file.write_at(bytes, self.len)?;
         self.len += bytes.len() as u64;
         if self.len - self.synced >= MAX_UNSYNCED_BYTES {
@@ -160,6 +171,7 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
     if bytes.saturating_add(LOG_RESERVE_BYTES) <= free {
         return Ok(());
     }
+
     let text = format!(
         "it has {bytes} bytes, and {LOG_RESERVE_BYTES} of the {free} free bytes are kept for the log: free disk space"
     );
@@ -168,9 +180,10 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
 
 /// Parses the partition and the ID from the name of a partial or complete run.
 fn parse_run(path: &Path) -> Option<(PartitionKey, u64)> {
-    if let Some((key, _, id, _)) = parse(PartKind::Run, path) {
+    if let Some(FileName { key, id, .. }) = parse(PartKind::Run, path) {
         return Some((key, id));
     }
+
     let mut words = path.file_stem().filter(|_| files::is_run(path))?.to_str()?.split('_');
     let key = PartitionKey::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
     Some((key, u64::from_str_radix(words.next()?, 16).ok()?))
@@ -183,8 +196,9 @@ pub(super) fn remove(
     matches: impl Fn(PartitionKey) -> bool,
 ) -> io::Result<()> {
     remove_matching(disk, dir, |path| {
-        let of_snapshot = parse(PartKind::Snapshot, path).map(|(key, ..)| key);
-        of_snapshot.or(parse_run(path).map(|(key, _)| key)).is_some_and(&matches)
+        let snapshot_key = parse(PartKind::Snapshot, path).map(|name| name.key);
+        let run_key = parse_run(path).map(|(key, _)| key);
+        snapshot_key.or(run_key).is_some_and(&matches)
     })
 }
 
@@ -196,7 +210,7 @@ pub(super) fn remove_other_runs(
     keep: &[u64],
 ) -> io::Result<()> {
     remove_matching(disk, dir, |path| {
-        parse_run(path).is_some_and(|(of, id)| of == key && !keep.contains(&id))
+        parse_run(path).is_some_and(|(run_key, id)| run_key == key && !keep.contains(&id))
     })
 }
 
@@ -219,7 +233,8 @@ mod tests {
     #[test]
     fn resumes_only_for_the_same_creation() {
         let home = tempfile::tempdir().unwrap();
-        let (disk, dir) = (Disk::real(), home.path().join("incoming"));
+        let disk = Disk::real();
+        let dir = home.path().join("incoming");
         assert!(PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 3).unwrap().is_none());
         let mut part =
             PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (0xab, 6)).unwrap();

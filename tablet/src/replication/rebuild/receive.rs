@@ -69,9 +69,10 @@ pub async fn run(maintenance: Arc<Maintenance>) {
     if let Err(e) = crate::backup::remove_restore_leftovers(node) {
         tracing::warn!(error = %e, "cannot remove the files of an interrupted restore");
     }
+
     loop {
-        while let Some((key, want)) = start_next_transfer(node) {
-            tokio::spawn(run_attempt(maintenance.clone(), key, want));
+        while let Some((key, request)) = start_next_transfer(node) {
+            tokio::spawn(run_attempt(maintenance.clone(), key, request));
         }
         tokio::select! {
             () = node.stop.cancelled() => return,
@@ -88,9 +89,9 @@ fn start_next_transfer(node: &Node) -> Option<(PartitionKey, SnapshotRequest)> {
 
 /// Removes the partial files of partitions that are no longer on this tablet.
 pub(crate) fn remove_stale_partial_files(node: &Node) {
-    let known = node.keys();
+    let hosted_keys = node.keys();
     let removed = partial_file::remove(node.files.disk(), &node.files.incoming_dir(), |key| {
-        !known.contains(&key)
+        !hosted_keys.contains(&key)
     });
     if let Err(e) = removed {
         tracing::warn!(error = %e, "cannot remove partial snapshots that are not needed");
@@ -99,29 +100,36 @@ pub(crate) fn remove_stale_partial_files(node: &Node) {
 
 /// Removes the incoming files of a partition.
 pub(crate) fn remove_incoming_files(node: &Node, key: PartitionKey) -> io::Result<()> {
-    partial_file::remove(node.files.disk(), &node.files.incoming_dir(), |of| of == key)
+    partial_file::remove(node.files.disk(), &node.files.incoming_dir(), |file_key| file_key == key)
 }
 
+/// Releases the snapshots and the log that were retained for transfers which have stalled or cannot keep up.
 fn release_stale_sources(node: &Node) {
-    let segments = MIN_FREE_SEGMENTS * node.config.segment_bytes;
-    let full = fs::free_bytes(node.files.log_dir()).is_ok_and(|space| space.available < segments);
-    let tidied = node.transfers.sources.lock().release_stale(node.log.end(), full, Millis::now());
-    drop(tidied.released_pins);
-    for (key, peer) in tidied.outrun {
+    let min_free_bytes = MIN_FREE_SEGMENTS * node.config.segment_bytes;
+    let full =
+        fs::free_bytes(node.files.log_dir()).is_ok_and(|space| space.available < min_free_bytes);
+    let cleanup = node.transfers.sources.lock().release_stale(node.log.end(), full, Millis::now());
+    drop(cleanup.released_pins);
+
+    for (key, peer) in cleanup.outrun {
         tracing::warn!(%key, %peer, full, "the log grows faster than a follower fetches its snapshot: it is no longer kept for that follower");
     }
 }
 
-async fn run_attempt(maintenance: Arc<Maintenance>, key: PartitionKey, want: SnapshotRequest) {
+/// Tries one rebuild, and schedules a retry if it fails.
+async fn run_attempt(maintenance: Arc<Maintenance>, key: PartitionKey, request: SnapshotRequest) {
     let node = &maintenance.node;
     let outcome = tokio::select! {
         () = node.stop.cancelled() => return,
-        outcome = rebuild(&maintenance, key, want) => outcome,
+        outcome = rebuild(&maintenance, key, request) => outcome,
     };
+
+    // The replica may have been dropped during the transfer.
     if !node.shard(key).partitions.contains_key(&key) {
         remove_stale_partial_files(node);
     }
-    let peer = want.peer;
+
+    let peer = request.peer;
     let mut jobs = node.transfers.jobs.lock();
     match outcome {
         Ok(()) => jobs.done(key),
@@ -142,6 +150,7 @@ async fn run_attempt(maintenance: Arc<Maintenance>, key: PartitionKey, want: Sna
         }
     }
     drop(jobs);
+
     node.transfers.wake.notify_one();
 }
 
@@ -151,13 +160,13 @@ struct Leader<'a> {
     key: PartitionKey,
     /// The creation index of the table.
     created: u64,
-    want: SnapshotRequest,
+    snapshot: SnapshotRequest,
     address: Address,
 }
 
 impl Sender for Leader<'_> {
     async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
-        let Self { node, key, created: created_index, want, ref address } = *self;
+        let Self { node, key, created: created_index, snapshot, ref address } = *self;
         let FileRequest { snapshot_id, run_id, offset } = file;
         let transient = |e: tonic::transport::Error| RebuildError::Transient(e.to_string());
         let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
@@ -168,6 +177,7 @@ impl Sender for Leader<'_> {
             .keep_alive_timeout(Duration::from_secs(2))
             .keep_alive_while_idle(true);
         let channel = secure::connect(&address).await.map_err(transient)?;
+
         let request = pb::FetchRequest {
             cluster: node.config.cluster.clone(),
             tid: key.tid.0,
@@ -175,13 +185,13 @@ impl Sender for Leader<'_> {
             created_index,
             tablet: node.tablet().0,
             incarnation: node.cluster.incarnation.0,
-            to_tablet: want.peer.0,
-            to_incarnation: want.incarnation.0,
+            to_tablet: snapshot.peer.0,
+            to_incarnation: snapshot.incarnation.0,
             snapshot_id,
             run_id,
             offset,
         };
-        tracing::info!(%key, peer = %want.peer, from = offset, run_id, "fetches a snapshot");
+        tracing::info!(%key, peer = %snapshot.peer, from = offset, run_id, "fetches a snapshot");
         Ok(Box::pin(ReplicationClient::new(channel).fetch(request).await?.into_inner()))
     }
 
@@ -195,30 +205,39 @@ impl Sender for Leader<'_> {
 async fn rebuild(
     maintenance: &Arc<Maintenance>,
     key: PartitionKey,
-    want: SnapshotRequest,
+    request: SnapshotRequest,
 ) -> Result<(), RebuildError> {
     let node = &maintenance.node;
     let (created, address) = {
         let shard = node.shard(key);
-        let p = shard.partitions.get(&key).ok_or(RebuildError::Unwanted)?;
-        (p.store.table().created_index, node.cluster.addresses.read().get(&want.peer).cloned())
+        let replica = shard.partitions.get(&key).ok_or(RebuildError::Unwanted)?;
+        (
+            replica.store.table().created_index,
+            node.cluster.addresses.read().get(&request.peer).cloned(),
+        )
     };
     let address = address
-        .filter(|a| a.incarnation == want.incarnation)
+        .filter(|address| address.incarnation == request.incarnation)
         .ok_or_else(|| RebuildError::Transient("the leader's address is not known yet".into()))?;
-    let sender = Leader { node, key, created, want, address };
+
+    let sender = Leader { node, key, created, snapshot: request, address };
     let source = Source { node, key, created, sender };
     let (path, header) =
-        source.fetch_snapshot(move |header| check(header, key, created, want)).await?;
-    let (id, offset) = (header.id, header.offset);
-    let awaits = |p: &LocalReplica| !p.health.is_suspended() && p.core.awaits_snapshot();
-    let installed =
-        maintenance.install_snapshot(key, path.clone(), Some(want.common), awaits).await;
+        source.fetch_snapshot(move |header| check(header, key, created, request)).await?;
+    let Header { id, offset, .. } = header;
+
+    // If the installation fails but leaves the file, the next attempt can use it.
+    let awaits_snapshot =
+        |replica: &LocalReplica| !replica.health.is_suspended() && replica.core.awaits_snapshot();
+    let installed = maintenance
+        .install_snapshot(key, path.clone(), Some(request.common), awaits_snapshot)
+        .await;
     installed.map_err(|reason| match fs::exists(&path) {
         true => RebuildError::Transient(reason.text),
         false => RebuildError::Refused(reason.text),
     })?;
-    tracing::info!(%key, peer = %want.peer, id = format!("{id:016x}"), %offset, "the copy here was replaced by a snapshot of the leader");
+
+    tracing::info!(%key, peer = %request.peer, id = format!("{id:016x}"), %offset, "the copy here was replaced by a snapshot of the leader");
     Ok(())
 }
 
@@ -227,7 +246,7 @@ fn check(
     header: &Header,
     key: PartitionKey,
     created: u64,
-    want: SnapshotRequest,
+    request: SnapshotRequest,
 ) -> io::Result<()> {
     let invalid = |reason: String| Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     if header.key != key {
@@ -239,13 +258,14 @@ fn check(
             header.created_index
         ));
     }
+
     if let Some(reason) = &header.corruption {
         return invalid(format!("the leader's snapshot was made from a corrupt replica: {reason}"));
     }
-    if header.offset < want.offset {
+    if header.offset < request.offset {
         return invalid(format!(
             "the leader's snapshot ends at offset {}, but its log starts after {}",
-            header.offset, want.offset
+            header.offset, request.offset
         ));
     }
     Ok(())

@@ -36,11 +36,13 @@ pub async fn serve(
             "{MAX_CONCURRENT_TRANSFERS} snapshot transfers are already running: retry later"
         ))
     })?;
+
     let key = PartitionKey::new(request.tid, request.pid);
     let peer = TabletId(request.tablet);
     let pb::FetchRequest { snapshot_id, run_id, offset, .. } = request;
-    let wanted = FileRequest { snapshot_id, run_id, offset };
-    let file = OutgoingFile::open(&maintenance, key, peer, wanted, Offset(0), permit).await?;
+    let file_request = FileRequest { snapshot_id, run_id, offset };
+    let file = OutgoingFile::open(&maintenance, key, peer, file_request, Offset(0), permit).await?;
+
     Ok(futures::stream::try_unfold(file, async |mut file| {
         if file.is_finished() {
             return Ok(None);
@@ -63,21 +65,23 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
     {
         return refuse("meant for another tablet or incarnation".into());
     }
+
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
-    let Some(p) = shard.partitions.get(&key) else {
+    let Some(replica) = shard.partitions.get(&key) else {
         return refuse(format!("partition {key} is not here"));
     };
-    let created = p.store.table().created_index;
+    let created = replica.store.table().created_index;
     if created != request.created_index {
         return refuse(format!(
             "partition {key} here is of the table that was created at {created}, not of that of {}",
             request.created_index
         ));
     }
+
     let peer = TabletId(request.tablet);
-    let follows = p.core.view().is_some_and(|v| v.replicas.contains(&peer));
-    if !p.core.leads() || p.health.is_suspended() || !follows {
+    let is_follower = replica.core.view().is_some_and(|view| view.replicas.contains(&peer));
+    if !replica.core.leads() || replica.health.is_suspended() || !is_follower {
         return refuse(format!("partition {key} is not led here, or not followed by {peer}"));
     }
     Ok(())
@@ -85,11 +89,16 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
 
 /// Verifies a file before it is sent, and quarantines the replica if one of its active files is corrupt.
 async fn verify(node: &Node, key: PartitionKey, file: &Arc<MappedFile>) -> Result<(), Status> {
-    let verified = file.clone();
-    let Err(error) = blocking(move || verified.verify()).await else { return Ok(()) };
+    let mapped_file = file.clone();
+    let Err(error) = blocking(move || mapped_file.verify()).await else { return Ok(()) };
+
+    // A file that was retained only for this transfer is no longer a part of the replica.
     node.with_shard(key, |context| {
-        let active = context.shard.partitions.get(&key).and_then(|p| p.store.snapshot());
-        if active.is_some_and(|snapshot| snapshot.files().any(|own| Arc::ptr_eq(own, file))) {
+        let active =
+            context.shard.partitions.get(&key).and_then(|replica| replica.store.snapshot());
+        if active.is_some_and(|snapshot| {
+            snapshot.files().any(|active_file| Arc::ptr_eq(active_file, file))
+        }) {
             quarantine(context, key, format!("its snapshot is corrupt: {error}"));
         }
     });
@@ -106,10 +115,13 @@ async fn start_transfer(
     let node = &maintenance.node;
     let (snapshot, pin) = newest_usable_snapshot(maintenance, key, reaching).await?;
     verify(node, key, snapshot.file()).await?;
+
     let row_bytes: u64 = snapshot.runs().iter().map(|runs| runs.row_bytes()).sum();
     let total = snapshot.total_bytes().max(row_bytes);
     let source = SnapshotSource { id: snapshot.header().id, total, snapshot };
-    let (end, now) = (node.log.end(), Millis::now());
+
+    let end = node.log.end();
+    let now = Millis::now();
     let retained_until_caught_up =
         node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
     if retained_until_caught_up {
@@ -129,26 +141,29 @@ async fn newest_usable_snapshot(
     reaching: Offset,
 ) -> Result<(Arc<Snapshot>, Pin), Status> {
     let node = &maintenance.node;
-    let usable = || {
+    let pin_usable_snapshot = || {
         let (snapshot, log_from) = {
             let shard = node.shard(key);
-            let p = shard.partitions.get(&key)?;
-            let snapshot = p
+            let replica = shard.partitions.get(&key)?;
+            let min_offset = replica.entries.last_trimmed().max(reaching);
+            let snapshot = replica
                 .store
                 .snapshot()
-                .filter(|s| s.header().offset >= p.entries.last_trimmed().max(reaching))?;
-            (snapshot.clone(), p.needs_log_from().unwrap_or_else(|| node.log.end()))
+                .filter(|snapshot| snapshot.header().offset >= min_offset)?;
+            (snapshot.clone(), replica.needs_log_from().unwrap_or_else(|| node.log.end()))
         };
         let pin = maintenance.pin(log_from);
         // The log may have been trimmed just before it was pinned.
         (log_from >= node.log.start()).then_some((snapshot, pin))
     };
+
     for _ in 0..2 {
-        if let Some(found) = usable() {
-            return Ok(found);
+        if let Some(pinned_snapshot) = pin_usable_snapshot() {
+            return Ok(pinned_snapshot);
         }
-        let made = maintenance.make_snapshot(key).await.map_err(|e| Status::unavailable(e.text))?;
-        if made == Offset(0) {
+        let snapshot_offset =
+            maintenance.make_snapshot(key).await.map_err(|e| Status::unavailable(e.text))?;
+        if snapshot_offset == Offset(0) {
             return Err(Status::unavailable(format!(
                 "nothing of partition {key} is committed yet"
             )));
@@ -167,13 +182,14 @@ pub(crate) struct OutgoingFile {
     /// The ID of the snapshot or run.
     id: u64,
     file: Arc<MappedFile>,
+    /// The byte offset of the next chunk.
     next: u64,
     _permit: OwnedSemaphorePermit,
 }
 
 impl OutgoingFile {
-    /// Opens the requested file of the snapshot that is retained for `peer`, or else starts a transfer of a snapshot that
-    /// includes `reaching`.
+    /// Opens the requested file of the snapshot that is retained for `peer`, or else starts a transfer of a snapshot
+    /// that includes `reaching`.
     pub(crate) async fn open(
         maintenance: &Arc<Maintenance>,
         key: PartitionKey,
@@ -183,29 +199,37 @@ impl OutgoingFile {
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, Status> {
         let node = &maintenance.node;
-        let known =
+        let retained_source =
             node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
-        let (id, file, from) = match known {
-            known if request.run_id != 0 => {
-                let snapshot = known.map(|source| source.snapshot);
-                let mut runs = snapshot.iter().flat_map(|snapshot| snapshot.run_files());
-                let Some(run) = runs.find(|run| run.id() == request.run_id) else {
-                    return Err(Status::not_found("the snapshot has been replaced"));
-                };
-                verify(node, key, run.file()).await?;
-                (run.id(), run.file().clone(), request.offset)
-            }
-            known => {
-                let source = match known {
-                    Some(source) => source,
-                    None => start_transfer(maintenance, key, peer, reaching).await?,
-                };
-                let from = if source.id == request.snapshot_id { request.offset } else { 0 };
-                tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
-                (source.id, source.snapshot.file().clone(), from)
-            }
+        let start_at = |id, file, next| Self {
+            node: Arc::clone(node),
+            key,
+            peer,
+            id,
+            file,
+            next,
+            _permit: permit,
         };
-        Ok(Self { node: Arc::clone(node), key, peer, id, file, next: from, _permit: permit })
+
+        // A run can only come from the snapshot whose manifest the peer has fetched.
+        if request.run_id != 0 {
+            let snapshot = retained_source.map(|source| source.snapshot);
+            let mut runs = snapshot.iter().flat_map(|snapshot| snapshot.run_files());
+            let Some(run) = runs.find(|run| run.id() == request.run_id) else {
+                return Err(Status::not_found("the snapshot has been replaced"));
+            };
+            verify(node, key, run.file()).await?;
+            return Ok(start_at(run.id(), run.file().clone(), request.offset));
+        }
+
+        // The peer's partial file is continued only if it belongs to the same snapshot.
+        let source = match retained_source {
+            Some(source) => source,
+            None => start_transfer(maintenance, key, peer, reaching).await?,
+        };
+        let from = if source.id == request.snapshot_id { request.offset } else { 0 };
+        tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
+        Ok(start_at(source.id, source.snapshot.file().clone(), from))
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -214,18 +238,21 @@ impl OutgoingFile {
 
     /// Reads the next chunk, of at most `max_bytes`.
     pub(crate) async fn read_chunk(&mut self, max_bytes: usize) -> Result<pb::FetchChunk, Status> {
-        let (snapshot_id, total, offset) = (self.id, self.file.bytes(), self.next);
+        let total = self.file.bytes();
+        let offset = self.next;
         let len =
             max_bytes.min(usize::try_from(total.saturating_sub(offset)).unwrap_or(usize::MAX));
         self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
+
         let file = self.file.clone();
         let read = blocking(move || {
             let data = file.copy_range(offset, len)?;
             Ok((crc32c::crc32c(&data), Bytes::from(data)))
         });
         let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
+
         self.next += len as u64;
-        Ok(pb::FetchChunk { snapshot_id, total, offset, data, crc32c })
+        Ok(pb::FetchChunk { snapshot_id: self.id, total, offset, data, crc32c })
     }
 }
 

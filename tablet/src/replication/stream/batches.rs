@@ -19,15 +19,15 @@ use super::fragments::{Piece, SentPrefix, next_piece};
 use crate::node::transfer::{CopiedBytes, CopyThrottle};
 use crate::replica::LocalReplica;
 
-/// The records to send for one partition, and the run that will carry them.
-pub(super) struct PendingRun {
+/// The records to send for one partition, and the header of the batch that will carry them.
+pub(super) struct PendingBatch {
     pub(super) key: PartitionKey,
-    pub(super) run: pb::Run,
+    pub(super) header: pb::Run,
     pub(super) records: Result<Vec<RecordRef>, EntryReadError>,
 }
 
-impl PendingRun {
-    /// Creates the run for the records at the cursor, and advances the cursor past them.
+impl PendingBatch {
+    /// Creates the batch for the records at the cursor, and advances the cursor past them.
     fn new(
         key: PartitionKey,
         replica: &LocalReplica,
@@ -35,9 +35,9 @@ impl PendingRun {
         records: Result<Vec<RecordRef>, EntryReadError>,
     ) -> Self {
         let last = records.as_deref().unwrap_or_default().last();
-        let run =
+        let header =
             cursor.batch_header(key, &replica.core, last.map(|last| (last.offset(), last.epoch())));
-        Self { key, run, records }
+        Self { key, header, records }
     }
 
     /// Returns the number of records and their total size.
@@ -52,7 +52,7 @@ pub(super) struct Selection<'a> {
     pub(super) log: &'a Log,
     pub(super) conn: Conn,
     pub(super) throttle: &'a CopyThrottle,
-    pub(super) runs: Vec<PendingRun>,
+    pub(super) batches: Vec<PendingBatch>,
     /// The bytes that the message can still take for in-sync partitions.
     pub(super) capacity_left: usize,
     /// The bytes of the other partitions.
@@ -66,22 +66,25 @@ pub(super) struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Reads the next records of a copy, and returns their run. If the first one exceeds the allowance, a fragment of it
-    /// is added to the message instead.
+    /// Reads the next records of a copy, and returns their batch. If the first one exceeds the allowance, a fragment of
+    /// it is added to the message instead.
     fn read_throttled(
         &mut self,
-        (key, replica): (PartitionKey, &LocalReplica),
+        key: PartitionKey,
+        replica: &LocalReplica,
         cursor: &mut ShipCursor,
         allowance: usize,
-    ) -> Option<PendingRun> {
+    ) -> Option<PendingBatch> {
         let prefix = self.prefix.take().filter(|prefix| prefix.key == key);
         let records = replica.entries.read(self.log, key, cursor.next, allowance);
-        // A continuation is merged into the partition's earlier run, so it cannot omit a prefix.
-        let may_fragment = self.may_fragment && self.runs.iter().all(|run| run.key != key);
+
+        // A continuation is merged into the partition's earlier batch, so it cannot omit a prefix.
+        let may_fragment = self.may_fragment && self.batches.iter().all(|batch| batch.key != key);
         let first = records.as_deref().unwrap_or_default().first().filter(|_| may_fragment);
         let Some(first) = first else {
-            return Some(PendingRun::new(key, replica, cursor, records));
+            return Some(PendingBatch::new(key, replica, cursor, records));
         };
+
         let position = first.position();
         match next_piece(prefix, (position, first.raw().len()), allowance) {
             Piece::Fragment(range) => {
@@ -91,26 +94,26 @@ impl Selection<'_> {
                 None
             }
             Piece::Rest { prefix_bytes } => {
-                let mut pending = PendingRun::new(key, replica, cursor, records);
-                pending.run.prefix_bytes = prefix_bytes as u32;
+                let mut pending = PendingBatch::new(key, replica, cursor, records);
+                pending.header.prefix_bytes = prefix_bytes as u32;
                 Some(pending)
             }
         }
     }
 
-    /// Adds a run, or appends its records to the run that the message already has for the partition.
-    fn add_continuation(&mut self, run: PendingRun) {
-        let earlier = self.runs.iter_mut().find(|earlier| earlier.key == run.key);
-        match (earlier.map(|earlier| &mut earlier.records), run) {
-            (Some(Ok(records)), PendingRun { records: Ok(more), .. }) => records.extend(more),
-            (_, run) => self.runs.push(run),
+    /// Adds a batch, or appends its records to the batch that the message already has for the partition.
+    fn add_continuation(&mut self, batch: PendingBatch) {
+        let earlier = self.batches.iter_mut().find(|earlier| earlier.key == batch.key);
+        match (earlier.map(|earlier| &mut earlier.records), batch) {
+            (Some(Ok(records)), PendingBatch { records: Ok(more), .. }) => records.extend(more),
+            (_, batch) => self.batches.push(batch),
         }
     }
 }
 
 /// The round-robin state of one shard on one stream.
 #[derive(Default)]
-pub(super) struct RunScheduler {
+pub(super) struct BatchScheduler {
     /// The table that last filled a message. It goes last in the next one.
     last_filled_by: TableId,
     /// The partitions that wait for the throttle.
@@ -119,7 +122,7 @@ pub(super) struct RunScheduler {
     last_copied: Option<PartitionKey>,
 }
 
-impl RunScheduler {
+impl BatchScheduler {
     /// Returns whether a partition waits for the throttle.
     pub(super) fn has_backlog(&self) -> bool {
         !self.throttled.is_empty()
@@ -133,15 +136,20 @@ impl RunScheduler {
         selection: &mut Selection<'_>,
     ) {
         let Some(outgoing) = shard.outgoing.get_mut(&selection.conn) else { return };
-        let mut left = Vec::new();
+        let mut still_dirty = Vec::new();
         for key in shipping_order(dirty, self.last_filled_by) {
-            let (cursor, replica) = (outgoing.ships.get_mut(&key), shard.partitions.get(&key));
-            let Some((cursor, replica)) = cursor.zip(replica).filter(|(c, r)| can_ship(c, r))
-            else {
+            let Some(cursor) = outgoing.ships.get_mut(&key) else { continue };
+            let Some(replica) = shard.partitions.get(&key) else { continue };
+            if !can_ship(cursor, replica) {
                 continue;
-            };
-            let is_in_sync =
-                replica.core.followers().any(|f| f.tablet == outgoing.peer && f.in_sync);
+            }
+
+            // An in-sync follower is limited only by the message size. Any other gets the bytes that are exempt from
+            // the throttle here, and waits for an allowance for the rest.
+            let is_in_sync = replica
+                .core
+                .followers()
+                .any(|follower| follower.tablet == outgoing.peer && follower.in_sync);
             let budget = if is_in_sync {
                 cursor.backlog = Backlog::default();
                 selection.capacity_left
@@ -154,12 +162,15 @@ impl RunScheduler {
                 self.throttled.insert(key);
             }
             if budget == 0 {
-                left.extend(is_in_sync.then_some(key));
+                if is_in_sync {
+                    still_dirty.push(key);
+                }
                 continue;
             }
+
             let records = replica.entries.read(selection.log, key, cursor.next, budget);
-            let run = PendingRun::new(key, replica, cursor, records);
-            let (entries, bytes) = run.size();
+            let batch = PendingBatch::new(key, replica, cursor, records);
+            let (entries, bytes) = batch.size();
             if is_in_sync {
                 selection.capacity_left = selection.capacity_left.saturating_sub(bytes);
                 if selection.capacity_left == 0 {
@@ -169,13 +180,15 @@ impl RunScheduler {
                 cursor.backlog.on_exempt_batch(entries, bytes, cursor.unshipped(replica.last()));
                 selection.copied.exempt += bytes;
             }
+
             if entries > 0 && can_ship(cursor, replica) {
-                left.push(key);
+                still_dirty.push(key);
             }
-            selection.runs.push(run);
+            selection.batches.push(batch);
         }
-        if !left.is_empty() {
-            outgoing.queue.fill(|outbox| outbox.dirty.extend(left));
+
+        if !still_dirty.is_empty() {
+            outgoing.queue.fill(|outbox| outbox.dirty.extend(still_dirty));
         }
     }
 
@@ -189,27 +202,35 @@ impl RunScheduler {
         let Some(outgoing) = shard.outgoing.get_mut(&selection.conn) else {
             return self.throttled.clear();
         };
+
         while allowance > 0
             && let Some(key) = self.next_throttled(*selection.prefix)
         {
             self.throttled.remove(&key);
-            let (cursor, replica) = (outgoing.ships.get_mut(&key), shard.partitions.get(&key));
-            let Some((cursor, replica)) = cursor.zip(replica).filter(|(c, r)| can_ship(c, r))
-            else {
+            let Some(cursor) = outgoing.ships.get_mut(&key) else { continue };
+            let Some(replica) = shard.partitions.get(&key) else { continue };
+            if !can_ship(cursor, replica) {
                 continue;
-            };
-            let Some(run) = selection.read_throttled((key, replica), cursor, allowance) else {
+            }
+
+            let Some(batch) = selection.read_throttled(key, replica, cursor, allowance) else {
+                // A fragment has used up the allowance.
                 self.throttled.insert(key);
                 return;
             };
-            let (entries, bytes) = run.size();
+
+            let (entries, bytes) = batch.size();
             cursor.backlog.on_throttled_batch(entries, bytes);
-            let bytes = bytes - run.run.prefix_bytes as usize;
+            // The prefix was charged when it was sent as fragments.
+            let bytes = bytes - batch.header.prefix_bytes as usize;
             selection.copied.throttled += bytes;
             allowance = allowance.saturating_sub(bytes);
-            selection.add_continuation(run);
+            selection.add_continuation(batch);
+
+            // A partition with entries left has used up the allowance, and goes last with the next one.
             if entries > 0 && can_ship(cursor, replica) {
-                (self.last_copied, allowance) = (Some(key), 0);
+                self.last_copied = Some(key);
+                allowance = 0;
                 outgoing.queue.fill(|outbox| outbox.dirty(key));
             }
         }
@@ -220,6 +241,7 @@ impl RunScheduler {
         prefix.is_some_and(|prefix| self.throttled.contains(&prefix.key))
     }
 
+    /// Returns the partition with a partly sent record, or else the next one in turn.
     fn next_throttled(&self, prefix: Option<SentPrefix>) -> Option<PartitionKey> {
         if self.continues(prefix) {
             return prefix.map(|prefix| prefix.key);

@@ -1,8 +1,9 @@
 //! Splits a large record of a copy across several messages, and reassembles it on the follower.
 //!
-//! Sent unsplit, such a record would occupy a slow link for so long that the writes of other partitions would notice. The
-//! leader therefore sends its beginning as fragments, and the rest in an ordinary run. The partition's cursor advances
-//! only with that run, so fragments can be abandoned at any time. The record's checksum covers the reassembly.
+//! Sent unsplit, such a record would occupy a slow network for long enough to delay the writes of other partitions. The
+//! leader therefore sends its beginning as fragments, and the rest in an ordinary batch. The partition's cursor
+//! advances only with that batch, so fragments can be abandoned at any time. The record's checksum covers the
+//! reassembly.
 
 use std::ops::Range;
 
@@ -27,7 +28,7 @@ pub(super) struct SentPrefix {
 pub(super) enum Piece {
     /// These bytes of the record, as a fragment.
     Fragment(Range<usize>),
-    /// The record without the bytes that were sent as fragments, in a run.
+    /// The record without the bytes that were sent as fragments, in a batch.
     Rest { prefix_bytes: usize },
 }
 
@@ -37,10 +38,11 @@ pub(super) fn next_piece(
     (position, len): (Position, usize),
     allowance: usize,
 ) -> Piece {
-    // Exempt runs have overtaken the fragments. If that happened to every record, the backlog would never shrink.
+    // Exempt batches have overtaken the fragments. If that happened to every record, the backlog would never shrink.
     if prefix.is_some_and(|prefix| prefix.position != position) {
         return Piece::Rest { prefix_bytes: 0 };
     }
+
     let prefix_bytes = prefix.map_or(0, |prefix| prefix.bytes);
     if len - prefix_bytes > allowance.max(MIN_CHUNK_BYTES) {
         Piece::Fragment(prefix_bytes..prefix_bytes + allowance)
@@ -54,15 +56,17 @@ pub(super) fn next_piece(
 pub(super) struct Reassembler(BytesMut);
 
 impl Reassembler {
-    /// Completes the runs of a message, and stores its fragment.
+    /// Completes the batches of a message, and stores its fragment.
     ///
     /// # Errors
-    /// Fails if a run or the fragment does not continue the earlier fragments, or if they exceed the message size.
+    /// Fails if a batch or the fragment does not continue the earlier fragments, or if they exceed the message size.
     pub(super) fn receive(&mut self, message: &mut pb::ToFollower) -> Result<(), Malformed> {
-        for run in message.runs.iter_mut().filter(|run| run.prefix_bytes > 0) {
-            self.append(run.prefix_bytes, &run.records)?;
-            run.records = std::mem::take(&mut self.0).freeze();
+        for batch in message.runs.iter_mut().filter(|batch| batch.prefix_bytes > 0) {
+            self.append(batch.prefix_bytes, &batch.records)?;
+            batch.records = std::mem::take(&mut self.0).freeze();
         }
+
+        // A fragment at offset 0 starts a new record, and abandons any incomplete one.
         let Some(fragment) = message.fragment.take() else { return Ok(()) };
         if fragment.offset == 0 {
             self.0.clear();
@@ -96,25 +100,28 @@ mod tests {
         pb::ToFollower { fragment: Some(fragment), ..Default::default() }
     }
 
-    fn run(prefix_bytes: usize, rest: &[u8]) -> pb::ToFollower {
-        let (prefix_bytes, records) = (prefix_bytes as u32, rest.to_vec().into());
-        let run = pb::Run { prefix_bytes, records, ..Default::default() };
-        pb::ToFollower { runs: vec![run], ..Default::default() }
+    fn batch(prefix_bytes: usize, rest: &[u8]) -> pb::ToFollower {
+        let prefix_bytes = prefix_bytes as u32;
+        let records = rest.to_vec().into();
+        let batch = pb::Run { prefix_bytes, records, ..Default::default() };
+        pb::ToFollower { runs: vec![batch], ..Default::default() }
     }
 
     #[test]
     fn records_of_any_size_arrive_intact_in_bounded_pieces() {
-        let (mut random, mut follower) = (StdRng::seed_from_u64(54), Reassembler::default());
+        let mut random = StdRng::seed_from_u64(54);
+        let mut follower = Reassembler::default();
         for position in (0..50).map(Position) {
             let mut record = vec![0; random.random_range(1..8 * MIN_CHUNK_BYTES)];
             random.fill_bytes(&mut record);
             follower.receive(&mut fragment(0, b"of an abandoned record")).unwrap();
+
             let mut prefix = None;
             let mut last = loop {
                 let allowance = random.random_range(1..=MIN_CHUNK_BYTES);
                 match next_piece(prefix, (position, record.len()), allowance) {
                     Piece::Rest { prefix_bytes } => {
-                        break run(prefix_bytes, &record[prefix_bytes..]);
+                        break batch(prefix_bytes, &record[prefix_bytes..]);
                     }
                     Piece::Fragment(range) => {
                         assert_eq!(range.len(), allowance);
@@ -123,6 +130,7 @@ mod tests {
                     }
                 }
             };
+
             assert!(last.runs[0].records.len() <= MIN_CHUNK_BYTES);
             follower.receive(&mut last).unwrap();
             assert_eq!(last.runs[0].records, record);
@@ -139,7 +147,7 @@ mod tests {
     #[test]
     fn gaps_and_oversized_records_are_rejected() {
         let mut follower = Reassembler::default();
-        assert!(follower.receive(&mut run(3, b"d")).is_err());
+        assert!(follower.receive(&mut batch(3, b"d")).is_err());
         follower.receive(&mut fragment(0, b"abc")).unwrap();
         assert!(follower.receive(&mut fragment(4, b"e")).is_err());
         assert!(follower.receive(&mut fragment(3, &vec![0; MAX_PEER_MESSAGE_BYTES])).is_err());

@@ -21,7 +21,7 @@ use stela_shard::restart::quarantine;
 use stela_types::level::Level;
 
 use super::MAX_FRAME_BYTES;
-use super::batches::{PendingRun, RunScheduler, Selection};
+use super::batches::{BatchScheduler, PendingBatch, Selection};
 use super::fragments::SentPrefix;
 use crate::admission::batch_queue::{BatchQueue, BatchReceiver};
 use crate::node::Node;
@@ -36,7 +36,7 @@ pub struct FrameStream {
     node: Weak<Node>,
     conn: Conn,
     /// The pending messages of each shard, and the order in which its partitions are shipped.
-    shards: Vec<(BatchReceiver<FollowerOutbox>, RunScheduler)>,
+    shards: Vec<(BatchReceiver<FollowerOutbox>, BatchScheduler)>,
     /// The shard that is polled first. It rotates for fairness, because a message has limited capacity.
     first: usize,
     /// The shard that received the last allowance of the throttle.
@@ -55,7 +55,8 @@ impl FrameStream {
         queues: &[BatchQueue<FollowerOutbox>],
         throttle: Arc<CopyThrottle>,
     ) -> Self {
-        let shards = queues.iter().map(|queue| (queue.stream(), RunScheduler::default())).collect();
+        let shards =
+            queues.iter().map(|queue| (queue.stream(), BatchScheduler::default())).collect();
         let node = Arc::downgrade(node);
         Self {
             node,
@@ -71,19 +72,23 @@ impl FrameStream {
 
     /// Returns the next shard with a backlog and the bytes that it may copy, if the throttle allows any.
     fn poll_allowance(&mut self, cx: &mut Context<'_>) -> Option<(usize, usize)> {
+        // A shard keeps its turn until its partly sent record is complete.
         let count = self.shards.len();
         let mut order = (1..=count).map(|step| (self.last_copied + step) % count);
         let shard = if self.shards[self.last_copied].1.continues(self.prefix) {
             self.last_copied
         } else {
-            order.find(|at| self.shards[*at].1.has_backlog())?
+            order.find(|index| self.shards[*index].1.has_backlog())?
         };
+
         let allowance = self.allowance.get_or_insert_with(|| {
             let throttle = self.throttle.clone();
             async move { throttle.next_chunk_size().await }.boxed()
         });
         let Poll::Ready(bytes) = allowance.poll_unpin(cx) else { return None };
-        (self.allowance, self.last_copied) = (None, shard);
+
+        self.allowance = None;
+        self.last_copied = shard;
         Some((shard, bytes))
     }
 }
@@ -100,49 +105,57 @@ impl Stream for FrameStream {
                 log: &node.log,
                 conn: this.conn,
                 throttle: &this.throttle,
-                runs: Vec::new(),
+                batches: Vec::new(),
                 capacity_left: MAX_FRAME_BYTES,
                 copied: CopiedBytes::default(),
                 may_fragment: node.level() >= FRAGMENT_LEVEL,
                 prefix: &mut this.prefix,
                 fragment: None,
             };
-            let (mut batch, mut idle) = (FollowerOutbox::default(), true);
-            let shards = this.shards.len();
-            this.first = (this.first + 1) % shards;
-            for at in (this.first..this.first + shards).map(|at| at % shards) {
-                let (receiver, scheduler) = &mut this.shards[at];
-                let allowance = allowance.filter(|(shard, _)| *shard == at);
+
+            // One message combines the control messages and the records of all shards.
+            let mut combined = FollowerOutbox::default();
+            let mut is_idle = true;
+            let shard_count = this.shards.len();
+            this.first = (this.first + 1) % shard_count;
+            for index in (this.first..this.first + shard_count).map(|index| index % shard_count) {
+                let (receiver, scheduler) = &mut this.shards[index];
+                let allowance = allowance.filter(|(shard, _)| *shard == index);
                 if !receiver.is_ready(cx) && allowance.is_none() {
                     continue;
                 }
-                idle = false;
+                is_idle = false;
+
                 // The outbox is emptied under the shard's lock. Otherwise a Hello could add its CommonPoint to the next
                 // message and restart shipping, and records would arrive before the point from which they are counted.
-                let mut shard = node.shard_at(at);
+                let mut shard = node.shard_at(index);
                 let mut outbox = match Pin::new(receiver).poll_next(cx) {
                     Poll::Ready(Some(outbox)) => outbox,
                     Poll::Ready(None) => return Poll::Ready(None),
                     Poll::Pending => FollowerOutbox::default(),
                 };
+
                 let dirty = std::mem::take(&mut outbox.dirty);
                 scheduler.select_unthrottled(&mut shard, &dirty, &mut selection);
                 if let Some((_, bytes)) = allowance {
                     scheduler.select_throttled(&mut shard, bytes, &mut selection);
                 }
-                batch.add(outbox);
+                combined.add(outbox);
             }
-            if idle {
+            if is_idle {
                 return Poll::Pending;
             }
+
             this.throttle.on_sent(selection.copied);
-            let runs = encode_runs(&node, selection.runs);
+
+            // A shard may have been ready without anything to send, in which case the queues are polled again.
+            let batches = encode_batches(&node, selection.batches);
             let fragment = selection.fragment.map(|(record, range)| pb::Fragment {
                 offset: range.start as u32,
                 data: record.raw()[range].to_vec().into(),
             });
-            if !runs.is_empty() || !batch.is_empty() || fragment.is_some() {
-                let message = batch.into_message(runs, node.level());
+            if !batches.is_empty() || !combined.is_empty() || fragment.is_some() {
+                let message = combined.into_message(batches, node.level());
                 return Poll::Ready(Some(pb::ToFollower { fragment, ..message }));
             }
         }
@@ -154,30 +167,22 @@ impl Stream for FrameStream {
 enum ShipError {
     #[error(transparent)]
     Read(EntryReadError),
-    #[error("entry at {at}: {cause}")]
-    Corrupt { at: Position, cause: log::Malformed },
-    #[error("entry at {at}: it is not there")]
-    Missing { at: Position },
+    #[error("entry at {position}: {cause}")]
+    Corrupt { position: Position, cause: log::Malformed },
+    #[error("entry at {position}: it is not there")]
+    Missing { position: Position },
 }
 
-/// Verifies the records and copies them into wire messages. This runs without a lock, so that a lagging follower delays
-/// no other.
-fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
-    let mut runs = Vec::with_capacity(pending.len());
-    for PendingRun { key, run, records } in pending {
-        let copied = records.map_err(ShipError::Read).and_then(|records| {
-            let mut raw = Vec::with_capacity(records.iter().map(|r| r.raw().len()).sum());
-            for record in &records {
-                verify_record(record)?;
-                raw.extend_from_slice(record.raw());
-            }
-            Ok(raw)
-        });
-        match copied {
+/// Verifies the records and copies them into wire messages. No lock is held, so that a lagging follower delays no
+/// other.
+fn encode_batches(node: &Node, pending: Vec<PendingBatch>) -> Vec<pb::Run> {
+    let mut batches = Vec::with_capacity(pending.len());
+    for PendingBatch { key, header, records } in pending {
+        match records.map_err(ShipError::Read).and_then(|records| copy_records(&records)) {
             Ok(raw) if raw.is_empty() => {}
             Ok(raw) => {
-                let records = Bytes::from(raw).slice(run.prefix_bytes as usize..);
-                runs.push(pb::Run { records, ..run });
+                let records = Bytes::from(raw).slice(header.prefix_bytes as usize..);
+                batches.push(pb::Run { records, ..header });
             }
             // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
@@ -186,7 +191,17 @@ fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
             }
         }
     }
-    runs
+    batches
+}
+
+/// Verifies the records and concatenates them.
+fn copy_records(records: &[RecordRef]) -> Result<Vec<u8>, ShipError> {
+    let mut raw = Vec::with_capacity(records.iter().map(|record| record.raw().len()).sum());
+    for record in records {
+        verify_record(record)?;
+        raw.extend_from_slice(record.raw());
+    }
+    Ok(raw)
 }
 
 /// Verifies a record before it is sent. It may have been corrupted since it was written or the log was opened, and
@@ -194,7 +209,7 @@ fn encode_runs(node: &Node, pending: Vec<PendingRun>) -> Vec<pb::Run> {
 fn verify_record(record: &RecordRef) -> Result<(), ShipError> {
     match log::parse(record.raw()).next() {
         Some(Ok(_)) => Ok(()),
-        Some(Err(e)) => Err(ShipError::Corrupt { at: record.position(), cause: e }),
-        None => Err(ShipError::Missing { at: record.position() }),
+        Some(Err(e)) => Err(ShipError::Corrupt { position: record.position(), cause: e }),
+        None => Err(ShipError::Missing { position: record.position() }),
     }
 }

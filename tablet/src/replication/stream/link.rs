@@ -67,6 +67,7 @@ where
     /// Sends the pending messages. Returns `Ready` when the link is finished.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         loop {
+            // Messages are collected first, so that one write carries many of them.
             while !self.out_finished && self.write_buffer.len() < MAX_FRAME_BYTES {
                 match Pin::new(&mut self.out).poll_next(cx) {
                     Poll::Ready(Some(message)) => frame::put(&message, &mut self.write_buffer),
@@ -74,6 +75,7 @@ where
                     Poll::Pending => break,
                 }
             }
+
             if self.write_buffer.is_empty() {
                 if !self.is_flushed {
                     ready!(Pin::new(&mut self.io).poll_flush(cx))?;
@@ -81,11 +83,12 @@ where
                 }
                 return if self.out_finished { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
-            let sent = ready!(Pin::new(&mut self.io).poll_write(cx, &self.write_buffer))?;
-            if sent == 0 {
+
+            let sent_bytes = ready!(Pin::new(&mut self.io).poll_write(cx, &self.write_buffer))?;
+            if sent_bytes == 0 {
                 return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
             }
-            self.write_buffer.advance(sent);
+            self.write_buffer.advance(sent_bytes);
             self.is_flushed = false;
         }
     }
@@ -99,6 +102,8 @@ where
                 self.partial_since = None;
                 return Poll::Ready(Some(message));
             }
+
+            // A message that arrives slowly is reported to both sides as progress, with an empty message.
             if has_read
                 && self.partial_since.get_or_insert_with(Instant::now).elapsed()
                     >= PROGRESS_INTERVAL
@@ -109,12 +114,14 @@ where
                 }
                 return Poll::Ready(Some(Ok(In::default())));
             }
+
             self.read_buffer.reserve(READ_BUFFER_BYTES);
-            let read = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.read_buffer))?;
-            if read == 0 {
+            let read_bytes =
+                ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.read_buffer))?;
+            if read_bytes == 0 {
                 return Poll::Ready(None);
             }
-            self.unanswered += read;
+            self.unanswered += read_bytes;
             has_read = true;
         }
     }
@@ -130,11 +137,13 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
+
         // A peer that sends continuously must not starve the replies to it.
         let must_send = this.unanswered >= READ_BUFFER_BYTES;
-        if !must_send && let Poll::Ready(arrived) = this.poll_receive(cx) {
-            return Poll::Ready(arrived);
+        if !must_send && let Poll::Ready(message) = this.poll_receive(cx) {
+            return Poll::Ready(message);
         }
+
         this.unanswered = 0;
         if this.poll_send(cx)?.is_ready() {
             return Poll::Ready(None);
@@ -157,37 +166,41 @@ mod tests {
     type ToFollowers<Io, Out> = Link<Io, Out, ToLeader>;
     type ToLeaders<Io, Out> = Link<Io, Out, ToFollower>;
 
-    fn asked(at: u64) -> ToFollower {
-        ToFollower { asked_at: at, ..ToFollower::default() }
+    fn asked(time: u64) -> ToFollower {
+        ToFollower { asked_at: time, ..ToFollower::default() }
     }
 
-    fn granted(at: u64) -> ToLeader {
-        ToLeader { granted: at, ..ToLeader::default() }
+    fn granted(time: u64) -> ToLeader {
+        ToLeader { granted: time, ..ToLeader::default() }
     }
 
     #[tokio::test]
     async fn both_sides_receive_all_messages_in_order() {
         const MANY: u64 = 20_000;
-        let (one, other) = duplex(1000);
+        let (near, far) = duplex(1000);
         let leader =
-            ToFollowers::new(one, stream::iter((0..MANY).map(asked)).chain(stream::pending()));
+            ToFollowers::new(near, stream::iter((0..MANY).map(asked)).chain(stream::pending()));
         let follower =
-            ToLeaders::new(other, stream::iter((0..MANY).map(granted)).chain(stream::pending()));
-        let (left, all) = (Cell::new(2 * MANY), Notify::new());
-        let hear = |at: u64, next: &mut u64| {
-            assert_eq!(at, *next);
+            ToLeaders::new(far, stream::iter((0..MANY).map(granted)).chain(stream::pending()));
+
+        let remaining = Cell::new(2 * MANY);
+        let finished = Notify::new();
+        let receive = |time: u64, next: &mut u64| {
+            assert_eq!(time, *next);
             *next += 1;
-            left.set(left.get() - 1);
-            if left.get() == 0 {
-                all.notify_one();
+            remaining.set(remaining.get() - 1);
+            if remaining.get() == 0 {
+                finished.notify_one();
             }
             future::ready(())
         };
-        let (mut up, mut down) = (0, 0);
+
+        let mut up = 0;
+        let mut down = 0;
         tokio::select! {
-            () = leader.for_each(|m| hear(m.unwrap().granted, &mut up)) => panic!("it has ended"),
-            () = follower.for_each(|m| hear(m.unwrap().asked_at, &mut down)) => panic!("it has ended"),
-            () = all.notified() => {}
+            () = leader.for_each(|message| receive(message.unwrap().granted, &mut up)) => panic!("it has ended"),
+            () = follower.for_each(|message| receive(message.unwrap().asked_at, &mut down)) => panic!("it has ended"),
+            () = finished.notified() => {}
         }
     }
 
@@ -207,17 +220,17 @@ mod tests {
 
     #[tokio::test]
     async fn link_ends_on_output_end_disconnect_or_garbage() {
-        let (one, other) = duplex(1000);
-        let mut leader = ToFollowers::new(one, stream::iter([asked(7)]));
+        let (near, far) = duplex(1000);
+        let mut leader = ToFollowers::new(near, stream::iter([asked(7)]));
         assert!(leader.next().await.is_none());
         drop(leader);
-        let mut follower = ToLeaders::new(other, stream::pending::<ToLeader>());
+        let mut follower = ToLeaders::new(far, stream::pending::<ToLeader>());
         assert_eq!(follower.next().await.unwrap().unwrap(), asked(7));
         assert!(follower.next().await.is_none());
 
-        let (mut one, other) = duplex(1000);
-        one.write_all(b"HTTP/1.1 404 Not Found\r\n").await.unwrap();
-        let mut follower = ToLeaders::new(other, stream::pending::<ToLeader>());
+        let (mut near, far) = duplex(1000);
+        near.write_all(b"HTTP/1.1 404 Not Found\r\n").await.unwrap();
+        let mut follower = ToLeaders::new(far, stream::pending::<ToLeader>());
         assert!(follower.next().await.unwrap().is_err());
     }
 
@@ -225,12 +238,14 @@ mod tests {
     async fn a_slow_message_is_progress_for_both_sides() {
         use stela_proto::replication::{Run, ToFollower, ToLeader};
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
         let large = ToFollower {
             runs: vec![Run { records: vec![7; 20_000].into(), ..Run::default() }],
             ..ToFollower::default()
         };
         let mut encoded = BytesMut::new();
         frame::put(&large, &mut encoded);
+
         let (near, mut far) = tokio::io::duplex(1 << 16);
         let sender = tokio::spawn(async move {
             for chunk in encoded.chunks(1000) {
@@ -239,6 +254,7 @@ mod tests {
             }
             far.read(&mut [0; 1000]).await.unwrap()
         });
+
         let mut link = Link::<_, _, ToFollower>::new(near, futures::stream::pending::<ToLeader>());
         let mut next = async || {
             tokio::time::timeout(Duration::from_secs(3), futures::StreamExt::next(&mut link)).await

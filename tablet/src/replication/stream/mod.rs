@@ -4,9 +4,15 @@
 //! From format level 3, a stream uses a dedicated connection (a link). Streams to older tablets use gRPC.
 //!
 //! All pending messages in one direction are sent together, so batching across partitions and writes happens
-//! automatically.
+//! automatically. The protobuf messages call a batch of consecutive records a `Run`.
+//!
+//! * **Leader**: [`send`] opens the streams and handles the replies. [`frames`] builds each message from the records
+//!   that [`batches`] chooses.
+//! * **Follower**: [`receive`] validates the records and passes them to the replicas.
+//! * **Both**: [`mod@link`] is the transport, [`fragments`] splits and reassembles large records, and [`silence`]
+//!   measures how long a peer has been silent. All streams of a tablet share one [`Streams`].
 
-pub(crate) mod batches;
+mod batches;
 mod fragments;
 mod frames;
 mod link;
@@ -15,22 +21,19 @@ mod send;
 mod silence;
 mod state;
 
-pub(crate) use self::state::Streams;
-
-pub use receive::{serve, serve_links};
-pub use send::maintain_follower_streams;
-pub(crate) use silence::SilenceTimers;
-
 use std::time::Duration;
 
 use stela_shard::outbox::{FollowerOutbox, LeaderOutbox};
 
+pub(crate) use self::receive::{serve, serve_links};
+pub(crate) use self::send::maintain_follower_streams;
+pub(crate) use self::state::Streams;
 use crate::admission::batch_queue::Batchable;
 
 /// The maximum size of a message between tablets. A batch of records is much smaller.
 pub const MAX_PEER_MESSAGE_BYTES: usize = 64 << 20;
 /// The maximum size of the records in one message. The rest is sent with the next message.
-pub const MAX_FRAME_BYTES: usize = 1 << 20;
+const MAX_FRAME_BYTES: usize = 1 << 20;
 /// A stream that is silent for this long is closed. A healthy stream constantly carries read permit requests and
 /// grants.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -1,4 +1,4 @@
-//! The follower's side of a replication stream. Each run of records is checked by its partition; all runs are then
+//! The follower's side of a replication stream. Each batch of records is checked by its partition; all batches are then
 //! appended with one `pwrite` and acknowledged after the sync (R3, R5).
 
 use std::collections::BTreeSet;
@@ -23,14 +23,13 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Status, Streaming};
 
-use super::STREAM_IDLE_TIMEOUT;
 use super::fragments::Reassembler;
 use super::link::Link;
 use super::silence::SilenceTimer;
+use super::{STREAM_IDLE_TIMEOUT, Streams};
 use crate::admission::batch_queue::BatchQueue;
 use crate::node::Incoming;
 use crate::replica::ReceivedRecord;
-use crate::replication::stream::Streams;
 
 /// Serves a gRPC stream opened by a leader of an older version.
 ///
@@ -41,21 +40,22 @@ pub async fn serve(
     frames: Streaming<pb::ToFollower>,
 ) -> Result<impl Stream<Item = Result<pb::ToLeader, Status>> + Send + 'static, Status> {
     let queue = BatchQueue::<LeaderOutbox>::default();
-    let answers = queue.stream().map(|b| Ok(b.into_message()));
-    let following = FollowerStream::accept(streams, frames, queue).await?;
-    tokio::spawn(following.run());
-    Ok(answers)
+    let replies = queue.stream().map(|outbox| Ok(outbox.into_message()));
+    let stream = FollowerStream::accept(streams, frames, queue).await?;
+    tokio::spawn(stream.run());
+    Ok(replies)
 }
 
 /// Serves the links that leaders open.
 pub async fn serve_links(streams: Arc<Streams>, mut links: mpsc::UnboundedReceiver<listen::Link>) {
     while let Some(link) = links.recv().await {
-        let (streams, guard) = (streams.clone(), streams.node.config.guard.clone());
+        let streams = streams.clone();
+        let guard = streams.node.config.guard.clone();
         let follow = async move |wire| {
             let queue = BatchQueue::<LeaderOutbox>::default();
-            let answers = queue.stream().map(LeaderOutbox::into_message);
-            match FollowerStream::accept(streams, Link::new(wire, answers), queue).await {
-                Ok(following) => following.run().await,
+            let replies = queue.stream().map(LeaderOutbox::into_message);
+            match FollowerStream::accept(streams, Link::new(wire, replies), queue).await {
+                Ok(stream) => stream.run().await,
                 Err(error) => {
                     static MESSAGES: RateLimit = RateLimit::new();
                     if let Some(suppressed) = MESSAGES.allow() {
@@ -70,8 +70,9 @@ pub async fn serve_links(streams: Arc<Streams>, mut links: mpsc::UnboundedReceiv
 
 /// A stream from a leader.
 struct FollowerStream<Frames> {
-    open: ConnectionGuard,
+    connection: ConnectionGuard,
     frames: Frames,
+    /// The message with the handshake, whose other content has not been handled yet.
     first: pb::ToFollower,
     silence: Arc<SilenceTimer>,
 }
@@ -88,7 +89,10 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
         let first = first.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
         let open =
             first.open.as_ref().ok_or_else(|| Status::invalid_argument("missing handshake"))?;
-        let (tablet, cluster) = (node.tablet(), &node.config.cluster);
+
+        // The stream must be meant for this incarnation (R3). The tablet's ID is 0 until it has registered.
+        let tablet = node.tablet();
+        let cluster = &node.config.cluster;
         if open.cluster != *cluster {
             return Err(Status::failed_precondition(format!("this is cluster {cluster}")));
         }
@@ -98,11 +102,14 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
         {
             return Err(Status::failed_precondition("meant for another tablet or incarnation"));
         }
-        let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
+
+        // The handshake is answered before any shard can queue a reply.
+        let peer = TabletId(open.tablet);
+        let incarnation = Incarnation(open.incarnation);
         node.cluster.lifecycle.on_leader_connected();
         let conn = streams.next_conn_id();
-        queue.fill(|b| {
-            b.open = Some(pb::Open {
+        queue.fill(|outbox| {
+            outbox.open = Some(pb::Open {
                 cluster: cluster.clone(),
                 tablet: tablet.0,
                 incarnation: node.cluster.incarnation.0,
@@ -110,34 +117,42 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
                 to_incarnation: incarnation.0,
             });
         });
+
         let incoming = Incoming { peer, incarnation, queue };
-        node.shards().for_each(|mut shard| drop(shard.incoming.insert(conn, incoming.clone())));
+        for mut shard in node.shards() {
+            shard.incoming.insert(conn, incoming.clone());
+        }
         let silence = streams.silence_timers.start(peer, incarnation);
-        Ok(Self { open: ConnectionGuard { streams, conn, peer }, frames, first, silence })
+        Ok(Self { connection: ConnectionGuard { streams, conn, peer }, frames, first, silence })
     }
 
     /// Handles the leader's messages until the stream ends.
     async fn run(mut self) {
-        let ConnectionGuard { streams, conn, peer } = &self.open;
+        let ConnectionGuard { streams, conn, peer } = &self.connection;
         let node = &streams.node;
-        let (mut logged_corrupt, mut next) = (BTreeSet::new(), self.first);
+        let mut logged_corrupt = BTreeSet::new();
+        let mut next = self.first;
         let mut fragments = Reassembler::default();
         let mut idle_timer = interval(node.config.keep_alive);
         idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop = std::pin::pin!(node.stop.cancelled());
+
         loop {
             if let Err(e) = node.raise_level(Level::of_message(next.level)) {
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
+
+            // Waiting here delays the acknowledgements, which passes the backpressure on to the leader.
             streams.admission.backpressure.wait(&node.stop).await;
-            let handled = fragments
+            let outcome = fragments
                 .receive(&mut next)
                 .and_then(|()| handle_frame(streams, *conn, *peer, next, &mut logged_corrupt));
-            if let Err(e) = handled {
+            if let Err(e) = outcome {
                 tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
                 return;
             }
+
             // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
             self.silence.reset();
             next = loop {
@@ -179,39 +194,41 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// The reason why a run of records is rejected.
+/// The reason why a batch of records is rejected.
 #[derive(Debug, thiserror::Error)]
-enum InvalidRun {
-    /// The run was corrupted in transit or in the leader's log. Only its partition is affected (R5).
+enum InvalidBatch {
+    /// The batch was corrupted in transit or in the leader's log. Only its partition is affected (R5).
     #[error(transparent)]
     Corrupt(log::Malformed),
-    /// No correct leader would send this run, so the whole stream is untrustworthy.
+    /// No correct leader would send this batch, so the whole stream is untrustworthy.
     #[error(transparent)]
     Foreign(log::Malformed),
 }
 
-/// Parses and checks the records of a run (R25).
-fn parse_run(run: &pb::Run) -> Result<Vec<ReceivedRecord>, InvalidRun> {
-    let mut received = Vec::new();
-    for record in log::parse(&run.records) {
-        let record = record.map_err(InvalidRun::Corrupt)?;
-        if record.kind != Kind::Entry || record.partition != key(run.tid, run.pid) {
-            return Err(InvalidRun::Foreign(log::Malformed(
+/// Parses and checks the records of a batch (R25).
+fn parse_batch(batch: &pb::Run) -> Result<Vec<ReceivedRecord>, InvalidBatch> {
+    let mut records = Vec::new();
+    for record in log::parse(&batch.records) {
+        let record = record.map_err(InvalidBatch::Corrupt)?;
+        if record.kind != Kind::Entry || record.partition != key(batch.tid, batch.pid) {
+            return Err(InvalidBatch::Foreign(log::Malformed(
                 "a record of another kind or partition",
             )));
         }
+
         let entry = Entry::parse(record.body)
-            .map_err(|_| InvalidRun::Corrupt(log::Malformed("malformed entry: its body")))?;
-        received.push(ReceivedRecord {
-            raw: run.records.slice_ref(record.raw),
+            .map_err(|_| InvalidBatch::Corrupt(log::Malformed("malformed entry: its body")))?;
+        records.push(ReceivedRecord {
+            raw: batch.records.slice_ref(record.raw),
             offset: record.offset,
             epoch: record.epoch,
             request: RequestId { session: entry.session(), seq: entry.seq() },
         });
     }
-    Ok(received)
+    Ok(records)
 }
 
+/// Passes the content of a leader's message to the replicas, and answers its request for a read permit.
 fn handle_frame(
     streams: &Streams,
     conn: Conn,
@@ -220,52 +237,70 @@ fn handle_frame(
     logged_corrupt: &mut BTreeSet<PartitionKey>,
 ) -> Result<(), log::Malformed> {
     let node = &streams.node;
-    let mut runs: Vec<(&pb::Run, Vec<ReceivedRecord>)> = Vec::new();
-    for run in &frame.runs {
-        let key = key(run.tid, run.pid);
-        match parse_run(run) {
-            Ok(received) => {
+    let batches = parse_batches(streams, peer, &frame, logged_corrupt)?;
+    let batches = batches.into_iter().map(|(batch, records)| {
+        let entries = records.iter().map(|record| (record.offset, record.epoch)).collect();
+        (wire::records(batch, entries), records)
+    });
+
+    // Each shard handles its messages in protocol order, in one critical section.
+    let without_records = |message| (message, Vec::new());
+    let messages = wire::before_records(&frame)
+        .map(without_records)
+        .chain(batches)
+        .chain(wire::after_records(&frame).map(without_records))
+        .map(|(message, records)| (message.key, (message, records)));
+    for (shard_index, messages) in node.by_shard(messages).into_iter().enumerate() {
+        if !messages.is_empty() {
+            let messages = messages.into_iter().map(|(_, message)| message);
+            node.with_shard_at(shard_index, |context| {
+                handle_leader_messages(context, conn, messages)
+            });
+        }
+    }
+
+    // Grant the read permit only after the cores have handled the message, and record it in every shard before
+    // sending it. Every `Left` message is then either sent no later than this grant, or accounts for it (R11).
+    if frame.asked_at != 0 {
+        let now = Millis::now();
+        for mut shard in node.shards() {
+            shard.grants.grant(peer, now);
+        }
+        if let Some(incoming) = node.shard_at(0).incoming.get(&conn) {
+            incoming.queue.fill(|outbox| outbox.granted = frame.asked_at);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the intact batches of a message with their records, and notes which tables clients are writing to.
+fn parse_batches<'a>(
+    streams: &Streams,
+    peer: TabletId,
+    frame: &'a pb::ToFollower,
+    logged_corrupt: &mut BTreeSet<PartitionKey>,
+) -> Result<Vec<(&'a pb::Run, Vec<ReceivedRecord>)>, log::Malformed> {
+    let mut batches = Vec::new();
+    for batch in &frame.runs {
+        let key = key(batch.tid, batch.pid);
+        match parse_batch(batch) {
+            Ok(records) => {
                 // Entries that a leader generates itself have no session, and no client waits for them.
-                if received.iter().any(|record| record.request.session != 0) {
+                if records.iter().any(|record| record.request.session != 0) {
                     streams.admission.write_activity.lock().record(key.tid, Instant::now());
                 }
-                runs.push((run, received));
+                batches.push((batch, records));
             }
-            // Drop the run and continue with the others (R5). It will be resent, so log it only once per stream.
-            Err(InvalidRun::Corrupt(e)) => {
+            // Drop the batch and continue with the others (R5). It will be resent, so log it only once per stream.
+            Err(InvalidBatch::Corrupt(e)) => {
                 if logged_corrupt.insert(key) {
                     tracing::error!(%key, %peer, error = %e, "rejected corrupt records from a leader");
                 }
             }
-            Err(InvalidRun::Foreign(e)) => return Err(e),
+            Err(InvalidBatch::Foreign(e)) => return Err(e),
         }
     }
-    let runs = runs.into_iter().map(|(run, records)| {
-        let entries = records.iter().map(|r| (r.offset, r.epoch)).collect();
-        (wire::records(run, entries), records)
-    });
-    let plain = |heard| (heard, Vec::new());
-    let heard = wire::before_records(&frame)
-        .map(plain)
-        .chain(runs)
-        .chain(wire::after_records(&frame).map(plain))
-        .map(|(heard, records)| (heard.key, (heard, records)));
-    for (at, heard) in node.by_shard(heard).into_iter().enumerate() {
-        if !heard.is_empty() {
-            let heard = heard.into_iter().map(|(_, heard)| heard);
-            node.with_shard_at(at, |context| handle_leader_messages(context, conn, heard));
-        }
-    }
-    if frame.asked_at != 0 {
-        // Grant the read permit only after the cores have handled the message, and record it in every shard before
-        // sending it. Every `Left` message is then either sent no later than this grant, or accounts for it (R11).
-        let now = Millis::now();
-        node.shards().for_each(|mut shard| shard.grants.grant(peer, now));
-        if let Some(incoming) = node.shard_at(0).incoming.get(&conn) {
-            incoming.queue.fill(|b| b.granted = frame.asked_at);
-        }
-    }
-    Ok(())
+    Ok(batches)
 }
 
 #[cfg(test)]
@@ -292,27 +327,32 @@ mod tests {
             let appended = log.append(&[new]).unwrap();
             log.read(appended.positions[0]).unwrap().raw().to_vec()
         };
-        let run = |pid, records: Vec<u8>| pb::Run {
+        let batch = |pid, records: Vec<u8>| pb::Run {
             tid: 7,
             pid,
             records: records.into(),
             ..Default::default()
         };
+
         let body = stela_engine::entry::Writer::put(0, 0, 0).finish();
         let good = raw(Kind::Entry, &body);
-        assert_eq!(parse_run(&run(1, good.clone())).unwrap().len(), 1);
-        assert!(matches!(parse_run(&run(2, good.clone())), Err(InvalidRun::Foreign(_))));
+        assert_eq!(parse_batch(&batch(1, good.clone())).unwrap().len(), 1);
+        assert!(matches!(parse_batch(&batch(2, good.clone())), Err(InvalidBatch::Foreign(_))));
         assert!(matches!(
-            parse_run(&run(1, raw(Kind::Truncate, b""))),
-            Err(InvalidRun::Foreign(_))
+            parse_batch(&batch(1, raw(Kind::Truncate, b""))),
+            Err(InvalidBatch::Foreign(_))
         ));
-        let mut rotten = good.clone();
-        *rotten.last_mut().unwrap() ^= 1;
-        assert!(matches!(parse_run(&run(1, rotten)), Err(InvalidRun::Corrupt(_))));
+
+        let mut corrupt = good.clone();
+        *corrupt.last_mut().unwrap() ^= 1;
+        assert!(matches!(parse_batch(&batch(1, corrupt)), Err(InvalidBatch::Corrupt(_))));
         assert!(matches!(
-            parse_run(&run(1, good[..good.len() - 1].to_vec())),
-            Err(InvalidRun::Corrupt(_))
+            parse_batch(&batch(1, good[..good.len() - 1].to_vec())),
+            Err(InvalidBatch::Corrupt(_))
         ));
-        assert!(matches!(parse_run(&run(1, raw(Kind::Entry, b"?"))), Err(InvalidRun::Corrupt(_))));
+        assert!(matches!(
+            parse_batch(&batch(1, raw(Kind::Entry, b"?"))),
+            Err(InvalidBatch::Corrupt(_))
+        ));
     }
 }

@@ -22,11 +22,11 @@ use tonic::transport::Endpoint;
 
 use super::frames::FrameStream;
 use super::link::Link;
-use super::{MAX_PEER_MESSAGE_BYTES, STREAM_IDLE_TIMEOUT};
+use super::silence::SilenceTimers;
+use super::{MAX_PEER_MESSAGE_BYTES, STREAM_IDLE_TIMEOUT, Streams};
 use crate::admission::batch_queue::BatchQueue;
 use crate::node::transfer::CopyThrottle;
 use crate::node::{Address, Node, Outgoing};
-use crate::replication::stream::{SilenceTimers, Streams};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for opening a link to a nearby tablet, including mutual authentication.
@@ -34,8 +34,8 @@ const LINK_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long a commit offset may wait to be piggybacked on records.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(5);
-/// The stream to an offline follower is closed after this much silence, which removes the follower from its in-sync sets
-/// (R18b). An offline follower that still responds has only lost the nameservers, and stays.
+/// The stream to an offline follower is closed after this much silence, which removes the follower from its in-sync
+/// sets (R18b). An offline follower that still responds has only lost the nameservers, and stays.
 const OFFLINE_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The first format level at which tablets replicate over links.
 const LINK_LEVEL: Level = Level(3);
@@ -45,13 +45,14 @@ pub async fn maintain_follower_streams(streams: Arc<Streams>) {
     let node = &streams.node;
     let mut tasks: BTreeMap<TabletId, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
-        let wanted = followers_wanted(node);
-        tasks.retain(|_, t| !t.is_finished());
-        for peer in wanted {
+        let followers = followers_wanted(node);
+        tasks.retain(|_, task| !task.is_finished());
+        for peer in followers {
             tasks
                 .entry(peer)
                 .or_insert_with(|| tokio::spawn(maintain_follower_stream(streams.clone(), peer)));
         }
+
         tokio::select! {
             () = node.stop.cancelled() => break,
             () = node.signals.peers.notified() => {}
@@ -59,31 +60,37 @@ pub async fn maintain_follower_streams(streams: Arc<Streams>) {
             () = tokio::time::sleep(Duration::from_millis(500)) => {}
         }
     }
+
     for task in tasks.into_values() {
         task.abort();
     }
 }
 
-/// The other tablets with replicas of partitions that this one leads.
+/// Returns the other tablets with replicas of partitions that this one leads.
 fn followers_wanted(node: &Node) -> BTreeSet<TabletId> {
-    let mut wanted = BTreeSet::new();
-    node.shards().for_each(|shard| wanted.extend(shard.followers_wanted()));
-    wanted.remove(&node.tablet());
-    wanted
+    let mut followers = BTreeSet::new();
+    for shard in node.shards() {
+        followers.extend(shard.followers_wanted());
+    }
+    followers.remove(&node.tablet());
+    followers
 }
 
+/// Keeps reconnecting to a tablet for as long as it follows a partition that this one leads.
 async fn maintain_follower_stream(streams: Arc<Streams>, peer: TabletId) {
     let node = &streams.node;
     loop {
         if !followers_wanted(node).contains(&peer) {
             return;
         }
+
         let address = node.cluster.addresses.read().get(&peer).cloned();
         if let Some(address) = address
             && let Err(e) = run_stream(&streams, peer, &address).await
         {
             tracing::debug!(%peer, endpoint = %address.endpoint, error = %e, "stream to a follower ended");
         }
+
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(RECONNECT_DELAY) => {}
@@ -131,20 +138,22 @@ async fn run_stream(
             }
         };
         tokio::select! {
-            ended = replicate(streams, peer, address, None) => return ended,
+            outcome = replicate(streams, peer, address, None) => return outcome,
             wire = link_after_raise => wire,
         }
     };
+
     replicate(streams, peer, address, Some(wire)).await
 }
 
+/// Connects to a follower, with more time for the handshake if the follower is distant.
 async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wire, Status> {
     let security = Security::process_default();
     let on_connected = |round_trip: Duration| record_distance(node, peer, round_trip);
     let mut opening = Box::pin(security.open_timed_link(&address.endpoint, &on_connected));
     let timed_out =
         match secure::timeout(&address.endpoint, LINK_HANDSHAKE_TIMEOUT, &mut opening).await {
-            Ok(opened) => return Ok(opened?),
+            Ok(wire) => return Ok(wire?),
             Err(error) => error,
         };
 
@@ -169,9 +178,10 @@ async fn replicate(
     let conn = streams.next_conn_id();
     let queues: Vec<BatchQueue<FollowerOutbox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
+
     // Messages that belong to no partition use the first shard's queue.
-    queues[0].fill(|b| {
-        b.open = Some(pb::Open {
+    queues[0].fill(|outbox| {
+        outbox.open = Some(pb::Open {
             cluster: node.config.cluster.clone(),
             tablet: node.tablet().0,
             incarnation: node.cluster.incarnation.0,
@@ -179,6 +189,7 @@ async fn replicate(
             to_incarnation: address.incarnation.0,
         });
     });
+
     let frames = FrameStream::new(node, conn, &queues, node.transfers.throttle(peer));
     let stream = LeaderStream {
         node,
@@ -191,13 +202,15 @@ async fn replicate(
     match link {
         Some(wire) => stream.run(Link::new(wire, frames)).await,
         None => {
-            stream.run(client(&address.endpoint).await?.stream(frames).await?.into_inner()).await
+            let mut client = connect_grpc(&address.endpoint).await?;
+            let replies = client.stream(frames).await?.into_inner();
+            stream.run(replies).await
         }
     }
 }
 
 /// Connects a gRPC client to a follower of an older version.
-async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, Status> {
+async fn connect_grpc(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|e| Status::invalid_argument(e.to_string()))?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -207,6 +220,7 @@ async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, St
         .http2_keep_alive_interval(STREAM_IDLE_TIMEOUT / 2)
         .keep_alive_timeout(STREAM_IDLE_TIMEOUT / 2)
         .keep_alive_while_idle(true);
+
     let channel = secure::connect(&endpoint).await;
     let channel = channel.map_err(|e| Status::unavailable(e.to_string()))?;
     Ok(ReplicationClient::new(channel)
@@ -228,32 +242,15 @@ impl LeaderStream<'_> {
     /// Registers the stream and handles the follower's replies until it ends.
     async fn run(
         &self,
-        mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
+        mut replies: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
     ) -> Result<(), Status> {
         let Self { node, conn, .. } = *self;
-        let started_at = Instant::now();
-        let first = timeout(STREAM_IDLE_TIMEOUT, answers.next()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
-        let first = first.ok_or_else(|| {
-            Status::unavailable("the follower closed the stream before the handshake")
-        })??;
-        let open = first.open.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
-        if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
-            return Err(Status::failed_precondition("a different tablet or incarnation answered"));
-        }
-
-        // Unlike the TCP handshake, this exchange also covers the path beyond a proxy.
-        record_distance(node, self.peer, started_at.elapsed());
+        self.await_handshake(&mut replies).await?;
 
         let throttle = node.transfers.throttle(self.peer);
         throttle.attach(conn, self.queues[0].clone());
-        let _open = ConnectionGuard { node, conn, throttle: &throttle };
-        for (at, queue) in self.queues.iter().enumerate() {
-            let (queue, ships) = (queue.clone(), BTreeMap::new());
-            let (peer, incarnation) = (self.peer, self.address.incarnation);
-            let outgoing = Outgoing { peer, incarnation, queue, ships };
-            node.with_shard_at(at, |context| connected(context, conn, outgoing));
-        }
+        let _connection = ConnectionGuard { node, conn, throttle: &throttle };
+        self.register();
 
         let mut keep_alive = tokio::time::interval(node.config.keep_alive);
         keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -262,6 +259,7 @@ impl LeaderStream<'_> {
         let mut commits_wait = false;
         let mut piggyback_timer = std::pin::pin!(sleep(COMMIT_PIGGYBACK_DELAY));
         let mut stop = std::pin::pin!(node.stop.cancelled());
+
         loop {
             tokio::select! {
                 // A follower that replies continuously must not starve the read permit requests.
@@ -271,39 +269,85 @@ impl LeaderStream<'_> {
                     if self.has_timed_out(silence.advance(node.config.keep_alive)) {
                         return Err(Status::deadline_exceeded("the follower stopped responding"));
                     }
-                    self.queues[0].fill(|b| b.asked_at = Millis::now().0);
+                    self.queues[0].fill(|outbox| outbox.asked_at = Millis::now().0);
                 }
                 () = &mut piggyback_timer, if commits_wait => {
                     commits_wait = false;
                     self.set_defer_commits(false);
                 }
-                answer = answers.next() => {
-                    let Some(answer) = answer.transpose()? else { return Ok(()) };
+                reply = replies.next() => {
+                    let Some(reply) = reply.transpose()? else { return Ok(()) };
                     silence.reset();
-                    if !commits_wait && !answer.acks.is_empty() {
+
+                    // An acknowledgement may advance the commit offset, which then briefly waits for records.
+                    if !commits_wait && !reply.acks.is_empty() {
                         commits_wait = true;
                         piggyback_timer.as_mut().reset(Instant::now() + COMMIT_PIGGYBACK_DELAY);
                         self.set_defer_commits(true);
                     }
-                    if answer.granted != 0 {
-                        throttle.on_granted(Millis(answer.granted));
+
+                    if reply.granted != 0 {
+                        throttle.on_granted(Millis(reply.granted));
                     }
-                    handle_follower_message(node, conn, answer)?;
+                    handle_follower_message(node, conn, reply)?;
                 }
             }
         }
     }
 
+    /// Waits for the follower's first message, and checks that it comes from the expected incarnation.
+    async fn await_handshake(
+        &self,
+        replies: &mut (impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin),
+    ) -> Result<(), Status> {
+        let started_at = Instant::now();
+        let first = timeout(STREAM_IDLE_TIMEOUT, replies.next()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
+        let first = first.ok_or_else(|| {
+            Status::unavailable("the follower closed the stream before the handshake")
+        })??;
+
+        let open = first.open.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
+        if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
+            return Err(Status::failed_precondition("a different tablet or incarnation answered"));
+        }
+
+        // Unlike the TCP handshake, this exchange also covers the path beyond a proxy.
+        record_distance(self.node, self.peer, started_at.elapsed());
+        Ok(())
+    }
+
+    /// Gives each shard its queue to the follower.
+    fn register(&self) {
+        for (shard_index, queue) in self.queues.iter().enumerate() {
+            let outgoing = Outgoing {
+                peer: self.peer,
+                incarnation: self.address.incarnation,
+                queue: queue.clone(),
+                ships: BTreeMap::new(),
+            };
+            self.node.with_shard_at(shard_index, |context| connected(context, self.conn, outgoing));
+        }
+    }
+
     fn has_timed_out(&self, silence: Duration) -> bool {
-        let is_offline =
-            || self.node.cluster.addresses.read().get(&self.peer).is_some_and(|a| a.is_offline);
+        let is_offline = || {
+            self.node
+                .cluster
+                .addresses
+                .read()
+                .get(&self.peer)
+                .is_some_and(|address| address.is_offline)
+        };
         silence > STREAM_IDLE_TIMEOUT || (silence > OFFLINE_SILENCE_TIMEOUT && is_offline())
     }
 
     /// Sets whether commit offsets wait for records. An acknowledgement advances the commit offset, and under load more
     /// records follow immediately, so the offset can be sent with them.
     fn set_defer_commits(&self, wait: bool) {
-        self.queues.iter().for_each(|queue| queue.fill(|b| b.commits_wait = wait));
+        for queue in self.queues {
+            queue.fill(|outbox| outbox.commits_wait = wait);
+        }
     }
 }
 
@@ -314,13 +358,16 @@ fn handle_follower_message(node: &Node, conn: Conn, message: pb::ToLeader) -> Re
         node.with_each_shard(|context| context.shard.permits.note_receiving(conn, Millis::now()));
         return Ok(());
     }
+
     let inputs = wire::from_follower(&message);
     let inputs = inputs.ok_or_else(|| Status::invalid_argument("malformed history"))?;
-    for (at, inputs) in node.by_shard(inputs.into_iter()).into_iter().enumerate() {
+
+    // A read permit applies to every shard, including those for which the message has nothing else.
+    for (shard_index, inputs) in node.by_shard(inputs.into_iter()).into_iter().enumerate() {
         if inputs.is_empty() && message.granted == 0 {
             continue;
         }
-        node.with_shard_at(at, |context| {
+        node.with_shard_at(shard_index, |context| {
             handle_follower_messages(context, conn, inputs, message.granted);
             if message.granted != 0 {
                 context.shard.permitted.notify_waiters();

@@ -53,9 +53,10 @@ impl SilenceTimers {
     pub(crate) fn report(&self) -> Vec<pb::PeerSilence> {
         let mut shortest = BTreeMap::new();
         for timer in self.0.lock().iter().filter_map(Weak::upgrade) {
-            let known = shortest.entry(timer.peer).or_insert(u32::MAX);
-            *known = timer.silence_ms.load(Ordering::Relaxed).min(*known);
+            let shortest_ms = shortest.entry(timer.peer).or_insert(u32::MAX);
+            *shortest_ms = timer.silence_ms.load(Ordering::Relaxed).min(*shortest_ms);
         }
+
         let entries = shortest.into_iter().map(|((peer, incarnation), silence_ms)| {
             pb::PeerSilence { tablet: peer.0, incarnation: incarnation.0, silence_ms }
         });
@@ -74,12 +75,15 @@ mod tests {
         let timers = SilenceTimers::default();
         let silences = || timers.report().iter().map(|peer| peer.silence_ms).collect::<Vec<_>>();
         let [incoming, outgoing] = [(); 2].map(|()| timers.start(TabletId(2), Incarnation(7)));
+
         incoming.advance(TICK);
         assert_eq!(incoming.advance(TICK), 2 * TICK);
         outgoing.advance(TICK);
         assert_eq!(silences(), [100]);
+
         outgoing.reset();
         assert_eq!(silences(), [0]);
+
         drop(outgoing);
         assert_eq!(silences(), [200]);
         drop(incoming);

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use stela_replica::message::Conn;
 
+use super::silence::SilenceTimers;
 use crate::admission::Admission;
 use crate::node::Node;
-use crate::replication::stream::SilenceTimers;
 
 /// The replication streams to and from other tablets.
 pub(crate) struct Streams {
