@@ -22,11 +22,11 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::wire::{self, Malformed};
 
+use super::Standby;
 use super::reset::{self, Goal};
 use super::source::ttl_hash;
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
-use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// The delay after a failed request.
@@ -35,7 +35,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum number of entries that one critical section appends.
-const ENTRIES_PER_SECTION: usize = 256;
+const ENTRIES_PER_LOCK: usize = 256;
 
 /// A validated entry of the primary.
 struct RemoteEntry {
@@ -63,7 +63,8 @@ pub(super) fn with_leader<T>(
 pub(super) fn record_problem(node: &Node, key: PartitionKey, problem: String) {
     with_leader(node, key, |leader, _| {
         let state = &mut leader.replica.remote.fetch;
-        (state.problem, state.next_request_at) = (Some(problem), Millis::now().plus(RETRY_DELAY));
+        state.problem = Some(problem);
+        state.next_request_at = Millis::now().plus(RETRY_DELAY);
     });
 }
 
@@ -95,8 +96,11 @@ async fn try_accept(
     if let Offer::Error(status) = offer {
         return wire::outcome(Some(status)).map(|()| false);
     }
+
+    // The entries are validated before the shard is locked.
     let source = history(data.history.as_ref())?;
     let entries = parse(&data, &source)?;
+
     let next = with_leader(node, key, |leader, _| {
         // The cluster may have been promoted since the request.
         if leader.view.role.mode() != Mode::Standby {
@@ -116,11 +120,11 @@ async fn try_accept(
         Some(Next::Wait) | None => return Ok(false),
     }
 
-    for batch in entries.chunks(ENTRIES_PER_SECTION) {
-        if with_leader(node, key, |leader, work| append(leader, work, &source, batch))
-            .transpose()?
-            != Some(true)
-        {
+    // The lock is released between batches, so that a large reply does not delay the shard's other work.
+    for batch in entries.chunks(ENTRIES_PER_LOCK) {
+        let is_appended =
+            with_leader(node, key, |leader, work| append(leader, work, &source, batch));
+        if is_appended.transpose()? != Some(true) {
             return Ok(false);
         }
         tokio::task::yield_now().await;
@@ -206,9 +210,12 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
             | Content::Expiry(_)
             | Content::ExpiryRules(_) => None,
         };
-        let listed = source.markers().binary_search_by_key(&record.offset, |(at, _)| *at);
-        let matches_history = marker.map(|entry| (entry.offset, entry.marker))
-            == listed.ok().map(|at| source.markers()[at]);
+
+        // An entry must be a marker exactly if the history lists one at its offset, and both must be equal.
+        let marker_index =
+            source.markers().binary_search_by_key(&record.offset, |(offset, _)| *offset);
+        let expected_marker = marker_index.ok().map(|index| source.markers()[index]);
+        let matches_history = marker.map(|entry| (entry.offset, entry.marker)) == expected_marker;
         if record.kind != Kind::Entry
             || record.offset > source.last()
             || !matches_history
@@ -216,6 +223,7 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
         {
             return Err(invalid(&format_args!("entry {} does not match the reply", record.offset)));
         }
+
         let request = RequestId { session: entry.session(), seq: entry.seq() };
         Ok(RemoteEntry {
             offset: record.offset,
@@ -249,20 +257,25 @@ fn check_capacity(
 
 /// Records the watermark and the size of a reply with `count` entries, and schedules the next request.
 fn record_reply(leader: &mut Leader<'_>, data: &pb::PartitionData, source: &History, count: usize) {
-    let (committed, now) = (leader.committed(), Millis::now());
+    let committed = leader.committed();
+    let now = Millis::now();
     let state = &mut leader.replica.remote.fetch;
-    (state.problem, state.source_last) = (None, source.last());
+    state.problem = None;
+    state.source_last = source.last();
     state.sends_all_markers = matches!(data.offer, Some(Offer::NeedsAllMarkers(_)));
+
     let is_valid = data.watermark_time != 0 && state.is_diverged != Some(true);
-    if let Some(watermark) = Watermark::new(source, data.watermark_time).filter(|_| is_valid) {
-        state
-            .completeness
-            .receive(Watermark { filled_version: data.filled_version, ..watermark }, &committed);
+    if is_valid && let Some(watermark) = Watermark::new(source, data.watermark_time) {
+        let watermark = Watermark { filled_version: data.filled_version, ..watermark };
+        state.completeness.receive(watermark, &committed);
     }
+
     if let Some(average) = data.records.len().checked_div(count) {
-        (state.entry_bytes, state.last_entries_at) =
-            (u32::try_from(average).unwrap_or(u32::MAX), now);
+        state.entry_bytes = u32::try_from(average).unwrap_or(u32::MAX);
+        state.last_entries_at = now;
     }
+
+    // An idle partition is polled less often.
     let expects_nothing = committed.last() == source.last() || state.is_diverged == Some(true);
     if now.since(state.last_entries_at) >= IDLE_AFTER && expects_nothing {
         state.next_request_at = now.plus(IDLE_POLL_INTERVAL);
@@ -280,10 +293,11 @@ fn append(
     if is_resetting || leader.view.on_entries(&leader.log(), Offset(0), source) != Action::Append {
         return Ok(false);
     }
+
     leader.replica.remote.fetch.is_saved = false;
     for entry in entries {
         if entry.offset != leader.replica.core.last().next()
-            || entry.marker.is_some_and(|m| m.stream != leader.stream)
+            || entry.marker.is_some_and(|marker| marker.stream != leader.stream)
         {
             return Ok(false);
         }

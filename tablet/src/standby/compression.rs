@@ -20,6 +20,8 @@ pub(super) fn decompress<M: Message + Default>(compressed: &[u8]) -> Result<M, S
     let invalid = |error: &dyn std::fmt::Display| {
         Status::data_loss(format!("the primary's reply is invalid: {error}"))
     };
+
+    // Reading one byte beyond the limit detects an oversized message without decompressing all of it.
     let mut encoded = Vec::new();
     let decoder = zstd::Decoder::with_buffer(compressed).map_err(|error| invalid(&error))?;
     decoder
@@ -29,6 +31,7 @@ pub(super) fn decompress<M: Message + Default>(compressed: &[u8]) -> Result<M, S
     if encoded.len() > MAX_MESSAGE_BYTES {
         return Err(invalid(&"it is too large"));
     }
+
     M::decode(Bytes::from(encoded)).map_err(|error| invalid(&error))
 }
 

@@ -20,11 +20,11 @@ use stela_types::ids::PartitionKey;
 use stela_types::wire::{self, Malformed};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::Standby;
 use super::append::{self, RETRY_DELAY, with_leader};
 use super::compression::{MAX_MESSAGE_BYTES, decompress};
 use crate::admission::Admission;
 use crate::node::Node;
-use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// The minimum time between two requests while the standby keeps up. Batching saves CPU time on both sides.
@@ -41,29 +41,32 @@ pub(super) fn connect(node: &Node, endpoint: &str) -> Result<SourceClient<Channe
 /// Fetches from the tablet at `endpoint` until the task is aborted.
 pub(super) async fn run(standby: Arc<Standby>, admission: Arc<Admission>, endpoint: String) {
     let node = &standby.node;
-    let (mut client, mut last_error) = (connect(node, &endpoint), None);
+    let mut client = connect(node, &endpoint);
+    let mut last_error = None;
     loop {
         admission.backpressure.wait(&node.stop).await;
         let next_poll = Instant::now() + POLL_INTERVAL;
         let (keys, partitions): (Vec<_>, Vec<_>) =
-            due_requests(node, &endpoint).into_iter().unzip();
+            pending_requests(node, &endpoint).into_iter().unzip();
         if keys.is_empty() {
             sleep_until(next_poll).await;
             continue;
         }
+
         let request =
             pb::FetchRequest { caller: node.cluster.sites.caller(node.level()), partitions };
-        let fetched = match &mut client {
+        let outcome = match &mut client {
             Ok(client) => fetch(client, request)
                 .await
                 .map_err(|status| node.config.guard.remote_error(&endpoint, &status)),
             Err(error) => Err(error.clone()),
         };
-        match fetched {
-            Ok(fetched) => {
+
+        match outcome {
+            Ok(reply) => {
                 last_error = None;
                 let mut is_behind = false;
-                for (key, data) in keys.into_iter().zip(fetched.partitions) {
+                for (key, data) in keys.into_iter().zip(reply.partitions) {
                     is_behind |= append::accept(&standby, key, &endpoint, data).await;
                 }
                 if !is_behind {
@@ -71,8 +74,11 @@ pub(super) async fn run(standby: Arc<Standby>, admission: Arc<Admission>, endpoi
                 }
             }
             Err(error) => {
-                keys.into_iter()
-                    .for_each(|key| append::record_problem(node, key, error.to_string()));
+                for key in keys {
+                    append::record_problem(node, key, error.to_string());
+                }
+
+                // An error that persists is logged only once.
                 if last_error.replace(error.clone()).as_ref() != Some(&error) {
                     tracing::warn!(%error, "cannot fetch from the primary; will retry");
                 }
@@ -82,6 +88,7 @@ pub(super) async fn run(standby: Arc<Standby>, admission: Arc<Admission>, endpoi
     }
 }
 
+/// Sends a request, and decompresses the reply on a blocking thread.
 async fn fetch(
     client: &mut SourceClient<Channel>,
     request: pb::FetchRequest,
@@ -110,22 +117,25 @@ pub(super) async fn fetch_history(
 
     let unreachable = |error: RemoteError| Refusal::new(Code::RpcFailed, error.to_string());
     let mut client = connect(node, endpoint).map_err(unreachable)?;
-    let fetched = fetch(&mut client, request).await;
-    let fetched =
-        fetched.map_err(|status| unreachable(node.config.guard.remote_error(endpoint, &status)))?;
+    let reply = fetch(&mut client, request).await;
+    let reply =
+        reply.map_err(|status| unreachable(node.config.guard.remote_error(endpoint, &status)))?;
 
-    let data = fetched.partitions.first().ok_or(Malformed("partitions"))?;
+    let data = reply.partitions.first().ok_or(Malformed("partitions"))?;
     if let Some(Offer::Error(status)) = &data.offer {
         wire::outcome(Some(status))?;
     }
     Ok(history(data.history.as_ref())?)
 }
 
-/// Returns the requests for the partitions that the tablet at `endpoint` leads. Their order is random, because the first
-/// ones may use up the reply.
-fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::PartitionFetch)> {
+/// Returns the requests for the partitions that the tablet at `endpoint` leads. Their order is random, because the
+/// first ones may use up the reply.
+fn pending_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::PartitionFetch)> {
     let Some(role) = node.cluster.sites.standby_role() else { return Vec::new() };
-    let (sources, now, mut requests) = (node.cluster.sites.sources(), Millis::now(), Vec::new());
+    let sources = node.cluster.sites.sources();
+    let now = Millis::now();
+
+    let mut requests = Vec::new();
     for mut shard in node.shards() {
         for (key, replica) in &mut shard.partitions {
             let Some(leader) = Leader::new(node, replica, *key, role) else { continue };
@@ -137,6 +147,8 @@ fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::Partition
             {
                 continue;
             }
+
+            // Only the last marker is sent, unless the primary has asked for all of them.
             let log = leader.log();
             let has_all_markers = state.fetch.sends_all_markers || log.markers().len() <= 1;
             let history = if has_all_markers { log } else { log.since(log.last()) };
@@ -151,6 +163,7 @@ fn due_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::Partition
             requests.push((*key, request));
         }
     }
+
     requests.shuffle(&mut rand::rng());
     requests
 }

@@ -1,13 +1,14 @@
 //! The tablet's part in replication between clusters. `docs/internals/cluster-replication.md` states the rules, and
 //! [`stela_standby`] makes the decisions.
 //!
-//! * `sites` is what the tablet knows of its own cluster's role and of the primary's leaders.
-//! * `leader` tracks the markers in a leader's log, and admits its writes.
-//! * On the primary, `source` sends entries and snapshots, and `retention` keeps the log that standbys need.
-//! * On a standby, `fetch` requests entries and `append` stores them. `reset` rewinds a partition or replaces it with the
-//!   primary's snapshot. `progress` reports to the nameserver.
-//! * `repair` replaces a primary's partition with a standby's.
-//! * `verify` compares the rows of both sides. `compression` encodes their messages.
+//! * On the primary, [`source`] sends entries and snapshots.
+//! * On a standby, [`fetch`] requests entries and [`append`] stores them. [`reset`] rewinds a partition or replaces it
+//!   with the primary's snapshot. [`progress`] reports to the nameserver.
+//! * [`repair`] replaces a primary's partition with a standby's.
+//! * [`mod@verify`] compares the rows of both sides. [`compression`] encodes their messages.
+//!
+//! These tasks share a [`Standby`]. Writes need the cluster's role and the markers in a leader's log too, so those are
+//! in [`sites`](crate::node::sites) and [`replicated_leader`](crate::write::replicated_leader).
 
 mod append;
 mod compression;
@@ -21,23 +22,21 @@ mod source;
 mod state;
 mod verify;
 
-pub(crate) use self::state::Standby;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::admission::Admission;
-use crate::node::Node;
-use crate::replica::LocalReplica;
-
 pub(crate) use self::reset::on_view;
 pub(crate) use self::source::source_service;
+pub(crate) use self::state::Standby;
 #[cfg(test)]
 pub(crate) use self::verify::checksums;
 pub(crate) use self::verify::verify;
+use crate::admission::Admission;
+use crate::node::Node;
+use crate::replica::LocalReplica;
 
 /// The interval at which a standby's tablet collects the progress of its partitions.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,8 +52,11 @@ pub(crate) async fn run(standby: Arc<Standby>, admission: Arc<Admission>) {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
+
         node.cluster.sites.sample_log(node.time.now(), node.log.start(), node.log.end());
         release_after_demotion(node);
+
+        // Fetchers are stopped and started as the primary's leaders move between tablets.
         let sources = node.cluster.sites.sources();
         fetchers.retain(|endpoint, fetcher| {
             let is_needed = sources.endpoints.contains(endpoint);
@@ -69,6 +71,7 @@ pub(crate) async fn run(standby: Arc<Standby>, admission: Arc<Admission>) {
                 || tasks.spawn(fetch::run(standby.clone(), admission.clone(), endpoint.clone()));
             fetchers.entry(endpoint.clone()).or_insert_with(start);
         }
+
         reporter.report(&standby);
     }
 }

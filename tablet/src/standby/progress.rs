@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use stela_proto::heartbeat as pb;
 
-use super::repair;
 use super::reset::{self, Goal};
+use super::{Standby, repair};
 use crate::replica::remote_state::Reset;
-use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// Collects the reports, and triggers a heartbeat when the nameserver is waiting for one of them.
@@ -20,22 +19,34 @@ pub(super) struct Reporter {
 impl Reporter {
     pub(super) fn report(&mut self, standby: &Arc<Standby>) {
         let node = &standby.node;
-        let Some(role) = node.cluster.sites.copying_role() else { return self.awaited = (0, 0) };
+        let Some(role) = node.cluster.sites.copying_role() else {
+            self.awaited = (0, 0);
+            return;
+        };
+
         let sources = node.cluster.sites.sources();
         let mut partitions = Vec::new();
         let mut goals = Vec::new();
         for mut shard in node.shards() {
-            let leaders =
-                shard.partitions.iter_mut().filter_map(|(key, p)| Leader::new(node, p, *key, role));
+            let leaders = shard
+                .partitions
+                .iter_mut()
+                .filter_map(|(key, replica)| Leader::new(node, replica, *key, role));
             for leader in leaders.filter(Leader::is_copying) {
                 let must_save = sources.abandoned.contains(&leader.stream)
                     && !leader.replica.remote.fetch.is_saved;
                 let goal = repair::pending_goal(node, &leader).or(must_save.then_some(Goal::Save));
-                goals.extend(goal.map(|goal| (leader.key, goal)));
+                if let Some(goal) = goal {
+                    goals.push((leader.key, goal));
+                }
                 partitions.push(report(&leader));
             }
         }
-        goals.into_iter().for_each(|(key, goal)| reset::start(standby, key, goal));
+
+        // Starting a reset locks the shard, so it cannot happen in the loop above.
+        for (key, goal) in goals {
+            reset::start(standby, key, goal);
+        }
 
         let count = |is_awaited: fn(&&pb::StandbyReport) -> bool| {
             partitions.iter().filter(is_awaited).count()
@@ -50,10 +61,13 @@ impl Reporter {
 }
 
 fn report(leader: &Leader<'_>) -> pb::StandbyReport {
-    let (committed, generation) = (leader.committed(), leader.view.role.generation());
-    let (state, reset) = (&leader.replica.remote.fetch, leader.replica.remote.reset);
+    let committed = leader.committed();
+    let generation = leader.view.role.generation();
+    let state = &leader.replica.remote.fetch;
+    let reset = leader.replica.remote.reset;
     let watermark = state.completeness.latest(generation, &committed);
     let missing_entries = state.source_last.0.saturating_sub(committed.last().0);
+
     pb::StandbyReport {
         tid: leader.key.tid.0,
         pid: leader.key.pid.0,

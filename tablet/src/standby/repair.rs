@@ -1,4 +1,5 @@
-//! Decides whether a primary's leader copies its partition from a standby (X17). `reset` then makes the copy.
+//! Decides whether a primary's leader copies its partition from a standby (X17). [`reset`](super::reset) then makes
+//! the copy.
 
 use stela_standby::history::History;
 use stela_standby::leader::Comparison;
@@ -17,10 +18,8 @@ pub(super) fn pending_goal(node: &Node, leader: &Leader<'_>) -> Option<Goal> {
     if leader.view.role.mode() == Mode::Standby || leader.repair.is_none() {
         return None;
     }
-    node.cluster
-        .sites
-        .source_of(leader.stream, leader.key.pid)
-        .map(|endpoint| Goal::Repair { endpoint })
+    let endpoint = node.cluster.sites.source_of(leader.stream, leader.key.pid)?;
+    Some(Goal::Repair { endpoint })
 }
 
 /// Returns the history of the standby's leader at `endpoint`, or finishes the repair if there is nothing to copy.
@@ -33,6 +32,7 @@ pub(super) async fn history_to_copy(
     let source = source.map_err(|refusal| RebuildError::Transient(refusal.text))?;
 
     let is_needed = with_leader(node, key, |leader, _| {
+        // The repair may have been canceled during the request.
         pending_goal(node, leader)?;
         leader.replica.remote.fetch.problem = None;
         let is_needed = leader.view.compare(&leader.log(), &source) != Comparison::Stale;
@@ -41,5 +41,6 @@ pub(super) async fn history_to_copy(
         }
         Some(is_needed)
     });
-    Ok(is_needed.flatten().ok_or(RebuildError::Unwanted)?.then_some(source))
+    let is_needed = is_needed.flatten().ok_or(RebuildError::Unwanted)?;
+    Ok(is_needed.then_some(source))
 }

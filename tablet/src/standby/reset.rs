@@ -33,7 +33,7 @@ use tokio::time::{sleep, timeout};
 use super::append::{record_problem, with_leader};
 use super::compression::decompress;
 use super::fetch::connect;
-use super::repair;
+use super::{Standby, repair};
 use crate::background::Maintenance;
 use crate::background::lost_found::PeerLog;
 use crate::background::snapshot::SnapshotError;
@@ -43,7 +43,6 @@ use crate::replica::remote_state::Reset;
 use crate::replication::rebuild::{
     self, Chunks, FileRequest, RebuildError, Sender, Source, blocking,
 };
-use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
@@ -81,9 +80,14 @@ pub(super) fn start(standby: &Arc<Standby>, key: PartitionKey, goal: Goal) {
     let node = &standby.node;
     let begin = |leader: &mut Leader<'_>, _: &mut _| {
         let reset = &mut leader.replica.remote.reset;
-        reset.is_none().then(|| *reset = Some(Reset::Preparing)).map(|()| leader.stream)
+        if reset.is_some() {
+            return None;
+        }
+        *reset = Some(Reset::Preparing);
+        Some(leader.stream)
     };
     let Some(stream) = with_leader(node, key, begin).flatten() else { return };
+
     let standby = standby.clone();
     tokio::spawn(async move {
         let node = &standby.node;
@@ -91,22 +95,31 @@ pub(super) fn start(standby: &Arc<Standby>, key: PartitionKey, goal: Goal) {
             () = node.stop.cancelled() => return,
             outcome = run(&standby, key, stream, goal) => outcome,
         };
-        if set_stage(node, key, Some(Reset::Canceled)) == Some(Reset::Granted) {
-            // A replica that is being reloaded resumes when it has loaded.
-            let mut shard = node.shard(key);
-            let loaded = shard.partitions.get_mut(&key).filter(|p| p.loading().is_none());
-            loaded.into_iter().for_each(|p| p.health.end_suspension());
-        }
-        match outcome {
-            Ok(()) | Err(RebuildError::Unwanted) => {}
-            Err(error) => {
-                tracing::warn!(%key, %error, "cannot align the partition with the other cluster's; will retry");
-                record_problem(node, key, error.to_string());
-                sleep(FAILURE_DELAY).await;
-            }
-        }
-        set_stage(node, key, None);
+        finish(node, key, outcome).await;
     });
+}
+
+/// Resumes the replica after a reset, and allows the next one.
+async fn finish(node: &Node, key: PartitionKey, outcome: Result<(), RebuildError>) {
+    // A replica that is being reloaded resumes when it has loaded.
+    let last_stage = set_stage(node, key, Some(Reset::Canceled));
+    if last_stage == Some(Reset::Granted)
+        && let Some(replica) = node.shard(key).partitions.get_mut(&key)
+        && replica.loading().is_none()
+    {
+        replica.health.end_suspension();
+    }
+
+    // The stage stays set during the delay, which keeps another reset from starting.
+    match outcome {
+        Ok(()) | Err(RebuildError::Unwanted) => {}
+        Err(error) => {
+            tracing::warn!(%key, %error, "cannot align the partition with the other cluster's; will retry");
+            record_problem(node, key, error.to_string());
+            sleep(FAILURE_DELAY).await;
+        }
+    }
+    set_stage(node, key, None);
 }
 
 /// Replaces the stage of a partition's reset, and returns the previous one.
@@ -121,18 +134,25 @@ pub(crate) fn on_view(context: &mut ShardContext<'_>, view: &View) {
     if view.epoch <= epoch {
         return;
     }
-    let me = context.node.tablet();
-    let is_granted = (view.epoch, view.last_unclean) == (epoch.next().next(), view.epoch)
-        && (view.leader, view.leader_incarnation, view.surrendered) == (me, context.node.cluster.incarnation, Some(me))
-        // After a failover, the leader may have accepted writes.
-        && (replica.core.epoch(), replica.core.last()) == (epoch, last)
-        && !replica.health.is_suspended();
+
+    // A grant skips one epoch, counts as an unclean election, and returns the leadership to this incarnation.
+    let tablet = context.node.tablet();
+    let is_reset_epoch = view.epoch == epoch.next().next() && view.last_unclean == view.epoch;
+    let is_reelected = view.leader == tablet
+        && view.leader_incarnation == context.node.cluster.incarnation
+        && view.surrendered == Some(tablet);
+    // After a failover, the leader may have accepted writes.
+    let is_log_unchanged = replica.core.epoch() == epoch && replica.core.last() == last;
+    let is_granted =
+        is_reset_epoch && is_reelected && is_log_unchanged && !replica.health.is_suspended();
+
     replica.remote.reset = Some(if is_granted { Reset::Granted } else { Reset::Canceled });
     if is_granted {
         suspend(context, view.key, Duration::MAX);
     }
 }
 
+/// Carries out a reset.
 async fn run(
     standby: &Arc<Standby>,
     key: PartitionKey,
@@ -162,19 +182,15 @@ async fn run(
                 .map_err(failed)
         }
         Goal::Copy { endpoint, reaching, source } => {
-            copy_partition(standby, RemoteLeader { node, key, stream, endpoint, reaching }, &source)
-                .await
+            let sender = RemoteLeader { node, key, stream, endpoint, reaching };
+            copy_partition(standby, sender, &source).await
         }
         Goal::Repair { endpoint } => {
             let Some(source) = repair::history_to_copy(node, key, &endpoint).await? else {
                 return Ok(());
             };
-            copy_partition(
-                standby,
-                RemoteLeader { node, key, stream, endpoint, reaching: source.last() },
-                &source,
-            )
-            .await
+            let sender = RemoteLeader { node, key, stream, endpoint, reaching: source.last() };
+            copy_partition(standby, sender, &source).await
         }
     }
 }
@@ -186,11 +202,13 @@ async fn copy_partition(
     source: &History,
 ) -> Result<(), RebuildError> {
     let RemoteLeader { node, key, .. } = sender;
-    let copied = replace(standby, sender, source).await;
-    if with_leader(node, key, |_, _| ()).is_none() && node.transfers.progress(key).is_none() {
+    let outcome = replace(standby, sender, source).await;
+
+    let is_still_leader = with_leader(node, key, |_, _| ()).is_some();
+    if !is_still_leader && node.transfers.progress(key).is_none() {
         rebuild::remove_incoming_files(node, key)?;
     }
-    copied
+    outcome
 }
 
 /// Requests the new epoch, if `decide` still removes entries or installs a snapshot, and waits until it has started.
@@ -203,17 +221,22 @@ async fn request_epoch(
         let (Action::Rewind(common) | Action::Install(common)) = decide(leader) else {
             return None;
         };
-        let (epoch, replica) = (leader.view.epoch, &mut *leader.replica);
+
+        let epoch = leader.view.epoch;
+        let replica = &mut *leader.replica;
         replica.remote.reset = Some(Reset::Requested(epoch, replica.core.last()));
-        let (epochs, created_index) =
-            (replica.entries.epochs.clone(), replica.store.table().created_index);
+        let epochs = replica.entries.epochs.clone();
+        let created_index = replica.store.table().created_index;
         let repair = leader.repair.as_ref().map(|order| order.id);
         Some(Grant { common, unused_epoch: epoch.next(), epochs, created_index, repair })
     };
     let grant = with_leader(node, key, request).flatten().ok_or(RebuildError::Unwanted)?;
-    let decided = async {
+
+    // The next progress report carries the request, and `on_view` records the nameserver's decision.
+    let decision = async {
         loop {
-            let stage = node.shard(key).partitions.get(&key).and_then(|p| p.remote.reset);
+            let stage =
+                node.shard(key).partitions.get(&key).and_then(|replica| replica.remote.reset);
             match stage {
                 Some(Reset::Requested(..)) => sleep(GRANT_POLL_INTERVAL).await,
                 Some(Reset::Granted) => return Ok(grant),
@@ -223,7 +246,7 @@ async fn request_epoch(
     };
     let timed_out =
         |_| RebuildError::Transient("the nameserver has not started a new epoch".into());
-    timeout(GRANT_TIMEOUT, decided).await.map_err(timed_out)?
+    timeout(GRANT_TIMEOUT, decision).await.map_err(timed_out)?
 }
 
 /// Saves and truncates the entries after `common`. The caller holds the snapshot lock.
@@ -233,11 +256,13 @@ fn rewind(
     common: Offset,
 ) -> Result<(), SnapshotError> {
     let node = &maintenance.node;
-    let can_truncate =
-        |p: &LocalReplica| p.store.base() <= common && !p.snapshots.forbids_truncation(common);
+    let can_truncate = |replica: &LocalReplica| {
+        replica.store.base() <= common && !replica.snapshots.forbids_truncation(common)
+    };
     if !node.shard(key).partitions.get(&key).is_some_and(can_truncate) {
         return Err(SnapshotError::Aborted("a snapshot has been made of the entries to remove"));
     }
+
     let last = maintenance.save_divergent_data(key, &PeerLog { common, ..PeerLog::default() })?;
     node.with_shard(key, |context| {
         // The next core continues the write numbers of the suspended one.
@@ -245,6 +270,7 @@ fn rewind(
         let write = unsynced.map_or(Write(0), |unsynced| unsynced.write);
         context.work.write(key, Record::Truncate { to: common, write });
         flush(context);
+
         if context.shard.last(key) != Some(common) {
             return Err(SnapshotError::Aborted("the log has rejected the truncation"));
         }
@@ -262,24 +288,29 @@ async fn replace(
     let RemoteLeader { node, key, stream, reaching, .. } = sender;
     let _permit = standby.incoming_copies.acquire().await;
     let transfer = Source { node, key, created: stream.0, sender };
+
+    // The snapshot may be older or newer than the offer, but both histories must agree where they overlap.
     let offered = source.clone();
     let check = move |header: &Header| {
         let history = header.markers.history(stream, header.offset);
+        let overlap_end = history.last().min(offered.last());
         let is_offered = header.offset >= reaching
-            && history.common_offset(&offered) == history.last().min(offered.last())
-            && history.last_marker() == offered.marker_at(history.last().min(offered.last()));
+            && history.common_offset(&offered) == overlap_end
+            && history.last_marker() == offered.marker_at(overlap_end);
         if is_offered && header.key.pid == key.pid && header.corruption.is_none() {
             return Ok(());
         }
         Err(io::Error::other("the primary's snapshot is not the one that it has offered"))
     };
+
     let (path, header) = transfer.fetch_snapshot(check).await?;
-    let installed = install(&standby.maintenance, key, &path, header, source).await;
+    let outcome = install(&standby.maintenance, key, &path, header, source).await;
     // The runs stay after a failure, and the next snapshot probably shares most of them.
     fs::remove(node.files.disk(), &path)?;
-    installed
+    outcome
 }
 
+/// Requests the new epoch, and replaces the partition with the fetched snapshot at `path`.
 async fn install(
     maintenance: &Arc<Maintenance>,
     key: PartitionKey,
@@ -289,23 +320,30 @@ async fn install(
 ) -> Result<(), RebuildError> {
     let node = &maintenance.node;
     let offset = header.offset;
-    let decide = |leader: &Leader<'_>| match header.index_count()
-        <= leader.replica.store.table().indexes.len()
-    {
-        true => leader.view.on_snapshot(&leader.log(), offset, source),
-        false => Action::Ignore,
+
+    let decide = |leader: &Leader<'_>| {
+        // The replica must know every index of the snapshot (X12).
+        if header.index_count() > leader.replica.store.table().indexes.len() {
+            return Action::Ignore;
+        }
+        leader.view.on_snapshot(&leader.log(), offset, source)
     };
     let grant = request_epoch(node, key, decide).await?;
-    let (common, owner, fetched) = (grant.common, node.clone(), path.to_owned());
-    let repair = grant.repair;
-    let local = blocking(move || localize(&owner, key, &fetched, grant)).await?;
-    let is_granted = |p: &LocalReplica| p.remote.reset == Some(Reset::Granted);
-    let installed =
-        maintenance.install_snapshot(key, local.clone(), Some(common), is_granted).await;
-    if fs::exists(&local) {
-        fs::remove(node.files.disk(), &local)?;
+    let Grant { common, repair, .. } = grant;
+
+    let local_path = {
+        let node = node.clone();
+        let fetched_path = path.to_owned();
+        blocking(move || localize(&node, key, &fetched_path, grant)).await?
+    };
+
+    let is_granted = |replica: &LocalReplica| replica.remote.reset == Some(Reset::Granted);
+    let outcome =
+        maintenance.install_snapshot(key, local_path.clone(), Some(common), is_granted).await;
+    if fs::exists(&local_path) {
+        fs::remove(node.files.disk(), &local_path)?;
     }
-    installed.map_err(|refusal| RebuildError::Refused(refusal.text))?;
+    outcome.map_err(|refusal| RebuildError::Refused(refusal.text))?;
 
     if let Some(id) = repair
         && let Some(replica) = node.shard(key).partitions.get_mut(&key)
@@ -318,16 +356,24 @@ async fn install(
 
 /// Copies a snapshot file with this cluster's IDs and epochs in its header, and returns the copy's path. The entries
 /// after the common offset get the unused epoch, so that followers keep exactly the entries that the primary has.
-fn localize(node: &Node, key: PartitionKey, fetched: &Path, grant: Grant) -> io::Result<PathBuf> {
+fn localize(
+    node: &Node,
+    key: PartitionKey,
+    fetched_path: &Path,
+    grant: Grant,
+) -> io::Result<PathBuf> {
     let Grant { common, unused_epoch, mut epochs, created_index, .. } = grant;
-    let (disk, id) = (node.files.disk(), rand::random());
-    let (file, path) =
-        (SnapshotFile::open(disk, fetched)?, crate::backup::download_path(node, key, id));
+    let disk = node.files.disk();
+    let id = rand::random();
+    let file = SnapshotFile::open(disk, fetched_path)?;
+    let path = crate::backup::download_path(node, key, id);
+
     let offset = file.header().offset;
     epochs.truncate(common);
     if offset > common {
         epochs.push(unused_epoch, common.next());
     }
+
     let header = |old: Header| Header {
         id,
         key,
@@ -339,14 +385,9 @@ fn localize(node: &Node, key: PartitionKey, fetched: &Path, grant: Grant) -> io:
         uncleans: 0,
         ..old
     };
-    let copied = copy(
-        disk,
-        &path,
-        file.body_end(),
-        &mut file.map().get(0..file.bytes() as usize).unwrap_or_default(),
-        header,
-    );
-    copied.inspect_err(|_| _ = disk.remove_file(&path)).map(|()| path)
+    let mut contents = file.map().get(0..file.bytes() as usize).unwrap_or_default();
+    let outcome = copy(disk, &path, file.body_end(), &mut contents, header);
+    outcome.inspect_err(|_| _ = disk.remove_file(&path)).map(|()| path)
 }
 
 /// The leader of a partition in the other cluster, from which a snapshot is fetched.
@@ -362,10 +403,16 @@ impl Sender for RemoteLeader<'_> {
     async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
         let Self { node, key, stream, ref endpoint, reaching } = *self;
         let FileRequest { snapshot_id, run_id, offset } = file;
-        let (caller, stream, pid, reaching) =
-            (node.cluster.sites.caller(node.level()), stream.0, key.pid.0, reaching.0);
-        let request =
-            pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id };
+        let request = pb::CopyRequest {
+            caller: node.cluster.sites.caller(node.level()),
+            stream: stream.0,
+            pid: key.pid.0,
+            reaching: reaching.0,
+            snapshot_id,
+            offset,
+            run_id,
+        };
+
         let mut client =
             connect(node, endpoint).map_err(|error| RebuildError::Refused(error.to_string()))?;
         let chunks = client.copy(request).await?.into_inner();
@@ -373,9 +420,8 @@ impl Sender for RemoteLeader<'_> {
     }
 
     fn is_wanted(&self) -> bool {
-        let is_source = self.node.cluster.sites.source_of(self.stream, self.key.pid).as_ref()
-            == Some(&self.endpoint);
-        is_source
+        let source = self.node.cluster.sites.source_of(self.stream, self.key.pid);
+        source.as_ref() == Some(&self.endpoint)
             && with_leader(self.node, self.key, |leader, _| leader.stream) == Some(self.stream)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::stream;
 use stela_common::clock::Millis;
-use stela_common::log::{self, Log, Position, RecordRef};
+use stela_common::log::{self, Log, Position};
 use stela_engine::recovery::offset_index::{OffsetIndex, read_entries};
 use stela_proto::standby as pb;
 use stela_proto::standby::partition_data::Offer as OfferMessage;
@@ -24,10 +24,10 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::compression::{MAX_MESSAGE_BYTES, compress};
-use super::verify;
+use super::{Standby, verify};
 use crate::node::{Node, Shard, ShardContext};
+use crate::replica::LocalReplica;
 use crate::replication::rebuild::{FileRequest, OutgoingFile};
-use crate::standby::Standby;
 use crate::write::replicated_leader::Leader;
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
@@ -59,27 +59,31 @@ impl SourceService {
         &self,
         caller: Option<&pb::Caller>,
     ) -> Result<(Role, BTreeMap<u64, TableId>), Status> {
-        if !caller.is_some_and(|caller| self.0.node.cluster.sites.is_member(caller)) {
+        let node = &self.0.node;
+        if !caller.is_some_and(|caller| node.cluster.sites.is_member(caller)) {
             return Err(Status::failed_precondition(
                 "this tablet's cluster does not have that standby",
             ));
         }
         self.check_level(caller)?;
+
+        // A standby serves only its primary, which fetches from it during a repair (X17).
         let is_from_primary = |role: &Role| {
             caller.is_some_and(|caller| caller.cluster == role.generation().primary.0)
         };
-        let role = self
-            .0
-            .node
+        let role = node
             .cluster
             .sites
             .role()
             .filter(|role| role.mode() != Mode::Standby || is_from_primary(role));
         let role =
             role.ok_or_else(|| Status::unavailable("this tablet's cluster is not the primary"))?;
-        let control = self.0.node.control();
-        let tables =
-            control.tables.values().filter_map(|held| Some((held.table.stream?.0, held.table.tid)));
+
+        let control = node.control();
+        let tables = control
+            .tables
+            .values()
+            .filter_map(|hosted| Some((hosted.table.stream?.0, hosted.table.tid)));
         Ok((role, tables.collect()))
     }
 
@@ -104,13 +108,12 @@ impl SourceService {
     ) -> Result<PartitionKey, Status> {
         let (role, tables) = self.accept(caller)?;
         let key = tables.get(&stream).map(|tid| PartitionKey { tid: *tid, pid: PartitionId(pid) });
+
+        let node = &self.0.node;
         let is_led = |key: &PartitionKey| {
-            self.0
-                .node
-                .shard(*key)
-                .partitions
-                .get_mut(key)
-                .is_some_and(|p| Leader::new(&self.0.node, p, *key, role).is_some())
+            let mut shard = node.shard(*key);
+            let replica = shard.partitions.get_mut(key);
+            replica.is_some_and(|replica| Leader::new(node, replica, *key, role).is_some())
         };
         key.filter(is_led)
             .ok_or_else(|| Status::unavailable("this tablet does not lead the partition"))
@@ -124,7 +127,10 @@ impl Source for SourceService {
         request: Request<pb::FetchRequest>,
     ) -> Result<Response<pb::FetchReply>, Status> {
         let pb::FetchRequest { caller, partitions } = request.into_inner();
-        let ((role, tables), node) = (self.accept(caller.as_ref())?, self.0.node.clone());
+        let (role, tables) = self.accept(caller.as_ref())?;
+
+        // The partitions share one budget, and an error in one of them does not fail the others.
+        let node = self.0.node.clone();
         let collect = move || {
             let mut budget = MAX_REPLY_BYTES;
             let answer = |request: &pb::PartitionFetch| {
@@ -146,6 +152,7 @@ impl Source for SourceService {
         let compressed = tokio::task::spawn_blocking(collect)
             .await
             .map_err(|_| Status::unavailable("the tablet stops"))??;
+
         // The level may have risen while the entries were read.
         self.check_level(caller.as_ref())?;
         self.0.limiter.take(compressed.len()).await;
@@ -158,15 +165,24 @@ impl Source for SourceService {
     ) -> Result<Response<BoxStream<pb::CopyChunk>>, Status> {
         let pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id } =
             request.into_inner();
-        let (key, standby) = (self.accept_partition(caller.as_ref(), stream, pid)?, self.0.clone());
+        let key = self.accept_partition(caller.as_ref(), stream, pid)?;
+        let standby = self.0.clone();
         let permit = standby.outgoing_copies.clone().acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("the tablet stops"))?;
+
         let peer = transfer_id(caller);
-        let wanted = FileRequest { snapshot_id, run_id, offset };
-        let file =
-            OutgoingFile::open(&standby.maintenance, key, peer, wanted, Offset(reaching), permit)
-                .await?;
+        let file_request = FileRequest { snapshot_id, run_id, offset };
+        let file = OutgoingFile::open(
+            &standby.maintenance,
+            key,
+            peer,
+            file_request,
+            Offset(reaching),
+            permit,
+        )
+        .await?;
         self.check_level(caller.as_ref())?;
+
         let chunks = stream::try_unfold((file, standby), async |(mut file, standby)| {
             if file.is_finished() {
                 return Ok(None);
@@ -195,28 +211,47 @@ impl Source for SourceService {
 }
 
 /// The location of committed entries, which are read without the shard lock.
-enum Located {
+enum EntryLocation {
+    /// The positions of entries that are still tracked in memory.
     Recent(Vec<Position>),
-    Indexed(OffsetIndex, Offset, Offset),
+    /// Older entries, which are searched for with the sparse index.
+    Indexed { index: OffsetIndex, from: Offset, to: Offset },
 }
 
-impl Located {
+impl EntryLocation {
+    /// Locates the entries that start at `from`, up to `commit` at most.
+    fn new(replica: &LocalReplica, from: Offset, commit: Offset) -> Self {
+        let entries = &replica.entries;
+        if entries.recent(from).is_some() {
+            let recent = (from.0..=commit.0).map_while(|offset| entries.recent(Offset(offset)));
+            return Self::Recent(recent.map(|entry| entry.at).collect());
+        }
+
+        let (index, limit) = entries.offset_index.slice(from, MAX_SEARCHED_BYTES);
+        let to = limit.map_or(commit, |limit| limit.min(commit));
+        Self::Indexed { index, from, to }
+    }
+
     /// Reads at least one entry, and about `budget` bytes.
     fn read(self, log: &Log, key: PartitionKey, budget: usize) -> Result<Vec<u8>, String> {
         let mut raw = Vec::new();
         match self {
             Self::Recent(positions) => {
-                for at in positions {
-                    raw.extend_from_slice(log.read(at).map_err(|error| error.to_string())?.raw());
+                for position in positions {
+                    raw.extend_from_slice(
+                        log.read(position).map_err(|error| error.to_string())?.raw(),
+                    );
                     if raw.len() >= budget {
                         break;
                     }
                 }
             }
-            Self::Indexed(index, from, to) => {
+            Self::Indexed { index, from, to } => {
                 let records = read_entries(log, &index, key, from, to, budget)
                     .map_err(|error| error.to_string())?;
-                records.iter().map(RecordRef::raw).for_each(|record| raw.extend_from_slice(record));
+                for record in &records {
+                    raw.extend_from_slice(record.raw());
+                }
             }
         }
         Ok(raw)
@@ -232,19 +267,22 @@ fn read_partition(
     request: &pb::PartitionFetch,
     budget: usize,
 ) -> Result<pb::PartitionData, Refusal> {
-    let (mut data, located) = node.with_shard(key, |context| offer(context, role, key, request))?;
+    let (mut data, location) =
+        node.with_shard(key, |context| offer(context, role, key, request))?;
+
     // A standby that needs no old entries has caught up after its copy, if it had one.
     if matches!(
-        (&data.offer, &located),
-        (Some(OfferMessage::EntriesAfter(_)), None | Some(Located::Recent(_)))
+        (&data.offer, &location),
+        (Some(OfferMessage::EntriesAfter(_)), None | Some(EntryLocation::Recent(_)))
     ) {
         node.transfers.on_follower_joined(key, standby);
     }
-    if let Some(located) = located.filter(|_| budget > 0 && !request.history_only) {
+
+    if let Some(location) = location.filter(|_| budget > 0 && !request.history_only) {
         let is_first_copy = data.offer == Some(OfferMessage::EntriesAfter(0));
         let budget =
             if is_first_copy { MAX_PARTITION_BYTES } else { budget.min(MAX_PARTITION_BYTES) };
-        let raw = located.read(&node.log, key, budget);
+        let raw = location.read(&node.log, key, budget);
         data.records = raw.map_err(|error| Refusal::new(Code::NotServing, error))?.into();
         if is_first_copy {
             replace_partial_copy(&mut data);
@@ -287,70 +325,67 @@ fn offer(
     role: Role,
     key: PartitionKey,
     request: &pb::PartitionFetch,
-) -> Result<(pb::PartitionData, Option<Located>), Refusal> {
+) -> Result<(pb::PartitionData, Option<EntryLocation>), Refusal> {
     let ShardContext { node, shard, work } = context;
     let complete_until = complete_until(node, shard, key);
     let replica = shard.partitions.get_mut(&key).ok_or(Code::TableNotFound)?;
     let leader = Leader::new(node, replica, key, role)
         .filter(|leader| leader.stream == StreamId(request.stream));
     let mut leader = leader.ok_or(Code::NotServing)?;
+
+    // A primary that is being repaired first asks its standby for the history alone (X17).
     if role.mode() == Mode::Standby && request.history_only {
         let history = Some((&leader.committed()).into());
         return Ok((pb::PartitionData { history, ..Default::default() }, None));
     }
     leader.append_own_marker(node, work)?;
 
-    let (committed, entries) = (leader.committed(), &leader.replica.entries);
-    let wanted = FetchRequest {
+    let committed = leader.committed();
+    let entries = &leader.replica.entries;
+    let standby = FetchRequest {
         history: history(request.history.as_ref())?,
         rewind_limit: Offset(request.rewind_limit),
     };
     let offer =
-        leader.view.offer(&committed, entries.last_trimmed(), &wanted).ok_or(Code::NotServing)?;
-    let common = committed.common_offset(&wanted.history);
+        leader.view.offer(&committed, entries.last_trimmed(), &standby).ok_or(Code::NotServing)?;
+
+    // An abbreviated history may hide the entries that both logs share, so the standby is asked for all markers.
+    let common = committed.common_offset(&standby.history);
     let (offer, next) = match offer {
         _ if common == Offset(0) && !request.has_all_markers => {
             (OfferMessage::NeedsAllMarkers(true), None)
         }
-        Offer::SnapshotReaching(_) if wanted.history.last() == Offset(0) => {
+        Offer::SnapshotReaching(_) if standby.history.last() == Offset(0) => {
             (OfferMessage::SnapshotReaching(committed.last().0), None)
         }
         Offer::SnapshotReaching(offset) => (OfferMessage::SnapshotReaching(offset.0), None),
         // A standby that has to rewind discards the entries.
         Offer::EntriesAfter(offset) => {
-            let is_wanted = offset == wanted.history.last() && offset < committed.last();
+            let is_wanted = offset == standby.history.last() && offset < committed.last();
             (OfferMessage::EntriesAfter(offset.0), is_wanted.then(|| offset.next()))
         }
     };
-    let located = next.map(|next| match entries.recent(next) {
-        Some(_) => {
-            let recent =
-                (next.0..=committed.last().0).map_while(|offset| entries.recent(Offset(offset)));
-            Located::Recent(recent.map(|entry| entry.at).collect())
-        }
-        None => {
-            let (index, limit) = entries.offset_index.slice(next, MAX_SEARCHED_BYTES);
-            Located::Indexed(
-                index,
-                next,
-                limit.map_or(committed.last(), |limit| limit.min(committed.last())),
-            )
-        }
-    });
-    let table = leader.replica.store.table();
+    let location = next.map(|next| EntryLocation::new(leader.replica, next, committed.last()));
+
+    let watermark = complete_until.and_then(|time_ms| Watermark::new(&committed, time_ms));
     let data = pb::PartitionData {
         offer: Some(offer),
         history: Some((&committed.since(common)).into()),
-        watermark_time: complete_until
-            .and_then(|time_ms| Watermark::new(&committed, time_ms))
-            .map_or(0, |w| w.time_ms),
+        watermark_time: watermark.map_or(0, |watermark| watermark.time_ms),
+        ..describe_table(leader.replica.store.table())
+    };
+    Ok((data, location))
+}
+
+/// Returns the fields of a reply with which a standby checks that its table definition is current (X12).
+fn describe_table(table: &Table) -> pb::PartitionData {
+    pb::PartitionData {
         filled_version: table.filled_version(),
         ttl_hash: Some(ttl_hash(table)),
         columns: u32::try_from(table.columns.len()).unwrap_or(u32::MAX),
         indexes: u32::try_from(table.indexes.len()).unwrap_or(u32::MAX),
         ..Default::default()
-    };
-    Ok((data, located))
+    }
 }
 
 /// Returns a hash of the TTLs. Entries expire rows, so a standby must have accepted a TTL before it stores them (X12).

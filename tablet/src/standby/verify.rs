@@ -1,13 +1,14 @@
 //! Compares the rows of a standby's partition with the primary's, while writes continue.
 //!
 //! Each side builds a separate store from its snapshot and its log up to the standby's commit offset, and reads all of
-//! its rows. Only log entries remove rows, so the result depends neither on clocks nor on flushes and merges. That offset
-//! must include everything that the primary had committed when the comparison started.
+//! its rows. Only log entries remove rows, so the result depends neither on clocks nor on flushes and merges. That
+//! offset must include everything that the primary had committed when the comparison started.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stela_common::guard::RemoteError;
 use stela_engine::read::traverse::PageRequest;
 use stela_engine::recovery::loading::StoreRebuild;
 use stela_engine::store::Store;
@@ -21,12 +22,12 @@ use stela_types::schema::{Table, Ttl};
 use stela_types::wire;
 use tokio::time::Instant;
 
+use super::Standby;
 use super::append::with_leader;
 use super::fetch::{connect, fetch_history};
 use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
-use crate::standby::Standby;
 
 /// A side that has flushed past the common offset cannot go back to it, so the comparison is retried at a later one.
 const MAX_ATTEMPTS: u32 = 20;
@@ -50,6 +51,7 @@ pub(crate) async fn verify(standby: &Arc<Standby>, key: PartitionKey) -> VerifyS
         tokio::time::sleep(RETRY_DELAY).await;
         outcome = compare(standby, key).await;
     }
+
     outcome.unwrap_or_else(|refusal| VerifyStandbyReply {
         status: wire::refused(&refusal),
         ..Default::default()
@@ -83,6 +85,7 @@ async fn catch_up(node: &Node, key: PartitionKey) -> Result<(), Refusal> {
         if shared == primary.last() {
             return Ok(());
         }
+
         if Instant::now() >= deadline {
             let cause = problem.as_deref().unwrap_or("see stela replication status --tables");
             let text = format!(
@@ -95,31 +98,18 @@ async fn catch_up(node: &Node, key: PartitionKey) -> Result<(), Refusal> {
     }
 }
 
+/// Compares the checksums of both sides at this standby's commit offset.
 async fn compare(standby: &Arc<Standby>, key: PartitionKey) -> Result<VerifyStandbyReply, Refusal> {
     let node = &standby.node;
-    let found = with_leader(node, key, |leader, _| {
+    let leader_state = with_leader(node, key, |leader, _| {
         (leader.stream, leader.committed(), leader.replica.store.table().clone())
     });
-    let (stream, history, table) = found.ok_or_else(not_led)?;
-    let endpoint = &source_of(node, stream, key)?;
-    let unreachable =
-        |error: &dyn std::fmt::Display| Refusal::new(Code::RpcFailed, error.to_string());
-    let remote = async {
-        let history = Some((&history).into());
-        let request = pb::ChecksumRequest {
-            caller: node.cluster.sites.caller(node.level()),
-            stream: stream.0,
-            pid: key.pid.0,
-            history,
-        };
-        let reply =
-            connect(node, endpoint).map_err(|error| unreachable(&error))?.checksum(request).await;
-        let reply = reply
-            .map_err(|status| unreachable(&node.config.guard.remote_error(endpoint, &status)))?
-            .into_inner();
-        wire::outcome(reply.status.as_ref()).map(|()| reply.indexes)
-    };
+    let (stream, history, table) = leader_state.ok_or_else(not_led)?;
+
+    let endpoint = source_of(node, stream, key)?;
+    let remote = fetch_checksums(node, &endpoint, stream, key, &history);
     let (own, primary) = tokio::try_join!(checksums(standby, key, &history), remote)?;
+
     // An index that only one side knows is about to be added or deleted on the other.
     let compare_index = |own: &pb::IndexChecksum| {
         let primary = primary.iter().find(|other| other.index == own.index)?;
@@ -135,6 +125,30 @@ async fn compare(standby: &Arc<Standby>, key: PartitionKey) -> Result<VerifyStan
     Ok(VerifyStandbyReply { status: wire::ok(), offset: history.last().0, indexes })
 }
 
+/// Asks the primary's tablet at `endpoint` for its checksums as of the end of `history`.
+async fn fetch_checksums(
+    node: &Node,
+    endpoint: &str,
+    stream: StreamId,
+    key: PartitionKey,
+    history: &History,
+) -> Result<Vec<pb::IndexChecksum>, Refusal> {
+    let request = pb::ChecksumRequest {
+        caller: node.cluster.sites.caller(node.level()),
+        stream: stream.0,
+        pid: key.pid.0,
+        history: Some(history.into()),
+    };
+
+    let unreachable = |error: RemoteError| Refusal::new(Code::RpcFailed, error.to_string());
+    let mut client = connect(node, endpoint).map_err(unreachable)?;
+    let response = client.checksum(request).await;
+    let reply = response
+        .map_err(|status| unreachable(node.config.guard.remote_error(endpoint, &status)))?
+        .into_inner();
+    wire::outcome(reply.status.as_ref()).map(|()| reply.indexes)
+}
+
 /// Returns the checksum of each index as of the end of `history`.
 ///
 /// # Errors
@@ -148,13 +162,17 @@ pub(crate) async fn checksums(
     let (plan, pin) = capture(&standby.maintenance, key, history)?;
     let permit =
         standby.verifications.clone().acquire_owned().await.map_err(|_| Code::NotServing)?;
+
+    // The thread owns the permit and the pin, because it continues if this task is cancelled.
     let node = node.clone();
-    let computed = tokio::task::spawn_blocking(move || {
-        let _held = (permit, pin);
+    let task = tokio::task::spawn_blocking(move || {
+        let _pin = pin;
+        let _permit = permit;
         let loaded = plan.fill(&node.log, key, &|| !node.stop.is_cancelled());
         if let Some(reason) = loaded.corruption {
             return Err(Refusal::new(Code::Quarantined, reason));
         }
+
         let indexes = loaded.store.table().live_indexes();
         indexes
             .map(|(index, _)| {
@@ -162,7 +180,7 @@ pub(crate) async fn checksums(
             })
             .collect()
     });
-    computed.await.map_err(|_| Code::NotServing)?
+    task.await.map_err(|_| Code::NotServing)?
 }
 
 /// Captures the snapshot and the log from which the state at the end of `history` can be built.
@@ -172,44 +190,51 @@ fn capture(
     history: &History,
 ) -> Result<(StoreRebuild, Pin), Refusal> {
     let node = &maintenance.node;
-    let (pin, to) = (maintenance.pin(node.log.start()), history.last());
+    let pin = maintenance.pin(node.log.start());
+    let to = history.last();
     let shard = node.shard(key);
     let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
     let mut table = Table::clone(replica.store.table());
-    let own = replica
-        .store
-        .markers()
-        .history(table.stream.unwrap_or_default(), replica.visible_position().offset);
-    if to == Offset(0) || own.common_offset(history) != to || to < replica.store.base() {
+
+    // The replica must have the same entries up to `to`, and no later ones in its snapshot.
+    let stream = table.stream.unwrap_or_default();
+    let own_history = replica.store.markers().history(stream, replica.visible_position().offset);
+    if to == Offset(0) || own_history.common_offset(history) != to || to < replica.store.base() {
         let text =
             "the standby lags too far for a comparison: repeat it when the standby has caught up";
         return Err(Refusal::new(Code::Behind, text));
     }
+
     // Reads would skip expired rows, and reject an index that is being backfilled.
-    table
-        .indexes
-        .iter_mut()
-        .for_each(|index| (index.ttl, index.added.filling) = (Ttl::default(), false));
-    Ok((
-        StoreRebuild { table: Arc::new(table), to, tail: Vec::new(), ..replica.rebuild_plan() },
-        pin,
-    ))
+    for index in &mut table.indexes {
+        index.ttl = Ttl::default();
+        index.added.filling = false;
+    }
+
+    let plan =
+        StoreRebuild { table: Arc::new(table), to, tail: Vec::new(), ..replica.rebuild_plan() };
+    Ok((plan, pin))
 }
 
 /// Reads an index in its order, which is the same on every replica.
 fn checksum(node: &Node, store: &Store, index: u32) -> Result<pb::IndexChecksum, Refusal> {
     let unreadable =
         |error: &dyn std::fmt::Display| Refusal::new(Code::Quarantined, error.to_string());
-    let (mut sum, mut cursor) =
-        (pb::IndexChecksum { index, rows: 0, checksum: 0 }, Some(Bytes::new()));
-    while let Some(at) = cursor {
+
+    let mut sum = pb::IndexChecksum { index, rows: 0, checksum: 0 };
+    let mut cursor = Some(Bytes::new());
+    while let Some(page_start) = cursor {
         if node.stop.is_cancelled() {
             return Err(Code::NotServing.into());
         }
-        let view =
-            store.view_page(index, PageRequest { cursor: &at, ..PageRequest::default() }, 0)?;
-        let found = view.find(&node.log).map_err(|error| unreadable(&error))?;
-        let page = found.read().map_err(|error| unreadable(&error))?;
+
+        let view = store.view_page(
+            index,
+            PageRequest { cursor: &page_start, ..PageRequest::default() },
+            0,
+        )?;
+        let locations = view.find(&node.log).map_err(|error| unreadable(&error))?;
+        let page = locations.read().map_err(|error| unreadable(&error))?;
         for row in &page.rows {
             let parts = [&row.key[..], &row.ts.to_le_bytes(), &row.value];
             sum.checksum = parts.iter().fold(sum.checksum, |seed, part| murmur64(part, seed));
