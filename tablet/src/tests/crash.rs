@@ -14,7 +14,7 @@ use crate::start::Parts;
 /// The directories of a tablet.
 const DIRS: [&str; 5] = ["", "tables", "log", "lost+found", "snapshots/7_1"];
 
-/// The state of a tablet's disk at one point of a recorded run.
+/// The state of a tablet's disk at one point of a recorded execution.
 struct Disks(Vec<(&'static str, Image)>);
 
 impl Disks {
@@ -75,22 +75,22 @@ async fn a_power_cut_while_a_snapshot_is_made_loses_nothing() {
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let mut config = config(dir.path());
     config.log_keep = 128 << 10;
-    let run = Running::new(open_on(Disk::recording(recorder.clone()), config));
-    run.lead(KEY, 1).await;
+    let running = Running::new(open_on(Disk::recording(recorder.clone()), config));
+    running.lead(KEY, 1).await;
     for n in 0..40 {
-        run.put("k", n, &[n as u8; 4000]).await;
+        running.put("k", n, &[n as u8; 4000]).await;
     }
-    run.maintenance.make_snapshot(KEY).await.unwrap();
-    run.maintenance.compact_log(&mut |_| true).await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    running.maintenance.compact_log(&mut |_| true).await;
     for n in 40..80 {
-        run.put("k", n, &[n as u8; 4000]).await;
+        running.put("k", n, &[n as u8; 4000]).await;
     }
-    let before = observe(&run.node, KEY, &["k"]);
+    let before = observe(&running.node, KEY, &["k"]);
     let from = recorder.len();
-    run.maintenance.make_snapshot(KEY).await.unwrap();
-    let start = run.node.log.start();
-    run.maintenance.compact_log(&mut |_| true).await;
-    assert!(run.node.log.start() > start, "the log is given back");
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    let start = running.node.log.start();
+    running.maintenance.compact_log(&mut |_| true).await;
+    assert!(running.node.log.start() > start, "the log is given back");
     let tried = check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
         assert_eq!(snapshots(dir).len(), 1, "a start removes all others: {at}");
         let after = observe_all(node, &["k"]);
@@ -105,22 +105,23 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     let dir = tempfile::tempdir().unwrap();
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let disk = Disk::recording(recorder.clone());
-    let run = Running::on(disk.clone(), dir.path());
-    diverged_follower(&run, 7).await;
-    run.maintenance.make_snapshot(KEY).await.unwrap();
-    run.lead(KEY, 3).await;
-    run.put("k", 8, b"own 8").await;
-    run.assign(KEY, 4, TabletId(2), schemaless_table());
-    until("it follows", || !run.node.shard(KEY).partitions[&KEY].core.leads()).await;
-    let old = observe(&run.node, KEY, &["k"]);
+    let running = Running::on(disk.clone(), dir.path());
+    diverged_follower(&running, 7).await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    running.lead(KEY, 3).await;
+    running.put("k", 8, b"own 8").await;
+    running.assign(KEY, 4, TabletId(2), schemaless_table());
+    until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
+    let old = observe(&running.node, KEY, &["k"]);
     // In the same directory: each has a disk image of its own.
     let plain_file = dir.path().join("plain");
     let new = leader_snapshot(&plain_file, 20, |_| {}).await;
     let file = dir.path().join("snapshots").join(KEY.to_string()).join("incoming");
     stela_common::fs::replace(&disk, &file, stela_common::fs::read(&plain_file).unwrap()).unwrap();
     let from = recorder.len();
-    run.maintenance.install_snapshot(KEY, file, Some(Offset(3)), |_| true).await.unwrap();
-    let (mut was, mut is) = (0, 0);
+    running.maintenance.install_snapshot(KEY, file, Some(Offset(3)), |_| true).await.unwrap();
+    let mut was = 0;
+    let mut is = 0;
     let counts = std::cell::RefCell::new((&mut was, &mut is));
     check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
         let after = observe_all(node, &["k"]);
@@ -140,8 +141,8 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     assert!(was > 20 && is > 20, "{was} {is}");
 }
 
-/// A recorded run of a busy tablet: its disk operations, and the step at which each row was acknowledged.
-struct BusyRun {
+/// A recorded execution of a busy tablet: its disk operations, and the step at which each row was acknowledged.
+struct BusyTrace {
     dir: tempfile::TempDir,
     ops: Vec<Op>,
     acknowledged: Vec<(usize, &'static str, u64)>,
@@ -149,7 +150,7 @@ struct BusyRun {
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-impl BusyRun {
+impl BusyTrace {
     /// Puts, snapshots of both kinds, deletion of old log segments, replaced files, a clean stop and a start.
     /// Where rows replace each other, some are put again.
     async fn record(seed: u64, skip: Option<Skip>, replace: Replace) -> Self {
@@ -161,37 +162,42 @@ impl BusyRun {
         let mut config = config(dir.path());
         config.log_keep = 128 << 10;
         let start = || Running::new(open_on(Disk::recording(recorder.clone()), config.clone()));
-        let mut run = start();
-        run.lead_table(KEY, 1, table()).await;
+        let mut running = start();
+        running.lead_table(KEY, 1, table()).await;
+
         let mut acknowledged = Vec::new();
         for ts in 1..=150 {
             if ts == 75 {
-                run.stop().await;
-                run = start();
-                run.lead_table(KEY, 2, table()).await;
+                running.stop().await;
+                running = start();
+                running.lead_table(KEY, 2, table()).await;
             }
+
             if replace == Replace::Time && ts % 4 == 0 {
-                let at = random.random_range(0..acknowledged.len());
-                let (_, key, ts): (usize, &str, u64) = acknowledged[at];
-                run.put(key, ts, &vec![2; random.random_range(1..6000)]).await;
+                let index = random.random_range(0..acknowledged.len());
+                let (_, key, ts): (usize, &str, u64) = acknowledged[index];
+                running.put(key, ts, &vec![2; random.random_range(1..6000)]).await;
                 acknowledged.push((recorder.len(), key, ts));
             }
+
             let key = KEYS[random.random_range(0..KEYS.len())];
             let value = vec![1; random.random_range(1..6000)];
-            run.put(key, ts, &value).await;
+            running.put(key, ts, &value).await;
             acknowledged.push((recorder.len(), key, ts));
+
             match random.random_range(0..20) {
-                0 => drop(run.maintenance.make_snapshot(KEY).await.unwrap()),
-                1 => run.maintenance.compact_log(&mut |_| true).await,
+                0 => drop(running.maintenance.make_snapshot(KEY).await.unwrap()),
+                1 => running.maintenance.compact_log(&mut |_| true).await,
                 2 => {
-                    let fences = Fences { decision: ts, ..run.node.files.fences().unwrap() };
-                    run.node.files.set_fences(&fences).unwrap();
+                    let fences = Fences { decision: ts, ..running.node.files.fences().unwrap() };
+                    running.node.files.set_fences(&fences).unwrap();
                 }
                 _ => {}
             }
         }
+
         let ops = recorder.ops();
-        run.kill().await;
+        running.kill().await;
         Self { dir, ops, acknowledged }
     }
 
@@ -260,16 +266,16 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
     let seed = number("STELA_SEED").unwrap_or_else(rand::random);
     let states = usize::try_from(number("STELA_STATES").unwrap_or(300)).unwrap();
     println!("seed {seed}, {states} states");
-    let run = BusyRun::record(seed, None, Replace::Nothing).await;
+    let trace = BusyTrace::record(seed, None, Replace::Nothing).await;
     let mut random = StdRng::seed_from_u64(seed);
-    let lost = run.lost(states, &mut random);
-    println!("{} steps, {} of {states} states lost something", run.ops.len(), lost.len());
+    let lost = trace.lost(states, &mut random);
+    println!("{} steps, {} of {states} states lost something", trace.ops.len(), lost.len());
     assert!(lost.is_empty(), "{:#?}", &lost[..lost.len().min(5)]);
 
     // The test must detect a tablet that skips a sync.
     for skip in [Skip::Commit, Skip::Replace] {
-        let run = BusyRun::record(seed, Some(skip), Replace::Nothing).await;
-        assert!(!run.lost(states, &mut random).is_empty(), "{skip:?} is not noticed");
+        let trace = BusyTrace::record(seed, Some(skip), Replace::Nothing).await;
+        assert!(!trace.lost(states, &mut random).is_empty(), "{skip:?} is not noticed");
     }
 }
 
@@ -277,7 +283,7 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
 async fn a_power_cut_neither_loses_nor_doubles_a_row_that_was_replaced() {
     let seed = rand::random();
     println!("seed {seed}");
-    let run = BusyRun::record(seed, None, Replace::Time).await;
-    let lost = run.lost(300, &mut StdRng::seed_from_u64(seed));
+    let trace = BusyTrace::record(seed, None, Replace::Time).await;
+    let lost = trace.lost(300, &mut StdRng::seed_from_u64(seed));
     assert!(lost.is_empty(), "{:#?}", &lost[..lost.len().min(5)]);
 }

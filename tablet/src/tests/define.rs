@@ -5,10 +5,10 @@ use super::*;
 #[tokio::test]
 async fn new_definition_is_applied_and_persisted_only_for_the_same_creation() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
+    let running = Running::on(Disk::real(), dir.path());
     let other = PartitionKey { pid: PartitionId(2), ..KEY };
-    run.lead(KEY, 1).await;
-    run.lead(other, 1).await;
+    running.lead(KEY, 1).await;
+    running.lead(other, 1).await;
     let mut table = schemaless_table();
     table.options.min_insync = 2;
     let define = |table: &Table| {
@@ -16,18 +16,20 @@ async fn new_definition_is_applied_and_persisted_only_for_the_same_creation() {
             tables: vec![Arc::new(table.clone())],
             ..NameserverUpdate::default()
         };
-        assignments::apply(&run.applier, told).unwrap();
-        let least = |key| run.node.shard(key).partitions[&key].store.table().options.min_insync;
+        assignments::apply(&running.applier, told).unwrap();
+        let least = |key| running.node.shard(key).partitions[&key].store.table().options.min_insync;
         let known = [KEY, other].map(least);
-        (known, run.node.files.tables().unwrap()[&KEY.tid].table.options.min_insync)
+        (known, running.node.files.tables().unwrap()[&KEY.tid].table.options.min_insync)
     };
     assert_eq!(define(&table), ([2, 2], 2));
-    assert_eq!(run.node.control().tables[&KEY.tid].pids.len(), 2);
+    assert_eq!(running.node.control().tables[&KEY.tid].pids.len(), 2);
     // The catalog was lost and has reused the table ID (H26).
-    (table.created_index, table.options.min_insync) = (table.created_index + 1, 3);
+    table.created_index += 1;
+    table.options.min_insync = 3;
     assert_eq!(define(&table), ([2, 2], 2));
     // This tablet has nothing of the new table.
-    (table.tid, table.options.min_insync) = (TableId(99), 4);
+    table.tid = TableId(99);
+    table.options.min_insync = 4;
     assert_eq!(define(&table), ([2, 2], 2));
-    assert!(!run.node.control().tables.contains_key(&TableId(99)));
+    assert!(!running.node.control().tables.contains_key(&TableId(99)));
 }

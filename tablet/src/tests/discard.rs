@@ -17,37 +17,37 @@ fn saved(dir: &Path) -> Vec<String> {
 #[tokio::test]
 async fn replica_with_unsaved_entries_is_not_deleted() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    run.lead(KEY, 1).await;
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
     for n in 1..=3 {
-        run.put("k", n, b"v").await;
+        running.put("k", n, b"v").await;
     }
-    let before = observe(&run.node, KEY, &["k"]);
+    let before = observe(&running.node, KEY, &["k"]);
     let delete = |upto| {
-        run.node.with_shard(KEY, |context| {
+        running.node.with_shard(KEY, |context| {
             crate::node::discard_replica(context, KEY, DeletionProof::PreservedUpTo(Offset(upto)))
         });
     };
     assert!(catch_unwind(AssertUnwindSafe(|| delete(2))).is_err(), "entry 3 would be lost");
-    assert_eq!(observe(&run.node, KEY, &["k"]), before);
+    assert_eq!(observe(&running.node, KEY, &["k"]), before);
     delete(3);
-    assert!(!run.node.shard(KEY).partitions.contains_key(&KEY));
+    assert!(!running.node.shard(KEY).partitions.contains_key(&KEY));
 }
 
 /// Creates a replica with a snapshot up to offset 40 and a log that covers only part of it.
 async fn with_short_log(dir: &Path) -> Running {
     let mut config = config(dir);
     config.log_keep = 128 << 10;
-    let run = Running::new(open_on(Disk::real(), config));
-    run.lead(KEY, 1).await;
+    let running = Running::new(open_on(Disk::real(), config));
+    running.lead(KEY, 1).await;
     for n in 1..=40 {
-        run.put("k", n, &[1; 8000]).await;
+        running.put("k", n, &[1; 8000]).await;
     }
-    run.maintenance.make_snapshot(KEY).await.unwrap();
-    run.maintenance.compact_log(&mut |_| true).await;
-    run.put("k", 41, b"v").await;
-    assert!(run.node.shard(KEY).partitions[&KEY].entries.floor() > Offset(2));
-    run
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    running.maintenance.compact_log(&mut |_| true).await;
+    running.put("k", 41, b"v").await;
+    assert!(running.node.shard(KEY).partitions[&KEY].entries.floor() > Offset(2));
+    running
 }
 
 fn leader(epoch: u64, last: u64) -> PeerLog {
@@ -58,8 +58,8 @@ fn leader(epoch: u64, last: u64) -> PeerLog {
 #[tokio::test]
 async fn saving_divergent_data_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
-    let run = with_short_log(dir.path()).await;
-    let set_aside = |there: &PeerLog| run.maintenance.save_divergent_data(KEY, there);
+    let running = with_short_log(dir.path()).await;
+    let set_aside = |there: &PeerLog| running.maintenance.save_divergent_data(KEY, there);
     assert_eq!(set_aside(&leader(1, 50)).unwrap(), Offset(41));
     assert_eq!(saved(dir.path()), [""; 0], "the leader has all");
     for _ in 0..2 {
@@ -76,21 +76,21 @@ async fn saving_divergent_data_is_idempotent() {
         assert!(names.iter().any(|name| name.ends_with("_40.snap")), "{names:?}");
     }
     // The replica is unchanged.
-    assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 41);
+    assert_eq!(observe(&running.node, KEY, &["k"]).rows.len(), 41);
     assert_eq!(snapshots(dir.path()).len(), 1);
 }
 
 #[tokio::test]
 async fn corrupt_replica_saves_everything_the_leader_may_lack() {
     let dir = tempfile::tempdir().unwrap();
-    let run = with_short_log(dir.path()).await;
-    run.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
-    run.maintenance.save_divergent_data(KEY, &leader(1, 40)).unwrap();
+    let running = with_short_log(dir.path()).await;
+    running.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
+    running.maintenance.save_divergent_data(KEY, &leader(1, 40)).unwrap();
     assert_eq!(saved(dir.path()), ["7_1_1_41-41"]);
-    run.maintenance.save_divergent_data(KEY, &leader(1, 39)).unwrap();
+    running.maintenance.save_divergent_data(KEY, &leader(1, 39)).unwrap();
     let names = saved(dir.path());
     assert!(names.len() == 3 && names.iter().any(|name| name.ends_with(".snap")), "{names:?}");
     // A corrupt replica keeps its snapshots, because one may have data that another lacks.
-    run.node.remove_obsolete_snapshots(KEY);
+    running.node.remove_obsolete_snapshots(KEY);
     assert_eq!(snapshots(dir.path()).len(), 1);
 }

@@ -15,17 +15,17 @@ pub(super) async fn leader_snapshot(
     change: impl FnOnce(&mut Table),
 ) -> ObservedState {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
+    let running = Running::on(Disk::real(), dir.path());
     let mut table = schemaless_table();
     change(&mut table);
-    run.lead_table(KEY, 1, table).await;
+    running.lead_table(KEY, 1, table).await;
     for n in 1..=puts {
-        run.request(KEY, (5, n), vec![row("k", n, format!("leader {n}").as_bytes())]).await;
+        running.request(KEY, (5, n), vec![row("k", n, format!("leader {n}").as_bytes())]).await;
     }
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let file = snapshots(dir.path()).pop().unwrap();
     stela_common::fs::write(to, stela_common::fs::read(file).unwrap()).unwrap();
-    observe(&run.node, KEY, &["k"])
+    observe(&running.node, KEY, &["k"])
 }
 
 /// Turns the tablet into a follower that has entries of its own.
@@ -48,37 +48,37 @@ async fn leader_snapshot_replaces_local_data() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
     let leader = leader_snapshot(&file, 20, |_| {}).await;
-    let run = Running::on(Disk::real(), dir.path());
-    diverged_follower(&run, 7).await;
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    diverged_follower(&running, 7).await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let installed =
-        run.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
+        running.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
     assert_eq!(installed, Ok(Offset(20)));
     assert!(!stela_common::fs::exists(&file), "it is the tablet's own now");
     let expected = ObservedState { applied: Offset(20), ..leader };
-    assert_eq!(observe(&run.node, KEY, &["k"]), expected);
+    assert_eq!(observe(&running.node, KEY, &["k"]), expected);
     // Entries that the leader lacks are saved.
     assert_eq!(lost_and_found(dir.path()).len(), 1);
     assert_eq!(snapshots(dir.path()).len(), 1);
     until("its core is rebuilt", || {
-        let shard = run.node.shard(KEY);
+        let shard = running.node.shard(KEY);
         let p = &shard.partitions[&KEY];
         !p.health.is_suspended() && p.core.last() == Offset(20) && p.core.commit() == Offset(20)
     })
     .await;
-    run.kill().await;
+    running.kill().await;
 
-    let run = Running::on(Disk::real(), dir.path());
-    assert_eq!(observe(&run.node, KEY, &["k"]), expected);
+    let running = Running::on(Disk::real(), dir.path());
+    assert_eq!(observe(&running.node, KEY, &["k"]), expected);
     // It continues from there, also with a snapshot of its own.
-    run.lead(KEY, 3).await;
-    assert_eq!(run.request(KEY, (5, 20), vec![row("k", 20, b"again")]).await, 20, "R32");
-    assert_eq!(run.put("k", 21, b"own").await, 21);
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    running.lead(KEY, 3).await;
+    assert_eq!(running.request(KEY, (5, 20), vec![row("k", 20, b"again")]).await, 20, "R32");
+    assert_eq!(running.put("k", 21, b"own").await, 21);
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let names: Vec<_> = snapshots(dir.path());
     assert!(names.len() == 1 && names[0].extension().unwrap() == "snap", "{names:?}");
-    let before = observe(&run.node, KEY, &["k"]);
-    run.kill().await;
+    let before = observe(&running.node, KEY, &["k"]);
+    running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe(&node, KEY, &["k"]), before);
 }
@@ -88,13 +88,13 @@ async fn leader_snapshot_repairs_corrupt_replica() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
     let leader = leader_snapshot(&file, 20, |_| {}).await;
-    let run = Running::on(Disk::real(), dir.path());
-    diverged_follower(&run, 7).await;
-    run.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
-    run.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    diverged_follower(&running, 7).await;
+    running.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
+    running.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     let expected = ObservedState { applied: Offset(20), ..leader };
-    assert_eq!(observe(&run.node, KEY, &["k"]), expected);
-    run.kill().await;
+    assert_eq!(observe(&running.node, KEY, &["k"]), expected);
+    running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe(&node, KEY, &["k"]), expected);
 }
@@ -103,23 +103,24 @@ async fn leader_snapshot_repairs_corrupt_replica() {
 async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
-    let run = Running::on(Disk::real(), dir.path());
-    diverged_follower(&run, 7).await;
-    let before = observe(&run.node, KEY, &["k"]);
+    let running = Running::on(Disk::real(), dir.path());
+    diverged_follower(&running, 7).await;
+    let before = observe(&running.node, KEY, &["k"]);
     let refused = |file: &Path| {
-        let (maintenance, file) = (run.maintenance.clone(), file.to_owned());
+        let maintenance = running.maintenance.clone();
+        let file = file.to_owned();
         async move { maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap_err().text }
     };
     leader_snapshot(&file, 3, |table| table.created_index += 1).await;
     assert!(refused(&file).await.ends_with("it is of another creation of the table"));
     leader_snapshot(&file, 3, |_| {}).await;
-    let other = run
+    let other = running
         .maintenance
         .install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true)
         .await;
     assert_eq!(other.unwrap_err().code, Code::TableNotFound);
-    run.assign(PartitionKey::new(7, 0), 2, LEADER, schemaless_table());
-    let other = run
+    running.assign(PartitionKey::new(7, 0), 2, LEADER, schemaless_table());
+    let other = running
         .maintenance
         .install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true)
         .await;
@@ -129,13 +130,13 @@ async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
     assert!(refused(&file).await.contains("is not a complete snapshot"));
     stela_common::fs::remove_file(&file).unwrap();
     assert!(refused(&file).await.contains("incoming"));
-    assert_eq!(observe(&run.node, KEY, &["k"]), before);
+    assert_eq!(observe(&running.node, KEY, &["k"]), before);
     // A leader has nothing to fetch.
     stela_common::fs::write(&file, &good).unwrap();
-    run.lead(KEY, 3).await;
-    let leads = run.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap_err();
+    running.lead(KEY, 3).await;
+    let leads = running.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap_err();
     assert_eq!(leads.code, Code::TableIsLeader);
-    run.put("k", 99, b"goes on").await;
+    running.put("k", 99, b"goes on").await;
 }
 
 /// Rows of an index that the replica does not know would be lost permanently, so the installation has to wait.
@@ -148,19 +149,19 @@ async fn snapshot_with_unknown_index_waits_for_definition() {
         table.indexes.push(added);
     };
     leader_snapshot(&file, 20, two).await;
-    let run = Running::on(Disk::real(), dir.path());
-    diverged_follower(&run, 7).await;
-    let before = observe(&run.node, KEY, &["k"]);
+    let running = Running::on(Disk::real(), dir.path());
+    diverged_follower(&running, 7).await;
+    let before = observe(&running.node, KEY, &["k"]);
     let install = async || {
-        run.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await
+        running.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await
     };
     let reason = install().await.unwrap_err().text;
     assert!(reason.contains("does not know yet of an index"), "{reason}");
     assert!(stela_common::fs::exists(&file), "it is tried again with the same file");
-    assert_eq!(observe(&run.node, KEY, &["k"]), before);
+    assert_eq!(observe(&running.node, KEY, &["k"]), before);
     let mut table = schemaless_table();
     two(&mut table);
-    run.assign(KEY, 2, LEADER, table);
+    running.assign(KEY, 2, LEADER, table);
     assert_eq!(install().await, Ok(Offset(20)));
 }
 
@@ -169,10 +170,10 @@ async fn missing_installed_snapshot_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
     leader_snapshot(&file, 20, |_| {}).await;
-    let run = Running::on(Disk::real(), dir.path());
-    diverged_follower(&run, 7).await;
-    run.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
-    run.stop().await;
+    let running = Running::on(Disk::real(), dir.path());
+    diverged_follower(&running, 7).await;
+    running.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
+    running.stop().await;
     let file = snapshots(dir.path()).pop().unwrap();
     let bytes = stela_common::fs::read(&file).unwrap();
     stela_common::fs::write(&file, &bytes[..100]).unwrap();
@@ -189,23 +190,23 @@ async fn missing_installed_snapshot_is_corruption() {
 #[tokio::test]
 async fn a_dropped_table_leaves_no_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    run.lead(KEY, 1).await;
-    run.put("k", 1, b"v").await;
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
+    running.put("k", 1, b"v").await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let told = NameserverUpdate {
         drops: vec![DropOrder { tid: KEY.tid, created_index: 3 }],
         ..NameserverUpdate::default()
     };
-    assignments::apply(&run.applier, told).unwrap();
-    until("it is confirmed", || run.node.control().dropped.contains_key(&KEY.tid)).await;
+    assignments::apply(&running.applier, told).unwrap();
+    until("it is confirmed", || running.node.control().dropped.contains_key(&KEY.tid)).await;
     assert_eq!(
         stela_common::fs::read_dir(dir.path().join("snapshots")).unwrap(),
         [] as [PathBuf; 0]
     );
-    let gone = run.maintenance.make_snapshot(KEY).await.unwrap_err();
+    let gone = running.maintenance.make_snapshot(KEY).await.unwrap_err();
     assert_eq!(gone.code, Code::TableNotFound);
-    run.stop().await;
+    running.stop().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert!(node.keys().is_empty() && node.shards().all(|shard| shard.orphans.is_empty()));
 }
@@ -217,23 +218,23 @@ async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
     let recorder = Arc::new(stela_common::fs::Recorder::new());
     let file = dir.path().join("incoming");
     leader_snapshot(&file, 20, |_| {}).await;
-    let run = Running::on(Disk::recording(recorder.clone()), dir.path());
-    diverged_follower(&run, 7).await;
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    let running = Running::on(Disk::recording(recorder.clone()), dir.path());
+    diverged_follower(&running, 7).await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     let files = snapshots(dir.path());
     recorder.slow(true);
-    let end = run.node.log.end();
-    let maintenance = run.maintenance.clone();
+    let end = running.node.log.end();
+    let maintenance = running.maintenance.clone();
     let installing =
         tokio::spawn(async move { maintenance.install_snapshot(KEY, file, None, |_| true).await });
-    until("it is in the log", || run.node.log.end() > end).await;
+    until("it is in the log", || running.node.log.end() > end).await;
     // Without the wait for the sync, the installation would finish immediately.
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!installing.is_finished() && files.iter().all(stela_common::fs::exists));
-    assert_eq!(run.node.shard(KEY).partitions[&KEY].store.base(), Offset(7));
+    assert_eq!(running.node.shard(KEY).partitions[&KEY].store.base(), Offset(7));
     recorder.slow(false);
     assert_eq!(installing.await.unwrap(), Ok(Offset(20)));
-    assert_eq!(run.node.shard(KEY).partitions[&KEY].store.base(), Offset(20));
+    assert_eq!(running.node.shard(KEY).partitions[&KEY].store.base(), Offset(20));
 }
 
 /// H26: the leader of a new table does not rebuild the replica that is kept of an older table with the same number.
@@ -242,22 +243,24 @@ async fn replica_of_an_older_table_is_not_rebuilt() {
     use stela_replica::message::ToFollower;
 
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    run.lead(KEY, 1).await;
-    run.put("k", 1, b"kept").await;
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
+    running.put("k", 1, b"kept").await;
     let another =
         Table { created_index: schemaless_table().created_index + 1, ..schemaless_table() };
-    run.assign(KEY, 2, LEADER, another);
+    running.assign(KEY, 2, LEADER, another);
     until("it stands apart", || {
-        let shard = run.node.shard(KEY);
+        let shard = running.node.shard(KEY);
         let p = &shard.partitions[&KEY];
         p.health.quarantine().is_some() && !p.health.is_suspended()
     })
     .await;
-    let (conn, peer, incarnation) = (Conn(77), LEADER, Incarnation(9));
+    let conn = Conn(77);
+    let peer = LEADER;
+    let incarnation = Incarnation(9);
     let message = ToFollower::Lead { epoch: Epoch(5) };
     let lead = Input::FromLeader { conn, peer, incarnation, message };
-    run.node.with_shard(KEY, |context| step(context, KEY, lead, &[]));
+    running.node.with_shard(KEY, |context| step(context, KEY, lead, &[]));
     // It does not even store the epoch to ask for a snapshot.
-    assert_eq!(run.node.shard(KEY).partitions[&KEY].core.epoch(), Epoch(1));
+    assert_eq!(running.node.shard(KEY).partitions[&KEY].core.epoch(), Epoch(1));
 }

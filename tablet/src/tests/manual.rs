@@ -27,8 +27,8 @@ struct AdminClient(Service);
 macro_rules! ask {
     ($($name:ident($request:ident);)*) => {
         impl AdminClient {
-            fn of(run: &Running) -> Self {
-                Self(run.service())
+            fn of(running: &Running) -> Self {
+                Self(running.service())
             }
 
             $(async fn $name(&self, request: pb::$request) -> (i32, String) {
@@ -67,14 +67,14 @@ fn send(endpoint: &str) -> pb::SendSnapshotRequest {
 #[tokio::test]
 async fn load_table_accepts_only_existing_replicas() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&run);
+    let running = Running::on(Disk::real(), dir.path());
+    let desk = AdminClient::of(&running);
     assert_eq!(desk.load_table(load(1, "t")).await, is(138, "fail to get table db root path"));
     let unknown = pb::TableSchemaRequest { tid: 7, pid: 1 };
     assert_eq!(desk.table_schema(unknown).await, is(100, "table does not exist"));
     assert_eq!(desk.drop_replica(ONE).await, is(0, "ok"), "there is none");
 
-    run.lead(KEY, 1).await;
+    running.lead(KEY, 1).await;
     for _ in 0..2 {
         assert_eq!(desk.load_table(load(1, "t")).await, is(OK.0, OK.1));
     }
@@ -92,7 +92,7 @@ async fn load_table_accepts_only_existing_replicas() {
     );
     assert_eq!(desk.drop_replica(OTHER).await.0, 0);
 
-    run.node.with_shard(KEY, |context| quarantine(context, KEY, "a test says so".into()));
+    running.node.with_shard(KEY, |context| quarantine(context, KEY, "a test says so".into()));
     assert_eq!(
         desk.load_table(load(1, "t")).await,
         is(176, "replica is quarantined: its copy cannot be proven whole: a test says so")
@@ -103,19 +103,20 @@ async fn load_table_accepts_only_existing_replicas() {
 #[tokio::test]
 async fn a_copy_that_the_catalog_does_not_know_is_kept() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    run.node
+    let running = Running::on(Disk::real(), dir.path());
+    running
+        .node
         .shard(KEY)
         .orphans
         .insert(KEY, stela_engine::recovery::log_scan::RecoveredReplica::default());
-    let desk = AdminClient::of(&run);
+    let desk = AdminClient::of(&running);
     let (code, text) = desk.load_table(load(1, "t")).await;
     assert_eq!(code, 100);
     assert!(text.contains("the catalog does not know the table"), "{text}");
     let (code, text) = desk.drop_replica(ONE).await;
     assert_eq!(code, 307);
     assert!(text.ends_with(&format!("it is kept in {}", dir.path().display())), "{text}");
-    assert_eq!(run.node.shard(KEY).orphans.len(), 1);
+    assert_eq!(running.node.shard(KEY).orphans.len(), 1);
 }
 
 #[tokio::test]
@@ -123,13 +124,13 @@ async fn no_snapshot_is_made_while_they_are_paused() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.snapshots.entry_threshold = 5;
-    let run = Running::new(open_on(Disk::real(), config));
-    let desk = AdminClient::of(&run);
+    let running = Running::new(open_on(Disk::real(), config));
+    let desk = AdminClient::of(&running);
     assert_eq!(desk.pause_snapshot(ONE).await, is(100, "table does not exist"));
     assert_eq!(desk.recover_snapshot(ONE).await, is(100, "table does not exist"));
-    run.lead(KEY, 1).await;
+    running.lead(KEY, 1).await;
     for n in 1..=10 {
-        run.put("k", n, b"v").await;
+        running.put("k", n, b"v").await;
     }
     for _ in 0..2 {
         assert_eq!(desk.pause_snapshot(ONE).await, is(OK.0, OK.1));
@@ -140,16 +141,16 @@ async fn no_snapshot_is_made_while_they_are_paused() {
         desk.make_snapshot(make).await,
         is(105, "snapshots of the table are paused: use recoversnapshot")
     );
-    run.maintenance.compact_log(&mut |_| true).await;
+    running.maintenance.compact_log(&mut |_| true).await;
     assert!(snapshots(dir.path()).is_empty());
     for _ in 0..2 {
         assert_eq!(desk.recover_snapshot(ONE).await, is(OK.0, OK.1));
         assert_eq!(desk.state().await.state, "kTableNormal");
     }
-    run.maintenance.compact_log(&mut |_| true).await;
+    running.maintenance.compact_log(&mut |_| true).await;
     assert_eq!(snapshots(dir.path()).len(), 1);
 
-    run.node.shard(KEY).partitions.get_mut(&KEY).unwrap().snapshots.begin(Offset(0));
+    running.node.shard(KEY).partitions.get_mut(&KEY).unwrap().snapshots.begin(Offset(0));
     assert_eq!(desk.state().await.state, "kMakingSnapshot");
     assert_eq!(desk.pause_snapshot(ONE).await, is(106, "table status is kMakingSnapshot"));
 }
@@ -157,17 +158,17 @@ async fn no_snapshot_is_made_while_they_are_paused() {
 #[tokio::test]
 async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&run);
+    let running = Running::on(Disk::real(), dir.path());
+    let desk = AdminClient::of(&running);
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(100, "table does not exist"));
     let there = Address { endpoint: "b:1".into(), incarnation: Incarnation(9), is_offline: false };
-    run.node.cluster.addresses.write().insert(TabletId(2), there);
-    run.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
+    running.node.cluster.addresses.write().insert(TabletId(2), there);
+    running.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(103, "table is follower"));
-    run.lead(KEY, 2).await;
+    running.lead(KEY, 2).await;
     assert_eq!(desk.send_snapshot(send("b:1")).await, is(107, "snapshot is not paused"));
-    run.put("k", 1, b"v").await;
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    running.put("k", 1, b"v").await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(desk.pause_snapshot(ONE).await, is(OK.0, OK.1));
     for stranger in ["b:1", "c:1", "127.0.0.1:1"] {
         let (code, text) = desk.send_snapshot(send(stranger)).await;
@@ -179,23 +180,23 @@ async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
 #[tokio::test]
 async fn expired_rows_come_back_while_expiry_is_off() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&run);
+    let running = Running::on(Disk::real(), dir.path());
+    let desk = AdminClient::of(&running);
     let expire = |on| pb::SetExpireRequest { tid: 7, pid: 1, on };
     assert_eq!(desk.set_expire(expire(false)).await, is(100, "table does not exist"));
     let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 0, lat: 2 };
-    run.lead_table(KEY, 1, table).await;
+    running.lead_table(KEY, 1, table).await;
     for ts in 1..=5 {
-        run.put("k", ts, b"v").await;
+        running.put("k", ts, b"v").await;
     }
-    let rows = || observe(&run.node, KEY, &["k"]).rows.len();
+    let rows = || observe(&running.node, KEY, &["k"]).rows.len();
     let state = desk.state().await;
     assert_eq!((rows(), state.enable_expire, state.ttl.as_str()), (2, true, "0min||2"));
     assert_eq!(desk.set_expire(expire(false)).await, is(OK.0, OK.1));
     assert_eq!((rows(), desk.state().await.enable_expire), (5, false));
     // The setting also survives a snapshot, which replaces the live store.
-    run.maintenance.make_snapshot(KEY).await.unwrap();
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!((rows(), desk.state().await.enable_expire), (5, false));
     assert_eq!(desk.set_expire(expire(true)).await, is(OK.0, OK.1));
     assert_eq!(rows(), 2);
@@ -204,16 +205,16 @@ async fn expired_rows_come_back_while_expiry_is_off() {
 #[tokio::test]
 async fn only_the_leader_is_traversed() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&run);
+    let running = Running::on(Disk::real(), dir.path());
+    let desk = AdminClient::of(&running);
     let target = Some(pb::Target { tid: 7, pid: 1, epoch: 0 });
     let page = pb::TraverseRequest { target, limit: 2, ..Default::default() };
     assert_eq!(desk.traverse(page.clone()).await, is(100, "table does not exist"));
-    run.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
+    running.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(desk.traverse(page.clone()).await, is(103, "table is follower"));
-    run.lead(KEY, 2).await;
+    running.lead(KEY, 2).await;
     for ts in 1..=3 {
-        run.put("k", ts, b"v").await;
+        running.put("k", ts, b"v").await;
     }
     let first = desk.0.traverse(Call::new(page.clone())).await.unwrap().into_inner();
     assert_eq!(

@@ -144,9 +144,10 @@ impl Running {
         // Disable the check of a key's partition, so that tests can use any key.
         let table = Table { partition_num: 0, ..table };
         let mine = self.node.cluster.incarnation;
-        let run = |tablet| if tablet == ME { mine } else { Incarnation(9) };
+        let incarnation_of = |tablet| if tablet == ME { mine } else { Incarnation(9) };
         self.node.lease.extend(Millis::now().plus(Duration::from_secs(3600)));
-        let member = |t: &TabletId| Member { tablet: *t, incarnation: run(*t), untrusted: false };
+        let member =
+            |t: &TabletId| Member { tablet: *t, incarnation: incarnation_of(*t), untrusted: false };
         let mut replicas = in_sync.to_vec();
         replicas.retain(|t| *t != ME);
         replicas.insert(0, ME);
@@ -155,7 +156,7 @@ impl Running {
             epoch: Epoch(epoch),
             version: Version(version),
             leader: in_sync[0],
-            leader_incarnation: run(in_sync[0]),
+            leader_incarnation: incarnation_of(in_sync[0]),
             in_sync: in_sync.iter().map(member).collect(),
             replicas,
             last_unclean: Epoch(0),

@@ -157,7 +157,10 @@ impl Scenario {
     fn put(&mut self) -> Request {
         let mut rows = Vec::new();
         for _ in 0..self.rng.random_range(1..4) {
-            let (a, b, mut t, time) = (self.key(), self.key(), self.time(), self.time());
+            let a = self.key();
+            let b = self.key();
+            let mut t = self.time();
+            let time = self.time();
             if self.model.replace == Replace::Time {
                 t = time;
             }
@@ -208,10 +211,12 @@ impl Scenario {
     fn delete(&mut self) -> Request {
         let index = self.rng.random_range(0..3);
         let only_there = self.rng.random_ratio(1, 4);
-        let (mut ts, mut end_ts) = (None, None);
+        let mut ts = None;
+        let mut end_ts = None;
         let all_keys = self.rng.random_ratio(1, 20);
         if all_keys || self.rng.random_ratio(1, 2) {
-            let (one, other) = (self.time(), self.time());
+            let one = self.time();
+            let other = self.time();
             ts = Some(one.max(other));
             end_ts = self.rng.random_bool(0.7).then_some(one.min(other));
         }
@@ -259,17 +264,21 @@ impl Scenario {
         let index = self.rng.random_range(0..3);
         let at = u32::try_from(index).unwrap();
         let key = self.index_key(index);
-        let (one, other) = (self.rng.random_range(0..TIMES), self.rng.random_range(0..TIMES));
-        let (et, st) = (one.min(other), one.max(other));
-        let (limit, at_least, skip) =
-            (self.rng.random_range(0..9), self.rng.random_range(0..4), self.rng.random_range(0..3));
+        let one = self.rng.random_range(0..TIMES);
+        let other = self.rng.random_range(0..TIMES);
+        let et = one.min(other);
+        let st = one.max(other);
+        let limit = self.rng.random_range(0..9);
+        let at_least = self.rng.random_range(0..4);
+        let skip = self.rng.random_range(0..3);
         let distinct = self.rng.random_bool(0.3);
         let kinds = [Match::Eq, Match::Le, Match::Lt, Match::Gt, Match::Ge];
         let kind = kinds[self.rng.random_range(0..kinds.len())];
         let rows = self.model.rows(index, &key);
         let time = |row: &Row| row.keys[index].1;
         let shard = self.running.node.shard(KEY);
-        let (store, log) = (&shard.partitions[&KEY].store, &self.running.node.log);
+        let store = &shard.partitions[&KEY].store;
+        let log = &self.running.node.log;
 
         let get = Get { ts: st, kind, oldest: et, oldest_kind: Match::Ge };
         let fits = |ts: u64| match kind {
@@ -297,7 +306,8 @@ impl Scenario {
             bytes: usize::MAX / 8,
             ..Range::default()
         };
-        let (mut expected, mut left) = (Vec::new(), skip);
+        let mut expected = Vec::new();
+        let mut left = skip;
         for (n, row) in rows.iter().enumerate() {
             let ts = time(row);
             let doubled = distinct && expected.last().is_some_and(|(last, _)| *last == ts);
@@ -340,10 +350,11 @@ impl Scenario {
     /// Reads all rows, page by page.
     fn read_all(&mut self) {
         let shard = self.running.node.shard(KEY);
-        let (store, log) = (&shard.partitions[&KEY].store, &self.running.node.log);
+        let store = &shard.partitions[&KEY].store;
+        let log = &self.running.node.log;
         for (index, at) in (0..3).zip(0u32..) {
-            let (mut seen, mut cursor) =
-                (BTreeMap::<String, Vec<(u64, Bytes)>>::new(), Bytes::new());
+            let mut seen = BTreeMap::<String, Vec<(u64, Bytes)>>::new();
+            let mut cursor = Bytes::new();
             loop {
                 let pages = PageRequest { limit: 97, cursor: &cursor, ..PageRequest::default() };
                 let page = store.page(log, at, pages, 0).unwrap();
@@ -376,7 +387,8 @@ impl Scenario {
 
     /// Merges random neighboring runs while rows are written. Returns whether the merge took effect.
     async fn merge(&mut self) -> bool {
-        let (node, index) = (self.running.node.clone(), self.rng.random_range(0..3));
+        let node = self.running.node.clone();
+        let index = self.rng.random_range(0..3);
         let runs = run_count(&node, index);
         if runs == 0 {
             return false;
@@ -455,14 +467,21 @@ async fn agrees(replace: Replace, level: Level, steps: u64) {
     let seed = number("STELA_SEED", rand::random());
     let steps = number("STELA_STEPS", steps);
     println!("seed {seed}, {steps} steps");
+
     let dir = tempfile::tempdir().unwrap();
     let running = start_at(level, Disk::real(), config(dir.path()));
     running.lead_table(KEY, 1, table(replace)).await;
     let rng = StdRng::seed_from_u64(seed);
     let model = Model { replace, ..Model::default() };
     let mut scene = Scenario { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
-    let (mut done, mut restarts, mut snapshots) = (0, 0, 0);
-    let (has_runs, mut merges) = (level >= RUNS_LEVEL, 0);
+
+    let mut done = 0;
+    let mut restarts = 0;
+    let mut snapshots = 0;
+    let has_runs = level >= RUNS_LEVEL;
+    let mut merges = 0;
+
+    // The test continues until every kind of maintenance has happened at least once.
     while done < steps || restarts == 0 || snapshots == 0 || (has_runs && merges == 0) {
         let limit = scene.rng.random_range(1..=MAX_CONCURRENT_REQUESTS);
         scene.write(limit).await;
@@ -471,6 +490,7 @@ async fn agrees(replace: Replace, level: Level, steps: u64) {
             scene.read();
         }
         done += limit as u64;
+
         match scene.rng.random_range(0..60) {
             choice if choice == 0 || (has_runs && choice >= 50) => {
                 scene.running.maintenance.make_snapshot(KEY).await.unwrap();
@@ -493,6 +513,7 @@ async fn agrees(replace: Replace, level: Level, steps: u64) {
             _ => {}
         }
     }
+
     scene.read_all();
     println!(
         "{restarts} restarts, {snapshots} snapshots, {merges} merges, {} rows read",

@@ -12,21 +12,21 @@ use crate::nameserver::pacing::{max_duration, paced_replicas};
 #[tokio::test]
 async fn a_message_that_also_changes_a_hosted_table_is_not_paced() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    run.lead(KEY, 1).await;
-    let hosted = Arc::new(run.node.control().tables[&KEY.tid].table.clone());
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
+    let hosted = Arc::new(running.node.control().tables[&KEY.tid].table.clone());
     let dropping = || NameserverUpdate {
         drops: vec![DropOrder { tid: KEY.tid, created_index: hosted.created_index }],
         ..NameserverUpdate::default()
     };
-    assert_eq!(paced_replicas(&run.node, &dropping()), 1);
+    assert_eq!(paced_replicas(&running.node, &dropping()), 1);
 
     let with_definition = NameserverUpdate { tables: vec![hosted.clone()], ..dropping() };
-    assert_eq!(paced_replicas(&run.node, &with_definition), 0);
+    assert_eq!(paced_replicas(&running.node, &with_definition), 0);
 
     let drain = DrainOrder { key: KEY, epoch: Epoch(1), timeout: Duration::from_secs(1) };
     let with_drain = NameserverUpdate { drains: vec![drain], ..dropping() };
-    assert_eq!(paced_replicas(&run.node, &with_drain), 0);
+    assert_eq!(paced_replicas(&running.node, &with_drain), 0);
 }
 
 #[test]
@@ -65,24 +65,24 @@ fn only_the_creation_of_large_tables_may_take_longer_than_a_second() {
 #[tokio::test]
 async fn pauses_end_while_a_decision_waits_but_not_for_a_lease() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    let must_hurry = || run.applier.decisions_waiting.load(Ordering::Relaxed);
+    let running = Running::on(Disk::real(), dir.path());
+    let must_hurry = || running.applier.decisions_waiting.load(Ordering::Relaxed);
     let decision = || HeartbeatDown { views: vec![Default::default()], ..HeartbeatDown::default() };
     let mut queue = DecisionQueue::default();
 
-    queue.add(&run.applier, decision(), NameserverUpdate::default());
-    queue.add(&run.applier, HeartbeatDown::default(), NameserverUpdate::default());
+    queue.add(&running.applier, decision(), NameserverUpdate::default());
+    queue.add(&running.applier, HeartbeatDown::default(), NameserverUpdate::default());
     assert!(!must_hurry());
 
-    queue.add(&run.applier, decision(), NameserverUpdate::default());
+    queue.add(&running.applier, decision(), NameserverUpdate::default());
     assert!(must_hurry());
 
     // Once the first two messages are applied, the decision itself is in progress.
-    assert!(queue.next(&run.applier).await.is_ok());
+    assert!(queue.next(&running.applier).await.is_ok());
     assert!(must_hurry());
-    assert!(queue.next(&run.applier).await.is_ok());
+    assert!(queue.next(&running.applier).await.is_ok());
     assert!(!must_hurry());
 
-    queue.discard_and_wait(&run.applier).await;
+    queue.discard_and_wait(&running.applier).await;
     assert!(must_hurry(), "the next nameserver may have decisions");
 }

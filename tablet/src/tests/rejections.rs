@@ -27,16 +27,16 @@ fn code(reply: &pb::PutReply) -> Option<Code> {
     reply.status.as_ref().and_then(|s| Code::from_number(s.code))
 }
 
-/// A write that could not be acknowledged is not admitted (R36).
+/// A write that could not be acknowledged is rejected (R36).
 #[tokio::test]
 async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
+    let running = Running::on(Disk::real(), dir.path());
     let options = Options { min_insync: 2, ..Options::default() };
-    run.lead_table(KEY, 1, Table { options, ..schemaless_table() }).await;
-    let refused = run.submit(put("k", Bytes::from_static(b"v"))).await;
+    running.lead_table(KEY, 1, Table { options, ..schemaless_table() }).await;
+    let refused = running.submit(put("k", Bytes::from_static(b"v"))).await;
     assert_eq!(code(&refused), Some(Code::NotEnoughInSync), "{refused:?}");
-    let seen = observe(&run.node, KEY, &["k"]);
+    let seen = observe(&running.node, KEY, &["k"]);
     assert_eq!((seen.rows, seen.last), (vec![], Offset(0)));
 }
 
@@ -44,11 +44,11 @@ async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
 #[tokio::test]
 async fn reads_beyond_the_queue_limit_get_busy() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
+    let running = Running::on(Disk::real(), dir.path());
     // The other member never connects: this one leads, and does not serve.
-    run.assign_in_sync(KEY, (1, 1), &[ME, TabletId(2)], schemaless_table());
-    until("it leads", || run.node.shard(KEY).partitions[&KEY].core.leads()).await;
-    let service = run.service();
+    running.assign_in_sync(KEY, (1, 1), &[ME, TabletId(2)], schemaless_table());
+    until("it leads", || running.node.shard(KEY).partitions[&KEY].core.leads()).await;
+    let service = running.service();
     let get = || {
         let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
         let request = pb::GetRequest { target, key: "k".into(), ..Default::default() };
@@ -99,24 +99,24 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
     let recorder = Arc::new(Recorder::new());
     // All of it goes into one segment, so no append waits for the disk.
     let config = Config { segment_bytes: 64 << 20, ..config(dir.path()) };
-    let run = Running::new(open_on(Disk::recording(recorder.clone()), config));
-    run.lead(KEY, 1).await;
+    let running = Running::new(open_on(Disk::recording(recorder.clone()), config));
+    running.lead(KEY, 1).await;
     recorder.slow(true);
     let mut answers = Vec::new();
-    while run.node.shard(KEY).partitions[&KEY].waiting.len() < MAX_WAITING_WRITES {
+    while running.node.shard(KEY).partitions[&KEY].waiting.len() < MAX_WAITING_WRITES {
         assert!(answers.len() < 2 * MAX_WAITING_WRITES, "it does not even admit them");
         answers.extend(
-            (0..1000).map(|_| offer(&run.admission.inbox, put("k", Bytes::from_static(b"v")))),
+            (0..1000).map(|_| offer(&running.admission.inbox, put("k", Bytes::from_static(b"v")))),
         );
         tokio::task::yield_now().await;
     }
-    let refused = run.submit(put("k", Bytes::from_static(b"v"))).await;
+    let refused = running.submit(put("k", Bytes::from_static(b"v"))).await;
     assert_eq!(code(&refused), Some(Code::Busy));
     recorder.slow(false);
     for answer in answers {
         assert!(matches!(code(&answer.await.unwrap()), Some(Code::Ok | Code::Busy)));
     }
-    assert!(run.put("k", 2, b"room again").await > MAX_WAITING_WRITES as u64);
+    assert!(running.put("k", 2, b"room again").await > MAX_WAITING_WRITES as u64);
 }
 
 /// The leader may have rows that this replica has not received yet (guarantee 5).
@@ -144,38 +144,40 @@ async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
 #[tokio::test]
 async fn unappliable_entry_is_distinguished_from_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
-    run.lead(KEY, 1).await;
-    run.put("k", 1, b"v").await;
-    run.node.with_shard(KEY, |context| {
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
+    running.put("k", 1, b"v").await;
+    running.node.with_shard(KEY, |context| {
         let p = context.shard.partitions.get_mut(&KEY).unwrap();
         write::write_internal_entry(
-            &run.node,
+            &running.node,
             p,
             KEY,
             &mut context.work,
             Bytes::from_static(b"of a later version"),
         );
     });
-    until("it is set aside", || run.node.shard(KEY).partitions[&KEY].health.quarantine().is_some())
-        .await;
-    let shard = run.node.shard(KEY);
+    until("it is set aside", || {
+        running.node.shard(KEY).partitions[&KEY].health.quarantine().is_some()
+    })
+    .await;
+    let shard = running.node.shard(KEY);
     let reason = shard.partitions[&KEY].health.quarantine().unwrap();
     assert!(
         reason.starts_with("committed entry 2 cannot be applied: every replica refuses"),
         "{reason}"
     );
     drop(shard);
-    assert_eq!(observe(&run.node, KEY, &["k"]).rows.len(), 1);
+    assert_eq!(observe(&running.node, KEY, &["k"]).rows.len(), 1);
 }
 
 #[tokio::test]
 async fn a_retry_of_a_logged_write_skips_the_inbox() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::recording(Arc::new(Recorder::new())), dir.path());
-    run.lead(KEY, 1).await;
+    let running = Running::on(Disk::recording(Arc::new(Recorder::new())), dir.path());
+    running.lead(KEY, 1).await;
     let rows = || vec![row("k", 1, b"v")];
-    let offset = run.request(KEY, (7, 1), rows()).await;
+    let offset = running.request(KEY, (7, 1), rows()).await;
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
     // Nothing drains this inbox.
     let admission = Admission::new(1);
@@ -189,7 +191,7 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
             ..Default::default()
         };
         let (sender, mut receiver) = oneshot::channel();
-        write::submit(&run.node, &admission, put.into(), Caller::Unary(sender));
+        write::submit(&running.node, &admission, put.into(), Caller::Unary(sender));
         receiver.try_recv().ok().map(|reply| reply.offset)
     };
     assert_eq!((retry(1), retry(2)), (Some(offset), None));

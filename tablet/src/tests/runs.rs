@@ -24,7 +24,8 @@ pub(super) fn start_at(level: Level, disk: Disk, mut config: Config) -> Running 
     config.runs.flush_merge_bytes = 0;
     let files = Files::new(disk.clone(), config.dir.clone());
     if files.identity().unwrap().is_none() {
-        let (cluster, endpoint) = (config.cluster.clone(), config.endpoint.clone());
+        let cluster = config.cluster.clone();
+        let endpoint = config.endpoint.clone();
         let identity = Identity { format: level.0, cluster, endpoint, dir_uuid: "1".into() };
         files.create(&identity).unwrap();
     }
@@ -105,7 +106,8 @@ async fn power_cut_during_a_flush_loses_nothing() {
     for n in 0..60 {
         running.put("k", n, &[n as u8; 4000]).await;
     }
-    let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
+    let before = observe(&running.node, KEY, &KEYS);
+    let from = recorder.len();
     running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(run_count(&running.node, 0), 2);
     let start = running.node.log.start();
@@ -125,7 +127,8 @@ async fn power_cut_during_a_merge_loses_nothing() {
             running.delete("m").await;
             running.put_batch(3).await;
         }
-        let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
+        let before = observe(&running.node, KEY, &KEYS);
+        let from = recorder.len();
         running.maintenance.merge(plan).await.unwrap();
         assert!(run_count(&running.node, 0) < 3);
         assert_eq!(observe(&running.node, KEY, &KEYS), before);
@@ -174,7 +177,8 @@ async fn full_disk_during_a_flush_or_merge_changes_nothing() {
     running.put_batch(3).await;
     let before = observe(&running.node, KEY, &KEYS);
     for (is_merge, runs_afterwards) in [(false, 4), (true, 1)] {
-        let (files, mut failures) = (snapshots(dir.path()), 0);
+        let files = snapshots(dir.path());
+        let mut failures = 0;
         loop {
             fill_disk_after(&recorder, failures);
             let outcome = match is_merge {
@@ -254,7 +258,8 @@ async fn power_cut_during_a_conversion_in_slices_loses_nothing() {
     running.delete("l").await;
     running.put_batch(1).await;
     running.node.raise_level(RUNS_LEVEL).unwrap();
-    let (before, from) = (observe(&running.node, KEY, &KEYS), recorder.len());
+    let before = observe(&running.node, KEY, &KEYS);
+    let from = recorder.len();
     running.maintenance.make_snapshot(KEY).await.unwrap();
     // Each key of the full snapshot is a slice, and so is the log. The run of the deleted key is dropped.
     assert_eq!((run_count(&running.node, 0), &observe(&running.node, KEY, &KEYS)), (3, &before));
@@ -292,7 +297,8 @@ async fn flush_is_not_sliced_if_deleted_rows_might_not_fit_on_the_disk() {
     running.lead(KEY, 1).await;
     running.put("k", 1, &[7; 4000]).await;
     running.delete("k").await;
-    let (shard, reserve) = (running.node.shard(KEY), running.node.config.disk_reserve);
+    let shard = running.node.shard(KEY);
+    let reserve = running.node.config.disk_reserve;
     let slice_bytes =
         |free| running.maintenance.flush_slice_bytes(&shard.partitions[&KEY].store, reserve + free);
     assert_eq!([4000, 8000].map(slice_bytes), [None, Some(24 << 20)]);
@@ -324,7 +330,8 @@ async fn expired_run_is_deleted_without_rewriting_the_others() {
     let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Absolute, abs: 60, lat: 0 };
     running.lead_table(KEY, 1, table).await;
-    let (now, mut kept) = (running.node.time.now(), Vec::new());
+    let now = running.node.time.now();
+    let mut kept = Vec::new();
     for ts in [now, now - 120 * MINUTE_MS] {
         running.request(KEY, (0, 0), KEYS.map(|key| row(key, ts, b"v")).into()).await;
         running.maintenance.make_snapshot(KEY).await.unwrap();
@@ -371,7 +378,8 @@ async fn inspect_finds_a_corrupt_run() {
     let running = start_at(RUNS_LEVEL, Disk::real(), config);
     running.lead(KEY, 1).await;
     // Only a small run is verified entirely when it is opened, so this one must be large.
-    let (mut random, mut value) = (rand::rngs::StdRng::seed_from_u64(1), vec![0; 100 << 10]);
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    let mut value = vec![0; 100 << 10];
     for ts in 1..=15 {
         random.fill_bytes(&mut value);
         running.put("k", ts, &value).await;
@@ -394,7 +402,8 @@ async fn receive_manifest(follower: &Node) -> (PathBuf, Vec<PathBuf>, ObservedSt
     let dir = tempfile::tempdir().unwrap();
     let leader = leader_with_runs(Disk::real(), config(dir.path())).await;
     let snapshot = leader.node.shard(KEY).partitions[&KEY].store.snapshot().cloned().unwrap();
-    let (disk, incoming) = (follower.files.disk(), follower.files.incoming_dir());
+    let disk = follower.files.disk();
+    let incoming = follower.files.incoming_dir();
     fs::create_dir_all(disk, &incoming).unwrap();
     let copy = |from: &Path, to: PathBuf| {
         fs::replace(disk, &to, fs::read(from).unwrap()).unwrap();
@@ -470,8 +479,8 @@ async fn power_cut_while_runs_are_installed_leaves_the_old_or_the_new_rows() {
     running.maintenance.install_snapshot(KEY, manifest, None, |_| true).await.unwrap();
     let installed = std::cell::Cell::new(0);
     // The disk model has no renames between directories, so the files arrive in the partition's directory instead.
-    let (incoming, target) =
-        (running.node.files.incoming_dir(), running.node.files.snapshots_of(KEY));
+    let incoming = running.node.files.incoming_dir();
+    let target = running.node.files.snapshots_of(KEY);
     let relocate = |path: &mut PathBuf| {
         if let Ok(name) = path.strip_prefix(&incoming) {
             *path = target.join(name);

@@ -175,16 +175,16 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
 async fn corrupt_snapshot_is_not_served_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
-    let run = Running::new(open_on(Disk::real(), config.clone()));
-    run.lead(KEY, 1).await;
-    fill(&run, 0, 100).await;
+    let running = Running::new(open_on(Disk::real(), config.clone()));
+    running.lead(KEY, 1).await;
+    fill(&running, 0, 100).await;
     for n in 0..30 {
-        run.put("k0", 1000 + n, &[b'x'; 8000]).await;
+        running.put("k0", 1000 + n, &[b'x'; 8000]).await;
     }
-    run.maintenance.make_snapshot(KEY).await.unwrap();
-    fill(&run, 100, 110).await;
-    let before = observe(&run.node, KEY, &KEYS);
-    run.stop().await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    fill(&running, 100, 110).await;
+    let before = observe(&running.node, KEY, &KEYS);
+    running.stop().await;
     let file = snapshots(dir.path()).pop().unwrap();
     let good = stela_common::fs::read(&file).unwrap();
     let mut bad = good.clone();
@@ -197,11 +197,11 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
 
     stela_common::fs::write(&file, &good).unwrap();
     config.log_keep = 1;
-    let run = Running::new(open_on(Disk::real(), config.clone()));
-    let start = run.node.log.start();
-    run.maintenance.compact_log(&mut |_| false).await;
-    assert!(run.node.log.start() > start);
-    run.stop().await;
+    let running = Running::new(open_on(Disk::real(), config.clone()));
+    let start = running.node.log.start();
+    running.maintenance.compact_log(&mut |_| false).await;
+    assert!(running.node.log.start() > start);
+    running.stop().await;
     let quarantined = || {
         let node = open_on(Disk::real(), config.clone()).node;
         let reason = observe(&node, KEY, &[]).quarantine.unwrap();
@@ -293,11 +293,13 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
     fill(&running, 0, 60).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
     fill(&running, 60, 100).await;
-    let (before, files) = (observe(&running.node, KEY, &KEYS), snapshots(dir.path()));
-    let mut failed = 0;
+    let before = observe(&running.node, KEY, &KEYS);
+    let files = snapshots(dir.path());
+
+    let mut failures = 0;
     // Each disk operation fails once.
     for nth in 0.. {
-        let mut left = nth;
+        let mut remaining_ops = nth;
         recorder.inject(move |op| {
             use stela_common::fs::Op;
             let path = match op {
@@ -314,21 +316,24 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
             if !path.to_string_lossy().contains("snapshots") {
                 return None;
             }
-            left -= 1;
-            (left == -1).then(|| std::io::ErrorKind::StorageFull.into())
+            remaining_ops -= 1;
+            (remaining_ops == -1).then(|| std::io::ErrorKind::StorageFull.into())
         });
-        let made = running.maintenance.make_snapshot(KEY).await;
+
+        let outcome = running.maintenance.make_snapshot(KEY).await;
         recorder.heal();
         assert_eq!(observe(&running.node, KEY, &KEYS), before);
         if base(&running.node) > 60 + 2 {
             break;
         }
-        let refused = made.unwrap_err();
+
+        let refused = outcome.unwrap_err();
         assert_eq!(refused.code, stela_types::code::Code::DiskFull, "{refused}");
         assert_eq!(snapshots(dir.path()), files, "{nth}");
-        failed += 1;
+        failures += 1;
     }
-    assert!(failed >= 4, "{failed}");
+
+    assert!(failures >= 4, "{failures}");
     running.put("k0", 999, b"goes on").await;
 }
 
@@ -408,24 +413,24 @@ async fn snapshot_excludes_uncommitted_entries() {
 #[tokio::test]
 async fn deletion_through_dropped_index_persists() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
+    let running = Running::on(Disk::real(), dir.path());
     let mut table = table_with_ts_index();
-    run.lead_table(KEY, 1, table.clone()).await;
+    running.lead_table(KEY, 1, table.clone()).await;
     for n in 0..10 {
         let values = [Value::Varchar(format!("a{}", n % 2)), Value::BigInt(n)];
         let value = Bytes::from(row::encode(&table.columns, &values).unwrap());
         let key = Bytes::from(format!("a{}", n % 2));
         let dimensions = (0..2).map(|index| pb::Dimension { index, key: key.clone() }).collect();
-        run.request(KEY, (0, 0), vec![pb::Row { time: 1, dimensions, value }]).await;
+        running.request(KEY, (0, 0), vec![pb::Row { time: 1, dimensions, value }]).await;
     }
     let delete = pb::DeleteRequest {
         target: Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 }),
         dimensions: vec![pb::Dimension { index: 1, key: "a1".into() }],
         ..Default::default()
     };
-    assert_eq!(run.submit(Request::Delete(delete)).await.status.unwrap().code, 0);
+    assert_eq!(running.submit(Request::Delete(delete)).await.status.unwrap().code, 0);
     table.indexes[1].deleted = true;
-    run.assign(KEY, 1, ME, table);
+    running.assign(KEY, 1, ME, table);
     let left = |node: &Node| {
         let shard = node.shard(KEY);
         let store = &shard.partitions[&KEY].store;
@@ -435,10 +440,10 @@ async fn deletion_through_dropped_index_persists() {
             store.purge_deleted_indexes_entry(0),
         )
     };
-    until("its rows are gone", || left(&run.node) == (5, 0, None)).await;
-    run.maintenance.make_snapshot(KEY).await.unwrap();
-    assert_eq!(left(&run.node), (5, 0, None));
-    run.kill().await;
+    until("its rows are gone", || left(&running.node) == (5, 0, None)).await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+    assert_eq!(left(&running.node), (5, 0, None));
+    running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(left(&node), (5, 0, None));
 }
@@ -447,10 +452,10 @@ async fn deletion_through_dropped_index_persists() {
 #[tokio::test]
 async fn backfill_put_is_rejected_unless_index_is_filling() {
     let dir = tempfile::tempdir().unwrap();
-    let run = Running::on(Disk::real(), dir.path());
+    let running = Running::on(Disk::real(), dir.path());
     let mut table = table_with_ts_index();
     table.indexes[1].added = stela_types::schema::Added { version: 1, filling: true };
-    run.lead_table(KEY, 1, table.clone()).await;
+    running.lead_table(KEY, 1, table.clone()).await;
     let values = [Value::Varchar("a".into()), Value::BigInt(5)];
     let value = Bytes::from(row::encode(&table.columns, &values).unwrap());
     let put = async |index| {
@@ -463,12 +468,12 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
             filling: true,
             ..Default::default()
         };
-        run.submit(Request::Put(put)).await.status.unwrap().code
+        running.submit(Request::Put(put)).await.status.unwrap().code
     };
     let refused = stela_types::code::Code::AddIndexFailed as i32;
     assert_eq!((put(1).await, put(0).await), (0, refused));
     table.indexes[1].added.filling = false;
-    run.assign(KEY, 1, ME, table.clone());
+    running.assign(KEY, 1, ME, table.clone());
     assert_eq!(put(1).await, refused);
 }
 

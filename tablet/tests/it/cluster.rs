@@ -97,8 +97,10 @@ impl TabletHome {
     pub fn launch(&self, disk: Disk, config: Config) -> (RunningTablet, oneshot::Receiver<()>) {
         let (ready, is_ready) = oneshot::channel();
         let (outcome_sender, outcome) = oneshot::channel();
-        let (stop, kill) = (CancellationToken::new(), CancellationToken::new());
-        let (stopped, killed) = (stop.clone(), kill.clone());
+        let stop = CancellationToken::new();
+        let kill = CancellationToken::new();
+        let stopped = stop.clone();
+        let killed = kill.clone();
         let (pause, mut paused) = mpsc::unbounded_channel::<PauseRequest>();
         // Each tablet gets its own runtime to simulate a process: dropping the runtime aborts all of its tasks without
         // warning.
@@ -112,13 +114,13 @@ impl TabletHome {
                     let _ = resume.recv();
                 }
             });
-            let run = async {
+            let server = async {
                 tokio::select! {
                     outcome = stela_tablet::run_on(disk, config, stopped, move |_| ready.send(()).unwrap_or_default()) => Some(outcome),
                     () = killed.cancelled() => None,
                 }
             };
-            let outcome = runtime.block_on(run);
+            let outcome = runtime.block_on(server);
             runtime.shutdown_background();
             if let Some(outcome) = outcome {
                 let _ = outcome_sender.send(outcome);

@@ -189,6 +189,7 @@ async fn c4_each_ttl_kind_hides_expired_rows() {
 #[tokio::test]
 async fn c5_row_is_in_all_indexes_or_none() {
     let (_nameserver, _home, _running, mut client) = start_leader(two_index_table()).await;
+
     let mut bad = two_index_row(1, "x", "y", 1);
     bad.dimensions[1].index = 9;
     let both = vec![two_index_row(1, "x", "y", 1), bad];
@@ -196,12 +197,14 @@ async fn c5_row_is_in_all_indexes_or_none() {
     assert_eq!(code_and_text(&refused.status), (115, "invalid dimension parameter"));
     let negative = client.put(put(vec![two_index_row(1, "x", "y", -1)], (0, 0))).await;
     assert_eq!(code_and_text(&negative.status), (116, "7.0: ts is negative"));
+
     let mut count = async |index, key: &str| {
         let request =
             pb::CountRequest { target: target(0), key: bytes(key), index, ..Default::default() };
         client.0.count(request).await.unwrap().into_inner().count
     };
     assert_eq!((count(0, "x").await, count(1, "y").await), (0, 0));
+
     let mut client = _running.client().await;
     let rows = vec![
         two_index_row(1, "x", "y", 1),
@@ -209,9 +212,11 @@ async fn c5_row_is_in_all_indexes_or_none() {
         two_index_row(3, "w", "y", 3),
     ];
     client.put(put(rows, (0, 0))).await;
+
     // Deleting rows through one index also removes them from the other.
     assert_eq!(code_and_text(&client.delete("x").await.status), OK);
     assert_eq!((count(0, "x").await, count(1, "y").await, count(1, "z").await), (0, 1, 0));
+
     // Range deletes: for one key, for all keys without touching the other index, and for all keys by timestamp column.
     let ranged = |dimensions, ts, end_ts, ts_name: &str, only_there| pb::DeleteRequest {
         target: target(0),
@@ -232,6 +237,7 @@ async fn c5_row_is_in_all_indexes_or_none() {
     assert_eq!((count(0, "k").await, count(1, "l").await), (4, 6));
     client.0.delete(ranged(vec![], 1000, None, "t", false)).await.unwrap();
     assert_eq!((count(0, "k").await, count(1, "l").await, count(0, "w").await), (0, 0, 0));
+
     let unknown = client.0.delete(ranged(vec![], 1, None, "none", false)).await.unwrap();
     assert_eq!(code_and_text(&unknown.into_inner().status), (137, "ts name not found"));
     let backwards = client.0.delete(ranged(vec![], 1, Some(2), "", false)).await.unwrap();
@@ -306,7 +312,9 @@ async fn c7_traverse_returns_each_row_once_during_concurrent_writes() {
     });
     session.call_all(puts.collect()).await;
     let mut other = running.client().await;
-    let (mut seen, mut cursor, mut page) = (Vec::new(), Bytes::new(), 0u64);
+    let mut seen = Vec::new();
+    let mut cursor = Bytes::new();
+    let mut page = 0u64;
     loop {
         let request =
             pb::TraverseRequest { target: target(0), limit: 7, cursor, ..Default::default() };

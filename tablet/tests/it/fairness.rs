@@ -38,7 +38,8 @@ impl Fixture {
         let nameserver = FakeNameserver::start().await;
         // A stalled disk ends the renewal of leases.
         nameserver.state.lock().lease_ms = 60_000;
-        let (home, recorder) = (TabletHome::new(&nameserver), Arc::new(Recorder::new()));
+        let home = TabletHome::new(&nameserver);
+        let recorder = Arc::new(Recorder::new());
         let running = home.start_on(Disk::recording(recorder.clone())).await;
         let client = running.client().await;
         let fixture = Self { nameserver, recorder, client, _running: running, _home: home };
@@ -84,7 +85,8 @@ impl Fixture {
 
     /// Checks that the window holds the bulk writes back, but not forever.
     async fn assert_bulk_is_held_back(&mut self) {
-        let (started, before) = (Instant::now(), self.client.status().await.offset);
+        let started = Instant::now();
+        let before = self.client.status().await.offset;
         let mut session = self.send_bulk(None).await;
         self.wait_for_appended(before + BULK_WRITES).await;
         assert!(started.elapsed() >= STUCK_TIMEOUT, "{:?}", started.elapsed());

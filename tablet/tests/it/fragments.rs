@@ -126,9 +126,9 @@ async fn large_entries_are_copied_in_fragments_to_a_lagging_follower() {
     let messages = copy_to_lagging_follower(4).await;
 
     // The congestion window grows during the copy, so later entries may fit into one message.
-    let mut runs = messages.iter().flat_map(|message| &message.runs);
-    let first_run = runs.find(|run| !run.records.is_empty()).unwrap();
-    assert!(first_run.prefix_bytes > 0, "the first entry was not split");
+    let mut batches = messages.iter().flat_map(|message| &message.runs);
+    let first_batch = batches.find(|batch| !batch.records.is_empty()).unwrap();
+    assert!(first_batch.prefix_bytes > 0, "the first entry was not split");
 
     let first_fragment = messages.iter().find_map(|message| message.fragment.as_ref()).unwrap();
     assert!(first_fragment.data.len() < LARGE_VALUE_BYTES / 2, "{}", first_fragment.data.len());
@@ -138,7 +138,7 @@ async fn large_entries_are_copied_in_fragments_to_a_lagging_follower() {
 async fn no_entry_is_split_below_level_4() {
     let messages = copy_to_lagging_follower(3).await;
 
-    let mut runs = messages.iter().flat_map(|message| &message.runs);
-    assert!(runs.any(|run| run.records.len() > LARGE_VALUE_BYTES));
+    let mut batches = messages.iter().flat_map(|message| &message.runs);
+    assert!(batches.any(|batch| batch.records.len() > LARGE_VALUE_BYTES));
     assert!(messages.iter().all(|message| message.fragment.is_none()));
 }

@@ -90,10 +90,12 @@ async fn inspect_lists_every_file_and_reports_corruption() {
 #[tokio::test]
 async fn unreadable_sector_is_reported_without_crashing() {
     let (nameserver, home, segments) = stopped_tablet().await;
-    let (file, next) = (segments[1].clone(), segments[2].clone());
+    let file = segments[1].clone();
+    let next = segments[2].clone();
     let bytes = read(&file).unwrap();
     let recorder = Arc::new(Recorder::new());
-    let (mapped, kept) = (file.clone(), bytes[..24 * 4096].to_vec());
+    let mapped = file.clone();
+    let kept = bytes[..24 * 4096].to_vec();
     let mut opened = 0;
     recorder.inject(move |op| {
         if matches!(op, Op::Open { path, .. } if *path == next) {

@@ -43,7 +43,8 @@ async fn diverge_and_truncate(
 /// Appends a write to the leader's log without getting it acknowledged. The leader's follower must be down and
 /// impossible to remove from the in-sync set.
 async fn append_unacknowledged(leader: &RunningTablet, row: pb::Row) {
-    let (mut writer, mut observer) = (leader.client().await, leader.client().await);
+    let mut writer = leader.client().await;
+    let mut observer = leader.client().await;
     let before = observer.status().await.offset;
     tokio::spawn(async move { writer.0.put(put(vec![row], (0, 0))).await });
     while observer.status().await.offset == before {
@@ -139,8 +140,8 @@ async fn h26_replica_ignores_leader_of_other_table_with_same_id() {
     let (nameserver, _homes, [_first, second]) = start_pair().await;
     let (created, [leader, follower]) = {
         let state = nameserver.state.lock();
-        let run = |tablet| state.tablets[&tablet].incarnation;
-        (state.tables[&TID].created_index, [run(1), run(2)])
+        let incarnation_of = |tablet| state.tablets[&tablet].incarnation;
+        (state.tables[&TID].created_index, [incarnation_of(1), incarnation_of(2)])
     };
     let open = rp::Open {
         cluster: crate::nameserver::CLUSTER.into(),
@@ -180,6 +181,7 @@ async fn h26_reused_table_id_does_not_expose_old_rows() {
         nameserver.elect(TID, 1, &[1]);
         running.client().await.store("k", 1, "of the table before").await;
         running.kill().await;
+
         if lose_definition {
             let tables = files(&home.path().join("tables"));
             assert_eq!(tables.len(), 1);
@@ -187,21 +189,25 @@ async fn h26_reused_table_id_does_not_expose_old_rows() {
         }
         nameserver.change(|s| s.partitions.clear());
         let running = home.start().await;
+
         // The old table was never dropped; the catalog was lost.
         nameserver.create(table(1, 1), &[1]);
         nameserver.create(Table { tid: OTHER_TID, ..table(1, 1) }, &[1]);
         for _ in 0..5 {
             advance_epochs(&nameserver).await;
         }
+
         // The old replica is quarantined or, if its definition is lost, not visible at all.
         let expected = if lose_definition { Code::TableNotFound } else { Code::Quarantined } as i32;
         assert_rejects_requests(&running, expected).await;
+
         // After a restart, the replica still rejects requests and still has its data.
         running.kill().await;
         let running = home.start().await;
         advance_epochs(&nameserver).await;
         assert_rejects_requests(&running, expected).await;
         assert_eq!(registered_offsets(&nameserver), [1]);
+
         if !lose_definition {
             // Dropping the new table must not delete the old table's replica.
             nameserver.drop_table(TID);
@@ -250,7 +256,8 @@ fn registered_offsets(nameserver: &FakeNameserver) -> Vec<u64> {
 #[tokio::test]
 async fn h33_follower_provides_read_your_writes_or_rejects() {
     let (nameserver, _homes, [first, second]) = start_pair().await;
-    let (mut leader, mut follower) = (first.client().await, second.client().await);
+    let mut leader = first.client().await;
+    let mut follower = second.client().await;
     let read = |at_least, at_least_uncleans| pb::GetRequest {
         target: target(0),
         key: Bytes::from_static(b"k"),
@@ -275,7 +282,9 @@ async fn h33_follower_provides_read_your_writes_or_rejects() {
     nameserver.change(|s| {
         let index = s.index;
         let (changed, partition) = s.partitions.get_mut(&(TID, 0)).unwrap();
-        (*changed, partition.version, partition.uncleans) = (index, index, 1);
+        *changed = index;
+        partition.version = index;
+        partition.uncleans = 1;
     });
     let mut refused = follower.0.get(read(100, 0)).await.unwrap().into_inner();
     while code_and_text(&refused.status) == OK {

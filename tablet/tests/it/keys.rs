@@ -89,7 +89,8 @@ async fn composite_key_reads_exclude_rows_with_colliding_key() {
     // Add more colliding rows than a single request reads.
     rows.extend((0..600).map(|n| reading(Some("a"), Some("b|c"), "other", 2 + n / 100)));
     table.put_all(&rows).await.unwrap();
-    let (ours, others) = (("a|b", "c"), ("a", "b|c"));
+    let ours = ("a|b", "c");
+    let others = ("a", "b|c");
     for index in INDEXES {
         let newest: Option<Reading> = table.get(ours).index(index).await.unwrap();
         assert_eq!(newest.as_ref(), Some(&rows[1]), "{index}");
@@ -131,7 +132,8 @@ async fn composite_key_reads_exclude_rows_with_colliding_key() {
     let scan_notes = async |key: GivenKey, index| {
         notes(&table.scan::<Reading>(key).index(index).await.unwrap()).join(" ")
     };
-    let (dash, null) = (GivenKey::Text("-".into()), GivenKey::Columns(vec![None]));
+    let dash = GivenKey::Text("-".into());
+    let null = GivenKey::Columns(vec![None]);
     assert_eq!(scan_notes(dash.clone(), "new site").await, "dash");
     assert_eq!(scan_notes(null.clone(), "new site").await, "null");
     assert_eq!(
@@ -262,6 +264,7 @@ async fn unescaped_keys_are_rejected_with_remedy() {
         let [site, sensor, note] = [site, sensor, "n"].map(|text| Value::Varchar(text.into()));
         encode(&definition.columns, &[site, sensor, note, Value::BigInt(1)]).unwrap()
     };
+
     let mut put = async |site: &str, sensor: &str, indexes: &[u32]| {
         let key = |index: &u32| match definition.indexes[*index as usize].columns.len() {
             1 => site.to_owned(),
@@ -274,6 +277,7 @@ async fn unescaped_keys_are_rejected_with_remedy() {
         let (code, text) = code_and_text(&reply.status);
         (code, text.to_owned())
     };
+
     assert_eq!(put("a", "b-c", &[0, 1, 2, 3]).await.0, 0);
     // A row's index entries may go to different partitions. Each subset is rejected too, so that no partial row is
     // stored.
@@ -284,6 +288,7 @@ async fn unescaped_keys_are_rejected_with_remedy() {
             assert!(text.ends_with("upgrade the client"), "{text}");
         }
     }
+
     table.put(&reading(Some("a|b"), Some("c"), "known", 1)).await.unwrap();
     let new = 1;
     let get = async |key: &'static str| {
@@ -296,6 +301,7 @@ async fn unescaped_keys_are_rejected_with_remedy() {
     assert_eq!(table.delete("a|b|c").index("new").await.unwrap_err().refusal().code, refused.code);
     let watched = table.watch::<Reading>().key("a|b|c").index("new").await;
     assert_eq!(watched.err().map(|e| e.code), Some(refused.code));
+
     // Deleting a row that was found through another index also fails, instead of silently leaving the row in this
     // index.
     let rows = vec![pb::DeletedRow {

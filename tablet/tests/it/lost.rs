@@ -17,6 +17,7 @@ async fn truncated_tail_can_be_listed_and_read() {
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
+
     // From now on the leader cannot commit: its follower is down and cannot be removed from the in-sync set.
     nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
@@ -29,6 +30,7 @@ async fn truncated_tail_can_be_listed_and_read() {
         dimensions: vec![pb::Dimension { index: 0, key: bytes::Bytes::from_static(b"k") }],
         ..Default::default()
     };
+
     let mut putting = first.client().await.0;
     let pending_put = tokio::spawn(async move { putting.put(two_rows).await.is_ok() });
     while observer.status().await.offset < 2 {
@@ -39,8 +41,10 @@ async fn truncated_tail_can_be_listed_and_read() {
     while observer.status().await.offset < 3 {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
+
     first.kill().await;
     assert!(!pending_put.await.unwrap() && !pending_delete.await.unwrap());
+
     nameserver.state.lock().ignore_proposals = false;
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);

@@ -127,7 +127,8 @@ impl FakeNameserver {
     /// leader.
     pub fn create(&self, table: common::Table, replicas: &[u32]) {
         self.change(|s| {
-            let (tid, index) = (table.tid, s.index);
+            let tid = table.tid;
+            let index = s.index;
             for pid in 0..table.partition_num {
                 let partition = common::Partition {
                     tid,
@@ -160,7 +161,8 @@ impl FakeNameserver {
                 incarnation: incarnation_of(t),
                 untrusted: false,
             });
-            let (members, incarnation): (Vec<_>, _) = (members.collect(), incarnation_of(&leader));
+            let members: Vec<_> = members.collect();
+            let incarnation = incarnation_of(&leader);
             for ((_, _), (changed, p)) in s.partitions.iter_mut().filter(|((t, _), _)| *t == tid) {
                 *changed = index;
                 p.epoch += 1;
@@ -169,7 +171,8 @@ impl FakeNameserver {
                 p.leader_incarnation = incarnation;
                 p.in_sync.clone_from(&members);
                 if unclean {
-                    (p.last_unclean, p.uncleans) = (p.epoch, p.uncleans + 1);
+                    p.last_unclean = p.epoch;
+                    p.uncleans += 1;
                 }
             }
         });
@@ -178,12 +181,14 @@ impl FakeNameserver {
     /// Removes all of the tablet's replicas of the table.
     pub fn remove_replicas(&self, tablet: u32, tid: u32) {
         self.change(|s| {
-            let (index, created) = (s.index, s.tables[&tid].created_index);
+            let index = s.index;
+            let created = s.tables[&tid].created_index;
             for ((_, pid), (changed, p)) in s.partitions.iter_mut().filter(|((t, _), _)| *t == tid)
             {
                 p.replicas.retain(|t| *t != tablet);
                 p.in_sync.retain(|m| m.tablet != tablet);
-                (*changed, p.version) = (index, index);
+                *changed = index;
+                p.version = index;
                 s.removals.insert((tablet, tid, *pid), (index, created));
             }
         });
@@ -225,26 +230,27 @@ impl FakeNameserver {
 }
 
 impl State {
-    /// Returns the changes after index `known` that concern the tablet.
-    fn update_since(&self, tablet: u32, known: u64) -> pb::HeartbeatDown {
-        let assigned = self
-            .partitions
-            .values()
-            .filter(|(changed, p)| *changed > known && p.epoch > 0 && p.replicas.contains(&tablet));
-        let views = assigned.map(|(_, p)| pb::PartitionView {
-            table: self.tables.get(&p.tid).cloned(),
-            partition: Some(p.clone()),
+    /// Returns the changes after index `known_index` that concern the tablet.
+    fn update_since(&self, tablet: u32, known_index: u64) -> pb::HeartbeatDown {
+        let assigned = self.partitions.values().filter(|(changed, partition)| {
+            *changed > known_index && partition.epoch > 0 && partition.replicas.contains(&tablet)
         });
-        let drops = self.drops.iter().filter(|(_, (index, _))| *index > known);
+        let views = assigned.map(|(_, partition)| pb::PartitionView {
+            table: self.tables.get(&partition.tid).cloned(),
+            partition: Some(partition.clone()),
+        });
+
+        let drops = self.drops.iter().filter(|(_, (index, _))| *index > known_index);
         let drops = drops.map(|(tid, (_, created))| pb::Dropped {
             tid: *tid,
             created_index: *created,
             ..Default::default()
         });
+
         let removals = self.removals.iter().filter(|((t, ..), _)| *t == tablet);
         let removals = removals.filter_map(|((_, tid, pid), (removal, created_index))| {
             let (changed, partition) = self.partitions.get(&(*tid, *pid))?;
-            (*changed > known).then_some(pb::Dropped {
+            (*changed > known_index).then_some(pb::Dropped {
                 tid: *tid,
                 created_index: *created_index,
                 pid: Some(*pid),
@@ -253,6 +259,7 @@ impl State {
                 epoch: partition.epoch,
             })
         });
+
         pb::HeartbeatDown {
             controller_epoch: 1,
             index: self.index,
@@ -271,7 +278,7 @@ impl State {
                 .collect(),
             status: wire::ok(),
             level: self.level,
-            quotas: (self.quotas.0 > known)
+            quotas: (self.quotas.0 > known_index)
                 .then(|| pb::QuotaGrants { grants: self.quotas.1.clone() }),
             ..Default::default()
         }
@@ -308,7 +315,10 @@ impl State {
     }
 
     fn record_heartbeat(&mut self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
-        if let Some(at) = self.forgotten_incarnations.iter().position(|run| *run == up.incarnation)
+        if let Some(at) = self
+            .forgotten_incarnations
+            .iter()
+            .position(|incarnation| *incarnation == up.incarnation)
         {
             self.forgotten_incarnations.remove(at);
             return Err(Code::StaleEpoch.into());
@@ -352,12 +362,13 @@ impl Registry for FakeNameserver {
             tablet.incarnation = *request.starts.last().unwrap();
             tablet.registrations.push(request.clone());
             // A trusted replica's in-sync set memberships pass to its new incarnation (R14).
-            let (index, run) = (s.index, tablet.incarnation);
+            let index = s.index;
+            let incarnation = tablet.incarnation;
             for (changed, p) in s.partitions.values_mut() {
                 for member in
-                    p.in_sync.iter_mut().filter(|m| m.tablet == id && m.incarnation != run)
+                    p.in_sync.iter_mut().filter(|m| m.tablet == id && m.incarnation != incarnation)
                 {
-                    member.incarnation = run;
+                    member.incarnation = incarnation;
                     p.version = index;
                     *changed = index;
                 }
@@ -426,7 +437,9 @@ impl FakeNameserver {
         known: &mut Option<(u32, u64)>,
     ) -> Option<pb::HeartbeatDown> {
         let mut state = self.state.lock();
-        let (mut lease, first) = (None, known.is_none());
+        let mut lease = None;
+        let first = known.is_none();
+
         match input {
             Some(Ok(up)) => {
                 if let Err(refusal) = state.record_heartbeat(&up) {
@@ -444,6 +457,7 @@ impl FakeNameserver {
             Some(Err(_)) => return None,
             None => {}
         }
+
         let (tablet, sent_index) = known.as_mut()?;
         let mut update = state.update_since(*tablet, *sent_index);
         if state.withhold_updates_from.contains(tablet) {
@@ -454,8 +468,10 @@ impl FakeNameserver {
             update.tablets.clear();
         }
         *sent_index = update.index;
+
         if let Some(sent) = lease {
-            (update.lease_sent, update.lease_ms) = (sent, state.lease_ms);
+            update.lease_sent = sent;
+            update.lease_ms = state.lease_ms;
         }
         Some(update)
     }

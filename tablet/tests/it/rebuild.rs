@@ -61,14 +61,15 @@ async fn start_pair() -> (FakeNameserver, [TabletHome; 2], [RunningTablet; 2]) {
 }
 
 fn is_fully_replicated(nameserver: &FakeNameserver) -> bool {
-    let (l, f) = (nameserver.report(1, TID, 0), nameserver.report(2, TID, 0));
+    let leader = nameserver.report(1, TID, 0);
+    let follower = nameserver.report(2, TID, 0);
     let mut in_sync = nameserver.in_sync(TID, 0);
     in_sync.sort_unstable();
     in_sync == [1, 2]
-        && l.serving
-        && !f.quarantined
-        && l.offset == l.commit
-        && (f.offset, f.commit) == (l.offset, l.commit)
+        && leader.serving
+        && !follower.quarantined
+        && leader.offset == leader.commit
+        && (follower.offset, follower.commit) == (leader.offset, leader.commit)
 }
 
 /// Writes until the leader has deleted its oldest log segment, which the follower needs. Returns the next unused
@@ -324,10 +325,11 @@ async fn snapshot_is_sent_only_to_followers_of_the_same_table() {
     let (nameserver, _homes, [first, _second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
+
     let (created, incarnations) = {
         let state = nameserver.state.lock();
-        let run = |id| state.tablets[&id].incarnation;
-        (state.tables[&TID].created_index, (run(1), run(2)))
+        let incarnation_of = |id| state.tablets[&id].incarnation;
+        (state.tables[&TID].created_index, (incarnation_of(1), incarnation_of(2)))
     };
     let valid = repl::FetchRequest {
         run_id: 0,
@@ -344,6 +346,7 @@ async fn snapshot_is_sent_only_to_followers_of_the_same_table() {
     };
     let mut client =
         ReplicationClient::connect(format!("http://{}", first.endpoint)).await.unwrap();
+
     let invalid = [
         repl::FetchRequest { cluster: "another".into(), ..valid.clone() },
         repl::FetchRequest { created_index: created + 1, ..valid.clone() },
@@ -356,6 +359,7 @@ async fn snapshot_is_sent_only_to_followers_of_the_same_table() {
             client.fetch(request.clone()).await.expect_err("the request should be rejected");
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{request:?}");
     }
+
     let mut chunks = client.fetch(valid).await.unwrap().into_inner();
     let chunk = chunks.message().await.unwrap().unwrap();
     assert_eq!((chunk.offset, chunk.data.len() as u64), (0, chunk.total));

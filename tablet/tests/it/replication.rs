@@ -42,19 +42,22 @@ async fn start_pair_with(
 
 /// Returns whether the leader is serving, and both replicas are in sync and have committed its entire log.
 pub fn is_fully_replicated(nameserver: &FakeNameserver, leader: u32, follower: u32) -> bool {
-    let (l, f) = (nameserver.report(leader, TID, 0), nameserver.report(follower, TID, 0));
+    let leader_report = nameserver.report(leader, TID, 0);
+    let follower_report = nameserver.report(follower, TID, 0);
     let mut in_sync = nameserver.in_sync(TID, 0);
     in_sync.sort_unstable();
     in_sync == [1, 2]
-        && l.serving
-        && l.offset == l.commit
-        && (f.offset, f.commit) == (l.offset, l.commit)
+        && leader_report.serving
+        && leader_report.offset == leader_report.commit
+        && (follower_report.offset, follower_report.commit)
+            == (leader_report.offset, leader_report.commit)
 }
 
 #[tokio::test]
 async fn acknowledged_row_is_on_both_replicas() {
     let (nameserver, _homes, [first, second]) = start_pair().await;
-    let (mut leader, mut follower) = (first.client().await, second.client().await);
+    let mut leader = first.client().await;
+    let mut follower = second.client().await;
     for n in 1..=200 {
         assert_eq!(leader.store("k", n, &format!("v{n}")).await.offset, n);
     }
@@ -149,7 +152,8 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
         let index = s.index;
         let table = s.tables.get_mut(&TID).unwrap();
         let mut added = table.indexes[0].clone();
-        (added.name, added.version) = ("added".into(), 1);
+        added.name = "added".into();
+        added.version = 1;
         table.indexes.push(added);
         s.partitions.values_mut().for_each(|(changed, _)| *changed = index);
     });
@@ -456,7 +460,8 @@ fn corrupt(home: &TabletHome, value: &[u8]) {
 async fn corrupt_record_is_not_replicated_and_blocks_no_other_partition() {
     let nameserver = FakeNameserver::start().await;
     let homes = [TabletHome::new(&nameserver), TabletHome::new(&nameserver)];
-    let (first, second) = (homes[0].start().await, homes[1].start().await);
+    let first = homes[0].start().await;
+    let second = homes[1].start().await;
     nameserver.create(table(2, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
     until("the leader serves", || (0..2).all(|pid| nameserver.report(1, TID, pid).serving)).await;

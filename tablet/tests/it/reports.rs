@@ -20,11 +20,13 @@ async fn the_first_heartbeat_has_locality_and_resources() {
     let nameserver = FakeNameserver::start().await;
     let home = TabletHome::new(&nameserver);
     let locality = Locality::new("eu-1a", "node-7").unwrap();
-    let (max_memory, disk_reserve) = (5 << 20, u64::MAX / 2);
+    let max_memory = 5 << 20;
+    let disk_reserve = u64::MAX / 2;
     let _running =
         home.start_with(Config { locality, max_memory, disk_reserve, ..home.config() }).await;
     let first = nameserver.state.lock().first_heartbeats[&1].clone();
-    let (locality, resources) = (first.locality.unwrap(), first.resources.unwrap());
+    let locality = first.locality.unwrap();
+    let resources = first.resources.unwrap();
     assert_eq!((locality.zone.as_str(), locality.host.as_str()), ("eu-1a", "node-7"));
     assert_eq!((resources.memory_limit, resources.disk_reserve), (max_memory, disk_reserve));
     assert!(resources.disk_free > 0 && first.short, "{resources:?}");

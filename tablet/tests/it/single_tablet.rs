@@ -306,6 +306,7 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
     let at =
         |tid, pid, epoch| pb::PutRequest { target: Some(pb::Target { tid, pid, epoch }), ..good() };
     let text = |code: Code| (code as i32, code.text());
+
     assert_eq!(code_and_text(&client.put(at(8, 0, 0)).await.status), (100, "table does not exist"));
     assert_eq!(
         code_and_text(&client.put(at(TID, 1, 0)).await.status),
@@ -317,6 +318,7 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
         code_and_text(&client.put(pb::PutRequest { target: None, ..good() }).await.status).0,
         100
     );
+
     let no_key = put(vec![row("", 1, "v")], (0, 0));
     assert_eq!(
         code_and_text(&client.put(no_key).await.status),
@@ -332,6 +334,7 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
         code_and_text(&client.put(put(vec![], (0, 0))).await.status).0,
         Code::Malformed as i32
     );
+
     let mut large = good();
     large.rows[0].value = vec![0; (8 << 20) + 1].into();
     let large = client.put(large).await;
@@ -339,6 +342,7 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
         code_and_text(&large.status),
         (177, "a value of 8388609 bytes is too large: at most 8388608")
     );
+
     // A record that does not fit into this log's small segments.
     let mut long = good();
     long.rows[0].value = vec![0; 5 << 20].into();
@@ -411,8 +415,8 @@ async fn forgotten_incarnation_registers_again_and_resumes() {
     let (nameserver, _home, _running, mut client) = start_leader().await;
     client.store("k", 1, "v").await;
     nameserver.change(|s| {
-        let run = s.tablets[&1].incarnation;
-        s.forgotten_incarnations.push(run);
+        let incarnation = s.tablets[&1].incarnation;
+        s.forgotten_incarnations.push(incarnation);
     });
     until("the tablet registers again", || nameserver.registration_count(1) == 2).await;
     let registrations = nameserver.state.lock().tablets[&1].registrations.clone();
@@ -448,8 +452,8 @@ async fn index_from_earlier_cluster_is_reported_only_once() {
     nameserver.change(|s| {
         s.index = 5;
         s.partitions.clear();
-        let run = s.tablets[&1].incarnation;
-        s.forgotten_incarnations.push(run);
+        let incarnation = s.tablets[&1].incarnation;
+        s.forgotten_incarnations.push(incarnation);
     });
     until("the tablet registers again", || nameserver.registration_count(1) == 3).await;
     until("the tablet resets its known term", || term() == 0).await;

@@ -35,22 +35,22 @@ impl Hook for SyncBlocker {
         Handle(0)
     }
 
-    fn run(&self, _: Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        run()
+    fn run(&self, _: Op, operation: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        operation()
     }
 
     fn sync(
         &self,
         _: Synced,
         reason: SyncReason,
-        run: &mut dyn FnMut() -> io::Result<()>,
+        operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
         if reason == SyncReason::Replace {
             *self.waiting.lock() += 1;
             self.released.wait_while(&mut self.stuck.lock(), |stuck| *stuck);
             *self.waiting.lock() -= 1;
         }
-        run()
+        operation()
     }
 }
 
@@ -100,8 +100,11 @@ async fn replaced_leader_gets_no_lease_while_slow_disk_delays_decision() {
     nameserver.change(|s| {
         let index = s.index;
         let (changed, partition) = s.partitions.get_mut(&(TID, 0)).unwrap();
-        (*changed, partition.version, partition.epoch) = (index, index, 2);
-        (partition.leader, partition.leader_incarnation) = (2, 2);
+        *changed = index;
+        partition.version = index;
+        partition.epoch = 2;
+        partition.leader = 2;
+        partition.leader_incarnation = 2;
     });
     until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
     let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(10));

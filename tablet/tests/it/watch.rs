@@ -126,7 +126,8 @@ async fn new_rows_are_reported_once_and_in_order() {
 
     // A long poll returns as soon as the next row is written.
     let waits = pb::ChangesRequest { wait_ms: 10_000, ..resume_after(&present) };
-    let (mut waiting, begin) = (client.clone(), Instant::now());
+    let mut waiting = client.clone();
+    let begin = Instant::now();
     let waiting = tokio::spawn(async move { changes(&mut waiting, waits).await });
     client.put(put(vec![row("k", 2, "a"), row("l", 2, "b")], (0, 0))).await;
     let first = waiting.await.unwrap();
@@ -179,7 +180,8 @@ async fn traverse_pages_through_newest_row_of_each_key() {
         let rows = (0..25).map(|n| row(&format!("k{n}"), time, &format!("v{time}")));
         client.put(put(rows.collect(), (0, 0))).await;
     }
-    let (mut found, mut cursor) = (std::collections::BTreeSet::new(), bytes(""));
+    let mut found = std::collections::BTreeSet::new();
+    let mut cursor = bytes("");
     loop {
         let target = target(0);
         let request =
