@@ -20,9 +20,10 @@ use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::{Table, TtlKind};
 
+use super::own_entries::append_without_caller;
+use super::replicated_leader;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::write::{append_without_caller, replicated_leader};
 
 /// Logged rules lag the cluster time by this many milliseconds. A delayed heartbeat sets that time back, and rules from
 /// the future must be lifted.
@@ -144,11 +145,13 @@ pub(crate) fn before_definition_change(
     if !may_log(node, replica) || replica.load_appended_rules(&node.log).is_err() {
         return;
     }
+
     let now = node.time.now();
     let mut by_index =
         due_unlogged_rules(replica).unwrap_or_else(|| replica.appended_rules().to_vec());
     by_index.resize_with(replica.store.table().indexes.len(), ExpiryRules::default);
 
+    // The old rules matter only where the new TTL would retain rows that they hide.
     let mut has_changed = false;
     for (index, (rules, definition)) in by_index.iter_mut().zip(&new.indexes).enumerate() {
         let old = replica.store.ttl_rules(index, now);
@@ -176,7 +179,9 @@ pub(crate) fn trim_overfull_keys(
     work: &mut PendingWork<LocalReplica>,
     keys: &[ExpiryRange],
 ) {
-    keys.iter().for_each(|range| replica.store.sweep_memtable_range(range));
+    for range in keys {
+        replica.store.sweep_memtable_range(range);
+    }
 
     let lacks_limit = |range: &ExpiryRange| {
         let in_force = replica.store.expiry()[usize::from(range.index)].in_force();
@@ -209,15 +214,18 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
     let now = node.time.now();
     sample_runs(node, key, now).await;
 
+    // The lock is released after each step, so that requests are served in between.
     let mut locked_time = Duration::ZERO;
     let mut has_expired_rows = false;
     let mut next = Some(ExpiryCursor::default());
     while let Some(cursor) = next {
-        let began = Instant::now();
-        let Some((has_found, after)) = sweep_step(node, key, cursor, now) else { break };
-        has_expired_rows |= has_found;
-        next = after;
-        locked_time += began.elapsed();
+        let started = Instant::now();
+        let Some((has_expired_in_step, next_cursor)) = sweep_step(node, key, cursor, now) else {
+            break;
+        };
+        has_expired_rows |= has_expired_in_step;
+        next = next_cursor;
+        locked_time += started.elapsed();
         tokio::task::yield_now().await;
     }
 
@@ -226,6 +234,7 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
         if !may_log(node, replica) || !has_applied_own_entries(replica) {
             return;
         }
+
         let has_expired_in_runs = |index: usize| {
             let rules = rules_to_log(&replica.store, index, now);
             replica.store.may_have_expired_rows(index, &rules)
@@ -272,12 +281,16 @@ async fn sample_runs(node: &Node, key: PartitionKey, now: u64) {
 
     if !runs.is_empty() {
         // The task fails only if the tablet is stopping.
-        let _ = tokio::task::spawn_blocking(move || runs.iter().for_each(|run| run.sample_times()))
-            .await;
+        let _ = tokio::task::spawn_blocking(move || {
+            for run in &runs {
+                run.sample_times();
+            }
+        })
+        .await;
     }
 }
 
 /// Returns whether a leader has applied all entries that it has generated itself.
-pub(crate) fn has_applied_own_entries(p: &LocalReplica) -> bool {
-    p.last_own_entry == Offset(0) || p.last_own_entry <= p.applied
+pub(crate) fn has_applied_own_entries(replica: &LocalReplica) -> bool {
+    replica.last_own_entry == Offset(0) || replica.last_own_entry <= replica.applied
 }

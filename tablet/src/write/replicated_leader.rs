@@ -1,4 +1,4 @@
-//! The state of a partition's leader in replication between clusters, and the admission of its writes (X3, X4).
+//! The state of a partition's leader in replication between clusters, and the checks of its writes (X3, X4).
 //!
 //! **Invariant**: every entry of a replicated table is appended through a [`Leader`], so the markers in the log are
 //! those in the store plus those that this leader has appended itself.
@@ -16,11 +16,11 @@ use stela_standby::role::{Mode, Role};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, StreamId};
 
+use super::own_entries::append_without_caller;
 use crate::node::Node;
 use crate::node::sites::Sources;
 use crate::replica::LocalReplica;
 use crate::replica::remote_state::FetchState;
-use crate::write::append_without_caller;
 
 /// A serving leader of a replicated table, which has applied all entries of its predecessors.
 pub(crate) struct Leader<'a> {
@@ -40,7 +40,9 @@ impl<'a> Leader<'a> {
         key: PartitionKey,
         role: Role,
     ) -> Option<Self> {
-        let (stream, epoch) = (replica.store.table().stream?, replica.core.epoch());
+        let stream = replica.store.table().stream?;
+        let epoch = replica.core.epoch();
+
         // `served` is set at the end of the critical section in which the core starts serving.
         // A leader that serves up to a commit limit has not seen the markers in its remaining entries yet (R48).
         let has_committed = |(served, start)| served == epoch && replica.core.commit() >= start;
@@ -49,10 +51,13 @@ impl<'a> Leader<'a> {
         {
             return None;
         }
+
+        // The appended markers and the fetch state belong to one epoch.
         let last = replica.core.last();
         let state = &mut replica.remote;
         if state.appended.0 != epoch {
-            (state.appended, state.fetch) = ((epoch, Markers::default()), FetchState::default());
+            state.appended = (epoch, Markers::default());
+            state.fetch = FetchState::default();
         }
         // The log may have rejected the last entries.
         state.appended.1.truncate(last);
@@ -60,15 +65,15 @@ impl<'a> Leader<'a> {
         // A primary stays closed until the order is withdrawn, because its next leader would repeat the repair.
         let order = node.cluster.sites.repair(stream, key.pid);
         let is_open = |order: &RepairOrder| order.id != replica.remote.repaired;
-        let consent = match order
-            .as_ref()
-            .filter(|order| is_open(order) || role.mode() != Mode::Standby)
-        {
+        let binding_order =
+            order.as_ref().filter(|order| is_open(order) || role.mode() != Mode::Standby);
+        let consent = match binding_order {
             Some(order) if order.forced => Consent::ForcedRepair,
             Some(_) => Consent::Repair,
             None if node.level() < REPAIR_LEVEL || !replica.is_table_visible() => Consent::Implied,
             None => Consent::None,
         };
+
         let repair = order.filter(is_open);
         Some(Self { replica, key, stream, view: view(node, role, epoch, consent), repair })
     }
@@ -106,7 +111,7 @@ impl<'a> Leader<'a> {
     pub(crate) fn log(&self) -> History {
         let applied = self.applied_markers();
         let is_later =
-            |(at, _): &&(Offset, Marker)| applied.last().is_none_or(|(last, _)| at > last);
+            |(offset, _): &&(Offset, Marker)| applied.last().is_none_or(|(last, _)| offset > last);
         let later = self.appended_markers().iter().filter(is_later);
         History::new(applied.iter().chain(later).copied(), self.replica.core.last())
     }
@@ -125,7 +130,9 @@ impl<'a> Leader<'a> {
         marker: Option<MarkerEntry>,
     ) -> Result<(), Code> {
         append_without_caller(self.replica, self.key, work, request, body)?;
-        marker.into_iter().for_each(|marker| self.replica.remote.appended.1.push(marker));
+        if let Some(marker) = marker {
+            self.replica.remote.appended.1.push(marker);
+        }
         Ok(())
     }
 
@@ -161,12 +168,14 @@ pub(crate) fn prepare_write(
     if replica.store.table().stream.is_none() {
         return Ok(());
     }
-    let mut leader = Leader::new(node, replica, key, node.cluster.sites.writable_role()?)
-        .ok_or(Code::NotServing)?;
+
+    let role = node.cluster.sites.writable_role()?;
+    let mut leader = Leader::new(node, replica, key, role).ok_or(Code::NotServing)?;
     if leader.view.is_repairing() {
         let text = "the partition is being repaired from a standby: see stela replication status";
         return Err(Refusal::new(Code::NotServing, text));
     }
+
     leader.append_own_marker(node, work)?;
     if leader.view.is_writable(leader.last_marker()) {
         Ok(())

@@ -1,0 +1,207 @@
+//! Decides whether a client's write may enter the log.
+//!
+//! The order of the checks determines which error a client gets, and so whether and where it retries.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use stela_engine::format::SINGLE_REQUEST_LEVEL;
+use stela_proto::tablet as pb;
+use stela_shard::batch::PendingWork;
+use stela_shard::dedup::RequestStatus;
+use stela_shard::replica::RequestId;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, PartitionKey};
+use stela_types::level::Level;
+use stela_types::schema::{Ack, Table};
+
+use super::encode::{encode, level_too_low};
+use super::{MAX_WAITING_WRITES, expiry_rules, replicated_leader};
+use crate::admission::Admission;
+use crate::admission::large_write::EncodedWrite;
+use crate::admission::request::Request;
+use crate::node::Node;
+use crate::replica::LocalReplica;
+
+/// The first format level at which a deletion can carry a standalone request ID.
+const DELETE_ONCE_LEVEL: Level = Level(4);
+
+/// A client's write, while its shard is locked.
+pub(super) struct ClientWrite<'a> {
+    pub(super) request: &'a Request,
+    /// The entry of a large write, whose request then has no rows.
+    pub(super) encoded: Option<&'a EncodedWrite>,
+    pub(super) target: pb::Target,
+    pub(super) id: RequestId,
+    /// The size that the request had with its rows.
+    pub(super) bytes: usize,
+    pub(super) accepted_at: Instant,
+}
+
+impl ClientWrite<'_> {
+    pub(super) fn key(&self) -> PartitionKey {
+        PartitionKey::new(self.target.tid, self.target.pid)
+    }
+
+    /// Returns whether the client has named this epoch, or none.
+    pub(super) fn allows_epoch(&self, epoch: Epoch) -> bool {
+        self.target.epoch == 0 || self.target.epoch == epoch.0
+    }
+}
+
+/// A write that has passed all checks.
+pub(super) struct ValidWrite {
+    /// The body of the log entry.
+    pub(super) body: Bytes,
+    pub(super) level: Ack,
+    /// Whether an earlier attempt is in the log.
+    pub(super) status: RequestStatus,
+    /// The table, if the write must be charged to the quotas of its database.
+    pub(super) metered_table: Option<Arc<Table>>,
+}
+
+/// Decides whether a write may enter the log, and returns its entry. A marker or expiry rules that must precede the
+/// entry are added to `work`.
+#[inline]
+pub(super) fn validate_write(
+    node: &Node,
+    admission: &Admission,
+    replica: &mut LocalReplica,
+    work: &mut PendingWork<LocalReplica>,
+    write: &ClientWrite<'_>,
+) -> Result<ValidWrite, Refusal> {
+    let ClientWrite { request, id, .. } = *write;
+    check_leadership(replica, write)?;
+    replicated_leader::prepare_write(node, replica, write.key(), work)?;
+    let table_version = replica.store.table().version();
+    check_definition(replica.store.table(), table_version, request)?;
+    check_format_level(node, request)?;
+
+    // Encoding validates the rows, and counts as load even if it fails.
+    replica.work.add_write(write.bytes);
+    let body = match write.encoded {
+        Some(encoded) => encoded.body_for(&replica.store, node.level())?,
+        None => encode(node, &replica.store, request, node.level())?,
+    };
+    let level = replica.core.ack_level(request.requested_ack());
+
+    // A retry adds nothing to the log, so it must succeed even if the disk or a quota is full.
+    let status = replica.dedup.lookup(id.session, id.seq, request.is_retry());
+    let is_in_log = matches!(status, RequestStatus::Pending(_) | RequestStatus::Committed(_));
+    let mut metered_table = None;
+    if status == RequestStatus::New {
+        check_new_request(table_version, request)?;
+        check_resources(node, write)?;
+        metered_table = check_quotas(admission, replica.store.table(), write)?;
+        expiry_rules::lift_before_write(node, replica, write.key(), work)?;
+    } else if is_in_log && !replicated_leader::may_answer_retry(node, replica) {
+        return Err(Code::NotServing.into());
+    }
+
+    Ok(ValidWrite { body, level, status, metered_table })
+}
+
+/// Checks that the replica is the leader that the client expects, and can take another write.
+#[inline]
+fn check_leadership(replica: &LocalReplica, write: &ClientWrite<'_>) -> Result<(), Refusal> {
+    if let Some(loading) = replica.loading() {
+        return Err(loading.refusal());
+    }
+    if replica.health.is_suspended() {
+        return Err(Code::NotServing.into());
+    }
+
+    if !replica.core.leads() {
+        return Err(Code::TableIsFollower.into());
+    }
+    if replica.waiting.len() >= MAX_WAITING_WRITES {
+        return Err(Code::Busy.into());
+    }
+    if !write.allows_epoch(replica.core.epoch()) {
+        return Err(Code::StaleEpoch.into());
+    }
+    Ok(())
+}
+
+/// Checks that the table's definition, which has `table_version`, is recent enough and still wants a backfill's rows.
+#[inline]
+fn check_definition(table: &Table, table_version: u32, request: &Request) -> Result<(), Refusal> {
+    let client_version = request.version();
+    if client_version > table_version && client_version != u32::MAX {
+        // The client knows a newer table version, which this tablet will receive soon.
+        return Err(Code::NotServing.into());
+    }
+
+    if let Request::Put(put) = request
+        && put.filling
+        && !put.rows.iter().all(|row| targets_only_filling_index(table, row))
+    {
+        let text = "the index is not being filled any more";
+        return Err(Refusal::new(Code::AddIndexFailed, text));
+    }
+    Ok(())
+}
+
+/// Returns whether a row goes into the index that is being filled, and into no other.
+fn targets_only_filling_index(table: &Table, row: &pb::Row) -> bool {
+    let filling = table.filling().map(|(index, _)| index);
+    row.dimensions.iter().all(|dimension| Some(dimension.index as usize) == filling)
+}
+
+/// Checks that the active format level can store a standalone request ID, if the write has one.
+#[inline]
+fn check_format_level(node: &Node, request: &Request) -> Result<(), Refusal> {
+    if request.put().is_some_and(|put| put.once) && node.level() < SINGLE_REQUEST_LEVEL {
+        return Err(level_too_low(node.level()));
+    }
+    if matches!(request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE_LEVEL
+    {
+        // The client learned of the new format level before this tablet did.
+        return Err(Code::NotServing.into());
+    }
+    Ok(())
+}
+
+/// Rejects the requests that are valid only as retries: probes, and writes for an older version of the table.
+#[inline]
+fn check_new_request(table_version: u32, request: &Request) -> Result<(), Code> {
+    if matches!(request, Request::Delete(delete) if delete.probe) {
+        return Err(Code::KeyNotFound);
+    }
+    if request.version() < table_version {
+        return Err(Code::StaleTable);
+    }
+    Ok(())
+}
+
+/// Rejects a put if the disk or the memory is full. Deletions are accepted, because they free memory.
+#[inline]
+fn check_resources(node: &Node, write: &ClientWrite<'_>) -> Result<(), Code> {
+    let is_put = write.request.put().is_some();
+    if node.resources.is_disk_low() && is_put {
+        return Err(Code::DiskFull);
+    }
+    if node.resources.is_out_of_memory(write.key().tid) && is_put {
+        return Err(Code::MemoryFull);
+    }
+    Ok(())
+}
+
+/// Checks the quotas of the table's database. Returns the table if the write must be charged to them.
+#[inline]
+fn check_quotas(
+    admission: &Admission,
+    table: &Arc<Table>,
+    write: &ClientWrite<'_>,
+) -> Result<Option<Arc<Table>>, Refusal> {
+    if !admission.has_quotas.load(Ordering::Relaxed) || !write.request.is_subject_to_quotas() {
+        return Ok(None);
+    }
+
+    // The request ID has not been recorded yet, so the client can send a rejected put again.
+    let is_continuation = write.request.put().is_some_and(|put| put.continuation);
+    admission.quotas.lock().check(&table.db, write.bytes, is_continuation, write.accepted_at)?;
+    Ok(Some(table.clone()))
+}
