@@ -17,21 +17,22 @@ pub(crate) struct WriteActivity {
 
 impl WriteActivity {
     pub(crate) fn record(&mut self, table: TableId, now: Instant) {
-        if let Some((previous, at)) = self.latest.replace((table, now))
+        if let Some((previous, written_at)) = self.latest.replace((table, now))
             && previous != table
         {
-            self.other = Some(at);
+            self.other = Some(written_at);
         }
     }
 
     /// Returns whether any table is active.
     pub(crate) fn is_active(&self, now: Instant) -> bool {
-        self.latest.is_some_and(|(_, at)| now.duration_since(at) < ACTIVITY_DURATION)
+        self.latest
+            .is_some_and(|(_, written_at)| now.duration_since(written_at) < ACTIVITY_DURATION)
     }
 
     /// Returns whether at least two tables are active.
     pub(crate) fn is_shared(&self, now: Instant) -> bool {
-        self.other.is_some_and(|at| now.duration_since(at) < ACTIVITY_DURATION)
+        self.other.is_some_and(|written_at| now.duration_since(written_at) < ACTIVITY_DURATION)
     }
 }
 
@@ -41,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_tablet_is_shared_until_the_second_table_has_been_idle_for_a_while() {
-        let (mut activity, start) = (WriteActivity::default(), Instant::now());
+        let mut activity = WriteActivity::default();
+        let start = Instant::now();
         activity.record(TableId(1), start);
         activity.record(TableId(1), start);
         assert!(!activity.is_shared(start));

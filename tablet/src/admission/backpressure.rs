@@ -10,6 +10,7 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use tokio_util::sync::CancellationToken;
 
+/// The length of the period of which writes pause for a share.
 pub(crate) const PERIOD_MS: u64 = 20;
 
 /// The current pause of writes.
@@ -27,9 +28,9 @@ impl Backpressure {
     /// Waits until the pause has ended, or until `stop` is cancelled.
     pub(crate) async fn wait(&self, stop: &CancellationToken) {
         while let pause_ms @ 1.. = self.pause_ms.load(Ordering::Relaxed)
-            && let left @ 1.. = pause_ms.saturating_sub(Millis::now().0 % PERIOD_MS)
+            && let remaining_ms @ 1.. = pause_ms.saturating_sub(Millis::now().0 % PERIOD_MS)
         {
-            tokio::time::sleep(Duration::from_millis(left)).await;
+            tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
             if pause_ms < PERIOD_MS || stop.is_cancelled() {
                 return;
             }

@@ -69,6 +69,7 @@ impl<T: Batchable> BatchQueue<T> {
             add(&mut shared.pending);
             if shared.pending.is_empty() { None } else { shared.waker.take() }
         };
+
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -88,9 +89,9 @@ impl<T: Batchable> BatchQueue<T> {
 
     /// Waits until the receiver is dropped.
     pub async fn abandoned(&self) {
-        let gone = self.0.on_receiver_drop.notified();
+        let receiver_dropped = self.0.on_receiver_drop.notified();
         if !self.0.state.lock().receiver_dropped {
-            gone.await;
+            receiver_dropped.await;
         }
     }
 
@@ -107,7 +108,8 @@ pub struct BatchReceiver<T: Batchable>(Arc<Shared<T>>);
 impl<T: Batchable> Drop for BatchReceiver<T> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        (state.receiver_dropped, state.pending) = (true, T::default());
+        state.receiver_dropped = true;
+        state.pending = T::default();
         drop(state);
         self.0.on_receiver_drop.notify_waiters();
     }

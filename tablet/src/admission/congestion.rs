@@ -1,26 +1,26 @@
-//! A congestion window: how many bytes may be between admission and acknowledgement. Each table has one in each shard,
+//! A congestion limit: how many bytes may be between admission and acknowledgement. Each table has one in each shard,
 //! and so do the copies to each follower.
 //!
-//! A fixed limit would be too high for a slow disk and too low for a distant follower, so the window adapts to the
-//! queueing delay, as in FAST TCP. The typical latency without a queue is the *base latency*. The window grows while
+//! A fixed limit would be too high for a slow disk and too low for a distant follower, so the limit adapts to the
+//! queueing delay, as in FAST TCP. The typical latency without a queue is the *base latency*. The limit grows while
 //! writes take less than a target slightly above it, and shrinks while they take longer.
 //!
-//! A standing queue would be mistaken for base latency, and the target would creep up. As in BBR, every window
-//! therefore closes for a few round trips per period. Periods follow the cluster time, so all tablets do this
-//! together. Only rounds with the smallest window raise the base latency. Any series of faster rounds lowers it, because
-//! other windows may have kept the pipeline full during the measurement. Each acknowledgement level has its own base
-//! latency.
+//! A standing queue would be mistaken for base latency, and the target would creep up. As in BBR, every limit
+//! therefore drops to its minimum for a few round trips per period. Periods follow the cluster time, so all tablets do
+//! this together. Only rounds with the smallest limit raise the base latency. Any series of faster rounds lowers it,
+//! because other senders may have kept the pipeline full during the measurement. Each acknowledgement level has its own
+//! base latency.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use stela_types::schema::Ack;
 
-/// The smallest window of a table, which determines its base latency. It admits only one bulk request of a few hundred
+/// The smallest limit of a table, which determines its base latency. It admits only one bulk request of a few hundred
 /// rows, because each request in flight delays the writes of other tables by the CPU time that its replicas need.
-pub(super) const MIN_WINDOW_BYTES: usize = 16 << 10;
-const MAX_WINDOW_BYTES: usize = 256 << 20;
-/// Each round adds the smallest window divided by this, which makes competing windows converge to the same size.
+pub(super) const MIN_LIMIT_BYTES: usize = 16 << 10;
+const MAX_LIMIT_BYTES: usize = 256 << 20;
+/// Each round adds the smallest limit divided by this, which makes competing limits converge to the same size.
 const ADDITIVE_INCREASE_DIVISOR: usize = 32;
 /// The fraction of the relative error in latency that one round corrects.
 const GAIN: f64 = 0.5;
@@ -29,10 +29,10 @@ const MIN_SHRINK_FACTOR: f64 = 0.5;
 const QUEUEING_DELAY: Duration = Duration::from_millis(1);
 /// The length of a period, in milliseconds of cluster time.
 pub(crate) const PERIOD_MS: u64 = 10_000;
-/// The number of round trips for which the window closes in each period.
+/// The number of round trips for which the limit drops to its minimum in each period.
 const DRAIN_ROUNDS: u8 = 3;
-/// A new window stays closed for this many rounds, and at least for `FIRST_DRAIN_DURATION`. Its first writes wait behind
-/// those that were admitted before windows applied, and must not determine the base latency.
+/// A new limit stays at its minimum for this many rounds, and at least for `FIRST_DRAIN_DURATION`. Its first writes
+/// wait behind those that were admitted before limits applied, and must not determine the base latency.
 const FIRST_DRAIN_ROUNDS: u8 = 8;
 const FIRST_DRAIN_DURATION: Duration = Duration::from_millis(400);
 /// The number of rounds in a [`MedianLatency`].
@@ -59,7 +59,7 @@ impl MedianLatency {
     }
 }
 
-/// A window that adapts to the latency of acknowledged writes.
+/// A limit that adapts to the latency of acknowledged writes.
 #[derive(Debug)]
 pub(crate) struct CongestionLimit {
     bytes: usize,
@@ -67,11 +67,11 @@ pub(crate) struct CongestionLimit {
     period: u64,
     /// The base latencies of `ack=all` and `ack=leader`.
     bases: [MedianLatency; 2],
-    /// The latencies of the last rounds, whether or not the window was closed.
+    /// The latencies of the last rounds, whether or not the limit was at its minimum.
     recent: [MedianLatency; 2],
     /// The time of the last acknowledgement with `ack=all`.
     last_replicated: Option<Instant>,
-    /// The number of rounds for which the window stays closed to measure the base latency.
+    /// The number of rounds for which the limit stays at its minimum to measure the base latency.
     drain_rounds: u8,
     /// The time of the first acknowledgement.
     first_acknowledged: Option<Instant>,
@@ -82,21 +82,20 @@ pub(crate) struct CongestionLimit {
 #[derive(Debug, Default)]
 struct Round {
     started: Option<Instant>,
-
     /// The total latency and the number of the acknowledgements of each level.
     acknowledged: [(Duration, u32); 2],
-    /// Whether the window has held back a write.
+    /// Whether the limit has held back a write.
     was_full: bool,
 }
 
 impl Default for CongestionLimit {
     fn default() -> Self {
-        Self::with_minimum(MIN_WINDOW_BYTES)
+        Self::with_minimum(MIN_LIMIT_BYTES)
     }
 }
 
 impl CongestionLimit {
-    /// Creates a window that starts at `min_bytes`, and never shrinks below that.
+    /// Creates a limit that starts at `min_bytes`, and never shrinks below that.
     pub(crate) fn with_minimum(min_bytes: usize) -> Self {
         Self {
             bytes: min_bytes,
@@ -116,7 +115,7 @@ impl CongestionLimit {
         if self.drain_rounds > 0 { self.min_bytes } else { self.bytes }
     }
 
-    /// Returns the latency that the window aims for.
+    /// Returns the latency that the limit aims for.
     pub(crate) fn target_latency(&self) -> Duration {
         self.bases[0].target().max(self.bases[1].target())
     }
@@ -129,41 +128,50 @@ impl CongestionLimit {
         }
     }
 
-    /// Records that a write has to wait for the window.
+    /// Records that the limit holds back a write.
     pub(crate) fn mark_full(&mut self) {
         self.round.was_full = true;
     }
 
+    /// Records the latency of a write, and ends the round if the write was admitted during it.
     pub(crate) fn on_acknowledged(&mut self, level: Ack, accepted_at: Instant, now: Instant) {
         // Replicated writes measure the whole pipeline, so the faster ones must not end their rounds.
-        let is_recent = |at: Instant| now.duration_since(at) < self.bases[0].target() * 2;
+        let is_recent = |time: Instant| now.duration_since(time) < self.bases[0].target() * 2;
         if level == Ack::All {
             self.last_replicated = Some(now);
         } else if self.last_replicated.is_some_and(is_recent) {
             return;
         }
-        let (at, latency) = (usize::from(level == Ack::Leader), now.duration_since(accepted_at));
 
-        let (total, count) = &mut self.round.acknowledged[at];
-        (*total, *count) = (*total + latency, *count + 1);
-        let latency = *total / *count;
-        if self.round.started.is_some_and(|since| accepted_at < since) {
-            return;
+        let level_index = usize::from(level == Ack::Leader);
+        let (total, count) = &mut self.round.acknowledged[level_index];
+        *total += now.duration_since(accepted_at);
+        *count += 1;
+        let mean_latency = *total / *count;
+
+        if self.round.started.is_none_or(|started| accepted_at >= started) {
+            self.end_round(level_index, mean_latency, now);
         }
-        self.recent[at].add(latency);
-        if self.drain_rounds > 0 || self.bases[at].samples.is_empty() {
-            let is_new = now.duration_since(*self.first_acknowledged.get_or_insert(now))
-                < FIRST_DRAIN_DURATION;
+    }
+
+    /// Updates the base latency from a round's mean `latency`, and adjusts the limit unless the pipeline is draining.
+    fn end_round(&mut self, level_index: usize, latency: Duration, now: Instant) {
+        self.recent[level_index].add(latency);
+
+        if self.drain_rounds > 0 || self.bases[level_index].samples.is_empty() {
+            let first_acknowledged = *self.first_acknowledged.get_or_insert(now);
+            let is_new = now.duration_since(first_acknowledged) < FIRST_DRAIN_DURATION;
             self.drain_rounds = self.drain_rounds.saturating_sub(1).max(u8::from(is_new));
-            self.bases[at].add(latency);
+            self.bases[level_index].add(latency);
         } else {
             if self.bytes == self.min_bytes {
-                self.bases[at].add(latency);
-            } else if self.recent[at].median < self.bases[at].median {
-                self.bases[at] = self.recent[at].clone();
+                self.bases[level_index].add(latency);
+            } else if self.recent[level_index].median < self.bases[level_index].median {
+                self.bases[level_index] = self.recent[level_index].clone();
             }
-            self.adjust(self.bases[at].target(), latency);
+            self.adjust(self.bases[level_index].target(), latency);
         }
+
         self.round = Round { started: Some(now), ..Round::default() };
     }
 
@@ -172,11 +180,12 @@ impl CongestionLimit {
     fn adjust(&mut self, target: Duration, latency: Duration) {
         let error = 1.0 - latency.as_secs_f64() / target.as_secs_f64();
         let factor = (1.0 + GAIN * error).max(MIN_SHRINK_FACTOR);
-        let wanted =
+        let new_bytes =
             (self.bytes as f64 * factor) as usize + self.min_bytes / ADDITIVE_INCREASE_DIVISOR;
-        // A window that is not used up has not shown that a larger one would be harmless.
-        let max = if self.round.was_full { MAX_WINDOW_BYTES } else { self.bytes };
-        self.bytes = wanted.clamp(self.min_bytes, max);
+
+        // A limit that is not used up has not shown that a larger one would be harmless.
+        let max = if self.round.was_full { MAX_LIMIT_BYTES } else { self.bytes };
+        self.bytes = new_bytes.clamp(self.min_bytes, max);
     }
 }
 
@@ -186,26 +195,29 @@ mod tests {
 
     use super::*;
 
-    /// Sends one window per round trip for ten minutes, through a pipeline that takes `latency` for a window of the
-    /// given bytes. Returns the largest window of the last period.
-    fn settled_window(is_full: bool, latency: impl Fn(usize) -> Duration) -> usize {
-        let (mut window, start) = (CongestionLimit::default(), Instant::now());
-        let (mut elapsed, mut largest) = (Duration::ZERO, 0);
+    /// Sends one limit per round trip for ten minutes, through a pipeline that takes `latency` for a limit of the
+    /// given bytes. Returns the largest limit of the last period.
+    fn settled_limit(is_full: bool, latency: impl Fn(usize) -> Duration) -> usize {
+        let mut congestion = CongestionLimit::default();
+        let start = Instant::now();
+        let mut elapsed = Duration::ZERO;
+        let mut largest = 0;
         while elapsed < ms(60 * PERIOD_MS) {
-            let (period, accepted_at) = (elapsed.as_millis() as u64 / PERIOD_MS, start + elapsed);
-            window.enter_period(period, accepted_at);
+            let period = elapsed.as_millis() as u64 / PERIOD_MS;
+            let accepted_at = start + elapsed;
+            congestion.enter_period(period, accepted_at);
             if period == 59 {
-                largest = largest.max(window.limit());
+                largest = largest.max(congestion.limit());
             }
             if is_full {
-                window.mark_full();
+                congestion.mark_full();
             }
-            elapsed += latency(window.limit());
+            elapsed += latency(congestion.limit());
             // An occasional write that only the leader acknowledges must make no difference.
             if elapsed.as_millis().is_multiple_of(7) {
-                window.on_acknowledged(Ack::Leader, accepted_at, accepted_at + ms(1));
+                congestion.on_acknowledged(Ack::Leader, accepted_at, accepted_at + ms(1));
             }
-            window.on_acknowledged(Ack::All, accepted_at, start + elapsed);
+            congestion.on_acknowledged(Ack::All, accepted_at, start + elapsed);
         }
         largest
     }
@@ -217,39 +229,40 @@ mod tests {
 
     #[test]
     fn the_queueing_delay_stays_short_and_does_not_creep_up() {
-        let delay = transfer_time(settled_window(true, |bytes| ms(2) + transfer_time(bytes)));
+        let delay = transfer_time(settled_limit(true, |bytes| ms(2) + transfer_time(bytes)));
         assert!(ms(1) < delay && delay < ms(3), "{delay:?}");
     }
 
     #[test]
-    fn the_window_fills_a_link_with_high_latency() {
-        let delay = transfer_time(settled_window(true, |bytes| ms(100).max(transfer_time(bytes))));
+    fn the_limit_fills_a_path_with_high_latency() {
+        let delay = transfer_time(settled_limit(true, |bytes| ms(100).max(transfer_time(bytes))));
         assert!(ms(100) < delay && delay < ms(200), "{delay:?}");
     }
 
     #[test]
-    fn occasional_fast_syncs_do_not_shrink_the_window() {
+    fn occasional_fast_syncs_do_not_shrink_the_limit() {
         let syncs = std::cell::Cell::new(0_u32);
         let sync =
             || if syncs.replace(syncs.get() + 1).is_multiple_of(20) { ms(2) } else { ms(15) };
-        let delay = transfer_time(settled_window(true, |bytes| sync() + transfer_time(bytes)));
+        let delay = transfer_time(settled_limit(true, |bytes| sync() + transfer_time(bytes)));
         assert!(ms(2) < delay && delay < ms(8), "{delay:?}");
     }
 
     #[test]
-    fn an_unused_window_does_not_grow() {
-        assert_eq!(settled_window(false, |_| ms(2)), MIN_WINDOW_BYTES);
+    fn an_unused_limit_does_not_grow() {
+        assert_eq!(settled_limit(false, |_| ms(2)), MIN_LIMIT_BYTES);
     }
 
     #[test]
-    fn a_backlog_from_before_the_window_does_not_raise_the_base_latency() {
-        let (mut window, start) = (CongestionLimit::default(), Instant::now());
+    fn a_backlog_from_before_the_limit_does_not_raise_the_base_latency() {
+        let mut congestion = CongestionLimit::default();
+        let start = Instant::now();
         let mut now = start;
-        while window.drain_rounds > 0 {
+        while congestion.drain_rounds > 0 {
             let accepted_at = now;
             now += if now < start + ms(250) { ms(40) } else { ms(4) };
-            window.on_acknowledged(Ack::All, accepted_at, now);
+            congestion.on_acknowledged(Ack::All, accepted_at, now);
         }
-        assert_eq!(window.target_latency(), Duration::from_micros(5_400));
+        assert_eq!(congestion.target_latency(), Duration::from_micros(5_400));
     }
 }

@@ -17,6 +17,7 @@ pub(super) fn choose_victim(
     for (key, bytes) in &backlogs {
         *tables.entry(key.tid).or_default() += bytes;
     }
+
     // The arriving write loses ties.
     let (table, _) =
         tables.into_iter().max_by_key(|(tid, bytes)| (*bytes, *tid == arriving.tid))?;

@@ -28,7 +28,7 @@ pub(crate) const MAX_INBOX_BYTES: usize = 64 << 20;
 const MAX_CHARGE_BYTES: usize = MAX_INBOX_BYTES / 4 * 3;
 /// How often clients are told that their writes are still queued. A client retries after a second without a report.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// How often writes that a window holds back are reconsidered, because stalls are detected by the passing of time.
+/// How often writes that a limit holds back are reconsidered, because stalls are detected by the passing of time.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A request, its entry if that was encoded in advance, and its caller.
@@ -47,11 +47,13 @@ impl ShardQueue {
     /// Tells clients periodically which writes are in an advancing queue, so that they do not send copies.
     fn report_progress(&self, now: Instant) {
         let mut last_report = self.last_report.lock();
-        if last_report.is_some_and(|at| now.duration_since(at) < REPORT_INTERVAL) {
+        if last_report.is_some_and(|time| now.duration_since(time) < REPORT_INTERVAL) {
             return;
         }
         *last_report = Some(now);
         drop(last_report);
+
+        // The calls are collected first, because no other lock may be taken under the queue's.
         let calls: Vec<_> = self
             .writes
             .lock()
@@ -69,7 +71,7 @@ pub struct Inbox {
     shards: Vec<Arc<ShardQueue>>,
     /// The capacity that the queued writes occupy.
     bytes: AtomicUsize,
-    /// Whether windows applied to the last batch.
+    /// Whether congestion limits applied to the last batch.
     is_shared: AtomicBool,
 }
 
@@ -81,11 +83,11 @@ pub(crate) struct QueuedWrite {
     pub(crate) caller: Caller,
     /// The size of the request.
     pub(crate) bytes: usize,
-    /// The write's part of its table's window, if windows apply.
+    /// The write's share of its table's congestion limit, if that applies.
     pub(crate) permit: Option<WritePermit>,
 }
 
-/// A write's part of its table's window. Dropping the permit releases it, so that no error path can leak it.
+/// A write's share of its table's congestion limit. Dropping the permit releases it, so that no error path can leak it.
 pub(crate) struct WritePermit {
     queue: Arc<ShardQueue>,
     flight: Flight,
@@ -93,7 +95,7 @@ pub(crate) struct WritePermit {
 }
 
 impl WritePermit {
-    /// Releases the permit, and lets the window adapt to the write's latency.
+    /// Releases the permit, and lets the limit adapt to the write's latency.
     pub(crate) fn acknowledge(mut self, level: Ack, now: Instant) {
         self.flight.level = level;
         self.acknowledged_at = Some(now);
@@ -123,15 +125,15 @@ impl Inbox {
         }
     }
 
-    /// Queues a write. If the inbox is full, the table that occupies the most of it gets `Busy`, either for this write
-    /// or for its newest queued ones.
+    /// Queues a write that has not been encoded in advance.
     #[cfg(test)]
     pub fn offer(&self, request: Request, caller: Caller) {
         let bytes = request.bytes();
         self.offer_encoded(request, None, bytes, caller);
     }
 
-    /// Like [`offer`](Self::offer), for a request that had this size before its rows may have been `encoded`.
+    /// Queues a write, which had `bytes` before its rows may have been `encoded`. If the inbox is full, the table that
+    /// occupies the most of it gets `Busy`, either for this write or for its newest queued ones.
     pub(crate) fn offer_encoded(
         &self,
         request: Request,
@@ -140,15 +142,17 @@ impl Inbox {
         caller: Caller,
     ) {
         let key = request.key();
-        // A backlog persists only while windows hold it back. Otherwise, a client's whole budget must fit.
+        // A backlog persists only while limits hold it back. Otherwise, a client's whole budget must fit.
         let is_shared = self.is_shared.load(Ordering::Relaxed);
         let memory = if is_shared { bytes + request.decoding_overhead() } else { bytes };
         let size = Size::new(bytes, memory.min(MAX_CHARGE_BYTES));
+
         while !self.try_reserve_bytes(size.charge) {
             if !self.evict_for(key, size.charge) {
                 return reject_as_busy(caller);
             }
         }
+
         let queue = self.queue_of(key);
         queue.writes.lock().push(key, size, (request, encoded, caller));
         queue.changed.notify_one();
@@ -160,15 +164,19 @@ impl Inbox {
 
     /// Reserves `bytes` of the inbox's capacity. Returns `false` if they do not fit.
     fn try_reserve_bytes(&self, bytes: usize) -> bool {
-        let with = |waiting: usize| Some(waiting + bytes).filter(|all| *all <= MAX_INBOX_BYTES);
-        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with).is_ok()
+        let reserve =
+            |waiting: usize| Some(waiting + bytes).filter(|total| *total <= MAX_INBOX_BYTES);
+        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_ok()
     }
 
     /// Rejects a queued write to make room for an arriving one. Returns `false` if the arriving one has to yield.
     fn evict_for(&self, key: PartitionKey, bytes: usize) -> bool {
         let mut backlogs = BTreeMap::new();
-        self.shards.iter().for_each(|queue| backlogs.extend(queue.writes.lock().backlogs()));
+        for queue in &self.shards {
+            backlogs.extend(queue.writes.lock().backlogs());
+        }
         let Some(victim) = choose_victim(backlogs, (key, bytes)) else { return false };
+
         // If the victim's writes have been taken in the meantime, that has made room too.
         let evicted = self.queue_of(victim).writes.lock().evict(victim);
         if let Some((size, (.., caller))) = evicted {
@@ -178,9 +186,9 @@ impl Inbox {
         true
     }
 
-    /// Waits until a write to the shard `at` may be ready.
-    pub(crate) async fn wait(&self, at: usize) {
-        let queue = &self.shards[at];
+    /// Waits until a write to the shard `shard_index` may be ready.
+    pub(crate) async fn wait(&self, shard_index: usize) {
+        let queue = &self.shards[shard_index];
         if queue.writes.lock().is_empty() {
             queue.changed.notified().await;
         } else {
@@ -188,23 +196,26 @@ impl Inbox {
         }
     }
 
-    /// Takes the next batch of the shard `at`. The caller must consume all of it.
+    /// Takes the next batch of the shard `shard_index`. The caller must consume all of it.
     pub(crate) fn take(
         &self,
         activity: &Mutex<WriteActivity>,
         cluster_time: u64,
-        at: usize,
+        shard_index: usize,
     ) -> impl ExactSizeIterator<Item = QueuedWrite> {
-        let (queue, now) = (&self.shards[at], Instant::now());
+        let queue = &self.shards[shard_index];
+        let now = Instant::now();
         let is_shared = activity.lock().is_shared(now);
         let conditions = Conditions { now, period: cluster_time / PERIOD_MS, is_shared };
         let batch = queue.writes.lock().take(conditions);
+
         self.bytes.fetch_sub(batch.charge, Ordering::Relaxed);
         self.is_shared.store(is_shared, Ordering::Relaxed);
         queue.report_progress(now);
         if batch.is_full {
             queue.changed.notify_one();
         }
+
         batch.writes.into_iter().map(move |(flight, (request, encoded, caller))| {
             let permit = || WritePermit { queue: queue.clone(), flight, acknowledged_at: None };
             QueuedWrite {
@@ -244,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_that_windows_hold_is_limited_by_its_decoded_size() {
+    fn a_backlog_that_limits_hold_is_limited_by_its_decoded_size() {
         assert!(accepted(true, 8, 100_000) < 8);
         assert_eq!(accepted(false, 8, 100_000), 8);
         assert_eq!(accepted(true, 2, 600_000), 1);

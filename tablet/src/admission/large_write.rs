@@ -1,5 +1,5 @@
-//! Validates and encodes a large write before it is queued. Under the shard's lock, that would delay all other requests for
-//! hundreds of milliseconds.
+//! The entry of a large write, which is validated and encoded before it is queued. Under the shard's lock, that would
+//! delay all other requests for hundreds of milliseconds.
 //!
 //! **Invariant**: the entry is used only if the table and the format level are still those for which it was encoded.
 

@@ -63,43 +63,43 @@ impl MemoryPolicy {
     ) -> RejectedTables {
         let total: u64 = usage.values().sum();
         if total <= limit {
-            (self.has_fit, self.excess) = (self.has_fit || !is_loading, None);
+            self.has_fit |= !is_loading;
+            self.excess = None;
             return RejectedTables::None;
         }
-        let share = fair_share(usage.values().copied().collect(), limit);
-        let large: BTreeSet<TableId> =
-            usage.iter().filter(|(_, bytes)| **bytes > share).map(|(tid, _)| *tid).collect();
-        let usage_without = |tables: &BTreeSet<TableId>| -> u64 {
-            usage.iter().filter(|(tid, _)| !tables.contains(tid)).map(|(_, bytes)| bytes).sum()
-        };
+
+        let large = tables_above_fair_share(usage, limit);
         if is_loading && !self.has_fit {
             self.excess = None;
         }
+
         // A tablet that starts above the limit has no baseline, so that restarts do not renew the allowance.
         let excess = self.excess.get_or_insert_with(|| Excess {
-            baseline: if self.has_fit { usage_without(&large) } else { 0 },
+            baseline: if self.has_fit { usage_without(usage, &large) } else { 0 },
             large: large.clone(),
             usage: usage.clone(),
             consumers: BTreeSet::new(),
         });
-        let (allowance, overshoot) = (limit / OVERSHOOT_DIVISOR, total - limit);
+
+        let allowance = limit / OVERSHOOT_DIVISOR;
+        let overshoot = total - limit;
         if overshoot <= allowance / 2 {
             return RejectedTables::Only(large);
         }
+
+        // The small tables that have grown the most have consumed the first half of the allowance.
         let small = usage.iter().filter(|(tid, _)| !excess.large.contains(tid));
         let growths: BTreeMap<TableId, u64> = small
             .map(|(tid, bytes)| (*tid, bytes.saturating_sub(*excess.usage.get(tid).unwrap_or(&0))))
             .collect();
         if excess.consumers.is_empty() {
-            let share = fair_share(growths.values().copied().collect(), allowance / 2);
-            excess
-                .consumers
-                .extend(growths.iter().filter(|(_, bytes)| **bytes > share).map(|(tid, _)| *tid));
+            excess.consumers = tables_above_fair_share(&growths, allowance / 2);
         }
+
         // The consumers also overshoot before a check stops them, which must not use up the second half.
         let consumed: u64 = excess.consumers.iter().filter_map(|tid| growths.get(tid)).sum();
         let exempt = excess.baseline + consumed.saturating_sub(allowance / 2);
-        let growth = usage_without(&excess.large).saturating_sub(exempt);
+        let growth = usage_without(usage, &excess.large).saturating_sub(exempt);
         if growth.min(overshoot) > allowance {
             RejectedTables::All
         } else {
@@ -108,16 +108,26 @@ impl MemoryPolicy {
     }
 }
 
+/// Returns the total memory of the tables that are not `excluded`.
+fn usage_without(usage: &BTreeMap<TableId, u64>, excluded: &BTreeSet<TableId>) -> u64 {
+    usage.iter().filter(|(tid, _)| !excluded.contains(tid)).map(|(_, bytes)| bytes).sum()
+}
+
+fn tables_above_fair_share(usage: &BTreeMap<TableId, u64>, limit: u64) -> BTreeSet<TableId> {
+    let share = fair_share(usage.values().copied().collect(), limit);
+    usage.iter().filter(|(_, bytes)| **bytes > share).map(|(tid, _)| *tid).collect()
+}
+
 /// Returns the max-min fair share: what the largest tables get if the smaller ones keep what they use.
 fn fair_share(mut usage: Vec<u64>, limit: u64) -> u64 {
     usage.sort_unstable();
-    let mut left = limit;
-    for (done, bytes) in usage.iter().enumerate() {
-        let share = left / (usage.len() - done) as u64;
+    let mut unassigned_bytes = limit;
+    for (i, bytes) in usage.iter().enumerate() {
+        let share = unassigned_bytes / (usage.len() - i) as u64;
         if *bytes > share {
             return share;
         }
-        left -= bytes;
+        unassigned_bytes -= bytes;
     }
     limit
 }

@@ -70,18 +70,18 @@ struct RateShare {
 impl RateShare {
     /// Returns a share of the given rate that continues `previous`, or `None` if the rate is unlimited.
     fn renew(previous: Option<Self>, bytes_per_second: u64, now: Instant) -> Option<Self> {
-        let (mut bucket, demand) = previous.map_or_else(
-            || (TokenBucket::new(bytes_per_second, now), DemandMeter::new(now)),
-            |previous| (previous.bucket, previous.demand),
-        );
+        let (mut bucket, demand) = match previous {
+            Some(previous) => (previous.bucket, previous.demand),
+            None => (TokenBucket::new(bytes_per_second, now), DemandMeter::new(now)),
+        };
         bucket.set_rate(bytes_per_second, now);
         (bytes_per_second != 0).then_some(Self { bytes_per_second, bucket, demand })
     }
 
     /// Estimates how long a debt takes to repay. A small share is about to grow, at most to the whole quota.
     fn repayment_time(&self, debt: f64, quota: Quota) -> Duration {
-        let whole = quota.write_bytes_per_second.max(self.bytes_per_second);
-        let after_growth = REDISTRIBUTION_SECONDS + debt / whole as f64;
+        let total_rate = quota.write_bytes_per_second.max(self.bytes_per_second);
+        let after_growth = REDISTRIBUTION_SECONDS + debt / total_rate as f64;
         Duration::from_secs_f64(after_growth.min(debt / self.bytes_per_second as f64))
     }
 }
@@ -93,10 +93,13 @@ impl Quotas {
 
     /// Replaces all grants.
     pub(crate) fn replace(&mut self, grants: &[QuotaGrant], now: Instant) {
-        let mut before = std::mem::take(&mut self.databases);
+        let mut old_grants = std::mem::take(&mut self.databases);
         for grant in grants {
-            let (full, previous) =
-                before.remove(&grant.db).map_or((None, None), |old| (old.full, old.rate));
+            // A renewed grant keeps its grace period and its debt.
+            let old_grant = old_grants.remove(&grant.db);
+            let full = old_grant.as_ref().and_then(|old| old.full);
+            let previous = old_grant.and_then(|old| old.rate);
+
             let full = grant.full.then(|| full.unwrap_or(Full { since: now, admitted_bytes: 0 }));
             let rate = RateShare::renew(previous, grant.share_bytes_per_second, now);
             let quota = grant.quota.unwrap_or_default().into();
@@ -118,16 +121,20 @@ impl Quotas {
         let Some(Grant { quota, full, rate }) = self.databases.get_mut(db) else {
             return Ok(());
         };
+
         if full.is_some_and(|full| !(is_continuation && full.admits_continuation(now))) {
             self.rejections.storage += 1;
             return Err(quota.storage_error(db));
         }
+
         let Some(rate) = rate else { return Ok(()) };
         let Some(debt) = rate.bucket.debt(now) else { return Ok(()) };
         let tolerated = if is_continuation { CONTINUATION_DEBT_DURATION } else { Duration::ZERO };
         let Some(delay) = rate.repayment_time(debt, *quota).checked_sub(tolerated) else {
             return Ok(());
         };
+
+        // A rejected put counts as demand, so that this tablet's share can grow.
         rate.demand.add(bytes, now);
         self.rejections.rate += 1;
         Err(quota.rate_error(db, delay))
@@ -173,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_full_database_rejects_puts_until_its_grant_is_removed() {
-        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        let mut quotas = Quotas::default();
+        let now = Instant::now();
         quotas.replace(&grant(true, 0), now);
         assert_eq!(quotas.check("db", 1, false, now).unwrap_err().code, Code::QuotaExceeded);
         assert_eq!(quotas.check("other", 1, false, now), Ok(()));
@@ -184,7 +192,8 @@ mod tests {
 
     #[test]
     fn a_new_grant_keeps_the_debt_and_rejected_puts_count_as_demand() {
-        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        let mut quotas = Quotas::default();
+        let now = Instant::now();
         quotas.replace(&grant(false, 1000), now);
         assert_eq!(quotas.demands(now), []);
         assert_eq!(quotas.check("db", 1500, false, now), Ok(()));
@@ -197,7 +206,8 @@ mod tests {
 
     #[test]
     fn continuations_may_add_a_bounded_debt_that_new_puts_repay() {
-        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        let mut quotas = Quotas::default();
+        let now = Instant::now();
         quotas.replace(&grant(false, 1000), now);
         quotas.charge("db", 2000, now);
         assert_eq!(quotas.check("db", 2000, true, now), Ok(()));
@@ -208,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_full_database_admits_continuations_for_a_limited_time_and_size() {
-        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        let mut quotas = Quotas::default();
+        let now = Instant::now();
         quotas.replace(&grant(true, 0), now);
         assert_eq!(quotas.check("db", 1, true, now), Ok(()));
         assert!(quotas.check("db", 1, true, now + STORAGE_GRACE_PERIOD).is_err());
@@ -219,7 +230,8 @@ mod tests {
 
     #[test]
     fn a_small_share_does_not_make_clients_wait_for_long() {
-        let (mut quotas, now) = (Quotas::default(), Instant::now());
+        let mut quotas = Quotas::default();
+        let now = Instant::now();
         quotas.replace(&grant(false, 1), now);
         quotas.charge("db", 2001, now);
         assert_eq!(retry_after(&quotas.check("db", 1, false, now).unwrap_err()), Some(ms(3000)));

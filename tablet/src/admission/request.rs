@@ -63,8 +63,8 @@ impl Request {
 
     pub(crate) fn target(&self) -> pb::Target {
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.target.unwrap_or_default(),
-            Self::Delete(r) => r.target.unwrap_or_default(),
+            Self::Put(put) | Self::PutIfNewest(put, _) => put.target.unwrap_or_default(),
+            Self::Delete(delete) => delete.target.unwrap_or_default(),
         }
     }
 
@@ -75,8 +75,10 @@ impl Request {
 
     pub(crate) fn id(&self) -> RequestId {
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => RequestId { session: r.session, seq: r.seq },
-            Self::Delete(r) => RequestId { session: r.session, seq: r.seq },
+            Self::Put(put) | Self::PutIfNewest(put, _) => {
+                RequestId { session: put.session, seq: put.seq }
+            }
+            Self::Delete(delete) => RequestId { session: delete.session, seq: delete.seq },
         }
     }
 
@@ -85,12 +87,14 @@ impl Request {
         let pid = self.target().pid;
         let check = |key: &[u8]| route::check(key, pid, table.partition_num);
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => {
-                r.rows.iter().flat_map(|row| &row.dimensions).try_for_each(|d| check(&d.key))
-            }
-            Self::Delete(r) => {
-                r.dimensions.iter().try_for_each(|d| check(&d.key))?;
-                r.rows.iter().try_for_each(|row| check(&row.key))
+            Self::Put(put) | Self::PutIfNewest(put, _) => put
+                .rows
+                .iter()
+                .flat_map(|row| &row.dimensions)
+                .try_for_each(|dimension| check(&dimension.key)),
+            Self::Delete(delete) => {
+                delete.dimensions.iter().try_for_each(|dimension| check(&dimension.key))?;
+                delete.rows.iter().try_for_each(|row| check(&row.key))
             }
         }
     }
@@ -98,26 +102,26 @@ impl Request {
     /// The version of the table that the client knows.
     pub(crate) fn version(&self) -> u32 {
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.table_version,
-            Self::Delete(r) => r.table_version,
+            Self::Put(put) | Self::PutIfNewest(put, _) => put.table_version,
+            Self::Delete(delete) => delete.table_version,
         }
     }
 
     /// Returns whether the client may have sent this request before.
     pub(crate) fn is_retry(&self) -> bool {
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.again,
-            Self::Delete(r) => r.again,
+            Self::Put(put) | Self::PutIfNewest(put, _) => put.again,
+            Self::Delete(delete) => delete.again,
         }
     }
 
     /// Returns the acknowledgement level that the request asks for, or `None` for the table's default.
     pub(crate) fn requested_ack(&self) -> Option<Ack> {
-        let asked = match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
-            Self::Delete(r) => r.ack(),
+        let level = match self {
+            Self::Put(put) | Self::PutIfNewest(put, _) => put.ack(),
+            Self::Delete(delete) => delete.ack(),
         };
-        match asked {
+        match level {
             pb::AckLevel::Table => None,
             pb::AckLevel::All => Some(Ack::All),
             pb::AckLevel::Leader => Some(Ack::Leader),
@@ -126,34 +130,39 @@ impl Request {
 
     /// Returns the approximate size of the request.
     pub(crate) fn bytes(&self) -> usize {
-        let dimensions = |d: &[pb::Dimension]| d.iter().map(|d| d.key.len() + 8).sum::<usize>();
+        let key_bytes = |dimensions: &[pb::Dimension]| {
+            dimensions.iter().map(|dimension| dimension.key.len() + 8).sum::<usize>()
+        };
+
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => {
-                let rows = r.rows.iter().map(|r| r.value.len() + dimensions(&r.dimensions) + 16);
-                let merge = r
+            Self::Put(put) | Self::PutIfNewest(put, _) => {
+                let rows =
+                    put.rows.iter().map(|row| row.value.len() + key_bytes(&row.dimensions) + 16);
+                let merge = put
                     .merge
                     .iter()
                     .map(|merge| merge.layout.len() + size_of_val(&merge.expected[..]));
                 rows.chain(merge).sum()
             }
-            Self::Delete(r) => {
-                let rows = r.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
-                dimensions(&r.dimensions) + rows.sum::<usize>()
+            Self::Delete(delete) => {
+                let rows = delete.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
+                key_bytes(&delete.dimensions) + rows.sum::<usize>()
             }
         }
     }
 
     /// Returns the memory that the decoded request takes besides its keys and values.
     pub(crate) fn decoding_overhead(&self) -> usize {
-        pub(crate) fn allocated<T>(items: &Vec<T>) -> usize {
+        fn allocated<T>(items: &Vec<T>) -> usize {
             items.capacity() * size_of::<T>()
         }
+
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => {
-                allocated(&r.rows)
-                    + r.rows.iter().map(|row| allocated(&row.dimensions)).sum::<usize>()
+            Self::Put(put) | Self::PutIfNewest(put, _) => {
+                allocated(&put.rows)
+                    + put.rows.iter().map(|row| allocated(&row.dimensions)).sum::<usize>()
             }
-            Self::Delete(r) => allocated(&r.rows) + allocated(&r.dimensions),
+            Self::Delete(delete) => allocated(&delete.rows) + allocated(&delete.dimensions),
         }
     }
 }

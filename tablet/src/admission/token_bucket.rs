@@ -56,7 +56,8 @@ mod tests {
     #[test]
     fn a_greedy_writer_gets_the_rate_plus_one_burst() {
         let start = Instant::now();
-        let (mut bucket, mut admitted) = (TokenBucket::new(1000, start), 0);
+        let mut bucket = TokenBucket::new(1000, start);
+        let mut admitted = 0;
         // An idle time earns no more than the burst.
         for at in 60_000..=70_000 {
             while bucket.debt(start + ms(at)).is_none() {

@@ -53,7 +53,7 @@ impl Answers {
     /// Reports that the write with this call ID is still queued, if the client has asked for progress reports.
     pub(crate) fn report_queued(&mut self, id: u64) {
         if self.reports_progress {
-            self.add(|to| to.push(&pb::Answer { id, kind: None }));
+            self.add(|message| message.push(&pb::Answer { id, kind: None }));
         }
     }
 
@@ -91,6 +91,7 @@ impl Answers {
             return full;
         }
 
+        // The report overtakes the backlog.
         self.full_messages.push_front(full);
         self.backlog_unreported_since = Some(now);
         let mut report = Self::default();
@@ -149,7 +150,7 @@ impl Caller {
             // The send fails only if the caller has disconnected.
             Self::Unary(sender) => drop(sender.send(reply.clone())),
             Self::Session(queue, id) => {
-                queue.fill(|answers| answers.add(|to| to.push_put(id, reply)))
+                queue.fill(|answers| answers.add(|message| message.push_put(id, reply)))
             }
         }
     }
@@ -165,7 +166,7 @@ pub struct Waiter {
     pub level: Ack,
     /// When the write was admitted.
     pub accepted_at: Instant,
-    /// The write's part of its table's window, if windows apply.
+    /// The write's share of its table's congestion limit, if that applies.
     pub(crate) permit: Option<WritePermit>,
 }
 
@@ -204,13 +205,14 @@ pub fn fail_waiters(
 pub fn fail_unwritten(waiters: Vec<Waiter>, error: &AppendError) {
     let code = match error {
         AppendError::TooLarge { .. } => Code::TooLarge,
-        e if e.is_full() => Code::DiskFull,
+        error if error.is_full() => Code::DiskFull,
         // Nothing was written and the tablet is stopping, so the client can safely retry on another tablet.
         AppendError::Closed => Code::NotServing,
         AppendError::Malformed(_) | AppendError::Io(_) | AppendError::Fatal(_) => {
             Code::WriteDataFailed
         }
     };
+
     let refusal = Refusal::new(code, format!("{}: {error}", code.text()));
     for waiter in waiters {
         waiter.caller.answer(&rejected_write_reply(&refusal, "", Epoch(0)));

@@ -1,5 +1,7 @@
 //! The writes that wait for admission in one shard, served by deficit round robin across tables.
 //!
+//! Each [`table`] has a congestion limit, and a queue for each [`partition`].
+//!
 //! **Invariants**
 //! * The writes to one partition leave in the order in which they arrived.
 //! * `ready` lists exactly the tables that have queued writes.
@@ -30,7 +32,7 @@ const MIN_CHARGE_BYTES: usize = 1 << 10;
 /// The size of a queued write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Size {
-    /// The bytes that count against turns and windows.
+    /// The bytes that count against turns and limits.
     bytes: usize,
     /// The capacity that the write occupies in the inbox.
     pub(super) charge: usize,
@@ -48,7 +50,7 @@ pub(super) struct Conditions {
     pub(super) now: Instant,
     /// The number of the current [period](super::congestion::PERIOD_MS).
     pub(super) period: u64,
-    /// Whether several tables are active, so that their windows apply.
+    /// Whether several tables are active, so that their limits apply.
     pub(super) is_shared: bool,
 }
 
@@ -106,12 +108,17 @@ impl<T> FairQueue<T> {
     /// Takes the next writes that may be admitted.
     pub(super) fn take(&mut self, conditions: Conditions) -> Batch<T> {
         if std::mem::replace(&mut self.period, conditions.period) != conditions.period {
-            self.tables.values_mut().for_each(|table| table.forget_idle(conditions.now));
+            for table in self.tables.values_mut() {
+                table.forget_idle(conditions.now);
+            }
             self.tables.retain(|_, table| !table.is_unused());
         }
+
         let max_bytes = if conditions.is_shared { SHARED_BATCH_BYTES } else { BATCH_BYTES };
         let writes = Vec::with_capacity(self.len.min(max_bytes / MIN_CHARGE_BYTES));
         let mut batch = Batch { writes, bytes: 0, charge: 0, is_full: false };
+
+        // A blocked table leaves the rotation for this batch, so that the loop ends.
         let mut blocked = Vec::new();
         while batch.bytes < max_bytes
             && let Some(tid) = self.ready.pop_front()
@@ -125,6 +132,7 @@ impl<T> FairQueue<T> {
                 self.tables.remove(&tid);
             }
         }
+
         batch.is_full = !self.ready.is_empty();
         self.ready.extend(blocked);
         self.len -= batch.writes.len();

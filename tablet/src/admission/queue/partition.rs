@@ -9,19 +9,19 @@ use super::Size;
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The time after which it is [`Progress::Stuck`]. This is less than the timeout of a client's first attempt.
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(750);
-/// A partition with writes in flight uses at least this much of the window. Each partition is replicated and
+/// A partition with writes in flight uses at least this much of the limit. Each partition is replicated and
 /// acknowledged separately, which takes CPU time however small its writes are.
-pub(super) const MIN_WINDOW_USAGE_BYTES: usize = 1 << 10;
+pub(super) const MIN_LIMIT_USAGE_BYTES: usize = 1 << 10;
 
 /// Whether a partition's writes in flight are being acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Progress {
     #[default]
     Normal,
-    /// The partition admits nothing. Its writes in flight do not count against the window, so that the table's other
+    /// The partition admits nothing. Its writes in flight do not count against the limit, so that the table's other
     /// partitions can continue.
     Stalled,
-    /// The window does not apply, because the partition may be unable to commit. Its replica decides whether further
+    /// The limit does not apply, because the partition may be unable to commit. Its replica decides whether further
     /// writes wait or are rejected.
     Stuck,
 }
@@ -64,10 +64,10 @@ impl<T> PartitionQueue<T> {
         !self.is_known && !self.has_backlog() && self.in_flight == 0
     }
 
-    /// Returns the bytes that count against the table's window.
-    pub(super) fn window_usage(&self) -> usize {
+    /// Returns the bytes that count against the table's limit.
+    pub(super) fn limit_usage(&self) -> usize {
         if self.progress == Progress::Normal && self.in_flight > 0 {
-            self.in_flight.max(MIN_WINDOW_USAGE_BYTES)
+            self.in_flight.max(MIN_LIMIT_USAGE_BYTES)
         } else {
             0
         }
@@ -96,7 +96,7 @@ impl<T> PartitionQueue<T> {
     }
 
     pub(super) fn time_without_progress(&self, now: Instant) -> Duration {
-        self.last_progress.map_or(Duration::ZERO, |at| now.duration_since(at))
+        self.last_progress.map_or(Duration::ZERO, |time| now.duration_since(time))
     }
 
     /// Updates `progress`, given how long a write to the table should take.

@@ -1,6 +1,6 @@
-//! The queued writes of one table in one shard. Its partitions take turns and share one window.
+//! The queued writes of one table in one shard. Its partitions take turns and share one limit.
 //!
-//! **Invariants**: `ready` lists exactly the partitions that have queued writes, and `window_usage` is the sum of that
+//! **Invariants**: `ready` lists exactly the partitions that have queued writes, and `limit_usage` is the sum of that
 //! of all partitions.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,8 +26,8 @@ pub(super) struct TableQueue<T> {
     ready: VecDeque<PartitionId>,
     /// The bytes left of the current turn, which are negative after a large write.
     credit: isize,
-    window: CongestionLimit,
-    window_usage: usize,
+    congestion: CongestionLimit,
+    limit_usage: usize,
     last_progress_check: Option<Instant>,
     /// Whether a write has left since the last call of [`Self::advancing`].
     has_advanced: bool,
@@ -39,8 +39,8 @@ impl<T> Default for TableQueue<T> {
             partitions: BTreeMap::new(),
             ready: VecDeque::new(),
             credit: 0,
-            window: CongestionLimit::default(),
-            window_usage: 0,
+            congestion: CongestionLimit::default(),
+            limit_usage: 0,
             last_progress_check: None,
             has_advanced: false,
         }
@@ -65,7 +65,7 @@ impl<T> TableQueue<T> {
         let partitions = self
             .partitions
             .values()
-            .filter(move |p| has_advanced && p.progress == Progress::Normal);
+            .filter(move |partition| has_advanced && partition.progress == Progress::Normal);
         partitions.flat_map(PartitionQueue::writes)
     }
 
@@ -85,10 +85,14 @@ impl<T> TableQueue<T> {
         batch: &mut Batch<T>,
     ) -> bool {
         if conditions.is_shared {
-            self.window.enter_period(conditions.period, conditions.now);
+            self.congestion.enter_period(conditions.period, conditions.now);
             self.check_progress(conditions.now);
         }
+
+        // Debt carries over from the last turn, but unused credit does not.
         self.credit = self.credit.min(0) + QUANTUM_BYTES;
+
+        // The turn also ends once every partition in a row has yielded nothing.
         let mut blocked = 0;
         while self.credit > 0
             && blocked < self.ready.len()
@@ -101,39 +105,42 @@ impl<T> TableQueue<T> {
         blocked < self.ready.len()
     }
 
-    /// Takes writes of one partition as far as the credit and the window allow, and requeues it if it has more.
+    /// Takes writes of one partition as far as the credit and the limit allow, and requeues it if it has more.
     fn take_from(&mut self, key: PartitionKey, conditions: Conditions, batch: &mut Batch<T>) {
-        // An equal share for each partition keeps a slow one from occupying the whole window.
-        let limit = self.window.limit();
+        // An equal share for each partition keeps a slow one from occupying the whole limit.
+        let limit = self.congestion.limit();
         let share = limit.div_ceil(self.partitions.len().max(1));
         let Some(partition) = self.partitions.get_mut(&key.pid) else { return };
+
         while self.credit > 0 && partition.has_backlog() {
-            let is_full = self.window_usage >= limit || partition.in_flight >= share;
+            let is_full = self.limit_usage >= limit || partition.in_flight >= share;
             match partition.progress {
                 Progress::Normal if conditions.is_shared && is_full => {
-                    self.window.mark_full();
+                    self.congestion.mark_full();
                     break;
                 }
                 Progress::Stalled if conditions.is_shared => break,
                 _ => {}
             }
+
             let Some((Size { bytes, charge }, write)) = partition.pop_oldest() else { break };
             self.has_advanced = true;
             if conditions.is_shared {
                 if partition.in_flight == 0 {
                     partition.last_progress = Some(conditions.now);
                 }
-                self.window_usage -= partition.window_usage();
+                self.limit_usage -= partition.limit_usage();
                 partition.in_flight += bytes;
-                self.window_usage += partition.window_usage();
+                self.limit_usage += partition.limit_usage();
             }
+
             self.credit -= bytes.cast_signed();
             batch.bytes += bytes;
             batch.charge += charge;
-            batch
-                .writes
-                .push((Flight { key, bytes, accepted_at: conditions.now, level: Ack::All }, write));
+            let flight = Flight { key, bytes, accepted_at: conditions.now, level: Ack::All };
+            batch.writes.push((flight, write));
         }
+
         if partition.has_backlog() {
             self.ready.push_back(key.pid);
         } else if partition.is_unused() {
@@ -142,28 +149,34 @@ impl<T> TableQueue<T> {
     }
 
     fn check_progress(&mut self, now: Instant) {
-        let is_recent = |at: Instant| now.duration_since(at) < PROGRESS_CHECK_INTERVAL;
+        let is_recent = |time: Instant| now.duration_since(time) < PROGRESS_CHECK_INTERVAL;
         if self.last_progress_check.is_some_and(is_recent) {
             return;
         }
+
         self.last_progress_check = Some(now);
-        let target = self.window.target_latency();
-        self.partitions.values_mut().for_each(|partition| partition.check_progress(now, target));
-        self.window_usage = self.partitions.values().map(PartitionQueue::window_usage).sum();
+        let target = self.congestion.target_latency();
+        for partition in self.partitions.values_mut() {
+            partition.check_progress(now, target);
+        }
+        self.limit_usage = self.partitions.values().map(PartitionQueue::limit_usage).sum();
     }
 
     pub(super) fn finish(&mut self, flight: Flight, acknowledged_at: Option<Instant>) {
         let Some(partition) = self.partitions.get_mut(&flight.key.pid) else { return };
-        self.window_usage -= partition.window_usage();
+        self.limit_usage -= partition.limit_usage();
         partition.in_flight -= flight.bytes;
+
         if let Some(now) = acknowledged_at {
-            (partition.last_progress, partition.is_known) = (Some(now), true);
-            self.window.on_acknowledged(flight.level, flight.accepted_at, now);
+            partition.last_progress = Some(now);
+            partition.is_known = true;
+            self.congestion.on_acknowledged(flight.level, flight.accepted_at, now);
         }
         if acknowledged_at.is_some() || partition.in_flight == 0 {
             partition.progress = Progress::Normal;
         }
-        self.window_usage += partition.window_usage();
+
+        self.limit_usage += partition.limit_usage();
         if partition.is_unused() {
             self.partitions.remove(&flight.key.pid);
         }

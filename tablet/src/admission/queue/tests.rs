@@ -5,11 +5,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 use stela_common::clock::ms;
 
-use super::partition::{MIN_WINDOW_USAGE_BYTES, STALL_TIMEOUT, STUCK_TIMEOUT};
+use super::partition::{MIN_LIMIT_USAGE_BYTES, STALL_TIMEOUT, STUCK_TIMEOUT};
 use super::*;
-use crate::admission::congestion::{MIN_WINDOW_BYTES, PERIOD_MS};
+use crate::admission::congestion::{MIN_LIMIT_BYTES, PERIOD_MS};
 
-const BULK_BYTES: usize = 4 * MIN_WINDOW_BYTES;
+const BULK_BYTES: usize = 4 * MIN_LIMIT_BYTES;
 
 /// A queue whose writes are consecutive numbers, and its clock.
 struct Fixture {
@@ -48,7 +48,7 @@ fn numbers(writes: &[(Flight, usize)]) -> Vec<usize> {
 }
 
 #[test]
-fn a_table_that_is_alone_has_no_window() {
+fn a_table_that_is_alone_has_no_limit() {
     let mut fixture = Fixture::new();
     fixture.push((1, 0), 10 * BATCH_BYTES / BULK_BYTES, BULK_BYTES);
     (0..10).for_each(|_| assert_eq!(fixture.take(false).len(), BATCH_BYTES / BULK_BYTES));
@@ -69,7 +69,7 @@ fn tables_get_equal_bytes_whatever_the_size_of_their_writes() {
 }
 
 #[test]
-fn a_small_write_overtakes_the_backlog_that_the_window_holds() {
+fn a_small_write_overtakes_the_backlog_that_the_limit_holds() {
     let mut fixture = Fixture::new();
     fixture.push((1, 0), 200, BULK_BYTES);
     let first = fixture.take(true);
@@ -102,23 +102,23 @@ fn a_stalled_partition_blocks_neither_its_table_nor_itself_forever() {
 #[test]
 fn a_partition_leaves_room_for_the_others_of_its_table() {
     let mut fixture = Fixture::new();
-    fixture.push((1, 0), 100, MIN_WINDOW_BYTES / 4);
-    fixture.push((1, 1), 100, MIN_WINDOW_BYTES / 4);
+    fixture.push((1, 0), 100, MIN_LIMIT_BYTES / 4);
+    fixture.push((1, 1), 100, MIN_LIMIT_BYTES / 4);
     assert_eq!(numbers(&fixture.take(true)), [0, 1, 100, 101]);
 }
 
 #[test]
-fn tiny_writes_fill_the_window_if_they_go_to_many_partitions() {
+fn tiny_writes_fill_the_limit_if_they_go_to_many_partitions() {
     let mut fixture = Fixture::new();
     (0..500).for_each(|pid| fixture.push((1, pid), 1, 30));
-    assert_eq!(fixture.take(true).len(), MIN_WINDOW_BYTES / MIN_WINDOW_USAGE_BYTES);
+    assert_eq!(fixture.take(true).len(), MIN_LIMIT_BYTES / MIN_LIMIT_USAGE_BYTES);
 
     fixture.push((2, 0), 500, 30);
     assert_eq!(fixture.take(true).len(), 500);
 }
 
 #[test]
-fn rejected_writes_free_the_window_and_leave_no_state() {
+fn rejected_writes_free_the_limit_and_leave_no_state() {
     let mut fixture = Fixture::new();
     fixture.push((1, 0), 3, BULK_BYTES);
     for expected in 0..3 {
@@ -144,8 +144,10 @@ proptest! {
     fn every_write_leaves_once_and_in_the_order_of_its_partition(
         steps in prop::collection::vec((0u8..9, 0u32..3, 0u32..3, 0..BULK_BYTES), 0..300),
     ) {
-        let (mut fixture, mut evicted) = (Fixture::new(), 0);
-        let (mut taken, mut in_flight) = (Vec::new(), Vec::new());
+        let mut fixture = Fixture::new();
+        let mut evicted = 0;
+        let mut taken = Vec::new();
+        let mut in_flight = Vec::new();
         for (step, tid, pid, size) in steps {
             match step {
                 0..=2 => fixture.push((tid, pid), 2, size),
