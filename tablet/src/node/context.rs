@@ -26,7 +26,7 @@ use crate::replica::{LocalReplica, ReceivedRecord};
 /// Maximum size of one append, unless a single record is larger.
 const MAX_APPEND_BYTES: usize = 8 << 20;
 
-/// A critical section.
+/// A locked shard, and the work that its critical section has collected.
 pub struct ShardContext<'a> {
     /// The tablet.
     pub node: &'a Node,
@@ -83,23 +83,27 @@ impl ShardContext<'_> {
     /// other than entries are synced immediately.
     fn max_sync_delay(&self, records: &[PendingRecord]) -> Duration {
         let mut min_ms = u32::MAX;
-        let mut known: Option<(PartitionKey, u32)> = None;
+        let mut previous: Option<(PartitionKey, u32)> = None;
         for (key, record) in records {
             if !matches!(record, Record::New { .. } | Record::Received { .. }) {
                 return Duration::ZERO;
             }
-            let ms = match known.filter(|(same, _)| same == key) {
-                Some((_, ms)) => ms,
+
+            // Consecutive records of one partition need only one lookup.
+            let interval_ms = match previous.filter(|(previous_key, _)| previous_key == key) {
+                Some((_, interval_ms)) => interval_ms,
                 None => {
-                    match self.shard.partitions.get(key).map(|p| p.store.table().options.sync) {
-                        Some(Sync::Interval(ms)) => ms,
+                    let replica = self.shard.partitions.get(key);
+                    match replica.map(|replica| replica.store.table().options.sync) {
+                        Some(Sync::Interval(interval_ms)) => interval_ms,
                         _ => return Duration::ZERO,
                     }
                 }
             };
-            known = Some((*key, ms));
-            min_ms = min_ms.min(ms);
+            previous = Some((*key, interval_ms));
+            min_ms = min_ms.min(interval_ms);
         }
+
         Duration::from_millis(min_ms.into())
     }
 
@@ -112,6 +116,7 @@ impl ShardContext<'_> {
         let new = |kind, offset, epoch, commit_lag| {
             BatchRecord::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
         };
+
         match record {
             Record::New { accepted, .. } => {
                 let lag = accepted.offset.0.saturating_sub(accepted.commit.0);
@@ -121,8 +126,9 @@ impl ShardContext<'_> {
             Record::Received { entry, .. } => BatchRecord::Raw(&entry.raw),
             Record::Epoch { epoch, first, .. } => new(Kind::EpochStart, *first, *epoch, 0),
             Record::Truncate { to, .. } => {
-                let p = self.shard.partitions.get(key);
-                let epoch = p.map_or(Epoch(0), |p| p.entries.epochs.epoch_at(*to));
+                let replica = self.shard.partitions.get(key);
+                let epoch =
+                    replica.map_or(Epoch(0), |replica| replica.entries.epochs.epoch_at(*to));
                 new(Kind::Truncate, *to, epoch, 0)
             }
             Record::Purge => new(Kind::Purge, Offset(0), Epoch(0), 0),
@@ -132,22 +138,25 @@ impl ShardContext<'_> {
     /// Saves the entries after `to` in `lost+found`. Returns the last saved offset, or `to` if there was nothing to
     /// save.
     fn save_entries_after(&self, key: PartitionKey, to: Offset) -> std::io::Result<Offset> {
-        let Some(p) = self.shard.partitions.get(&key) else { return Ok(to) };
-        let last = p.last();
+        let Some(replica) = self.shard.partitions.get(&key) else { return Ok(to) };
+        let last = replica.last();
         if last <= to {
             return Ok(to);
         }
-        let (log, places) = (&self.node.log, &p.entries.offset_index);
-        let records = offset_index::read_entries(log, places, key, to.next(), last, usize::MAX)
+
+        let log = &self.node.log;
+        let positions = &replica.entries.offset_index;
+        let records = offset_index::read_entries(log, positions, key, to.next(), last, usize::MAX)
             .map_err(std::io::Error::other)?;
-        let raw: Vec<u8> = records.iter().flat_map(|r| r.raw().iter().copied()).collect();
-        let mut origin = self.node.origin_of(p);
+        let raw: Vec<u8> = records.iter().flat_map(|record| record.raw().iter().copied()).collect();
+
+        let mut origin = self.node.origin_of(replica);
         if let Some(origin) = &mut origin {
-            self.node.record_divergence(origin, key, places, to);
+            self.node.record_divergence(origin, key, positions, to);
         }
         let path = self.node.files.save_tail(
             key,
-            p.entries.epoch,
+            replica.entries.epoch,
             to.next(),
             last,
             &raw,
@@ -191,13 +200,16 @@ impl Host for ShardContext<'_> {
                 Record::Received { .. } | Record::Truncate { .. } | Record::Purge => [&[][..]],
             })
             .collect();
-        let pieces =
+        let log_records =
             records.iter().zip(&bodies).map(|(record, body)| self.to_log_record(record, body));
-        let pieces: Vec<BatchRecord<'_>> = pieces.collect();
-        let appended = self.node.log.append_within(&pieces, self.max_sync_delay(records));
+        let log_records: Vec<BatchRecord<'_>> = log_records.collect();
+
+        let appended = self.node.log.append_within(&log_records, self.max_sync_delay(records));
         if let Err(error) = &appended {
             self.node.resources.note_append_error(error);
         }
+
+        // Only the transitions are logged, so that a full disk does not cause a message for every write.
         match &appended {
             Ok(_) if std::mem::take(&mut self.shard.append_failing) => {
                 tracing::info!("log appends succeed again");
@@ -211,19 +223,20 @@ impl Host for ShardContext<'_> {
     }
 
     fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), TruncateError> {
-        if let Some(p) = self.shard.partitions.get(&key) {
-            let base = p.store.base();
+        if let Some(replica) = self.shard.partitions.get(&key) {
+            let base = replica.store.base();
             if to < base {
                 // Only an unclean election can require truncating into the snapshot (R16).
                 return Err(TruncateError::Corrupt(format!(
                     "its leader has entries up to {to} only, and its snapshot those up to {base}: it must be rebuilt"
                 )));
             }
-            if p.snapshots.forbids_truncation(to) {
+            if replica.snapshots.forbids_truncation(to) {
                 tracing::warn!(%key, %to, "cannot truncate entries of a running snapshot; will retry");
                 return Err(TruncateError::Transient);
             }
         }
+
         let saved = self.save_entries_after(key, to).map_err(|error| {
             tracing::error!(%key, %error, "cannot save a divergent tail; the log was not truncated");
             TruncateError::Transient
@@ -232,44 +245,47 @@ impl Host for ShardContext<'_> {
         Ok(())
     }
 
-    fn truncated(&mut self, key: PartitionKey, to: Offset, at: Position) {
-        let Some(p) = self.shard.partitions.get_mut(&key) else { return };
-        p.truncated(&self.node.log, key, to, at);
-        if p.loading().is_some() {
+    fn truncated(&mut self, key: PartitionKey, to: Offset, position: Position) {
+        let Some(replica) = self.shard.partitions.get_mut(&key) else { return };
+        replica.truncated(&self.node.log, key, to, position);
+        if replica.loading().is_some() {
             self.shard.needs_rebuild.insert(key);
         }
     }
 
     fn purged(&mut self, key: PartitionKey, end: Position) {
-        if let Some(written) = self.shard.purging.get_mut(&key) {
-            written.get_or_insert(end);
+        if let Some(purge_end) = self.shard.purging.get_mut(&key) {
+            purge_end.get_or_insert(end);
         }
     }
 
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
         let until = self.shard.lock_deadline;
-        let Some(p) = self.shard.partitions.get_mut(&key) else { return Ok(()) };
-        let applied = p.apply(&self.node.log, key, until);
-        let read = p.disk_wait.take_request();
+        let Some(replica) = self.shard.partitions.get_mut(&key) else { return Ok(()) };
+        let applied = replica.apply(&self.node.log, key, until);
+        let read = replica.disk_wait.take_request();
         self.shard.pending_reads.extend(read.map(|read| (key, read)));
         applied
     }
 
-    fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
+    fn acknowledge(&mut self, key: PartitionKey, entries: Vec<(Offset, Vec<Waiter>)>) {
         let Shard { common, writes, .. } = &mut *self.shard;
-        let Some(p) = common.partitions.get(&key) else { return };
-        let (mut answer, now) = (p.ack_reply(), Instant::now());
-        for (offset, waiters) in done {
-            answer.offset = offset.0;
-            answer.skipped_rows = p.skipped_puts.bounds_of_skipped_rows(offset);
-            let Some(ignored) = p.skipped_puts.was_skipped(offset) else {
-                fail_waiters(waiters, &Code::UnknownOutcome.into(), "", p.core.epoch());
+        let Some(replica) = common.partitions.get(&key) else { return };
+        let mut reply = replica.ack_reply();
+        let now = Instant::now();
+
+        for (offset, waiters) in entries {
+            reply.offset = offset.0;
+            reply.skipped_rows = replica.skipped_puts.bounds_of_skipped_rows(offset);
+            let Some(was_skipped) = replica.skipped_puts.was_skipped(offset) else {
+                fail_waiters(waiters, &Code::UnknownOutcome.into(), "", replica.core.epoch());
                 continue;
             };
-            let existed = ignored.then(|| condition_unmet_reply(&answer));
+
+            let skipped_reply = was_skipped.then(|| condition_unmet_reply(&reply));
             for waiter in waiters {
                 writes.add(now.saturating_duration_since(waiter.accepted_at));
-                waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
+                waiter.caller.answer(skipped_reply.as_ref().unwrap_or(&reply));
                 if let Some(permit) = waiter.permit {
                     permit.acknowledge(waiter.level, now);
                 }
@@ -278,21 +294,24 @@ impl Host for ShardContext<'_> {
     }
 
     fn fail_waiters(&mut self, key: PartitionKey, waiters: Vec<Waiter>, reason: WriteFailure<'_>) {
-        let Some(p) = self.shard.partitions.get(&key) else { return };
-        let epoch = p.core.epoch();
+        let Some(replica) = self.shard.partitions.get(&key) else { return };
+        let epoch = replica.core.epoch();
         match reason {
             WriteFailure::NotWritten(error) => fail_unwritten(waiters, error),
             WriteFailure::NoLease => fail_waiters(waiters, &Code::LeaseExpired.into(), "", epoch),
             WriteFailure::NotLeading => {
                 let leader = self.node.leader_hint(self.shard, key);
                 fail_waiters(waiters, &Code::TableIsFollower.into(), &leader, epoch);
-                p.wake_waiting();
+                replica.wake_waiting();
             }
         }
     }
 
     fn on_output(&mut self, key: PartitionKey, output: &Output) {
-        let (node, shard) = (self.node, &mut *self.shard);
+        let node = self.node;
+        let shard = &mut *self.shard;
+
+        // The outputs that do not return early change the replica's role, which is reported immediately.
         match output {
             Output::Ship { conn, .. } => {
                 if let Some(outgoing) = shard.outgoing.get(conn) {
@@ -301,32 +320,38 @@ impl Host for ShardContext<'_> {
                 return;
             }
             Output::FetchSnapshot { peer, incarnation, common, offset } => {
-                let (peer, incarnation) = (*peer, *incarnation);
-                let want = SnapshotRequest { peer, incarnation, common: *common, offset: *offset };
-                return node.transfers.request_snapshot(key, want);
+                let request = SnapshotRequest {
+                    peer: *peer,
+                    incarnation: *incarnation,
+                    common: *common,
+                    offset: *offset,
+                };
+                return node.transfers.request_snapshot(key, request);
             }
             Output::Propose { .. } => {
                 // Writes now wait for a proposed member, so its remaining entries must bypass the throttle.
-                for outgoing in shard.outgoing.values().filter(|o| o.ships.contains_key(&key)) {
+                for outgoing in
+                    shard.outgoing.values().filter(|stream| stream.ships.contains_key(&key))
+                {
                     outgoing.queue.fill(|outbox| outbox.dirty(key));
                 }
                 return node.signals.propose.notify_one();
             }
             Output::Serving { epoch, start } => {
                 tracing::info!(%key, %epoch, %start, "serves as leader");
-                if let Some(p) = shard.partitions.get(&key) {
-                    p.parked.notify_waiters();
+                if let Some(replica) = shard.partitions.get(&key) {
+                    replica.parked.notify_waiters();
                 }
             }
             Output::SteppedDown => {
-                let epoch = shard.partitions.get(&key).map(|p| p.core.epoch().0);
+                let epoch = shard.partitions.get(&key).map(|replica| replica.core.epoch().0);
                 tracing::info!(%key, epoch, "steps down");
             }
             Output::Surrendered(epoch) => tracing::info!(%key, %epoch, "surrendered"),
             Output::Quarantined(reason) => {
                 tracing::error!(%key, why = %reason, "replica has diverged: it is kept as it is, and stela ops elect --unclean can let it lead");
-                if let Some(p) = shard.partitions.get(&key) {
-                    p.parked.notify_waiters();
+                if let Some(replica) = shard.partitions.get(&key) {
+                    replica.parked.notify_waiters();
                 }
             }
             Output::TakesPart => {
@@ -334,6 +359,7 @@ impl Host for ShardContext<'_> {
             }
             _ => return,
         }
+
         node.signals.report.notify_one();
     }
 
@@ -351,11 +377,11 @@ impl Host for ShardContext<'_> {
     fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
         // A replica that is being removed stays suspended.
         let is_leaving = self.shard.leaving.contains_key(&key);
-        let Some(p) = self.shard.partitions.get_mut(&key).filter(|_| !is_leaving) else {
+        let Some(replica) = self.shard.partitions.get_mut(&key).filter(|_| !is_leaving) else {
             return false;
         };
-        let identity = self.node.identity(key, p.store.table());
-        p.restart(identity, written, Millis::now());
+        let identity = self.node.identity(key, replica.store.table());
+        replica.restart(identity, written, Millis::now());
         true
     }
 

@@ -61,12 +61,12 @@ impl Control {
 
     /// Counts an answered heartbeat, and forgets the confirmations that have been sent often enough.
     pub fn count_confirmation(&mut self) {
-        let again = |left: &mut u32| {
-            *left = left.saturating_sub(1);
-            *left > 0
+        let count_down = |heartbeats: &mut u32| {
+            *heartbeats = heartbeats.saturating_sub(1);
+            *heartbeats > 0
         };
-        self.dropped.retain(|_, left| again(left));
-        self.removed.retain(|_, removal| again(&mut removal.heartbeats_left));
+        self.dropped.retain(|_, heartbeats| count_down(heartbeats));
+        self.removed.retain(|_, removal| count_down(&mut removal.heartbeats_left));
     }
 }
 
@@ -76,13 +76,14 @@ impl Node {
     #[must_use]
     pub(crate) fn durably_purged(&self) -> (BTreeSet<TableId>, Vec<(PartitionKey, u64)>) {
         // Read this first: once a table is in `dropping`, all its replicas are in their shards' `purging`.
-        let (mut tables, mut replicas) = {
-            let control = self.control();
-            (control.dropping.clone(), control.removing.clone())
-        };
+        let control = self.control();
+        let mut tables = control.dropping.clone();
+        let mut replicas = control.removing.clone();
+        drop(control);
         if tables.is_empty() && replicas.is_empty() {
             return Default::default();
         }
+
         let synced = self.log.synced();
         for shard in self.shards() {
             for (key, end) in &shard.purging {

@@ -1,8 +1,8 @@
 //! The only path by which partition data is deleted: replicas, log tails and snapshots.
 //!
 //! **Invariant**: deleted data exists elsewhere, unless a user dropped the table. Callers ensure this, and
-//! [`DeletionProof::check`] asserts it even in production: the process exits rather than delete what may be the only copy. (The
-//! log itself is only trimmed where snapshots cover its entries; see [`retain`](crate::background::retain).)
+//! [`DeletionProof::check`] asserts it even in production: the process exits rather than delete what may be the only
+//! copy. (The log itself is only trimmed, in the [background](crate::background), where snapshots cover its entries.)
 
 use std::io;
 
@@ -45,15 +45,17 @@ pub(crate) fn discard_replica(
 ) {
     let shard = &mut *context.shard;
     proof.check(shard, key);
+
     shard.leaving.remove(&key);
     shard.proposals.remove(&key);
     reaper::free(shard.orphans.remove(&key));
-    if let Some(mut p) = shard.partitions.remove(&key) {
-        fail_waiters(p.waiting.take(), &Code::TableNotFound.into(), "", p.core.epoch());
-        p.wake_waiting();
-        reaper::free(p);
+    if let Some(mut replica) = shard.partitions.remove(&key) {
+        fail_waiters(replica.waiting.take(), &Code::TableNotFound.into(), "", replica.core.epoch());
+        replica.wake_waiting();
+        reaper::free(replica);
     }
     shard.stop_shipping(key);
+
     shard.purging.insert(key, None);
     context.work.write(key, Record::Purge);
     tracing::info!(%key, "replica is dropped");
@@ -61,8 +63,11 @@ pub(crate) fn discard_replica(
 
 /// Retries the purge records that could not be appended earlier.
 pub(crate) fn retry_pending_purges(context: &mut ShardContext<'_>) {
-    let left = context.shard.purging.iter().filter(|(_, end)| end.is_none());
-    left.for_each(|(key, _)| context.work.write(*key, Record::Purge));
+    for (key, end) in &context.shard.purging {
+        if end.is_none() {
+            context.work.write(*key, Record::Purge);
+        }
+    }
 }
 
 impl Node {
@@ -74,24 +79,30 @@ impl Node {
     /// # Errors
     /// Fails if a file cannot be removed.
     pub(crate) fn remove_snapshots(&self, key: PartitionKey) -> io::Result<()> {
-        let (disk, dir) = (self.files.disk(), self.files.snapshots_of(key));
+        let disk = self.files.disk();
+        let dir = self.files.snapshots_of(key);
+
         let keep = {
             let shard = self.shard(key);
             match shard.partitions.get(&key) {
-                Some(p) if !p.health.is_intact() || p.loading().is_some() => return Ok(()),
-                Some(p) => Some(p.store.snapshot().cloned()),
+                Some(replica) if !replica.health.is_intact() || replica.loading().is_some() => {
+                    return Ok(());
+                }
+                Some(replica) => Some(replica.store.snapshot().cloned()),
                 None if shard.orphans.contains_key(&key) => return Ok(()),
                 None => {
                     // Until the purge record is synced, a crash would bring the replica back.
                     let synced = self.log.synced();
-                    let void = |end: &Option<_>| end.is_some_and(|end| end <= synced);
-                    if !shard.purging.get(&key).is_none_or(void) {
+                    let is_synced = |end: &Option<_>| end.is_some_and(|end| end <= synced);
+                    if !shard.purging.get(&key).is_none_or(is_synced) {
                         return Ok(());
                     }
                     None
                 }
             }
         };
+
+        // The replica is gone for good, so its entire directory is removed.
         let Some(keep) = keep else {
             if !fs::exists(&dir) {
                 return Ok(());
@@ -99,6 +110,7 @@ impl Node {
             fs::remove_dir_all(&dir)?;
             return disk.sync_dir(&self.files.snapshots(), SyncReason::Replace);
         };
+
         let remove = |paths: &[std::path::PathBuf]| {
             paths.iter().try_for_each(|path| disk.remove_file(path))?;
             if paths.is_empty() { Ok(()) } else { disk.sync_dir(&dir, SyncReason::Replace) }

@@ -25,16 +25,16 @@ impl Lease {
 
     /// Returns the length of the last lease, or zero if the tablet must not extend it.
     pub(crate) fn length(&self) -> Duration {
-        let informed = self.decisions_applied.load(Ordering::Acquire);
-        Duration::from_millis(if informed { self.length.load(Ordering::Acquire) } else { 0 })
+        let are_applied = self.decisions_applied.load(Ordering::Acquire);
+        Duration::from_millis(if are_applied { self.length.load(Ordering::Acquire) } else { 0 })
     }
 
     /// Records whether all received decisions have been applied, and the lease length unless it is 0.
-    pub(crate) fn set_decisions_applied(&self, informed: bool, lease_ms: u32) {
+    pub(crate) fn set_decisions_applied(&self, are_applied: bool, lease_ms: u32) {
         if lease_ms != 0 {
             self.length.store(lease_ms.into(), Ordering::Release);
         }
-        self.decisions_applied.store(informed, Ordering::Release);
+        self.decisions_applied.store(are_applied, Ordering::Release);
     }
 
     /// Extends the lease. Returns `false` if it already lasts until `until`.

@@ -74,6 +74,7 @@ impl Lifecycle {
                 state.has_joined = true;
             }
         });
+
         let state = self.state.borrow();
         pending.is_some() && (state.is_stopping || !state.has_joined && to_join.is_none())
     }
@@ -119,22 +120,26 @@ impl Lifecycle {
     pub(crate) async fn hand_over(&self, send_heartbeat: impl FnOnce()) {
         self.state.send_modify(|state| state.is_stopping = true);
         send_heartbeat();
-        let remaining = |state: &State| state.pending.map_or(Some(0), |p| p.leaders_to_hand_over);
+
+        // The count is unknown until a nameserver responds, and again whenever its stream closes.
+        let remaining =
+            |state: &State| state.pending.map_or(Some(0), |pending| pending.leaders_to_hand_over);
         let mut changes = self.state.subscribe();
         let finished = async {
             loop {
-                if timeout(RESPONSE_TIMEOUT, changes.wait_for(|s| remaining(s).is_some()))
-                    .await
-                    .is_err()
-                {
+                let response = changes.wait_for(|state| remaining(state).is_some());
+                if timeout(RESPONSE_TIMEOUT, response).await.is_err() {
                     return false;
                 }
-                let ended = changes.wait_for(|s| remaining(s).is_none_or(|count| count == 0)).await;
+
+                let ended =
+                    changes.wait_for(|state| remaining(state).is_none_or(|count| count == 0)).await;
                 if ended.is_ok_and(|state| remaining(&state).is_some()) {
                     return true;
                 }
             }
         };
+
         if timeout(HANDOVER_TIMEOUT, finished).await == Ok(true) {
             return;
         }
@@ -156,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_tablet_is_ready_from_the_time_when_its_replicas_have_joined() {
-        let (tablet, now) = (Lifecycle::default(), Instant::now());
+        let tablet = Lifecycle::default();
+        let now = Instant::now();
         assert!(tablet.on_message(pending(None, None), true, now), "it asks again immediately");
         assert_eq!(tablet.readiness(), Err(NotReady::Unknown));
         assert!(!tablet.on_message(pending(Some(2), None), true, now));
@@ -187,7 +193,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stopping_waits_for_the_handover_but_not_for_long() {
-        let (tablet, now) = (Lifecycle::default(), Instant::now());
+        let tablet = Lifecycle::default();
+        let now = Instant::now();
         assert!(tablet.hand_over(|| {}).now_or_never().is_some(), "there is no nameserver");
         assert_eq!(tablet.readiness(), Err(NotReady::Stopping));
         for (remaining, wait) in
@@ -202,7 +209,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_handover_continues_with_the_next_nameserver() {
-        let (tablet, now) = (Lifecycle::default(), Instant::now());
+        let tablet = Lifecycle::default();
+        let now = Instant::now();
         tablet.on_message(pending(None, Some(3)), true, now);
         let mut handover = std::pin::pin!(tablet.hand_over(|| {}));
         assert!(handover.as_mut().now_or_never().is_none());

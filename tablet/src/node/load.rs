@@ -1,9 +1,9 @@
 //! Loads replicas in the background after a start, while the tablet is already running.
 //!
 //! One scan of the log at startup yields each replica's offsets and epochs, and the tablet registers with those.
-//! Building the indexes takes longer, so several replicas are [loaded](stela_engine::recovery::loading) concurrently, smallest
-//! first. Until then a replica is suspended: its core is idle, it cannot be elected, and reads and writes fail with
-//! error 104. Afterwards its core is rebuilt, as after a failed write.
+//! Building the indexes takes longer, so several replicas are [loaded](stela_engine::recovery::loading) concurrently,
+//! smallest first. Until then a replica is suspended: its core is idle, it cannot be elected, and reads and writes fail
+//! with error 104. Afterwards its core is rebuilt, as after a failed write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,45 +27,49 @@ impl Node {
         shard: &mut Shard,
         key: PartitionKey,
         table: Arc<Table>,
-        mut loaded: RecoveredReplica,
+        mut recovered: RecoveredReplica,
     ) -> Option<PendingLoad> {
         let now = Millis::now();
         let identity = self.identity(key, &table);
-        loaded.replay_from = loaded.replay_start();
-        let pending = PendingLoad::new(key, table.clone(), &mut loaded);
-        let mut partition = LocalReplica::new(identity.clone(), table, loaded, now);
-        let later = if pending.is_small() {
+        recovered.replay_from = recovered.replay_start();
+        let pending = PendingLoad::new(key, table.clone(), &mut recovered);
+        let mut replica = LocalReplica::new(identity.clone(), table, recovered, now);
+
+        let deferred_load = if pending.is_small() {
             load_group(
                 vec![pending],
                 &self.log,
                 || true,
-                |_, _, ready| partition.install_loaded_store(ready),
+                |_, _, store| replica.install_loaded_store(store),
             );
-            partition.restart(identity, Write(0), now);
+            replica.restart(identity, Write(0), now);
             None
         } else {
-            partition.begin_loading(pending.progress());
-            partition.health.suspend(Millis(u64::MAX), None);
+            replica.begin_loading(pending.progress());
+            replica.health.suspend(Millis(u64::MAX), None);
             Some(pending)
         };
-        if let Some(reason) = partition.health.quarantine() {
+
+        if let Some(reason) = replica.health.quarantine() {
             tracing::error!(%key, why = %reason, "replica is quarantined");
         }
-        shard.partitions.insert(key, partition);
-        later
+        shard.partitions.insert(key, replica);
+        deferred_load
     }
 
     /// Rebuilds the store of a replica whose applied entries were truncated.
     pub(crate) fn rebuild_store(&self, key: PartitionKey) {
-        let found = {
+        let rebuild = {
             let shard = self.shard(key);
-            let p = shard.partitions.get(&key);
-            p.and_then(|p| Some((p.rebuild_plan(), p.loading()?.clone())))
+            let replica = shard.partitions.get(&key);
+            replica.and_then(|replica| Some((replica.rebuild_plan(), replica.loading()?.clone())))
         };
-        let Some((void, progress)) = found else { return };
-        let ready = void.fill(&self.log, key, &|| !self.stop.is_cancelled());
+        let Some((plan, progress)) = rebuild else { return };
+
+        // The store is filled without the lock, and is incomplete if the tablet stops meanwhile.
+        let store = plan.fill(&self.log, key, &|| !self.stop.is_cancelled());
         if !self.stop.is_cancelled() {
-            self.finish_loading(key, &progress, ready);
+            self.finish_loading(key, &progress, store);
         }
     }
 
@@ -74,23 +78,31 @@ impl Node {
         &self,
         key: PartitionKey,
         progress: &Arc<LoadingProgress>,
-        ready: LoadedStore,
+        store: LoadedStore,
     ) {
-        let is_same_load = |p: &LocalReplica| p.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
+        let is_same_load = |replica: &LocalReplica| {
+            replica.loading().is_some_and(|current| Arc::ptr_eq(current, progress))
+        };
         self.with_shard(key, |context| {
-            let Some(p) = context.shard.partitions.get_mut(&key).filter(|p| is_same_load(p)) else {
+            let Some(replica) =
+                context.shard.partitions.get_mut(&key).filter(|replica| is_same_load(replica))
+            else {
                 return;
             };
-            let was_intact = p.health.is_intact();
-            p.install_loaded_store(ready);
-            if let Some(reason) = p.health.quarantine().filter(|_| was_intact) {
+
+            let was_intact = replica.health.is_intact();
+            replica.install_loaded_store(store);
+            if let Some(reason) = replica.health.quarantine().filter(|_| was_intact) {
                 tracing::error!(%key, why = %reason, "replica is quarantined");
             }
-            if !p.health.is_suspended() {
+
+            // The core is rebuilt when a suspended replica resumes.
+            if !replica.health.is_suspended() {
                 suspend(context, key, Duration::ZERO);
             }
             resume(context, key);
         });
+
         self.signals.report.notify_one();
     }
 }

@@ -1,4 +1,4 @@
-//! Who a tablet is in its cluster, and what the nameserver has told it about the other servers.
+//! A tablet's identity in its cluster, and what the nameserver has reported about the other servers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
@@ -11,7 +11,7 @@ use crate::node::Address;
 use crate::node::lifecycle::Lifecycle;
 use crate::node::sites::Sites;
 
-/// The tablet's place in its cluster. Its locks may be taken while a shard is locked.
+/// The tablet's identity and its peers. Its locks may be taken while a shard is locked.
 pub(crate) struct Membership {
     /// The ID of this process incarnation.
     pub(crate) incarnation: Incarnation,

@@ -1,4 +1,4 @@
-//! All state of a tablet.
+//! The replicas of a tablet, their locks, and the state that their critical sections need.
 //!
 //! Partitions are spread over shards, each with its own lock, so that work on different partitions runs on different
 //! cores. Tablet-wide state is in [`Control`]. A thread holds at most one of these locks at a time. A shard lock must
@@ -10,40 +10,31 @@
 //! write. After a failed write the core is invalid, and the replica is suspended until the core has been rebuilt from
 //! the log.
 //!
-//! * `shard` and `control` hold the state. `section` provides the I/O that [`stela_shard`] needs to execute the cores'
-//!   decisions.
-//! * `restored` appends the log of a backup. `load` fills the stores of replicas at startup.
-//! * `snapshot` makes snapshots, for which `flush` writes runs and `merge` combines them. `install` replaces a replica
-//!   with its leader's snapshot. `snapshot_policy` decides which replicas need a snapshot, `snapshot_priority` at which
-//!   CPU priority it is written, and `retain` how much log is kept. `budget` limits the writes that this causes.
-//!   `prune` deletes obsolete runs when a flush does not fit.
-//! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
-//!   else.
+//! * **Locked state**: [`shard`] and [`control`] hold it. [`context`] provides the I/O that [`stela_shard`] needs to
+//!   execute the cores' decisions, and [`signals`] wakes the tasks that pass them on.
+//! * **Replicas**: [`load`] fills their stores. [`discard`] is the only path by which their data is deleted, and
+//!   [`origin`] describes the entries that are first saved in `lost+found`.
+//! * **Cluster**: [`membership`] has the tablet's identity and peers, [`lease`] its lease, and [`time`] the cluster
+//!   time. [`lifecycle`] tracks its start and stop, and [`sites`] the replication between clusters.
+//! * **Resources**: [`resources`] records whether memory and disk space suffice. [`pins`] retains the log, [`transfer`]
+//!   tracks and throttles copies between tablets, and [`workers`] has the low-priority threads.
 
-pub(crate) mod context;
+mod context;
 mod control;
 mod discard;
 mod lease;
 pub(crate) mod lifecycle;
 mod load;
 mod membership;
-pub mod origin;
-pub mod pins;
+mod origin;
+pub(crate) mod pins;
 mod resources;
 mod shard;
 mod signals;
 pub(crate) mod sites;
-pub mod time;
-pub mod transfer;
+mod time;
+pub(crate) mod transfer;
 pub(crate) mod workers;
-
-pub(crate) use self::membership::Membership;
-
-pub(crate) use self::resources::ResourceState;
-
-pub(crate) use self::signals::Signals;
-
-pub(crate) use self::lease::Lease;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -62,21 +53,26 @@ use stela_shard::restart::{quarantine, suspend};
 use stela_shard::step::finish;
 use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
+use stela_types::schema::Table;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::lease::Lease;
+use self::resources::ResourceState;
+use self::signals::Signals;
 use self::time::ClusterTime;
 use self::transfer::Transfers;
 use crate::config::{Config, shard_of};
 use crate::directory::files::Files;
 use crate::directory::level::RaiseError;
 use crate::replica::LocalReplica;
+use crate::replica::creation::creation_time;
 
-pub use self::context::ShardContext;
-pub(crate) use control::DROP_CONFIRM_HEARTBEATS;
-pub use control::{Address, Control, RemovalConfirmation};
-pub(crate) use discard::{DeletionProof, discard_replica, retry_pending_purges};
-pub use shard::{Incoming, LockedShard, Outgoing, RemovalOrder, Shard};
+pub(crate) use self::context::ShardContext;
+pub(crate) use self::control::{Address, Control, DROP_CONFIRM_HEARTBEATS, RemovalConfirmation};
+pub(crate) use self::discard::{DeletionProof, discard_replica, retry_pending_purges};
+pub(crate) use self::membership::Membership;
+pub(crate) use self::shard::{Incoming, LockedShard, Outgoing, RemovalOrder, Shard};
 
 /// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
 pub(crate) const LOCK_TIME_LIMIT: Duration = Duration::from_millis(1);
@@ -150,13 +146,13 @@ impl Node {
     /// been replaced since the tablet started.
     #[must_use]
     pub fn nameservers(&self) -> Vec<String> {
-        let mut all = self.cluster.known_nameservers.read().clone();
+        let mut endpoints = self.cluster.known_nameservers.read().clone();
         for nameserver in &self.config.nameservers {
-            if !all.contains(nameserver) {
-                all.push(nameserver.clone());
+            if !endpoints.contains(nameserver) {
+                endpoints.push(nameserver.clone());
             }
         }
-        all
+        endpoints
     }
 
     /// The format level of this tablet.
@@ -184,17 +180,21 @@ impl Node {
     pub(crate) fn set_tablet_id(&self, tablet: TabletId) {
         self.cluster.tablet.store(tablet.0, Ordering::Release);
         for mut shard in self.shards() {
-            for (key, p) in &mut shard.partitions {
+            for (key, replica) in &mut shard.partitions {
                 // Nothing was written yet: replicas act only on decisions, which come after a registration.
-                p.restart(self.identity(*key, p.store.table()), Write(0), Millis::now());
+                replica.restart(
+                    self.identity(*key, replica.store.table()),
+                    Write(0),
+                    Millis::now(),
+                );
             }
         }
     }
 
     /// Returns whether the next snapshot of a replica is a manifest. Runs are never converted back.
-    pub(crate) fn uses_runs(&self, p: &LocalReplica) -> bool {
+    pub(crate) fn uses_runs(&self, replica: &LocalReplica) -> bool {
         (self.level() >= RUNS_LEVEL && self.config.data_format != Format::Plain)
-            || p.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
+            || replica.store.snapshot().is_some_and(|snapshot| snapshot.is_manifest())
     }
 
     /// Returns the free disk space in bytes.
@@ -219,9 +219,11 @@ impl Node {
         &self,
         items: impl Iterator<Item = (PartitionKey, T)>,
     ) -> Vec<Vec<(PartitionKey, T)>> {
-        let mut sorted: Vec<Vec<_>> = self.shards.iter().map(|_| Vec::new()).collect();
-        items.for_each(|(key, item)| sorted[self.shard_of(key)].push((key, item)));
-        sorted
+        let mut groups: Vec<Vec<_>> = self.shards.iter().map(|_| Vec::new()).collect();
+        for (key, item) in items {
+            groups[self.shard_of(key)].push((key, item));
+        }
+        groups
     }
 
     /// Locks the tablet-wide state.
@@ -235,8 +237,8 @@ impl Node {
     }
 
     /// Locks one shard.
-    pub fn shard_at(&self, at: usize) -> LockedShard<'_> {
-        LockedShard::new(&self.shards[at].state)
+    pub fn shard_at(&self, index: usize) -> LockedShard<'_> {
+        LockedShard::new(&self.shards[index].state)
     }
 
     /// Locks each shard in turn.
@@ -247,7 +249,7 @@ impl Node {
     /// The database of a table that has a replica here.
     #[must_use]
     pub fn database_of(&self, tid: u32) -> Option<String> {
-        self.control().tables.get(&TableId(tid)).map(|held| held.table.db.clone())
+        self.control().tables.get(&TableId(tid)).map(|hosted| hosted.table.db.clone())
     }
 
     /// The partitions that have a replica here.
@@ -258,64 +260,79 @@ impl Node {
             .collect()
     }
 
-    /// Runs `f` in a critical section of the shard that owns `key`.
+    /// Runs `action` in a critical section of the shard that owns `key`.
     pub fn with_shard<R>(
         &self,
         key: PartitionKey,
-        f: impl FnOnce(&mut ShardContext<'_>) -> R,
+        action: impl FnOnce(&mut ShardContext<'_>) -> R,
     ) -> R {
-        self.with_shard_at(self.shard_of(key), f)
+        self.with_shard_at(self.shard_of(key), action)
     }
 
-    /// Runs `f` in a critical section of the shard with index `at`.
-    pub fn with_shard_at<R>(&self, at: usize, f: impl FnOnce(&mut ShardContext<'_>) -> R) -> R {
-        let mut guard = self.shard_at(at);
+    /// Runs `action` in a critical section of the shard with this index.
+    pub fn with_shard_at<R>(
+        &self,
+        index: usize,
+        action: impl FnOnce(&mut ShardContext<'_>) -> R,
+    ) -> R {
+        let mut guard = self.shard_at(index);
         guard.locked_at = Instant::now();
         guard.lock_deadline = guard.locked_at + LOCK_TIME_LIMIT;
+
         let mut context =
             ShardContext { node: self, shard: &mut guard, work: PendingWork::default() };
-        let result = f(&mut context);
+        let result = action(&mut context);
         finish(&mut context);
+
         for key in context.shard.needs_rebuild.clone() {
             // Its core is rebuilt when the store is filled.
             if !context.shard.is_suspended(key) {
                 suspend(&mut context, key, Duration::MAX);
             }
         }
+
         let Shard { common, needs_rebuild, pending_reads, .. } = &*guard;
         if !(common.behind.is_empty() && needs_rebuild.is_empty() && pending_reads.is_empty()) {
-            self.shards[at].deferred_work.notify_one();
+            self.shards[index].deferred_work.notify_one();
         }
         result
     }
 
     /// Performs the work that a shard's critical sections have deferred, until the node stops.
-    pub(crate) async fn run_deferred_work(self: Arc<Self>, at: usize) {
+    pub(crate) async fn run_deferred_work(self: Arc<Self>, index: usize) {
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.shards[at].deferred_work.notified() => {}
+                () = self.shards[index].deferred_work.notified() => {}
             }
-            let (behind, void, reads) = {
-                let mut shard = self.shard_at(at);
-                let reads = std::mem::take(&mut shard.pending_reads);
-                (std::mem::take(&mut shard.behind), std::mem::take(&mut shard.needs_rebuild), reads)
-            };
-            for (key, read) in reads {
+
+            let pending_reads;
+            let behind;
+            let needs_rebuild;
+            {
+                let mut shard = self.shard_at(index);
+                pending_reads = std::mem::take(&mut shard.pending_reads);
+                behind = std::mem::take(&mut shard.behind);
+                needs_rebuild = std::mem::take(&mut shard.needs_rebuild);
+            }
+
+            // Work that waits for the disk runs on blocking threads.
+            for (key, read) in pending_reads {
                 let node = self.clone();
                 tokio::task::spawn_blocking(move || node.read_and_resume(key, &read));
             }
-            for key in void {
+            for key in needs_rebuild {
                 let node = self.clone();
                 tokio::task::spawn_blocking(move || node.rebuild_store(key));
             }
+
             for key in behind {
-                let left = self.with_shard_at(at, |context| {
+                let is_still_behind = self.with_shard_at(index, |context| {
                     commit(context, key, Offset(0));
                     context.shard.mark_report_changed(key);
                     context.shard.behind.contains(&key)
                 });
-                if left {
+                if is_still_behind {
                     // Sleep so that long-running work holds the lock at most half of the time.
                     tokio::time::sleep(LOCK_TIME_LIMIT).await;
                 }
@@ -327,8 +344,8 @@ impl Node {
     fn read_and_resume(&self, key: PartitionKey, read: &PendingRead) {
         read.load();
         self.with_shard(key, |context| {
-            let Some(p) = context.shard.partitions.get_mut(&key) else { return };
-            p.disk_wait.finish();
+            let Some(replica) = context.shard.partitions.get_mut(&key) else { return };
+            replica.disk_wait.finish();
             commit(context, key, Offset(0));
             context.shard.mark_report_changed(key);
         });
@@ -342,40 +359,48 @@ impl Node {
         reason: String,
     ) {
         self.with_shard(key, |context| {
-            let p = context.shard.partitions.get(&key);
-            if p.is_some_and(|p| p.rebuild_count == rebuilt && p.health.is_intact()) {
+            let replica = context.shard.partitions.get(&key);
+            if replica.is_some_and(|replica| {
+                replica.rebuild_count == rebuilt && replica.health.is_intact()
+            }) {
                 quarantine(context, key, reason);
             }
         });
     }
 
-    /// Runs `f` in a critical section of each shard in turn.
-    pub fn with_each_shard(&self, mut f: impl FnMut(&mut ShardContext<'_>)) {
-        (0..self.shards.len()).for_each(|at| self.with_shard_at(at, &mut f));
+    /// Runs `action` in a critical section of each shard in turn.
+    pub fn with_each_shard(&self, mut action: impl FnMut(&mut ShardContext<'_>)) {
+        for index in 0..self.shards.len() {
+            self.with_shard_at(index, &mut action);
+        }
     }
 
     /// The identity of a replica's core.
     #[must_use]
-    pub fn identity(&self, key: PartitionKey, table: &stela_types::schema::Table) -> Identity {
+    pub fn identity(&self, key: PartitionKey, table: &Table) -> Identity {
         Identity {
             key,
             tablet: self.tablet(),
             incarnation: self.cluster.incarnation,
             options: table.options,
             timing: self.config.timing,
-            creation_time: crate::replica::creation::creation_time(table.partition_num),
+            creation_time: creation_time(table.partition_num),
         }
     }
 
     /// Returns the endpoint of a partition's leader, or an empty string if it is unknown.
     #[must_use]
     pub fn leader_hint(&self, shard: &Shard, key: PartitionKey) -> String {
-        let leader = shard.partitions.get(&key).and_then(|p| p.core.leader()).map(|(t, _)| t);
+        let leader = shard
+            .partitions
+            .get(&key)
+            .and_then(|replica| replica.core.leader())
+            .map(|(tablet, _)| tablet);
         match leader {
-            Some(t) if t == self.tablet() => self.config.endpoint.clone(),
-            Some(t) => {
+            Some(tablet) if tablet == self.tablet() => self.config.endpoint.clone(),
+            Some(tablet) => {
                 let addresses = self.cluster.addresses.read();
-                addresses.get(&t).map(|a| a.endpoint.clone()).unwrap_or_default()
+                addresses.get(&tablet).map(|address| address.endpoint.clone()).unwrap_or_default()
             }
             None => String::new(),
         }

@@ -39,6 +39,7 @@ impl Node {
             let Content::Rows(rows) = Entry::parse(record.body()).ok()?.content() else {
                 return None;
             };
+
             let mut row = Origin::stored_rows(Some(origin), offset, rows).next()?;
             let first = row.dimensions.find(|dimension| dimension.index == 0)?;
             Some(SharedPut {
@@ -48,6 +49,7 @@ impl Node {
                 value_hash: hash(row.value),
             })
         };
+
         if !origin.table.options.replace.is_nothing() {
             let shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE);
             origin.shared_put = shared.map(Offset).find_map(put_at);

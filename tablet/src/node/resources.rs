@@ -1,5 +1,5 @@
 //! What is known of the memory, the disk and the CPU that all partitions share. The
-//! [monitor](crate::background::resource_limits) measures the first two, and failed writes add to its results.
+//! [background](crate::background) tasks measure the first two, and failed writes add to their results.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

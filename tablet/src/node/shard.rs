@@ -85,6 +85,7 @@ impl<'a> LockedShard<'a> {
         if let Some(shard) = shard.try_lock() {
             return Self { shard, since: Instant::now() };
         }
+
         let wait_start = Instant::now();
         let mut shard = shard.lock();
         let since = Instant::now();
@@ -109,8 +110,8 @@ impl DerefMut for LockedShard<'_> {
 
 impl Drop for LockedShard<'_> {
     fn drop(&mut self) {
-        let held = self.since.elapsed();
-        self.shard.lock_holds.add(held);
+        let hold_time = self.since.elapsed();
+        self.shard.lock_holds.add(hold_time);
     }
 }
 
@@ -155,8 +156,8 @@ impl Shard {
     /// Marks a replica's report as changed.
     pub fn mark_report_changed(&mut self, key: PartitionKey) {
         self.changed = true;
-        if let Some(p) = self.common.partitions.get_mut(&key)
-            && !std::mem::replace(&mut p.reported.changed, true)
+        if let Some(replica) = self.common.partitions.get_mut(&key)
+            && !std::mem::replace(&mut replica.reported.changed, true)
         {
             self.unreported.push(key);
         }
@@ -166,14 +167,18 @@ impl Shard {
     pub(crate) fn needed_log_positions(
         &self,
     ) -> impl Iterator<Item = (PartitionKey, Position)> + '_ {
-        let here = self.partitions.iter().filter_map(|(key, p)| Some((*key, p.needs_log_from()?)));
-        let orphans = self.orphans.iter().filter_map(|(key, l)| Some((*key, l.retain_from()?)));
-        here.chain(orphans)
+        let replicas = self
+            .partitions
+            .iter()
+            .filter_map(|(key, replica)| Some((*key, replica.needs_log_from()?)));
+        let orphans =
+            self.orphans.iter().filter_map(|(key, orphan)| Some((*key, orphan.retain_from()?)));
+        replicas.chain(orphans)
     }
 
     /// Returns the lowest log position from which entries are being sent to followers.
     pub(crate) fn shipped_from(&self) -> Option<Position> {
-        let ships = self.outgoing.values().flat_map(|o| &o.ships);
+        let ships = self.outgoing.values().flat_map(|stream| &stream.ships);
         ships
             .filter_map(|(key, ship)| {
                 self.partitions.get(key)?.entries.offset_index.before(ship.next)

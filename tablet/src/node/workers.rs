@@ -12,7 +12,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// How long after a write further writes are expected.
-const WRITE_ACTIVITY_WINDOW: Duration = Duration::from_millis(50);
+const WRITE_ACTIVITY_DURATION: Duration = Duration::from_millis(50);
 /// While there are writes, work is followed by a pause this many times as long, up to a limit.
 const PAUSE_FACTOR: u32 = 8;
 const MAX_PAUSE: Duration = Duration::from_millis(5);
@@ -78,6 +78,7 @@ pub(crate) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> O
         lower_current_thread();
         work()
     };
+
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("background".into());
         let thread = builder.spawn_scoped(scope, lowered).ok()?;
@@ -88,9 +89,9 @@ pub(crate) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> O
 /// Runs `work`, then sleeps to leave the core to writes.
 pub(crate) fn with_pause<T>(work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
-    let done = work();
+    let result = work();
     std::thread::sleep((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
-    done
+    result
 }
 
 /// Detects ongoing writes from the growth of the log, at no cost to the write path.
@@ -100,9 +101,10 @@ pub(crate) struct RecentWrites(Mutex<Option<(Position, Instant)>>);
 impl RecentWrites {
     /// Returns whether more writes are expected, given the current end of the log.
     pub(crate) fn are_expected(&self, end: Position, now: Instant) -> bool {
-        let mut seen = self.0.lock();
-        seen.take_if(|(known, _)| *known != end);
-        now.duration_since(seen.get_or_insert((end, now)).1) < WRITE_ACTIVITY_WINDOW
+        let mut last_growth = self.0.lock();
+        last_growth.take_if(|(previous_end, _)| *previous_end != end);
+        let (_, grown_at) = *last_growth.get_or_insert((end, now));
+        now.duration_since(grown_at) < WRITE_ACTIVITY_DURATION
     }
 }
 
@@ -117,7 +119,8 @@ mod tests {
 
     #[test]
     fn writes_are_expected_until_the_log_stops_growing() {
-        let (writes, begin) = (RecentWrites::default(), Instant::now());
+        let writes = RecentWrites::default();
+        let begin = Instant::now();
         let looks = [(7, 0), (7, 49), (7, 50), (8, 900), (8, 2000)];
         let look =
             |(end, ms)| writes.are_expected(Position(end), begin + Duration::from_millis(ms));

@@ -25,7 +25,7 @@ impl LocalReplica {
     #[inline]
     pub(crate) fn load_appended_rules(&mut self, log: &Log) -> Result<(), Code> {
         let epoch = self.core.epoch();
-        if self.appended_rules.as_ref().is_some_and(|known| known.epoch == epoch) {
+        if self.appended_rules.as_ref().is_some_and(|cache| cache.epoch == epoch) {
             return Ok(());
         }
 
@@ -51,7 +51,7 @@ impl LocalReplica {
     /// Returns the [loaded](Self::load_appended_rules) rules of each index, up to the last one that has any.
     #[inline]
     pub(crate) fn appended_rules(&self) -> &[ExpiryRules] {
-        self.appended_rules.as_ref().map_or(&[], |known| &known.by_index)
+        self.appended_rules.as_ref().map_or(&[], |cache| &cache.by_index)
     }
 
     /// Records the rules of an entry that this leader appends, if it sets any.

@@ -41,11 +41,14 @@ impl DiskWait {
     /// Records the end of a step, and the read that it needs.
     pub(super) fn on_step(&mut self, read: Option<Box<PendingRead>>) {
         if !self.reads.is_empty() && (read.is_none() || self.reads.len() == MAX_REMEMBERED_READS) {
-            (self.reads, self.repeated_reads) = (HashSet::new(), 0);
+            self.reads = HashSet::new();
+            self.repeated_reads = 0;
         }
+
         if let Some(read) = read {
             self.repeated_reads += u32::from(!self.reads.insert(read.fingerprint()));
-            (self.requested, self.is_waiting) = (Some(read), true);
+            self.requested = Some(read);
+            self.is_waiting = true;
         }
     }
 

@@ -1,18 +1,21 @@
 //! A local replica: its replication core, its store, and their connection to the log.
 //!
-//! [`ReplicaState`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
-//! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`unmet_conditions`] remembers
-//! conditional puts that skipped rows. [`disk_wait`] tracks the read that an entry waits for, and `appended_rules`
-//! the expiry rules at the end of a leader's log.
+//! [`ReplicaState`] holds the state used by the shard's replication logic, [`Store`] the rows, and [`ReplicaLog`] the
+//! positions of the entries. The modules add the rest:
+//!
+//! * [`snapshots`] tracks the running snapshot, and [`disk_wait`] the read that an entry waits for.
+//! * [`appended_rules`] caches the expiry rules at the end of a leader's log.
+//! * [`remote_state`] is the replica's state in replication between clusters.
+//! * [`partition_load`] counts the work done for clients, and [`creation`] bounds the time to create a table.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
 
 mod appended_rules;
-pub mod creation;
-pub mod disk_wait;
+pub(crate) mod creation;
+mod disk_wait;
 pub(crate) mod partition_load;
-pub mod remote_state;
-pub mod snapshots;
+pub(crate) mod remote_state;
+pub(crate) mod snapshots;
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -49,7 +52,7 @@ use crate::admission::waiters::Waiter;
 
 /// One replica on this tablet.
 pub struct LocalReplica {
-    standing: ReplicaState<Replica, Waiter>,
+    state: ReplicaState<Replica, Waiter>,
     /// The readable rows.
     pub store: Store,
     /// The positions and epochs of the replica's entries in the log.
@@ -75,7 +78,7 @@ pub struct LocalReplica {
     appended_rules: Option<AppendedRules>,
     /// The state of replication between clusters.
     pub(crate) remote: RemoteState,
-    /// The work done for clients in the current load window.
+    /// The work done for clients since the load was last measured.
     pub(crate) work: WorkCounter,
     loading: Option<Arc<LoadingProgress>>,
 }
@@ -84,13 +87,13 @@ impl Deref for LocalReplica {
     type Target = ReplicaState<Replica, Waiter>;
 
     fn deref(&self) -> &Self::Target {
-        &self.standing
+        &self.state
     }
 }
 
 impl DerefMut for LocalReplica {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.standing
+        &mut self.state
     }
 }
 
@@ -153,21 +156,22 @@ impl LocalReplica {
     pub fn new(
         identity: Identity,
         table: Arc<Table>,
-        mut loaded: RecoveredReplica,
+        mut recovered: RecoveredReplica,
         now: Millis,
     ) -> Self {
         let stored = Stored {
-            epoch: loaded.epoch,
-            epochs: loaded.epochs.clone(),
-            last: loaded.last,
-            commit: loaded.commit,
-            corrupt: loaded.damage.is_some(),
+            epoch: recovered.epoch,
+            epochs: recovered.epochs.clone(),
+            last: recovered.last,
+            commit: recovered.commit,
+            corrupt: recovered.damage.is_some(),
             ..Stored::default()
         };
+
         Self {
-            standing: ReplicaState::new(Replica::new(identity, stored, now), loaded.damage.take()),
+            state: ReplicaState::new(Replica::new(identity, stored, now), recovered.damage.take()),
             store: Store::new(table),
-            entries: ReplicaLog::new(&mut loaded),
+            entries: ReplicaLog::new(&mut recovered),
             skipped_puts: SkippedPuts::default(),
             disk_wait: DiskWait::default(),
             snapshots: SnapshotState::default(),
@@ -217,25 +221,32 @@ impl LocalReplica {
     /// it must not be served as an empty partition (guarantee 5).
     #[must_use]
     pub fn awaits_initial_sync(&self, tablet: TabletId) -> bool {
-        let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
+        let in_sync = |view: &View| {
+            view.in_sync.iter().any(|member| member.tablet == tablet && !member.untrusted)
+        };
         self.last() == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
 
     /// Installs a loaded store, which becomes readable. Later entries wait until the leader commits them.
-    pub fn install_loaded_store(&mut self, ready: LoadedStore) {
-        let LoadedStore { mut store, dedup, skipped_puts, applied, tail, corruption: invalid } =
-            ready;
+    pub fn install_loaded_store(&mut self, loaded: LoadedStore) {
+        let LoadedStore { mut store, dedup, skipped_puts, applied, tail, corruption } = loaded;
+
+        // The settings and the definition may have changed while the store was loading.
         store.set_expires(self.store.expires());
         if store.table() != self.store.table() {
             store.set_table(self.store.table().clone());
         }
+
         self.entries.set_recent(tail);
-        (self.store, self.dedup, self.applied) = (store, dedup, applied);
+        self.store = store;
+        self.dedup = dedup;
+        self.applied = applied;
         self.skipped_puts = skipped_puts;
         self.appended_rules = None;
         self.loading = None;
+
         if self.health.is_intact()
-            && let Some(reason) = invalid
+            && let Some(reason) = corruption
         {
             self.health.mark_corrupt(reason);
         }
@@ -253,37 +264,42 @@ impl LocalReplica {
         until: Instant,
     ) -> Result<(), ApplyError> {
         let were_reads_blocked = self.are_reads_blocked();
-        let Self { standing, store, entries, skipped_puts, disk_wait, .. } = self;
+        let Self { state, store, entries, skipped_puts, disk_wait, .. } = self;
         if disk_wait.is_waiting() {
             return Ok(());
         }
+
         let is_waiting = Cell::new(false);
-        let late = || is_waiting.get() || Instant::now() >= until;
-        let waits = standing.apply(late, |next| {
-            let at = entries
-                .position_of(log, key, next)
-                .map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
-            let record = log.read(at).map_err(|e| ApplyError::LocalCorruption(e.to_string()))?;
-            let applied = store.apply_step(log, at, record.body(), disk_wait.access());
+        let must_stop = || is_waiting.get() || Instant::now() >= until;
+        let blocked_entry = state.apply(must_stop, |offset| {
+            let position = entries
+                .position_of(log, key, offset)
+                .map_err(|error| ApplyError::LocalCorruption(error.to_string()))?;
+            let record = log
+                .read(position)
+                .map_err(|error| ApplyError::LocalCorruption(error.to_string()))?;
+
+            let applied = store.apply_step(log, position, record.body(), disk_wait.access());
             match &applied {
                 Ok(applied @ (Applied::Done | Applied::Existed | Applied::Partly)) => {
-                    skipped_puts.record(next, *applied, store);
+                    skipped_puts.record(offset, *applied, store);
                     disk_wait.on_step(store.take_pending_read());
                     is_waiting.set(disk_wait.is_waiting());
                 }
                 // A checksum failure means local corruption, so other replicas still have the entry intact.
                 Ok(Applied::NotYet) | Err(_) => {
-                    if let Some(Err(e)) = log::parse(record.raw()).next() {
-                        return Err(ApplyError::LocalCorruption(e.to_string()));
+                    if let Some(Err(error)) = log::parse(record.raw()).next() {
+                        return Err(ApplyError::LocalCorruption(error.to_string()));
                     }
                 }
             }
             applied
         })?;
+
         if were_reads_blocked && !self.are_reads_blocked() {
             self.parked.notify_waiters();
         }
-        if let Some(entry) = waits {
+        if let Some(entry) = blocked_entry {
             tracing::warn!(%key, %entry, "an entry waits for the definition of its index from a nameserver");
         }
         self.wake_watchers();
@@ -313,7 +329,7 @@ impl LocalReplica {
     /// Discards the entries after `to`, following the truncate record at `record_at`.
     pub fn truncated(&mut self, log: &Log, key: PartitionKey, to: Offset, record_at: Position) {
         self.entries.truncated(to, record_at);
-        self.standing.truncated(to);
+        self.state.truncated(to);
         self.forget_own_entries_after(to);
         // The next entry may be partially applied.
         if to < self.applied || (to == self.applied && self.store.is_partly_applied()) {
@@ -335,11 +351,12 @@ impl LocalReplica {
         self.applied = to;
         self.skipped_puts.truncate(to);
         self.rebuild_count += 1;
+
         let progress =
             LoadingProgress::new(self.store.records() + to.0 - self.store.base().0.min(to.0));
         if progress.is_small() && !self.store.has_runs() {
-            let ready = self.rebuild_plan().fill(log, key, &|| true);
-            self.install_loaded_store(ready);
+            let store = self.rebuild_plan().fill(log, key, &|| true);
+            self.install_loaded_store(store);
         } else {
             self.begin_loading(Arc::new(progress));
         }
@@ -369,25 +386,27 @@ impl LocalReplica {
         std::mem::replace(&mut self.store, store)
     }
 
-    /// Replaces the replica's state with a leader's snapshot and the store built from it. `at` is the position of the
+    /// Replaces the replica's state with a leader's snapshot and the store built from it. `position` is that of the
     /// `Installed` record. Returns the old store.
     #[must_use]
     pub fn replace_with_snapshot(
         &mut self,
         mut store: Store,
         snapshot: &Snapshot,
-        at: Position,
+        position: Position,
     ) -> Store {
         let header = snapshot.header();
         store.set_expires(self.store.expires());
         self.rebuild_count += 1;
+
         // The snapshot of another history may be shorter than the committed log.
-        self.standing.truncated(header.offset);
+        self.state.truncated(header.offset);
         self.dedup = (&header.dedup).into();
-        self.entries.installed(header, at);
+        self.entries.installed(header, position);
         self.applied = header.offset;
         self.forget_own_entries_after(header.offset);
         self.skipped_puts = SkippedPuts::of_snapshot(Some(header));
+
         self.health.replaced();
         std::mem::replace(&mut self.store, store)
     }
@@ -421,6 +440,7 @@ impl LocalReplica {
             snapshot: self.store.base(),
             written,
         };
+
         self.core = Replica::new(identity, stored, now);
         self.forget_own_entries_after(self.last());
     }
@@ -431,7 +451,7 @@ impl LocalReplica {
         pb::PutReply {
             status: stela_types::wire::ok(),
             epoch: self.core.epoch().0,
-            uncleans: self.core.view().map_or(0, |v| v.uncleans),
+            uncleans: self.core.view().map_or(0, |view| view.uncleans),
             ..pb::PutReply::default()
         }
     }

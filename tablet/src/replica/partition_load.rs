@@ -46,6 +46,7 @@ impl WorkCounter {
 pub(crate) fn busiest(mut work: Vec<(PartitionKey, u64)>) -> Vec<PartitionLoad> {
     let total: u128 = work.iter().map(|(_, work)| u128::from(*work)).sum();
     work.sort_unstable_by_key(|(key, work)| (Reverse(*work), *key));
+
     let shares = work.into_iter().take(MAX_REPORTED_PARTITIONS).map(|(key, work)| PartitionLoad {
         tid: key.tid.0,
         pid: key.pid.0,

@@ -20,14 +20,15 @@ pub struct SnapshotState {
 impl SnapshotState {
     /// Records that a snapshot up to offset `to` has started.
     pub fn begin(&mut self, to: Offset) {
-        (self.protected_up_to, self.running) = (Some(to), true);
+        self.protected_up_to = Some(to);
+        self.running = true;
     }
 
-    /// Records that the snapshot has ended. `kept` means that its file could not be removed, so its entries must still
+    /// Records that the snapshot has ended. If its file is kept because it could not be removed, its entries must still
     /// not be truncated.
-    pub fn end(&mut self, kept: bool) {
+    pub fn end(&mut self, is_file_kept: bool) {
         self.running = false;
-        if !kept {
+        if !is_file_kept {
             self.protected_up_to = None;
         }
     }
@@ -35,7 +36,9 @@ impl SnapshotState {
     /// Records whether a snapshot has succeeded.
     pub fn record_outcome(&mut self, has_succeeded: bool) {
         self.has_failed = !has_succeeded;
-        self.last_out_of_space.take_if(|_| has_succeeded);
+        if has_succeeded {
+            self.last_out_of_space = None;
+        }
     }
 
     /// Records that a snapshot ran out of disk space, given the free bytes and row count at that time.
@@ -47,9 +50,10 @@ impl SnapshotState {
     /// fewer rows.
     #[must_use]
     pub fn may_fit(&self, free: u64, rows: u64) -> bool {
-        let more = |before: u64| before + before / 8;
-        self.last_out_of_space
-            .is_none_or(|(free_then, rows_then)| free > more(free_then) || more(rows) < rows_then)
+        let with_margin = |amount: u64| amount + amount / 8;
+        self.last_out_of_space.is_none_or(|(free_then, rows_then)| {
+            free > with_margin(free_then) || with_margin(rows) < rows_then
+        })
     }
 
     /// Returns whether a snapshot is being made.
@@ -61,7 +65,7 @@ impl SnapshotState {
     /// Returns whether truncating to `to` would remove entries of a running snapshot.
     #[must_use]
     pub fn forbids_truncation(&self, to: Offset) -> bool {
-        self.protected_up_to.is_some_and(|making| to < making)
+        self.protected_up_to.is_some_and(|last_protected| to < last_protected)
     }
 }
 

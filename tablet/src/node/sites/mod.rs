@@ -1,6 +1,8 @@
 //! What a tablet knows of replication between clusters. Its nameserver resends all of it on every heartbeat stream.
+//!
+//! [`retention`] decides how much log is kept for standbys.
 
-pub(crate) mod retention;
+mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -75,6 +77,7 @@ impl Sites {
         if previous.map(|(role, _)| role) != role {
             tracing::info!(mode = ?role.map(|role| role.mode()), "the cluster's role in replication has changed");
         }
+
         if let Some(heartbeat::Sources { routes, abandoned, paused }) = down.sources.clone() {
             let common::SourceRoutes { endpoints, tables } = routes.unwrap_or_default();
             let leaders =
@@ -83,6 +86,7 @@ impl Sites {
             let paused = paused.into_iter().map(StreamId).collect();
             *self.sources.write() = Arc::new(Sources { endpoints, leaders, abandoned, paused });
         }
+
         // A demoted primary keeps its log until it has saved what the new one lacks.
         if role.is_none_or(|role| role.mode() != Mode::Standby) {
             self.retention.lock().set_complete_until(role.map(|_| down.standbys_complete_until));
@@ -131,15 +135,15 @@ impl Sites {
     /// Returns the role if the cluster accepts writes to replicated tables.
     pub(crate) fn writable_role(&self) -> Result<Role, Refusal> {
         // Without a role, the tablet is about to learn that the table is no longer replicated.
-        let known = self.role.read();
-        let (role, message) = known.as_ref().ok_or(Code::NotServing)?;
+        let current_role = self.role.read();
+        let (role, message) = current_role.as_ref().ok_or(Code::NotServing)?;
         role.check_writable(&message.primary_alias, &message.primary_nameservers).map(|()| *role)
     }
 
     /// Returns how this tablet identifies its cluster, which is at `level`, to the primary.
     pub(crate) fn caller(&self, level: Level) -> Option<pb::Caller> {
-        let known = self.role.read();
-        let (_, role) = known.as_ref()?;
+        let current_role = self.role.read();
+        let (_, role) = current_role.as_ref()?;
         Some(pb::Caller { group: role.group, cluster: role.cluster, level: level.0 })
     }
 

@@ -36,14 +36,15 @@ impl LogRetention {
 
     /// Records where the log starts and ends at the cluster time `now_ms`.
     pub(crate) fn sample(&mut self, now_ms: u64, start: Position, end: Position) {
-        self.samples.drain(..self.samples.partition_point(|(_, at)| *at < start));
-        if self
-            .samples
-            .back()
-            .is_none_or(|(time, at)| *at < end && time + SAMPLE_INTERVAL_MS <= now_ms)
-        {
+        self.samples.drain(..self.samples.partition_point(|(_, position)| *position < start));
+
+        let has_advanced = |(time, position): &(u64, Position)| {
+            *position < end && time + SAMPLE_INTERVAL_MS <= now_ms
+        };
+        if self.samples.back().is_none_or(has_advanced) {
             self.samples.push_back((now_ms, end));
         }
+
         if self.samples.len() > MAX_SAMPLES {
             self.samples = self.samples.iter().copied().step_by(2).collect();
         }

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
+use stela_types::backoff::Backoff;
 use stela_types::ids::{Incarnation, Offset, PartitionKey, TabletId};
 
 /// The initial and the maximum backoff after a failed attempt.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// A request that was not repeated for this long is obsolete.
 const REQUEST_EXPIRY: Duration = Duration::from_secs(10);
 
@@ -38,14 +39,14 @@ pub struct TransferProgress {
 
 /// The transfer of one partition.
 struct FetchJob {
-    want: SnapshotRequest,
+    request: SnapshotRequest,
     requested_at: Millis,
     /// Whether an attempt is running.
     running: bool,
     /// Whether the snapshot was requested again since the last attempt started.
     pending: bool,
     not_before: Millis,
-    backoff: Duration,
+    backoff: Backoff,
     progress: TransferProgress,
 }
 
@@ -54,17 +55,21 @@ struct FetchJob {
 pub(crate) struct FetchJobs(BTreeMap<PartitionKey, FetchJob>);
 
 impl FetchJobs {
-    pub(crate) fn want(&mut self, key: PartitionKey, want: SnapshotRequest, now: Millis) {
+    /// Records a request, which replaces the partition's earlier one but keeps its backoff.
+    pub(crate) fn want(&mut self, key: PartitionKey, request: SnapshotRequest, now: Millis) {
         let job = self.0.entry(key).or_insert(FetchJob {
-            want,
+            request,
             requested_at: now,
             running: false,
             pending: true,
             not_before: now,
-            backoff: RETRY_BACKOFF.0,
+            backoff: RETRY_BACKOFF,
             progress: TransferProgress::default(),
         });
-        (job.want, job.requested_at, job.pending) = (want, now, true);
+
+        job.request = request;
+        job.requested_at = now;
+        job.pending = true;
     }
 
     /// Starts the next eligible attempt, unless `max_running` are already running.
@@ -73,15 +78,18 @@ impl FetchJobs {
         max_running: usize,
         now: Millis,
     ) -> Option<(PartitionKey, SnapshotRequest)> {
-        if self.0.values().filter(|j| j.running).count() >= max_running {
+        if self.running() >= max_running {
             return None;
         }
+
         let is_eligible = |job: &FetchJob| job.pending && !job.running && job.not_before <= now;
         // The job that failed most recently goes last.
         let jobs = self.0.iter_mut().filter(|(_, job)| is_eligible(job));
         let (key, job) = jobs.min_by_key(|(_, job)| job.not_before)?;
-        (job.running, job.pending) = (true, false);
-        Some((*key, job.want))
+
+        job.running = true;
+        job.pending = false;
+        Some((*key, job.request))
     }
 
     /// Returns whether the snapshot has been requested recently.
@@ -93,7 +101,7 @@ impl FetchJobs {
     pub(crate) fn record_progress(&mut self, key: PartitionKey, progress: TransferProgress) {
         if let Some(job) = self.0.get_mut(&key) {
             if progress.done > job.progress.done && job.progress.total == progress.total {
-                job.backoff = RETRY_BACKOFF.0;
+                job.backoff.reset();
             }
             job.progress = progress;
         }
@@ -102,10 +110,9 @@ impl FetchJobs {
     /// Records a failed attempt, and returns the backoff until the next one.
     pub(crate) fn failed(&mut self, key: PartitionKey, now: Millis) -> Duration {
         let Some(job) = self.0.get_mut(&key) else { return Duration::ZERO };
-        let pause = job.backoff;
+        let pause = job.backoff.next_delay();
         job.running = false;
         job.not_before = now.plus(pause);
-        job.backoff = (pause * 2).min(RETRY_BACKOFF.1);
         pause
     }
 
@@ -137,7 +144,8 @@ mod tests {
     const KEY: PartitionKey = PartitionKey::new(7, 0);
 
     fn want(offset: u64) -> SnapshotRequest {
-        let (peer, incarnation) = (TabletId(1), Incarnation(9));
+        let peer = TabletId(1);
+        let incarnation = Incarnation(9);
         SnapshotRequest { peer, incarnation, common: Offset(0), offset: Offset(offset) }
     }
 

@@ -1,7 +1,8 @@
 //! Tracks snapshot transfers: those that this tablet fetches, and the data it retains for followers that fetch from it.
 //!
-//! `job` schedules incoming transfers, and `source` retains files and log for followers. `throttle` paces the copies to
-//! each follower, within the `rate_limit` that they all share. [`rebuild`](crate::replication::rebuild) performs the transfers.
+//! [`job`] schedules incoming transfers, and [`source`] retains files and log for followers. [`throttle`] paces the
+//! copies to each follower, within the [`rate_limit`] that they all share. [`rebuild`](crate::replication::rebuild)
+//! performs the transfers.
 
 mod job;
 mod rate_limit;
@@ -19,8 +20,7 @@ use tokio::sync::{Notify, Semaphore};
 use self::job::FetchJobs;
 use self::source::SnapshotSources;
 
-pub use job::{SnapshotRequest, TransferProgress};
-
+pub(crate) use self::job::{SnapshotRequest, TransferProgress};
 pub(crate) use self::rate_limit::ByteRateLimiter;
 pub(crate) use self::source::SnapshotSource;
 pub(crate) use self::throttle::{CopiedBytes, CopyThrottle, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
@@ -60,8 +60,8 @@ impl Transfers {
     }
 
     /// Records a core's request for a snapshot.
-    pub fn request_snapshot(&self, key: PartitionKey, want: SnapshotRequest) {
-        self.jobs.lock().want(key, want, Millis::now());
+    pub fn request_snapshot(&self, key: PartitionKey, request: SnapshotRequest) {
+        self.jobs.lock().want(key, request, Millis::now());
         self.wake.notify_one();
     }
 

@@ -40,14 +40,15 @@ impl ByteRateLimiter {
     /// Reserves time for `bytes` and returns the wait before sending them. Unused time is not saved up, so there are no
     /// bursts.
     fn reserve(&self, bytes: u64, now: Millis) -> Duration {
-        let Some(takes) = bytes.saturating_mul(1_000_000).checked_div(self.per_second) else {
+        let Some(duration_us) = bytes.saturating_mul(1_000_000).checked_div(self.per_second) else {
             return Duration::ZERO;
         };
+
         let now = now.0.saturating_mul(1000);
-        let mut free = self.next_free_us.lock();
-        let begins = now.max(*free);
-        *free = begins.saturating_add(takes);
-        Duration::from_micros(begins - now)
+        let mut next_free_us = self.next_free_us.lock();
+        let start_us = now.max(*next_free_us);
+        *next_free_us = start_us.saturating_add(duration_us);
+        Duration::from_micros(start_us - now)
     }
 }
 

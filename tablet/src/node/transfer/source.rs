@@ -41,7 +41,7 @@ struct RetainedSource<P, S> {
 
 /// The snapshots and log pins retained for followers.
 pub(crate) struct SnapshotSources<P = Pin, S = Arc<Snapshot>> {
-    kept: BTreeMap<(PartitionKey, TabletId), RetainedSource<P, S>>,
+    retained: BTreeMap<(PartitionKey, TabletId), RetainedSource<P, S>>,
     /// Followers whose log pin was released early. Their next transfer retains the log until it finishes.
     outrun: BTreeSet<(PartitionKey, TabletId)>,
     /// Pins to be dropped when no lock is held.
@@ -58,7 +58,7 @@ pub(crate) struct ReleasedSources<P> {
 
 impl<P, S> Default for SnapshotSources<P, S> {
     fn default() -> Self {
-        Self { kept: BTreeMap::new(), outrun: BTreeSet::new(), released_pins: Vec::new() }
+        Self { retained: BTreeMap::new(), outrun: BTreeSet::new(), released_pins: Vec::new() }
     }
 }
 
@@ -71,12 +71,12 @@ impl<P, S: Clone> SnapshotSources<P, S> {
         id: u64,
         now: Millis,
     ) -> Option<SnapshotSource<S>> {
-        let kept = self.kept.get_mut(&(key, peer))?;
-        if kept.source.id != id {
+        let retained = self.retained.get_mut(&(key, peer))?;
+        if retained.source.id != id {
             return None;
         }
-        kept.last_used = now;
-        Some(kept.source.clone())
+        retained.last_used = now;
+        Some(retained.source.clone())
     }
 
     /// Registers a new transfer. Returns whether the log is retained however much it grows.
@@ -86,29 +86,29 @@ impl<P, S: Clone> SnapshotSources<P, S> {
         peer: TabletId,
         source: SnapshotSource<S>,
         pin: P,
-        began: Position,
+        log_end: Position,
         now: Millis,
     ) -> bool {
         let unbounded = self.outrun.contains(&(key, peer));
         let pin = Some(pin);
-        let before = self.kept.insert(
+        let replaced = self.retained.insert(
             (key, peer),
-            RetainedSource { source, pin, unbounded, log_end_at_start: began, last_used: now },
+            RetainedSource { source, pin, unbounded, log_end_at_start: log_end, last_used: now },
         );
-        self.released_pins.extend(before.and_then(|kept| kept.pin));
+        self.released_pins.extend(replaced.and_then(|retained| retained.pin));
         unbounded
     }
 
     /// Records that the follower is still fetching.
     pub(crate) fn mark_used(&mut self, key: PartitionKey, peer: TabletId, now: Millis) {
-        if let Some(kept) = self.kept.get_mut(&(key, peer)) {
-            kept.last_used = now;
+        if let Some(retained) = self.retained.get_mut(&(key, peer)) {
+            retained.last_used = now;
         }
     }
 
     pub(crate) fn joined(&mut self, key: PartitionKey, peer: TabletId) {
-        let kept = self.kept.remove(&(key, peer));
-        self.released_pins.extend(kept.and_then(|kept| kept.pin));
+        let retained = self.retained.remove(&(key, peer));
+        self.released_pins.extend(retained.and_then(|retained| retained.pin));
         self.outrun.remove(&(key, peer));
     }
 
@@ -120,21 +120,24 @@ impl<P, S: Clone> SnapshotSources<P, S> {
         now: Millis,
     ) -> ReleasedSources<P> {
         let mut released_pins = std::mem::take(&mut self.released_pins);
-        self.kept.retain(|_, kept| {
-            let stays = now.since(kept.last_used) < SOURCE_IDLE_TIMEOUT;
-            released_pins.extend(kept.pin.take_if(|_| !stays));
-            stays
+        self.retained.retain(|_, retained| {
+            let is_in_use = now.since(retained.last_used) < SOURCE_IDLE_TIMEOUT;
+            released_pins.extend(retained.pin.take_if(|_| !is_in_use));
+            is_in_use
         });
+
+        // A transfer loses its pin if the log has outgrown it or the disk is full, but keeps its files.
         let mut outrun = Vec::new();
-        for (which, kept) in &mut self.kept {
-            let written = end.0.saturating_sub(kept.log_end_at_start.0);
-            let too_much = !kept.unbounded && written > kept.source.total * 2;
-            if let Some(pin) = kept.pin.take_if(|_| too_much || disk_is_full) {
+        for (follower, retained) in &mut self.retained {
+            let log_growth = end.0.saturating_sub(retained.log_end_at_start.0);
+            let is_outrun = !retained.unbounded && log_growth > retained.source.total * 2;
+            if let Some(pin) = retained.pin.take_if(|_| is_outrun || disk_is_full) {
                 released_pins.push(pin);
-                self.outrun.insert(*which);
-                outrun.push(*which);
+                self.outrun.insert(*follower);
+                outrun.push(*follower);
             }
         }
+
         ReleasedSources { outrun, released_pins }
     }
 }
@@ -165,7 +168,8 @@ mod tests {
         }
 
         fn begin(&mut self, end: u64, now: u64) -> bool {
-            let (source, pin) = (self.source.clone(), self.pin.clone());
+            let source = self.source.clone();
+            let pin = self.pin.clone();
             self.sources.begin(KEY, PEER, source, pin, Position(end), Millis(now))
         }
 

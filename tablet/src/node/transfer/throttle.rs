@@ -1,14 +1,14 @@
 //! Throttles the copies to one follower, from the log and from snapshots, so that they do not delay its live traffic.
 //!
-//! The bandwidth limit is not enough, because the link may be slower than the limit. Data would then queue in the
-//! sockets and in the network, and every record and permit request would wait behind it. A congestion window therefore
+//! The bandwidth limit is not enough, because the network may be slower than that. Data would then queue in the
+//! sockets and in the network, and every record and permit request would wait behind it. A congestion limit therefore
 //! bounds the copied bytes in flight.
 //!
 //! Each chunk is followed by a read permit request on the replication stream, which crosses the same bottleneck even if
 //! the chunk used another connection. Its grant acknowledges the chunk and measures the queueing delay. Followers of
 //! every version grant permits.
 //!
-//! [Exempt](stela_shard::backlog) entries bypass the limit and the window, but have a bound of their own.
+//! [Exempt](stela_shard::backlog) entries bypass both limits, but have a bound of their own.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use super::ByteRateLimiter;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::{CongestionLimit, PERIOD_MS};
 
-/// The smallest chunk of a copy, which is also its smallest window.
+/// The smallest chunk of a copy, which is also its smallest limit.
 pub(crate) const MIN_CHUNK_BYTES: usize = 32 << 10;
 /// The largest chunk of a copy.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
-/// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. A larger window allows twice its size.
+/// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. A larger limit allows twice its size.
 const MIN_EXEMPT_BYTES: usize = 256 << 10;
 
 /// The bytes of a copy, by the limits that apply to them.
@@ -50,7 +50,7 @@ struct Chunk {
 struct ThrottleState {
     /// The replication stream to the follower. Without one, only the bandwidth limit applies.
     stream: Option<(Conn, BatchQueue<FollowerOutbox>)>,
-    window: CongestionLimit,
+    congestion: CongestionLimit,
     in_flight: VecDeque<Chunk>,
     bytes_in_flight: CopiedBytes,
 }
@@ -59,7 +59,7 @@ impl Default for ThrottleState {
     fn default() -> Self {
         Self {
             stream: None,
-            window: CongestionLimit::with_minimum(MIN_CHUNK_BYTES),
+            congestion: CongestionLimit::with_minimum(MIN_CHUNK_BYTES),
             in_flight: VecDeque::new(),
             bytes_in_flight: CopiedBytes::default(),
         }
@@ -69,7 +69,7 @@ impl Default for ThrottleState {
 impl ThrottleState {
     fn available_bytes(&self) -> usize {
         match self.stream {
-            Some(_) => self.window.limit().saturating_sub(self.bytes_in_flight.throttled),
+            Some(_) => self.congestion.limit().saturating_sub(self.bytes_in_flight.throttled),
             None => MAX_CHUNK_BYTES,
         }
     }
@@ -80,19 +80,19 @@ pub(crate) struct CopyThrottle {
     /// The bandwidth limit, which all followers share.
     limiter: Arc<ByteRateLimiter>,
     state: Mutex<ThrottleState>,
-    window_opened: Notify,
+    capacity_freed: Notify,
 }
 
 impl CopyThrottle {
     pub(super) fn new(limiter: Arc<ByteRateLimiter>) -> Self {
-        Self { limiter, state: Mutex::default(), window_opened: Notify::new() }
+        Self { limiter, state: Mutex::default(), capacity_freed: Notify::new() }
     }
 
     /// Starts to measure a new replication stream, whose permit requests are sent through `queue`.
     pub(crate) fn attach(&self, conn: Conn, queue: BatchQueue<FollowerOutbox>) {
         *self.state.lock() =
             ThrottleState { stream: Some((conn, queue)), ..ThrottleState::default() };
-        self.window_opened.notify_waiters();
+        self.capacity_freed.notify_waiters();
     }
 
     /// Forgets a closed stream, unless another one has replaced it.
@@ -100,17 +100,17 @@ impl CopyThrottle {
         let mut state = self.state.lock();
         if state.stream.as_ref().is_some_and(|(current, _)| *current == conn) {
             *state = ThrottleState::default();
-            self.window_opened.notify_waiters();
+            self.capacity_freed.notify_waiters();
         }
     }
 
     /// Waits until the next chunk may be sent, and returns its maximum size.
     pub(crate) async fn next_chunk_size(&self) -> usize {
         self.limiter.take(0).await;
-        let opened = self.window_opened.notified();
+        let capacity_freed = self.capacity_freed.notified();
         if self.state.lock().available_bytes() == 0 {
-            // Every waiter sends one chunk when the window opens, so that no copy starves another.
-            opened.await;
+            // Every waiter sends one chunk when capacity is freed, so that no copy starves another.
+            capacity_freed.await;
         }
         self.state.lock().available_bytes().clamp(MIN_CHUNK_BYTES, MAX_CHUNK_BYTES)
     }
@@ -121,23 +121,28 @@ impl CopyThrottle {
             return;
         }
         self.limiter.charge(bytes.throttled);
+
         let mut state = self.state.lock();
         let Some((_, queue)) = &state.stream else { return };
-        let (requested_at, sent_at) = (Millis::now(), Instant::now());
+        let requested_at = Millis::now();
+        let sent_at = Instant::now();
         queue.fill(|outbox| outbox.asked_at = requested_at.0);
-        state.window.enter_period(requested_at.0 / PERIOD_MS, sent_at);
+
+        state.congestion.enter_period(requested_at.0 / PERIOD_MS, sent_at);
         state.in_flight.push_back(Chunk { requested_at, sent_at, bytes });
         state.bytes_in_flight.throttled += bytes.throttled;
         state.bytes_in_flight.exempt += bytes.exempt;
-        // A chunk ends at a record, so it rarely fills the window exactly.
-        if 2 * state.bytes_in_flight.throttled >= state.window.limit() {
-            state.window.mark_full();
+
+        // A chunk ends at a record, so it rarely fills the limit exactly.
+        if 2 * state.bytes_in_flight.throttled >= state.congestion.limit() {
+            state.congestion.mark_full();
         }
     }
 
     /// Acknowledges the chunks that were sent before the permit request of `requested_at`.
     pub(crate) fn on_granted(&self, requested_at: Millis) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         while let Some(&chunk) = state.in_flight.front()
             && chunk.requested_at <= requested_at
         {
@@ -145,18 +150,19 @@ impl CopyThrottle {
             state.bytes_in_flight.throttled -= chunk.bytes.throttled;
             state.bytes_in_flight.exempt -= chunk.bytes.exempt;
             if chunk.bytes.throttled > 0 {
-                state.window.on_acknowledged(Ack::All, chunk.sent_at, now);
+                state.congestion.on_acknowledged(Ack::All, chunk.sent_at, now);
             }
         }
+
         if state.available_bytes() > 0 {
-            self.window_opened.notify_waiters();
+            self.capacity_freed.notify_waiters();
         }
     }
 
     /// Returns how many exempt bytes may be sent now.
     pub(crate) fn exempt_allowance(&self) -> usize {
         let state = self.state.lock();
-        let bound = MIN_EXEMPT_BYTES.max(2 * state.window.limit());
+        let bound = MIN_EXEMPT_BYTES.max(2 * state.congestion.limit());
         bound.saturating_sub(state.bytes_in_flight.exempt).min(MAX_CHUNK_BYTES)
     }
 }
@@ -175,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_opens_with_the_grant_of_its_permit_request() {
+    fn capacity_returns_with_the_grant_of_its_permit_request() {
         let (throttle, queue) = attached();
         let throttled = throttle.next_chunk_size().now_or_never().unwrap();
         throttle.on_sent(CopiedBytes { throttled, exempt: 0 });
@@ -200,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn exempt_bytes_are_bounded_without_closing_the_window() {
+    fn exempt_bytes_are_bounded_without_using_the_congestion_limit() {
         let (throttle, _queue) = attached();
         throttle.on_sent(CopiedBytes { throttled: 0, exempt: throttle.exempt_allowance() });
         assert_eq!(throttle.exempt_allowance(), 0);
