@@ -1,8 +1,10 @@
 //! Backfills a newly added index with the existing rows of a partition.
 //!
 //! The leader reads its rows through another index. Each row that is missing from the new index is put into that index
-//! only, by an ordinary write. **Invariants**
-//! * The backfill starts once all entries admitted before this replica learned of the index have been applied. From
+//! only, by an ordinary write.
+//!
+//! **Invariants**
+//! * The backfill starts once all entries accepted before this replica learned of the index have been applied. From
 //!   then on, writers must know the index ([`Code::StaleTable`]) and add their rows to it. A later leader knows the
 //!   index from the start, because its view contains the table. No row is therefore missed.
 //! * Rows with the same key and timestamp keep their order in the new index, because older inserts are put first.
@@ -23,8 +25,8 @@ use stela_types::schema::{Table, limits};
 use stela_types::{row, wire};
 
 use super::read;
+use super::read_state::Reads;
 use crate::node::Node;
-use crate::service::read_state::Reads;
 
 /// How long a write is retried before the whole call fails and has to be retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,8 +34,16 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_BYTES: usize = 4 << 20;
 /// Approximate size of a row apart from its value.
 const ROW_OVERHEAD_BYTES: usize = 64;
-/// How often to check whether the admitted entries have been applied.
+/// How often to check whether the accepted entries have been applied.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The state of the leader when a backfill starts.
+struct BackfillStart {
+    table: Arc<Table>,
+    epoch: Epoch,
+    /// The last entry that has been accepted.
+    last: Offset,
+}
 
 /// Backfills the index added in the given table version, for one partition that this tablet leads.
 ///
@@ -43,20 +53,24 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
     let node = &reads.node;
     let key = PartitionKey::new(request.tid, request.pid);
-    let (table, epoch, last) = start_backfill(node, key, request.table_version)?;
+    let BackfillStart { table, epoch, last } = start_backfill(node, key, request.table_version)?;
     let filling = table.filling().map(|(index, _)| index);
     if filling.is_none() && table.stream.is_none() {
         return Ok(());
     }
+
+    // The traversal must see every row whose writer did not know the index.
     while applied(node, key, epoch)? < last {
         tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }
+
     let client = Client::connect(Options {
         cluster: Some(node.config.cluster.clone()),
         timeout: WRITE_TIMEOUT,
         ..Options::new(node.nameservers())
     });
-    let client = client.await.map_err(|e| Refusal::new(Code::AddIndexFailed, e.to_string()))?;
+    let client =
+        client.await.map_err(|error| Refusal::new(Code::AddIndexFailed, error.to_string()))?;
     let handle = client.table(&table.db, &table.name).await?;
 
     // After a repair or a promotion, another backfill can start without a new table version.
@@ -67,32 +81,49 @@ pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> R
     }
     let Some(index) = filling else { return Ok(()) };
 
-    let from = source_index(&table, index);
+    let target = pb::Target { tid: request.tid, pid: request.pid, epoch: epoch.0 };
+    copy_rows(reads, target, &table, index, |rows| client.fill(&handle, rows)).await
+}
+
+/// Traverses a partition page by page, and passes its rows for the new `index` to `put`.
+async fn copy_rows<T, F: Future<Output = Result<T, WriteError>>>(
+    reads: &Arc<Reads>,
+    target: pb::Target,
+    table: &Table,
+    index: usize,
+    put: impl Fn(Vec<Row>) -> F,
+) -> Result<(), Refusal> {
+    let key = read::key_of(target);
     let mut page = pb::TraverseRequest {
-        target: Some(pb::Target { tid: request.tid, pid: request.pid, epoch: epoch.0 }),
-        index: u32::try_from(from).unwrap_or_default(),
+        target: Some(target),
+        index: u32::try_from(source_index(table, index)).unwrap_or_default(),
         ..Default::default()
     };
     let mut rows: Vec<pb::TraverseRow> = Vec::new();
-    let (mut filled, mut omitted) = (0, 0);
+    let mut filled = 0;
+    let mut omitted = 0;
+
     loop {
         let reply = read::serve_read(reads, &page, Millis::now(), &Account::default()).await;
         wire::outcome(reply.status.as_ref())?;
         rows.extend(reply.rows);
+
         // Older inserts of the last key and time may be on the next page, and come first.
-        let together = if reply.finished { rows.len() } else { complete_prefix_len(&rows) };
-        let stored = rows.drain(..together).rev();
-        let stored =
-            stored.map(|r| row_for_index(&table, index, r)).collect::<Result<Vec<_>, _>>()?;
-        let stored: Vec<Row> = stored.into_iter().flatten().collect();
-        filled += stored.len();
-        omitted += together - stored.len();
-        for rows in split_into_requests(stored) {
-            client.fill(&handle, rows).await.map_err(|e| match e {
+        let complete_rows = if reply.finished { rows.len() } else { complete_prefix_len(&rows) };
+        let mut index_rows = Vec::new();
+        for row in rows.drain(..complete_rows).rev() {
+            index_rows.extend(row_for_index(table, index, row)?);
+        }
+        filled += index_rows.len();
+        omitted += complete_rows - index_rows.len();
+
+        for rows in split_into_requests(index_rows) {
+            put(rows).await.map_err(|error| match error {
                 WriteError::Refused(refusal) => refusal,
                 unknown => Refusal::new(Code::UnknownOutcome, unknown.to_string()),
             })?;
         }
+
         if reply.finished {
             tracing::info!(%key, index = table.indexes[index].name, rows = filled, "an index is filled");
             if omitted > 0 {
@@ -104,47 +135,51 @@ pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> R
     }
 }
 
-/// Checks leadership and table version. Returns the table, the epoch and the last admitted offset.
-fn start_backfill(
-    node: &Node,
-    key: PartitionKey,
-    version: u32,
-) -> Result<(Arc<Table>, Epoch, Offset), Refusal> {
+/// Checks leadership and table version.
+fn start_backfill(node: &Node, key: PartitionKey, version: u32) -> Result<BackfillStart, Refusal> {
     let shard = node.shard(key);
-    let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
-    if !p.core.serving() || p.health.is_suspended() {
+    let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+    if !replica.core.serving() || replica.health.is_suspended() {
         return Err(Code::TableIsFollower.into());
     }
-    if p.store.table().version() != version {
+    if replica.store.table().version() != version {
         return Err(Code::StaleTable.into());
     }
-    Ok((p.store.table().clone(), p.core.epoch(), p.last()))
+
+    Ok(BackfillStart {
+        table: replica.store.table().clone(),
+        epoch: replica.core.epoch(),
+        last: replica.last(),
+    })
 }
 
 /// Returns the last applied offset, or an error if this tablet no longer leads in `epoch`.
 fn applied(node: &Node, key: PartitionKey, epoch: Epoch) -> Result<Offset, Refusal> {
     let shard = node.shard(key);
-    let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
-    if p.core.epoch() != epoch || !p.core.leads() || p.health.is_suspended() {
+    let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+    if replica.core.epoch() != epoch || !replica.core.leads() || replica.health.is_suspended() {
         return Err(Code::TableIsFollower.into());
     }
-    Ok(p.applied)
+    Ok(replica.applied)
 }
 
 /// Chooses the index to read rows from. An index with a timestamp column is filled from the first index. One without is
 /// filled from another such index, which has the request times. That always exists: if all indexes have a timestamp
 /// column, a new index inherits the first one's.
 fn source_index(table: &Table, index: usize) -> usize {
-    let timed = table.indexes[index].ts.is_some();
-    let mut others = table.live_indexes().filter(|(at, _)| *at != index);
-    others.find(|(_, i)| timed || i.ts.is_none()).map_or(0, |(at, _)| at)
+    let has_ts_column = table.indexes[index].ts.is_some();
+    let mut others = table.live_indexes().filter(|(position, _)| *position != index);
+    others
+        .find(|(_, other)| has_ts_column || other.ts.is_none())
+        .map_or(0, |(position, _)| position)
 }
 
 /// Returns the number of leading rows that cannot have rows of the same key and timestamp on the next page.
 fn complete_prefix_len(rows: &[pb::TraverseRow]) -> usize {
     let Some(last) = rows.last() else { return 0 };
-    let open = rows.iter().rev().take_while(|r| (r.ts, &r.key) == (last.ts, &last.key)).count();
-    rows.len() - open
+    let incomplete_rows =
+        rows.iter().rev().take_while(|row| (row.ts, &row.key) == (last.ts, &last.key)).count();
+    rows.len() - incomplete_rows
 }
 
 /// Splits the rows into requests of limited size.
@@ -170,14 +205,16 @@ fn row_for_index(
     index: usize,
     row: pb::TraverseRow,
 ) -> Result<Option<Row>, Refusal> {
-    let unreadable = |e: row::RowError| Refusal::new(Code::AddIndexFailed, e.to_string());
+    let unreadable = |error: row::RowError| Refusal::new(Code::AddIndexFailed, error.to_string());
     let values = row::decode(&table.columns, &row.value).map_err(unreadable)?;
+
     let definition = &table.indexes[index];
     let key = table.key(definition, &values);
-    let timeless = definition.ts.is_some() && table.time(definition, &values).is_none();
-    if key.is_empty() || key.len() > limits::KEY || timeless {
+    let lacks_time = definition.ts.is_some() && table.time(definition, &values).is_none();
+    if key.is_empty() || key.len() > limits::KEY || lacks_time {
         return Ok(None);
     }
-    let at = u32::try_from(index).unwrap_or_default();
-    Ok(Some(Row { time: row.ts, dimensions: vec![(at, key)], value: row.value }))
+
+    let position = u32::try_from(index).unwrap_or_default();
+    Ok(Some(Row { time: row.ts, dimensions: vec![(position, key)], value: row.value }))
 }

@@ -30,10 +30,10 @@ use tokio::time::Instant;
 use super::lost::encode_delete;
 use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
 use super::read_latency::ReadKind;
+use super::read_state::Reads;
 use super::requests::REPLY_COPIES;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::service::read_state::Reads;
 
 const MAX_WATCH_WAIT: Duration = Duration::from_secs(10);
 /// Approximate amount of log that is read at a time under the shard lock.
@@ -57,16 +57,19 @@ pub(super) async fn serve_changes(
     let node = &reads.node;
     let wait = Duration::from_millis(request.wait_ms.into()).min(MAX_WATCH_WAIT);
     let deadline = Instant::now() + wait;
+
     loop {
         // Subscribe before reading, so that no row is missed.
         let next = next_rows(node, key_of(request.target()));
         let reply = read::serve_read(reads, &request, Millis::now(), account).await;
-        let (Ok(()), Some(after)) = (wire::outcome(reply.status.as_ref()), request.after) else {
+        if wire::outcome(reply.status.as_ref()).is_err() {
             return reply;
-        };
+        }
+        let Some(after) = request.after else { return reply };
         if !reply.rows.is_empty() || !reply.deletes.is_empty() || Instant::now() >= deadline {
             return reply;
         }
+
         // The entries had no row for this client, but more may follow. Yield to other tasks first.
         request.after = Some(reply.offset);
         tokio::task::yield_now().await;
@@ -79,7 +82,7 @@ pub(super) async fn serve_changes(
 
 fn next_rows(node: &Node, key: PartitionKey) -> Option<OwnedNotified> {
     let shard = node.shard(key);
-    shard.partitions.get(&key).map(|p| p.watched.clone().notified_owned())
+    shard.partitions.get(&key).map(|replica| replica.watched.clone().notified_owned())
 }
 
 /// The log entries from which a reply's rows will be decoded.
@@ -100,7 +103,7 @@ fn watched_key_and_ts<'a>(
     index: usize,
     keys: &HashSet<Bytes>,
 ) -> Option<(&'a [u8], u64)> {
-    let dimension = row.dimensions.clone().find(|d| d.index == index)?;
+    let dimension = row.dimensions.clone().find(|dimension| dimension.index == index)?;
     (keys.is_empty() || keys.contains(dimension.key)).then_some((dimension.key, dimension.ts))
 }
 
@@ -114,50 +117,88 @@ enum SkippedRows {
 
 impl SkippedRows {
     /// If the replica no longer knows the outcome, a row that was stored and later deleted also counts as skipped.
-    fn of(p: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
+    fn of(replica: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
         if !entry::is_conditional_put(record.body()) {
             return Ok(Self::Known(Vec::new()));
         }
-        match p.skipped_puts.was_skipped(record.offset()) {
+        match replica.skipped_puts.was_skipped(record.offset()) {
             Some(true) => Ok(Self::Known(std::iter::once(0..u32::MAX).collect())),
-            Some(false) => Ok(Self::Known(p.skipped_puts.skipped_rows(record.offset()).collect())),
-            None => Self::from_stored_rows(p, record),
+            Some(false) => {
+                Ok(Self::Known(replica.skipped_puts.skipped_rows(record.offset()).collect()))
+            }
+            None => Self::from_stored_rows(replica, record),
         }
     }
 
-    fn from_stored_rows(p: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
+    fn from_stored_rows(replica: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
         let entry = Entry::parse(record.body());
-        let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
+        let entry = entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;
         let Content::Rows(rows) = entry.content() else { return Ok(Self::Known(Vec::new())) };
+
         let firsts = rows.map(|row| Some((row.dimensions.clone().next()?, row)));
-        if record.offset() <= p.store.base() {
-            let views = firsts.map(|first| p.store.view_snapshot_rows(&first?.0));
+        if record.offset() <= replica.store.base() {
+            let views = firsts.map(|first| replica.store.view_snapshot_rows(&first?.0));
             return Ok(Self::UnlessInSnapshot(views.collect()));
         }
 
         let is_missing = |first: &Option<_>| {
             first.as_ref().is_some_and(|(dimension, row)| {
-                !p.store.contains_row_of_record(record.position(), dimension, row)
+                !replica.store.contains_row_of_record(record.position(), dimension, row)
             })
         };
         let missing = (0..).zip(firsts).filter(|(_, first)| is_missing(first));
-        Ok(Self::Known(missing.map(|(at, _)| at..at + 1).collect()))
+        Ok(Self::Known(missing.map(|(position, _)| position..position + 1).collect()))
     }
 
-    fn contains(&self, log: &Log, at: u32, row: &Row<'_>) -> Result<bool, ReadError> {
+    fn contains(&self, log: &Log, position: u32, row: &Row<'_>) -> Result<bool, ReadError> {
         match self {
             Self::Known(ranges) => {
-                let next = ranges.partition_point(|range| range.end <= at);
-                Ok(ranges.get(next).is_some_and(|range| range.contains(&at)))
+                let next = ranges.partition_point(|range| range.end <= position);
+                Ok(ranges.get(next).is_some_and(|range| range.contains(&position)))
             }
             Self::UnlessInSnapshot(views) => {
-                match (&views[at as usize], row.dimensions.clone().next()) {
+                match (&views[position as usize], row.dimensions.clone().next()) {
                     (Some(view), Some(first)) => Ok(!view.contains(log, first.ts, row.value)?),
                     _ => Ok(false),
                 }
             }
         }
     }
+}
+
+/// Reserves the memory of a reply as it grows. Without memory, the rest is only measured, so that the read starts over
+/// just once.
+struct ReplySize {
+    bytes: usize,
+    has_memory: bool,
+}
+
+impl ReplySize {
+    /// Counts an item, and returns whether it may be added to the reply.
+    fn grow(&mut self, bytes: usize, memory: &impl ReadMemory) -> bool {
+        self.bytes += bytes;
+        self.has_memory = self.has_memory && memory.ensure(self.bytes).is_ok();
+        self.has_memory
+    }
+}
+
+/// Encodes the entry at `offset` for a reply, if it is a deletion.
+fn encode_deletes(
+    entry: &Entry<'_>,
+    offset: u64,
+    size: &mut ReplySize,
+    memory: &impl ReadMemory,
+) -> Option<pb::LostEntry> {
+    let Content::Deletes(deletes) = entry.content() else { return None };
+
+    let mut encoded =
+        pb::LostEntry { offset, everywhere: Some(deletes.everywhere), ..Default::default() };
+    for delete in deletes.filter_map(encode_delete) {
+        if size.grow(DELETE_OVERHEAD_BYTES + REPLY_COPIES * delete.key.len(), memory) {
+            encoded.deletes.push(delete);
+        }
+    }
+    Some(encoded)
 }
 
 impl Read for pb::ChangesRequest {
@@ -169,20 +210,23 @@ impl Read for pb::ChangesRequest {
         self.target.unwrap_or_default()
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundChanges, Refusal> {
-        p.store.check_index(self.index)?;
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<FoundChanges, Refusal> {
+        replica.store.check_index(self.index)?;
         if self.keys.len() > MAX_WATCHED_KEYS {
             let text = format!(
                 "at most {MAX_WATCHED_KEYS} keys can be watched at a time: watch the whole table"
             );
             return Err(Refusal::new(Code::TooLarge, text));
         }
-        let keys = &self.keys;
-        keys.iter().try_for_each(|key| read::check_key(p, self.target(), self.index, key))?;
-        let ReadPosition { unclean_elections: uncleans, offset: last } = p.visible_position();
-        let (index, keys) = (self.index as usize, self.keys.iter().cloned().collect());
-        let filter = p.store.filter(self.filter.as_deref())?;
-        let mut found = FoundChanges {
+        for key in &self.keys {
+            read::check_key(replica, self.target(), self.index, key)?;
+        }
+
+        let ReadPosition { unclean_elections: uncleans, offset: last } = replica.visible_position();
+        let index = self.index as usize;
+        let keys = self.keys.iter().cloned().collect();
+        let filter = replica.store.filter(self.filter.as_deref())?;
+        let mut changes = FoundChanges {
             records: vec![],
             index,
             keys,
@@ -191,114 +235,97 @@ impl Read for pb::ChangesRequest {
             uncleans,
             with_deletes: self.with_deletes,
         };
+
+        // A watch that cannot resume exactly where it ended must fail, rather than skip rows.
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
-        if lost || after.next() < p.entries.floor() {
+        if lost || after.next() < replica.entries.floor() {
             let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
             let text = format!("{reason}: read the table again, and watch from there");
             return Err(Refusal::new(Code::HistoryGone, text));
         }
         if after == last {
-            return Ok(found);
+            return Ok(changes);
         }
+
         let records =
-            p.entries.read(&node.log, key_of(self.target()), after.next(), READ_BATCH_BYTES);
-        for record in records.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))? {
+            replica.entries.read(&node.log, key_of(self.target()), after.next(), READ_BATCH_BYTES);
+        for record in records.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))? {
             if record.offset() > last {
                 break;
             }
-            found.offset = record.offset();
-            let refused = SkippedRows::of(p, &record)?;
-            found.records.push((record, refused));
+            changes.offset = record.offset();
+            let skipped = SkippedRows::of(replica, &record)?;
+            changes.records.push((record, skipped));
         }
-        Ok(found)
+        Ok(changes)
     }
 
-    fn is_bulky(found: &FoundChanges) -> bool {
-        let bytes: usize = found.records.iter().map(|(record, _)| record.body().len()).sum();
+    fn is_bulky(changes: &FoundChanges) -> bool {
+        let bytes: usize = changes.records.iter().map(|(record, _)| record.body().len()).sum();
         bytes > MAX_SHORT_BATCH_BYTES
     }
 
     fn read(
-        found: FoundChanges,
+        changes: FoundChanges,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(pb::ChangesReply, usize), ReadFailure> {
         let mut rows = Vec::new();
         let mut deletes = Vec::new();
-        let mut bytes = 0;
-        let mut has_memory = true;
-        for (record, refused) in &found.records {
+        let mut size = ReplySize { bytes: 0, has_memory: true };
+
+        for (record, skipped) in &changes.records {
             let entry = Entry::parse(record.body());
-            let entry = entry.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))?;
-            if found.with_deletes
-                && let Content::Deletes(items) = entry.content()
-            {
-                let mut encoded = pb::LostEntry {
-                    offset: record.offset().0,
-                    everywhere: Some(items.everywhere),
-                    ..Default::default()
-                };
-                for delete in items.filter_map(encode_delete) {
-                    bytes += DELETE_OVERHEAD_BYTES + REPLY_COPIES * delete.key.len();
-                    has_memory = has_memory && memory.ensure(bytes).is_ok();
-                    encoded.deletes.extend(has_memory.then_some(delete));
-                }
-                deletes.push(encoded);
+            let entry =
+                entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;
+            let offset = record.offset().0;
+            if changes.with_deletes {
+                deletes.extend(encode_deletes(&entry, offset, &mut size, memory));
             }
 
             let Content::Rows(stored) = entry.content() else { continue };
             for (place, row) in (0..).zip(stored) {
-                if let Some((key, ts)) = watched_key_and_ts(&row, found.index, &found.keys)
-                    && !refused.contains(log, place, &row)?
-                    && found.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
+                if let Some((key, ts)) = watched_key_and_ts(&row, changes.index, &changes.keys)
+                    && !skipped.contains(log, place, &row)?
+                    && changes.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
                 {
-                    bytes += ROW_OVERHEAD_BYTES + REPLY_COPIES * (key.len() + row.value.len());
-                    // Without memory, the rest is only measured, so that the read starts over just once.
-                    has_memory = has_memory && memory.ensure(bytes).is_ok();
-                    if !has_memory {
-                        continue;
+                    let bytes = ROW_OVERHEAD_BYTES + REPLY_COPIES * (key.len() + row.value.len());
+                    if size.grow(bytes, memory) {
+                        let key = Bytes::copy_from_slice(key);
+                        let value = Bytes::copy_from_slice(row.value);
+                        rows.push(pb::NewRow { key, ts, value, offset, place });
                     }
-                    let copy = Bytes::copy_from_slice;
-                    let offset = record.offset().0;
-                    rows.push(pb::NewRow {
-                        key: copy(key),
-                        ts,
-                        value: copy(row.value),
-                        offset,
-                        place,
-                    });
                 }
             }
         }
-        if !has_memory {
-            return Err(ReadFailure::NeedsMemory(bytes));
+        if !size.has_memory {
+            return Err(ReadFailure::NeedsMemory(size.bytes));
         }
 
-        let (offset, uncleans) = (found.offset.0, found.uncleans);
-        let with_deletes = found.with_deletes;
-        Ok((
-            pb::ChangesReply {
-                rows,
-                offset,
-                uncleans,
-                deletes,
-                with_deletes,
-                ..Default::default()
-            },
-            0,
-        ))
+        let reply = pb::ChangesReply {
+            rows,
+            offset: changes.offset.0,
+            uncleans: changes.uncleans,
+            deletes,
+            with_deletes: changes.with_deletes,
+            ..Default::default()
+        };
+        Ok((reply, 0))
     }
 
-    fn reply(outcome: Result<pb::ChangesReply, Refusal>, about: ReplyMetadata) -> pb::ChangesReply {
+    fn reply(
+        outcome: Result<pb::ChangesReply, Refusal>,
+        metadata: ReplyMetadata,
+    ) -> pb::ChangesReply {
         let (reply, status) = split_outcome(outcome);
-        pb::ChangesReply { status, leader: about.leader, epoch: about.epoch.0, ..reply }
+        pb::ChangesReply { status, leader: metadata.leader, epoch: metadata.epoch.0, ..reply }
     }
 }
 
 impl SessionRead for pb::ChangesRequest {
-    fn answer(id: u64, reply: pb::ChangesReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Changes(reply)) });
+    fn answer(id: u64, reply: pb::ChangesReply, message: &mut pb::SessionAnswer) {
+        message.push(&pb::Answer { id, kind: Some(answer::Kind::Changes(reply)) });
     }
 
     fn decoded_bytes(reply: &pb::ChangesReply) -> usize {

@@ -61,21 +61,24 @@ async fn load_table(State(service): State<Service>, request: Request) -> Respons
         Ok(body) => body,
         Err(reason) => return rejected(reason),
     };
-    ok_response(status_fields(match service.load_table(tonic::Request::new(body.into())).await {
+
+    let outcome = match service.load_table(tonic::Request::new(body.into())).await {
         Ok(reply) => wire::outcome(reply.into_inner().status.as_ref()),
         Err(status) => Err(http::refusal_from_status(&status)),
-    }))
+    };
+    ok_response(status_fields(outcome))
 }
 
 async fn health(State(service): State<Service>) -> Response {
-    let known = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
-    let known = known.map(tonic::Response::into_inner).unwrap_or_default();
+    let identity = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
+    let identity = identity.map(tonic::Response::into_inner).unwrap_or_default();
+
     ok_response(Map::from_iter([
         ("status".into(), json!("ok")),
         ("role".into(), json!("tablet")),
-        ("endpoint".into(), json!(known.endpoint)),
-        ("cluster".into(), json!(known.cluster)),
-        ("registered".into(), json!(known.tablet != 0)),
+        ("endpoint".into(), json!(identity.endpoint)),
+        ("cluster".into(), json!(identity.cluster)),
+        ("registered".into(), json!(identity.tablet != 0)),
         ("pid".into(), json!(std::process::id())),
         ("version".into(), json!(env!("CARGO_PKG_VERSION"))),
     ]))
@@ -94,10 +97,11 @@ async fn readiness_probe(State(service): State<Service>, uri: Uri) -> Response {
         return http::readiness(Err(&problem));
     }
 
-    let known = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
-    if !known.is_ok_and(|known| known.into_inner().tablet != 0) {
+    let identity = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
+    if !identity.is_ok_and(|identity| identity.into_inner().tablet != 0) {
         return http::readiness(Err("the nameservers do not know this tablet yet"));
     }
+
     let excludes_replicas =
         uri.query().unwrap_or_default().split('&').any(|pair| pair == "exclude=in-sync");
     match service.readiness() {

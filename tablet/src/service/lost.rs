@@ -37,6 +37,7 @@ fn list_page(files: &Files, request: &pb::LostListRequest) -> Result<pb::LostLis
     let mut names = names.map_err(|error| {
         Refusal::new(Code::InvalidParameter, format!("cannot read lost+found: {error}"))
     })?;
+
     names.retain(|name| {
         Some(name) > after.as_ref() && (request.snapshots || matches!(name, SavedName::Tail(_)))
     });
@@ -153,17 +154,18 @@ pub(super) fn read(
         };
         page.map_err(|error| file_error("read", &name, &error))
     });
+
     page.unwrap_or_else(|refusal| pb::LostReadReply {
         status: wire::refused(&refusal),
         ..Default::default()
     })
 }
 
-fn read_tail(files: &Files, name: TailFileName, at: u64) -> io::Result<pb::LostReadReply> {
+fn read_tail(files: &Files, name: TailFileName, position: u64) -> io::Result<pb::LostReadReply> {
     let origin = origin_of(files, &SavedName::Tail(name));
     let mut reply = pb::LostReadReply { status: wire::ok(), ..Default::default() };
     let push = |entry: LostEntry<'_>| reply.entries.push(encode_entry(entry, origin.as_ref()));
-    match files.tail(name)?.read(at, push) {
+    match files.tail(name)?.read(position, push) {
         TailReadOutcome::More(next) => reply.next = next,
         TailReadOutcome::Whole => {}
         TailReadOutcome::Damaged(reason) => reply.damage = reason,
@@ -195,6 +197,7 @@ fn read_snapshot(
         entry.offset = header.offset.0;
         entry.epoch = header.last_epoch.0;
     }
+
     let has_more = !page.cursor.is_empty();
     *open.lock() = has_more.then_some(snapshot);
     Ok(pb::LostReadReply {
@@ -245,6 +248,7 @@ fn encode_entry((offset, epoch, entry): LostEntry<'_>, origin: Option<&Origin>) 
         seq: entry.seq(),
         ..Default::default()
     };
+
     match entry.content() {
         Content::Rows(rows) => {
             encoded.rows = Origin::stored_rows(origin, offset, rows).map(encode_row).collect();
@@ -289,6 +293,6 @@ pub(super) fn encode_delete(delete: Delete<'_>) -> Option<pb::LostDelete> {
 }
 
 /// Converts an index number, which is stored as 16 bits and therefore always fits.
-fn index(at: usize) -> u32 {
-    u32::try_from(at).unwrap_or(u32::MAX)
+fn index(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
 }

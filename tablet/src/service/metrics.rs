@@ -1,7 +1,7 @@
 //! The tablet's metrics for monitoring systems.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
@@ -10,7 +10,9 @@ use stela_common::metrics::{Histogram, Labels, MetricsText};
 use stela_replica::message::Refusal;
 
 use super::read_latency::READ_KIND_NAMES;
+use crate::directory::lost_found;
 use crate::node::Node;
+use crate::replica::LocalReplica;
 use crate::service::Service;
 
 /// Values aggregated over all replicas.
@@ -38,57 +40,77 @@ struct ReplicaTotals {
 
 impl ReplicaTotals {
     fn collect_from(node: &Node) -> Self {
-        let mut sums = Self::default();
+        let mut totals = Self::default();
         for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
-            sums.replicas.insert(state, 0);
+            totals.replicas.insert(state, 0);
         }
+
         for shard in node.shards() {
             let now = Millis::now();
-            sums.waits.merge(&shard.lock_waits);
-            sums.holds.merge(&shard.lock_holds);
-            sums.writes.merge(&shard.writes);
+            totals.waits.merge(&shard.lock_waits);
+            totals.holds.merge(&shard.lock_holds);
+            totals.writes.merge(&shard.writes);
+
             for (follower, waits) in shard.paces.slow(now, &node.config.timing) {
-                let endpoint =
-                    node.cluster.addresses.read().get(&follower).map(|a| a.endpoint.clone());
-                let longest = sums.slow.entry(endpoint.unwrap_or_default()).or_default();
+                let endpoint = node
+                    .cluster
+                    .addresses
+                    .read()
+                    .get(&follower)
+                    .map(|address| address.endpoint.clone());
+                let longest = totals.slow.entry(endpoint.unwrap_or_default()).or_default();
                 *longest = waits.max(*longest);
             }
-            for p in shard.partitions.values() {
-                let state = if p.loading().is_some() {
-                    "loading"
-                } else if !p.health.is_intact() {
-                    "damaged"
-                } else if p.health.quarantine().is_some() {
-                    "set_aside"
-                } else if p.health.is_suspended() {
-                    "suspended"
-                } else if p.core.leads() {
-                    "leading"
-                } else {
-                    "following"
-                };
-                *sums.replicas.entry(state).or_default() += 1;
-                if p.core.leads() {
-                    let in_sync = p.core.view().map_or(0, |view| view.in_sync.len());
-                    let wanted = p.store.table().replica_num as usize;
-                    sums.under_replicated += u64::from(in_sync < wanted);
-                    sums.lag = sums.lag.max(p.last().0.saturating_sub(p.core.commit().0));
-                    sums.waiting += p.waiting.len() as u64;
 
-                    let waited = p.waiting.oldest().map(|waiter| waiter.accepted_at.elapsed());
-                    sums.oldest_write = sums.oldest_write.max(waited.unwrap_or_default());
-                    let permission = p.core.may_acknowledge(now).and(p.core.may_wait(now));
-                    sums.without_lease +=
-                        u64::from(matches!(permission, Err(Refusal::LeaseExpired)));
-                }
-                sums.rows += p.store.records();
-                sums.index += p.store.memory();
-                sums.files += p.store.disk();
-                sums.reclaimable += p.store.reclaimable_bytes();
-                sums.runs += p.store.runs().iter().map(|runs| runs.layers().len()).sum::<usize>();
+            for replica in shard.partitions.values() {
+                totals.add_replica(replica, now);
             }
         }
-        sums
+        totals
+    }
+
+    fn add_replica(&mut self, replica: &LocalReplica, now: Millis) {
+        *self.replicas.entry(state_label(replica)).or_default() += 1;
+        if replica.core.leads() {
+            self.add_leader(replica, now);
+        }
+
+        let store = &replica.store;
+        self.rows += store.records();
+        self.index += store.memory();
+        self.files += store.disk();
+        self.reclaimable += store.reclaimable_bytes();
+        self.runs += store.runs().iter().map(|runs| runs.layers().len()).sum::<usize>();
+    }
+
+    fn add_leader(&mut self, replica: &LocalReplica, now: Millis) {
+        let in_sync = replica.core.view().map_or(0, |view| view.in_sync.len());
+        self.under_replicated += u64::from(in_sync < replica.store.table().replica_num as usize);
+        self.lag = self.lag.max(replica.last().0.saturating_sub(replica.core.commit().0));
+
+        self.waiting += replica.waiting.len() as u64;
+        let waited = replica.waiting.oldest().map(|waiter| waiter.accepted_at.elapsed());
+        self.oldest_write = self.oldest_write.max(waited.unwrap_or_default());
+
+        let permission = replica.core.may_acknowledge(now).and(replica.core.may_wait(now));
+        self.without_lease += u64::from(matches!(permission, Err(Refusal::LeaseExpired)));
+    }
+}
+
+/// Returns the `state` label of a replica. If several apply, the first one wins.
+fn state_label(replica: &LocalReplica) -> &'static str {
+    if replica.loading().is_some() {
+        "loading"
+    } else if !replica.health.is_intact() {
+        "damaged"
+    } else if replica.health.quarantine().is_some() {
+        "set_aside"
+    } else if replica.health.is_suspended() {
+        "suspended"
+    } else if replica.core.leads() {
+        "leading"
+    } else {
+        "following"
     }
 }
 
@@ -96,31 +118,46 @@ impl Service {
     /// Appends the tablet's metrics to `text`.
     pub fn metrics(&self, text: &mut MetricsText) {
         text.add_server_metrics("tablet", &self.node.config.guard);
-        let sums = ReplicaTotals::collect_from(&self.node);
+        let totals = ReplicaTotals::collect_from(&self.node);
+
+        self.add_labeled_metrics(text, &totals);
+        self.add_gauges(text, &totals);
+        self.add_counters(text);
+        self.add_histograms(text, totals);
+    }
+
+    /// Adds the metrics by kind of call, by state of replica and by follower.
+    fn add_labeled_metrics(&self, text: &mut MetricsText, totals: &ReplicaTotals) {
         let reads = READ_KIND_NAMES
             .into_iter()
             .zip(self.reads.latencies.0.iter().map(|kind| kind.lock().clone()));
-        let calls = reads.chain([("write", sums.writes)]);
+        let calls = reads.chain([("write", totals.writes.clone())]);
         let help = "How long calls for rows took, by kind; writes until they are acknowledged.";
         text.histograms("stela_tablet_call_seconds", help, "kind", calls);
-        let label: Vec<_> =
-            sums.replicas.iter().map(|(state, n)| ([("state", *state)], *n)).collect();
-        let replicas = label.iter().map(|(labels, n)| (&labels[..] as Labels<'_>, *n as f64));
+
+        let states: Vec<_> =
+            totals.replicas.iter().map(|(state, count)| ([("state", *state)], *count)).collect();
+        let replicas =
+            states.iter().map(|(labels, count)| (&labels[..] as Labels<'_>, *count as f64));
         text.gauges("stela_tablet_replicas", "The replicas here, by state.", replicas);
-        let now = Millis::now();
-        let slow = sums.slow.iter().map(|(follower, waits)| ([("follower", &**follower)], *waits));
+
+        let slow =
+            totals.slow.iter().map(|(follower, waits)| ([("follower", &**follower)], *waits));
         let slow: Vec<_> = slow.collect();
         let slow =
             slow.iter().map(|(labels, waits)| (&labels[..] as Labels<'_>, waits.as_secs_f64()));
         let help = "How long writes wait for a follower whose disk is slow; none if all are well.";
         text.gauges("stela_tablet_slow_follower_seconds", help, slow);
+    }
+
+    fn add_gauges(&self, text: &mut MetricsText, totals: &ReplicaTotals) {
+        let now = Millis::now();
         let syncing =
             self.node.log.syncing_since().map_or(Duration::ZERO, |since| now.since(since));
         let fs::DiskSpace { available: free, total: size } =
             fs::free_bytes(self.node.files.log_dir()).unwrap_or_default();
-        let flag = |flag: &std::sync::atomic::AtomicBool| {
-            f64::from(u8::from(flag.load(Ordering::Relaxed)))
-        };
+        let flag = |flag: &AtomicBool| f64::from(u8::from(flag.load(Ordering::Relaxed)));
+
         for (name, help, value) in [
             (
                 "registered",
@@ -130,29 +167,32 @@ impl Service {
             (
                 "under_replicated",
                 "Partitions led here whose in-sync set lacks replicas.",
-                sums.under_replicated as f64,
+                totals.under_replicated as f64,
             ),
             (
                 "commit_lag_entries",
                 "The most entries of a partition led here that are not committed.",
-                sums.lag as f64,
+                totals.lag as f64,
             ),
             (
                 "lost_files",
                 "Files with entries that were taken back (stela lost list).",
-                crate::directory::lost_found::directory::count(&self.node.files).unwrap_or(0)
-                    as f64,
+                lost_found::directory::count(&self.node.files).unwrap_or(0) as f64,
             ),
-            ("waiting_writes", "Writes that wait for their acknowledgement.", sums.waiting as f64),
+            (
+                "waiting_writes",
+                "Writes that wait for their acknowledgement.",
+                totals.waiting as f64,
+            ),
             (
                 "oldest_write_seconds",
                 "The age of the oldest write that waits for its acknowledgement.",
-                sums.oldest_write.as_secs_f64(),
+                totals.oldest_write.as_secs_f64(),
             ),
             (
                 "leaders_without_lease",
                 "Partitions led here that acknowledge no writes because the lease has expired.",
-                sums.without_lease as f64,
+                totals.without_lease as f64,
             ),
             (
                 "log_failing",
@@ -161,8 +201,8 @@ impl Service {
                     now.0 < self.node.resources.log_failing_until.load(Ordering::Relaxed),
                 )),
             ),
-            ("rows", "The rows of all replicas.", sums.rows as f64),
-            ("index_bytes", "The memory of all indexes.", sums.index as f64),
+            ("rows", "The rows of all replicas.", totals.rows as f64),
+            ("index_bytes", "The memory of all indexes.", totals.index as f64),
             (
                 "index_limit_bytes",
                 "The most that they may take; 0: no limit.",
@@ -171,14 +211,14 @@ impl Service {
             (
                 "data_bytes",
                 "The files that replicas read from: snapshots, and the log behind them.",
-                sums.files as f64,
+                totals.files as f64,
             ),
             (
                 "reclaimable_bytes",
                 "The estimated size of the removed and expired rows that runs still hold.",
-                sums.reclaimable as f64,
+                totals.reclaimable as f64,
             ),
-            ("runs", "The sorted runs of all indexes.", sums.runs as f64),
+            ("runs", "The sorted runs of all indexes.", totals.runs as f64),
             (
                 "running_merges",
                 "Merges of runs that are in progress.",
@@ -215,12 +255,16 @@ impl Service {
         ] {
             text.gauge(&format!("stela_tablet_{name}"), help, value);
         }
+    }
+
+    fn add_counters(&self, text: &mut MetricsText) {
         let merged = self.maintenance.merges.written_bytes.load(Ordering::Relaxed) as f64;
         text.counter(
             "stela_tablet_merged_bytes_total",
             "The size of the runs that merges have written.",
             merged,
         );
+
         let rejections = self.admission.quotas.lock().rejections;
         let help = "Puts rejected because their database has reached its storage quota.";
         text.counter(
@@ -230,11 +274,14 @@ impl Service {
         );
         let help = "Puts rejected because their database exceeds its write rate quota.";
         text.counter("stela_tablet_rate_quota_rejections_total", help, rejections.rate as f64);
+    }
+
+    fn add_histograms(&self, text: &mut MetricsText, totals: ReplicaTotals) {
         let delays = self.utilization.delays.lock().clone();
         for (name, help, histogram) in [
             ("sync", "How long syncs of the log took.", self.node.log.sync_times()),
-            ("lock_wait", "Waits for the lock of a shard that another thread held.", sums.waits),
-            ("lock_hold", "How long the lock of a shard was held.", sums.holds),
+            ("lock_wait", "Waits for the lock of a shard that another thread held.", totals.waits),
+            ("lock_hold", "How long the lock of a shard was held.", totals.holds),
             ("task_delay", "How late the periodic tasks of the tablet ran.", delays),
         ] {
             text.histogram(&format!("stela_tablet_{name}_seconds"), help, &histogram);

@@ -1,14 +1,24 @@
 //! The gRPC services: unary calls, session streams for clients with many calls, and the streams between tablets.
+//!
+//! * **Transport**: [`session`] multiplexes the calls of one client, and [`cancellation`] tracks its waiting reads.
+//!   [`http`] is the JSON API on the same port, and [`metrics`] the monitoring endpoint.
+//! * **Reads**: [`read`] decides which replica may answer, and [`large_reads`] tells small reads from large ones.
+//!   [`requests`], [`changes`] and [`read_position`] implement the kinds of reads. They share the [`read_state`], which
+//!   includes the [`read_latency`] histograms.
+//! * **Operations**: [`status`], [`replica`] and [`snapshot`] are the operator's commands. [`lost`] serves the files in
+//!   `lost+found`, and [`backfill`] fills a new index.
+//!
+//! Writes are passed to the [write path](mod@crate::write).
 
 mod backfill;
 mod cancellation;
 mod changes;
-pub mod http;
+pub(crate) mod http;
 mod large_reads;
 mod lost;
-pub(crate) mod metrics;
+mod metrics;
 mod read;
-pub(crate) mod read_latency;
+mod read_latency;
 mod read_position;
 mod read_state;
 mod replica;
@@ -42,6 +52,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::large_reads::MAX_SMALL_REPLY_BYTES;
 use self::read::{Read, ReplyMetadata};
 use self::read_position::leader_read_position;
+use self::read_state::Reads;
 use crate::admission::waiters::{Caller, rejected_write_reply};
 use crate::admission::{Admission, request};
 use crate::background::{Maintenance, Utilization};
@@ -49,9 +60,9 @@ use crate::backup;
 use crate::directory::files::Files;
 use crate::nameserver::removal;
 use crate::node::Node;
+use crate::node::lifecycle::NotReady;
 use crate::replication::rebuild;
 use crate::replication::stream::{self, Streams};
-use crate::service::read_state::Reads;
 use crate::standby::Standby;
 
 /// The maximum size of a client message: one request plus others batched with it.
@@ -110,21 +121,14 @@ pub struct Service {
     streams: Arc<Streams>,
     standby: Arc<Standby>,
     reads: Arc<Reads>,
+    /// Limits the unary reads that wait.
     parked: Arc<Semaphore>,
+    /// Limits the unary watches.
     watching: Arc<Semaphore>,
     lost_snapshot: Arc<lost::OpenSnapshot>,
 }
 
 impl Service {
-    /// Checks whether this tablet's replicas are in sync and it is not stopping.
-    pub(crate) fn readiness(&self) -> Result<(), crate::node::lifecycle::NotReady> {
-        self.node.cluster.lifecycle.readiness()
-    }
-
-    pub(crate) fn credential_problem(&self) -> Option<String> {
-        self.node.cluster.lifecycle.credential_problem()
-    }
-
     /// Creates the services, which pass each call to one of these parts.
     #[must_use]
     pub fn new(
@@ -150,6 +154,15 @@ impl Service {
         }
     }
 
+    /// Checks whether this tablet's replicas are in sync and it is not stopping.
+    pub(crate) fn readiness(&self) -> Result<(), NotReady> {
+        self.node.cluster.lifecycle.readiness()
+    }
+
+    pub(crate) fn credential_problem(&self) -> Option<String> {
+        self.node.cluster.lifecycle.credential_problem()
+    }
+
     /// The service for clients.
     #[must_use]
     pub fn tablet(&self) -> TabletServer<Self> {
@@ -168,11 +181,12 @@ impl Service {
 
     fn session(&self, request: axum::extract::Request) -> axum::response::Response {
         let (head, body) = request.into_parts();
-        let rights = head.extensions.get::<guard::Caller>().cloned().map(SessionAuthorizer::new);
+        let authorizer =
+            head.extensions.get::<guard::Caller>().cloned().map(SessionAuthorizer::new);
         let answers = session::serve(
             self.reads.clone(),
             self.admission.clone(),
-            rights,
+            authorizer,
             account(&head.extensions),
             head.headers.contains_key(stela_proto::PROGRESS_HEADER),
             IncomingMessages::new(body, MAX_REQUEST_BYTES),
@@ -200,6 +214,7 @@ impl Service {
             .map_err(|_| Status::unavailable("the tablet stops"))
     }
 
+    /// Authorizes and serves a unary read.
     async fn read<R: Read>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
         let caller = request.extensions().get();
         let authorized =
@@ -207,8 +222,13 @@ impl Service {
         if let Err(refusal) = authorized {
             return Ok(Response::new(R::reply(Err(refusal), ReplyMetadata::default())));
         }
+
         let account = account(request.extensions());
-        let (request, since, started) = (request.into_inner(), Millis::now(), Instant::now());
+        let request = request.into_inner();
+        let since = Millis::now();
+        let started = Instant::now();
+
+        // Only a read that cannot be served immediately takes slots of the wait queue.
         let served =
             read::try_serve_read(&self.reads, &request, since, &account, MAX_SMALL_REPLY_BYTES);
         let reply = match served {
@@ -218,10 +238,12 @@ impl Service {
                 Err(_) => R::reply(Err(Code::Busy.into()), ReplyMetadata::default()),
             },
         };
+
         self.reads.latencies.add(R::KIND, started.elapsed(), 1);
         Ok(Response::new(reply))
     }
 
+    /// Authorizes a unary write, and waits for its reply.
     async fn write<R: Into<request::Request>>(
         &self,
         request: Request<R>,
@@ -233,9 +255,9 @@ impl Service {
         {
             return Ok(Response::new(rejected_write_reply(&refusal, "", Epoch(0))));
         }
-        let request = message;
+
         let (sender, receiver) = oneshot::channel();
-        crate::write::submit(&self.node, &self.admission, request, Caller::Unary(sender));
+        crate::write::submit(&self.node, &self.admission, message, Caller::Unary(sender));
         receiver
             .await
             .map(Response::new)
@@ -363,11 +385,13 @@ impl Tablet for Service {
         request: Request<pb::ChangesRequest>,
     ) -> Result<Response<pb::ChangesReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (caller, target) = (extensions.get(), request.target());
+        let caller = extensions.get();
+        let target = request.target();
         if let Err(refusal) = authorize_table(&self.node, caller, target, Role::Reader) {
             let reply = pb::ChangesRequest::reply(Err(refusal), ReplyMetadata::default());
             return Ok(Response::new(reply));
         }
+
         let Ok(_permit) = self.watching.try_acquire() else {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
             return Ok(Response::new(reply));
@@ -457,6 +481,7 @@ impl Tablet for Service {
             .reserve(LOST_REPLY_BYTES)
             .await
             .map_err(|busy| Status::unavailable(busy.text))?;
+
         let request = request.into_inner();
         let open = self.lost_snapshot.clone();
         self.with_files(move |files| lost::read(files, &open, &request)).await

@@ -1,10 +1,8 @@
 //! The read path. The leader checks its read permit after it has found the rows (R11), and waits if it has none.
 //! Followers serve a read only if the client allows it, and their reply includes the offset that they have applied.
 //!
-//! A [view](stela_engine::read::view) of the rows is captured under the shard lock, and read without it, so a page fault delays
-//! only the read that caused it. Reads that are likely to fault run on a separate thread, and so do reads whose work is not
-//! bounded by a page. Such a read reserves its memory before it allocates it, and starts again if it had to wait for that.
-//! [Large reads](super::large_reads) run on the bulk threads.
+//! A [view](stela_engine::read::view) of the rows is captured under the shard lock, and read without it, so a page
+//! fault delays only the read that caused it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,14 +25,16 @@ use tokio::sync::futures::OwnedNotified;
 
 use super::large_reads::{MAX_SMALL_REPLY_BYTES, SmallRead};
 use super::read_latency::ReadKind;
+use super::read_state::Reads;
 use crate::node::workers::WorkerPermit;
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
-use crate::service::read_state::Reads;
 use crate::write::code_of;
 
 /// How long a read waits for a read permit, or for the leader to start serving.
 const PERMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a waiting read checks again. Changes caused only by the passing of time send no notification.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A query of at most this many rows neither queues behind long ones nor runs at their low priority.
 const SHORT_QUERY_ROWS: usize = 256;
@@ -62,14 +62,20 @@ pub(super) trait Read {
     /// Whether every read of this kind counts as [large](super::large_reads).
     const IS_LARGE: bool = false;
 
+    /// Returns the partition, and the epoch that the client expects.
     fn target(&self) -> pb::Target;
-    fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
+
+    /// Captures the view of the rows, while the shard is locked.
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal>;
+
     /// Returns the reply, and the number of examined rows if that can be much more than it returns.
     fn read(
-        found: Self::Found,
+        view: Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(Self::Reply, usize), ReadFailure>;
+
+    /// Completes a reply with its status and the replica's state.
     fn reply(outcome: Result<Self::Reply, Refusal>, metadata: ReplyMetadata) -> Self::Reply;
 
     /// Returns `Some` if any replica may serve the read, with the minimum position that the replica must have applied:
@@ -95,12 +101,12 @@ pub(super) trait Read {
     }
 
     /// Returns whether the rows that were found make the read [long](Self::is_long) after all.
-    fn is_bulky(_found: &Self::Found) -> bool {
+    fn is_bulky(_view: &Self::Found) -> bool {
         false
     }
 
     /// Returns the key and the range of time to which a [long](Self::is_long) read is confined, if there is one.
-    fn extent(&self, _partition: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+    fn extent(&self, _replica: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
         None
     }
 
@@ -119,7 +125,7 @@ pub(super) trait Read {
 /// A read that can be sent within a session.
 pub(super) trait SessionRead: Read {
     /// Adds the reply to the answers of a session.
-    fn answer(id: u64, reply: Self::Reply, to: &mut pb::SessionAnswer);
+    fn answer(id: u64, reply: Self::Reply, message: &mut pb::SessionAnswer);
 
     /// Returns the approximate memory that the caller needs to receive and decode the reply.
     fn decoded_bytes(reply: &Self::Reply) -> usize;
@@ -148,11 +154,12 @@ fn visible_replica<'a, R: Read>(
     shard: &'a Shard,
     key: PartitionKey,
 ) -> Option<&'a LocalReplica> {
-    let p = shard.partitions.get(&key)?;
-    let dropped = || matches!(p.store.table().hidden, Some(schema::Hidden::Dropped(_)));
-    (p.is_table_visible() || (request.sees_dropped() && dropped())).then_some(p)
+    let replica = shard.partitions.get(&key)?;
+    let dropped = || matches!(replica.store.table().hidden, Some(schema::Hidden::Dropped(_)));
+    (replica.is_table_visible() || (request.sees_dropped() && dropped())).then_some(replica)
 }
 
+/// What a read does next.
 enum ReadStep<R: Read> {
     Answer(R::Reply),
     /// Wait for a notification. No change after the check is missed.
@@ -179,6 +186,7 @@ pub(super) async fn serve_read<R: Read>(
     let reservation = Arc::new(large_account.reservation(Stage::Storage));
     let mut is_bulky = false;
     let mut is_large = is_known_to_be_large(reads, request, since);
+
     loop {
         let has_reserved = reservation.bytes() > 0;
         if is_large || is_bulky || has_reserved {
@@ -189,21 +197,23 @@ pub(super) async fn serve_read<R: Read>(
         // not wait for others while it holds that.
         let is_long = is_bulky || has_reserved || needs_worker(node, request);
         let account = if is_long || is_large { &large_account } else { account };
-        let room = if is_long || is_large || request.is_long() { R::REPLY_BYTES } else { 0 };
-        let has_room = || has_reserved || account.has_capacity(room);
-        if !has_room()
-            && let Err(busy) = account.reserve(room).await
+        let reply_bytes = if is_long || is_large || request.is_long() { R::REPLY_BYTES } else { 0 };
+        let has_capacity = || has_reserved || account.has_capacity(reply_bytes);
+        if !has_capacity()
+            && let Err(busy) = account.reserve(reply_bytes).await
         {
             return R::reply(Err(busy), ReplyMetadata::default());
         }
+
+        // The capacity may be gone by the time that a worker is free.
         let mut worker = if is_long { Some(WorkerPermit::acquire().await) } else { None };
-        if worker.is_some() && !has_room() {
+        if worker.is_some() && !has_capacity() {
             continue;
         }
 
         let mut step = locate_rows(node, request, since);
-        if let ReadStep::Read(found, epoch, about) = step {
-            if worker.is_none() && R::is_bulky(&found) {
+        if let ReadStep::Read(view, epoch, metadata) = step {
+            if worker.is_none() && R::is_bulky(&view) {
                 is_bulky = true;
                 continue;
             }
@@ -213,48 +223,70 @@ pub(super) async fn serve_read<R: Read>(
                 || request.is_long()
                 || node.resources.exceeds_page_cache.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
-            let work = |found, node: Arc<Node>| {
-                let memory =
-                    DeferredMemory { estimate: R::REPLY_BYTES, reservation: reservation.clone() };
-                move || R::read(found, &node.log, &memory)
-            };
-            let read = match worker.take() {
-                Some(worker) => worker.run(work(found, node.clone())).await,
-                None if is_deferred => tokio::task::spawn_blocking(work(found, node.clone())).await,
-                None if is_large => Ok(R::read(found, &node.log, &Unmetered)),
-                None => {
-                    let read = read_within(reads, request, found, MAX_SMALL_REPLY_BYTES);
-                    if matches!(read, Err(ReadFailure::NeedsMemory(_))) {
-                        is_large = true;
-                        continue;
-                    }
-                    Ok(read)
+            let read = if is_deferred {
+                read_on_other_thread::<R>(node.clone(), view, worker.take(), reservation.clone())
+                    .await
+            } else if is_large {
+                R::read(view, &node.log, &Unmetered)
+            } else {
+                let read = read_within(reads, request, view, MAX_SMALL_REPLY_BYTES);
+                if matches!(read, Err(ReadFailure::NeedsMemory(_))) {
+                    is_large = true;
+                    continue;
                 }
+                read
             };
-            let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
-            step = confirm_read::<R>(node, request, since, read, epoch, about);
+            step = confirm_read::<R>(node, request, since, read, epoch, metadata);
         }
         drop(worker);
 
-        let (parked, refusal, about) = match step {
-            ReadStep::Answer(reply) => return reply,
-            ReadStep::Park(parked, refusal, about) => (parked, refusal, about),
-            ReadStep::Read(..) | ReadStep::Retry => continue,
-            ReadStep::Reserve(bytes) => {
-                // The margin keeps a read that grows in small steps from starting over for each.
-                let with_margin = (2 * bytes).min(MAX_OVERDRAFT_BYTES).max(bytes);
-                match reservation.grow_to(with_margin).await {
-                    Ok(()) => continue,
-                    Err(refusal) => return R::reply(Err(refusal), ReplyMetadata::default()),
-                }
+        if let Some(reply) = reply_or_wait(step, &reservation, deadline).await {
+            return reply;
+        }
+    }
+}
+
+/// Reads the rows on a worker, or without one on a blocking thread.
+async fn read_on_other_thread<R: Read>(
+    node: Arc<Node>,
+    view: R::Found,
+    worker: Option<WorkerPermit>,
+    reservation: Arc<Reservation>,
+) -> Result<(R::Reply, usize), ReadFailure> {
+    let memory = DeferredMemory { estimate: R::REPLY_BYTES, reservation };
+    let work = move || R::read(view, &node.log, &memory);
+
+    let task = match worker {
+        Some(worker) => worker.run(work),
+        None => tokio::task::spawn_blocking(work),
+    };
+    task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// Returns the reply of a read that has ended. Otherwise waits until the read can start over, and returns `None`.
+async fn reply_or_wait<R: Read>(
+    step: ReadStep<R>,
+    reservation: &Reservation,
+    deadline: tokio::time::Instant,
+) -> Option<R::Reply> {
+    match step {
+        ReadStep::Answer(reply) => Some(reply),
+        ReadStep::Read(..) | ReadStep::Retry => None,
+        ReadStep::Reserve(bytes) => {
+            // The margin keeps a read that grows in small steps from starting over for each.
+            let with_margin = (2 * bytes).min(MAX_OVERDRAFT_BYTES).max(bytes);
+            match reservation.grow_to(with_margin).await {
+                Ok(()) => None,
+                Err(refusal) => Some(R::reply(Err(refusal), ReplyMetadata::default())),
             }
-        };
-        // Changes caused only by the passing of time send no notification, so check again soon.
-        let recheck_at = (tokio::time::Instant::now() + Duration::from_millis(20)).min(deadline);
-        if tokio::time::timeout_at(recheck_at, parked).await.is_err()
-            && tokio::time::Instant::now() >= deadline
-        {
-            return R::reply(Err(refusal), about);
+        }
+        ReadStep::Park(notified, refusal, metadata) => {
+            let recheck_at = (tokio::time::Instant::now() + RECHECK_INTERVAL).min(deadline);
+            let was_notified = tokio::time::timeout_at(recheck_at, notified).await.is_ok();
+            if was_notified || tokio::time::Instant::now() < deadline {
+                return None;
+            }
+            Some(R::reply(Err(refusal), metadata))
         }
     }
 }
@@ -268,17 +300,18 @@ fn is_known_to_be_large<R: Read>(reads: &Reads, request: &R, now: Millis) -> boo
 fn read_within<R: Read>(
     reads: &Reads,
     request: &R,
-    found: R::Found,
+    view: R::Found,
     max_reply_bytes: usize,
 ) -> Result<(R::Reply, usize), ReadFailure> {
     let allowance = SmallRead::new(max_reply_bytes);
-    let read = R::read(found, &reads.node.log, &allowance);
+    let read = R::read(view, &reads.node.log, &allowance);
     if let Some(key) = request.key().filter(|_| allowance.has_found_large_value()) {
         reads.large_keys.insert(request.target(), key, Millis::now());
     }
     read
 }
 
+/// Returns whether a read is long, and not confined to a few rows that can be read without blocking.
 fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
     let key = key_of(request.target());
     let is_short = || {
@@ -313,12 +346,12 @@ pub(super) fn try_serve_read<R: Read>(
     }
 
     let mut step = locate_rows(node, request, since);
-    if let ReadStep::Read(found, epoch, about) = step {
-        if node.resources.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&found) {
+    if let ReadStep::Read(view, epoch, metadata) = step {
+        if node.resources.exceeds_page_cache.load(Ordering::Relaxed) || R::is_bulky(&view) {
             return Err(NotServed::Deferred);
         }
-        let read = read_within(reads, request, found, max_reply_bytes);
-        step = confirm_read::<R>(node, request, since, read, epoch, about);
+        let read = read_within(reads, request, view, max_reply_bytes);
+        step = confirm_read::<R>(node, request, since, read, epoch, metadata);
     }
 
     match step {
@@ -332,124 +365,162 @@ pub(super) fn key_of(target: pb::Target) -> PartitionKey {
     PartitionKey::new(target.tid, target.pid)
 }
 
-fn reply_metadata(
-    node: &Node,
-    shard: &Shard,
-    p: &LocalReplica,
+impl<R: Read> ReadStep<R> {
+    fn reject(refusal: impl Into<Refusal>, metadata: ReplyMetadata) -> Self {
+        Self::Answer(R::reply(Err(refusal.into()), metadata))
+    }
+
+    /// Waits for a change of the replica. The client gets `refusal` if the read times out.
+    fn park(replica: &LocalReplica, refusal: impl Into<Refusal>, metadata: ReplyMetadata) -> Self {
+        Self::Park(replica.parked.clone().notified_owned(), refusal.into(), metadata)
+    }
+}
+
+/// The replica that a read addresses, while its shard is locked.
+struct ReadTarget<'a> {
+    node: &'a Node,
+    shard: &'a Shard,
+    replica: &'a LocalReplica,
     key: PartitionKey,
-    hint: bool,
-) -> ReplyMetadata {
-    ReplyMetadata {
-        leader: if hint { node.leader_hint(shard, key) } else { String::new() },
-        epoch: p.core.epoch(),
-        commit: p.applied,
-        generation: generation(p),
+}
+
+impl ReadTarget<'_> {
+    fn metadata(&self) -> ReplyMetadata {
+        ReplyMetadata {
+            leader: String::new(),
+            epoch: self.replica.core.epoch(),
+            commit: self.replica.applied,
+            generation: generation(self.replica),
+        }
+    }
+
+    /// Returns the metadata for a client that may have to try the leader.
+    fn metadata_with_leader(&self) -> ReplyMetadata {
+        ReplyMetadata { leader: self.node.leader_hint(self.shard, self.key), ..self.metadata() }
     }
 }
 
-fn generation(p: &LocalReplica) -> (u64, Option<u64>) {
-    (p.rebuild_count, p.store.snapshot().map(|snapshot| snapshot.header().id))
+fn generation(replica: &LocalReplica) -> (u64, Option<u64>) {
+    (replica.rebuild_count, replica.store.snapshot().map(|snapshot| snapshot.header().id))
 }
 
+/// Locks the shard, checks that the replica may serve a read that arrived at `since`, and captures its view.
 fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> ReadStep<R> {
-    let target = request.target();
-    let key = key_of(target);
+    let key = key_of(request.target());
     let shard = node.shard(key);
-    let about = |p: &LocalReplica, hint: bool| reply_metadata(node, &shard, p, key, hint);
-    let Some(p) = visible_replica(request, &shard, key) else {
-        return ReadStep::Answer(R::reply(
-            Err(Code::TableNotFound.into()),
-            ReplyMetadata::default(),
-        ));
+    let Some(replica) = visible_replica(request, &shard, key) else {
+        return ReadStep::reject(Code::TableNotFound, ReplyMetadata::default());
     };
-    if let Some(reason) = p.health.quarantine() {
-        return ReadStep::Answer(R::reply(Err(quarantined(reason)), about(p, true)));
+    let target = ReadTarget { node, shard: &shard, replica, key };
+
+    // Whatever its role, a replica serves nothing while its store is invalid or incomplete.
+    if let Some(reason) = replica.health.quarantine() {
+        return ReadStep::reject(quarantined(reason), target.metadata_with_leader());
     }
-    if let Some(loading) = p.loading() {
-        let parked = p.parked.clone().notified_owned();
-        return ReadStep::Park(parked, loading.refusal(), about(p, true));
+    if let Some(loading) = replica.loading() {
+        return ReadStep::park(replica, loading.refusal(), target.metadata_with_leader());
     }
-    if node.cluster.sites.awaits_first_copy(p, key.pid) {
+    if node.cluster.sites.awaits_first_copy(replica, key.pid) {
         let text = "table is loading: the partition has not received its first copy from the other cluster";
-        return ReadStep::Answer(R::reply(
-            Err(Refusal::new(Code::TableLoading, text)),
-            about(p, true),
-        ));
+        let refusal = Refusal::new(Code::TableLoading, text);
+        return ReadStep::reject(refusal, target.metadata_with_leader());
     }
-    if p.are_reads_blocked() {
-        let parked = p.parked.clone().notified_owned();
-        return ReadStep::Park(parked, Code::NotServing.into(), about(p, false));
+    if replica.are_reads_blocked() {
+        return ReadStep::park(replica, Code::NotServing, target.metadata());
     }
-    let find_and_count = |p: &LocalReplica| {
-        p.work.add_request();
-        request.find(node, p)
-    };
-    let find = |p: &LocalReplica, epoch: Option<Epoch>| match find_and_count(p) {
-        Ok(found) => ReadStep::Read(found, epoch, about(p, false)),
+
+    match request.follower_read_bound() {
+        Some((unclean_elections, offset)) => {
+            let minimum = ReadPosition { unclean_elections, offset };
+            locate_on_any_replica(&target, request, since, minimum)
+        }
+        None => locate_on_leader(&target, request, since),
+    }
+}
+
+/// Captures the view for a read that any replica may serve, once that has reached the client's `minimum` position.
+fn locate_on_any_replica<R: Read>(
+    target: &ReadTarget<'_>,
+    request: &R,
+    since: Millis,
+    minimum: ReadPosition,
+) -> ReadStep<R> {
+    let ReadTarget { node, shard, replica, .. } = *target;
+    if replica.awaits_initial_sync(node.tablet()) {
+        return ReadStep::reject(Code::TableLoading, target.metadata_with_leader());
+    }
+    if minimum.offset == Offset(0) {
+        return capture_view(target, request, None);
+    }
+
+    // The client may have read entries that an unclean election has lost (R16).
+    if minimum.unclean_elections < replica.core.view().map_or(0, |view| view.uncleans) {
+        let text = format!("{}: leaders were elected uncleanly since", Code::Behind.text());
+        return ReadStep::reject(Refusal::new(Code::Behind, text), target.metadata_with_leader());
+    }
+    if replica.visible_position() >= minimum {
+        return capture_view(target, request, None);
+    }
+
+    // The leader has all data that still exists. Writes acknowledged with `ack=leader` may have been lost (R34).
+    if replica.core.leads()
+        && replica.has_applied_inherited_entries()
+        && check_read_permit(shard, replica, since).is_ok()
+    {
+        return capture_view(target, request, Some(replica.core.epoch()));
+    }
+    ReadStep::park(replica, Code::Behind, target.metadata_with_leader())
+}
+
+/// Captures the view for a read that only the leader may serve.
+fn locate_on_leader<R: Read>(target: &ReadTarget<'_>, request: &R, since: Millis) -> ReadStep<R> {
+    let ReadTarget { shard, replica, .. } = *target;
+    if replica.health.is_suspended() {
+        return ReadStep::park(replica, Code::NotServing, target.metadata());
+    }
+    if !replica.core.leads() {
+        return ReadStep::reject(Code::TableIsFollower, target.metadata_with_leader());
+    }
+
+    // Entries that earlier leaders acknowledged must be visible first.
+    if !replica.has_applied_inherited_entries() {
+        return ReadStep::park(replica, Code::NotServing, target.metadata());
+    }
+
+    let client_epoch = request.target().epoch;
+    if client_epoch != 0 && client_epoch != replica.core.epoch().0 {
+        return ReadStep::reject(Code::StaleEpoch, target.metadata_with_leader());
+    }
+
+    // Only the permit check after the read is decisive (R11). This early check avoids wasted work.
+    match check_read_permit(shard, replica, since) {
+        // Errors such as an unknown key are answers, too, and need the permit.
+        Ok(()) => capture_view(target, request, Some(replica.core.epoch())),
+        Err(refusal) => {
+            handle_missing_permit(shard, replica, refusal, target.metadata_with_leader())
+        }
+    }
+}
+
+/// Finds the rows of a read. `epoch` is set if only the leader of that epoch may answer.
+fn capture_view<R: Read>(
+    target: &ReadTarget<'_>,
+    request: &R,
+    epoch: Option<Epoch>,
+) -> ReadStep<R> {
+    let ReadTarget { node, replica, .. } = *target;
+    replica.work.add_request();
+
+    match request.find(node, replica) {
+        Ok(view) => ReadStep::Read(view, epoch, target.metadata()),
         // This replica may not know yet that the index exists or has been backfilled.
         Err(refusal)
             if matches!(refusal.code, Code::IndexNotFound | Code::IndexFilling)
-                && !p.core.leads() =>
+                && !replica.core.leads() =>
         {
-            ReadStep::Answer(R::reply(Err(Code::Behind.into()), about(p, true)))
+            ReadStep::reject(Code::Behind, target.metadata_with_leader())
         }
-        Err(refusal) => ReadStep::Answer(R::reply(Err(refusal), about(p, false))),
-    };
-    if let Some((uncleans, offset)) = request.follower_read_bound() {
-        if p.awaits_initial_sync(node.tablet()) {
-            return ReadStep::Answer(R::reply(Err(Code::TableLoading.into()), about(p, true)));
-        }
-        let known = p.core.view().map_or(0, |v| v.uncleans);
-        if offset > Offset(0) && uncleans < known {
-            // The client may have read entries that an unclean election has lost (R16).
-            let text = format!("{}: leaders were elected uncleanly since", Code::Behind.text());
-            return ReadStep::Answer(R::reply(
-                Err(Refusal::new(Code::Behind, text)),
-                about(p, true),
-            ));
-        }
-        if offset > Offset(0)
-            && p.visible_position() < (ReadPosition { unclean_elections: uncleans, offset })
-        {
-            // The leader has all data that still exists. Writes acknowledged with `ack=leader` may have been lost
-            // (R34).
-            if p.core.leads()
-                && p.has_applied_inherited_entries()
-                && check_read_permit(&shard, p, since).is_ok()
-            {
-                return find(p, Some(p.core.epoch()));
-            }
-            return ReadStep::Park(
-                p.parked.clone().notified_owned(),
-                Code::Behind.into(),
-                about(p, true),
-            );
-        }
-        return find(p, None);
-    }
-    if p.health.is_suspended() {
-        return ReadStep::Park(
-            p.parked.clone().notified_owned(),
-            Code::NotServing.into(),
-            about(p, false),
-        );
-    }
-    if !p.core.leads() {
-        return ReadStep::Answer(R::reply(Err(Code::TableIsFollower.into()), about(p, true)));
-    }
-    if !p.has_applied_inherited_entries() {
-        // Entries that earlier leaders acknowledged must be visible first.
-        let parked = p.parked.clone().notified_owned();
-        return ReadStep::Park(parked, Code::NotServing.into(), about(p, false));
-    }
-    if target.epoch != 0 && target.epoch != p.core.epoch().0 {
-        return ReadStep::Answer(R::reply(Err(Code::StaleEpoch.into()), about(p, true)));
-    }
-    // Only the permit check after the read is decisive (R11). This early check avoids wasted work.
-    match check_read_permit(&shard, p, since) {
-        // Errors such as an unknown key are answers, too, and need the permit.
-        Ok(()) => find(p, Some(p.core.epoch())),
-        Err(refusal) => handle_missing_permit(&shard, p, refusal, about(p, true)),
+        Err(refusal) => ReadStep::reject(refusal, target.metadata()),
     }
 }
 
@@ -460,80 +531,89 @@ fn confirm_read<R: Read>(
     since: Millis,
     read: Result<(R::Reply, usize), ReadFailure>,
     epoch: Option<Epoch>,
-    found: ReplyMetadata,
+    metadata: ReplyMetadata,
 ) -> ReadStep<R> {
     let key = key_of(request.target());
     let (result, examined) = match read {
         Ok(read) => read,
         // The permit was valid when the view was captured.
-        Err(ReadFailure::Refused(refusal)) => {
-            return ReadStep::Answer(R::reply(Err(refusal), found));
-        }
+        Err(ReadFailure::Refused(refusal)) => return ReadStep::reject(refusal, metadata),
         Err(ReadFailure::NeedsMemory(bytes)) => return ReadStep::Reserve(bytes),
         Err(ReadFailure::Unreadable(error)) => {
-            let reason = error.to_string();
-            let refusal = quarantined(&reason);
-            // After a snapshot, the log of the view may have been deleted. Otherwise the replica is corrupt (R30).
-            let is_current = node.with_shard(key, |context| {
-                let p = context
-                    .shard
-                    .partitions
-                    .get(&key)
-                    .filter(|p| generation(p) == found.generation);
-                let is_current = p.is_some();
-                if p.is_some_and(|p| p.health.is_intact()) {
-                    quarantine(context, key, reason);
-                }
-                is_current
-            });
-            return if is_current {
-                ReadStep::Answer(R::reply(Err(refusal), found))
-            } else {
-                ReadStep::Retry
-            };
+            return handle_unreadable_view(node, key, error.to_string(), metadata);
         }
     };
-    let Some(epoch) = epoch else { return ReadStep::Answer(R::reply(Ok(result), found)) };
+
+    // A read that any replica may serve needs no permit.
+    let Some(epoch) = epoch else { return ReadStep::Answer(R::reply(Ok(result), metadata)) };
+
     let shard = node.shard(key);
-    let Some(p) = visible_replica(request, &shard, key) else {
-        return ReadStep::Answer(R::reply(
-            Err(Code::TableNotFound.into()),
-            ReplyMetadata::default(),
-        ));
+    let Some(replica) = visible_replica(request, &shard, key) else {
+        return ReadStep::reject(Code::TableNotFound, ReplyMetadata::default());
     };
-    p.work.add_reply(examined, R::returned_bytes(&result));
-    let about = |hint| reply_metadata(node, &shard, p, key, hint);
-    if !p.core.leads() || p.core.epoch() != epoch {
-        return ReadStep::Answer(R::reply(Err(Code::TableIsFollower.into()), about(true)));
+    replica.work.add_reply(examined, R::returned_bytes(&result));
+
+    // The replica may have lost its leadership while the shard was unlocked.
+    let target = ReadTarget { node, shard: &shard, replica, key };
+    if !replica.core.leads() || replica.core.epoch() != epoch {
+        return ReadStep::reject(Code::TableIsFollower, target.metadata_with_leader());
     }
-    match check_read_permit(&shard, p, since) {
-        Ok(()) => ReadStep::Answer(R::reply(Ok(result), found)),
-        Err(refusal) => handle_missing_permit(&shard, p, refusal, about(true)),
+    match check_read_permit(&shard, replica, since) {
+        Ok(()) => ReadStep::Answer(R::reply(Ok(result), metadata)),
+        Err(refusal) => {
+            handle_missing_permit(&shard, replica, refusal, target.metadata_with_leader())
+        }
     }
 }
 
+/// Retries a read whose view is outdated, because its log may have been deleted after a snapshot. Otherwise the replica
+/// is corrupt, and is quarantined (R30).
+fn handle_unreadable_view<R: Read>(
+    node: &Node,
+    key: PartitionKey,
+    reason: String,
+    metadata: ReplyMetadata,
+) -> ReadStep<R> {
+    let refusal = quarantined(&reason);
+    let is_current = node.with_shard(key, |context| {
+        let Some(replica) = context.shard.partitions.get(&key) else { return false };
+        let is_current = generation(replica) == metadata.generation;
+        if is_current && replica.health.is_intact() {
+            quarantine(context, key, reason);
+        }
+        is_current
+    });
+
+    if is_current { ReadStep::reject(refusal, metadata) } else { ReadStep::Retry }
+}
+
+/// Parks a read if its permit may still arrive, and rejects it otherwise.
 fn handle_missing_permit<R: Read>(
     shard: &Shard,
-    p: &LocalReplica,
+    replica: &LocalReplica,
     refusal: message::Refusal,
-    about: ReplyMetadata,
+    metadata: ReplyMetadata,
 ) -> ReadStep<R> {
     match refusal {
         message::Refusal::LeaseExpired | message::Refusal::NotServing => {
             // A serving leader waits for a permit; otherwise the read waits for the leader to serve.
-            let notify =
-                if refusal == message::Refusal::NotServing { &p.parked } else { &shard.permitted };
+            let notify = if refusal == message::Refusal::NotServing {
+                &replica.parked
+            } else {
+                &shard.permitted
+            };
             let parked = notify.clone().notified_owned();
-            if p.store.table().options.read == schema::Read::Confirm {
-                request_permits(shard, p);
+            if replica.store.table().options.read == schema::Read::Confirm {
+                request_permits(shard, replica);
             }
+
             ReadStep::Park(
                 parked,
                 code_of(refusal).into(),
-                ReplyMetadata { leader: String::new(), ..about },
+                ReplyMetadata { leader: String::new(), ..metadata },
             )
         }
-        refusal => ReadStep::Answer(R::reply(Err(code_of(refusal).into()), about)),
+        refusal => ReadStep::reject(code_of(refusal), metadata),
     }
 }
 
@@ -543,29 +623,29 @@ fn quarantined(reason: &str) -> Refusal {
 
 fn check_read_permit(
     shard: &Shard,
-    p: &LocalReplica,
+    replica: &LocalReplica,
     since: Millis,
 ) -> Result<(), message::Refusal> {
-    p.core.may_read(since, Millis::now(), &shard.env())
+    replica.core.may_read(since, Millis::now(), &shard.env())
 }
 
 /// Requests a read permit from all followers (R38). One request serves all reads that arrived before it.
-fn request_permits(shard: &Shard, p: &LocalReplica) {
-    let replicas = p.core.view().map_or(&[][..], |view| &view.replicas);
-    for outgoing in shard.outgoing.values().filter(|o| replicas.contains(&o.peer)) {
-        outgoing.queue.fill(|b| b.asked_at = Millis::now().0);
+fn request_permits(shard: &Shard, replica: &LocalReplica) {
+    let replicas = replica.core.view().map_or(&[][..], |view| &view.replicas);
+    for outgoing in shard.outgoing.values().filter(|stream| replicas.contains(&stream.peer)) {
+        outgoing.queue.fill(|outbox| outbox.asked_at = Millis::now().0);
     }
 }
 
 /// Rejects a key that belongs to another partition or that no row can have, because an empty result would be
 /// misleading.
 pub(super) fn check_key(
-    p: &LocalReplica,
+    replica: &LocalReplica,
     target: pb::Target,
     index: u32,
     key: &[u8],
 ) -> Result<(), Refusal> {
-    let table = p.store.table();
+    let table = replica.store.table();
     table.indexes.get(index as usize).map_or(Ok(()), |index| index.check_key(key))?;
     route::check(key, target.pid, table.partition_num)
 }

@@ -26,15 +26,15 @@ pub(crate) const READ_KIND_NAMES: [&str; READ_KIND_COUNT] =
 pub struct ReadLatencies(pub(crate) [Mutex<Histogram>; READ_KIND_COUNT]);
 
 impl ReadLatencies {
-    /// Records `times` reads that each lasted `took`.
-    pub(crate) fn add(&self, kind: ReadKind, took: Duration, times: u32) {
-        self.0[kind as usize].lock().add_many(took, times);
+    /// Records `count` reads that each lasted `latency`.
+    pub(crate) fn add(&self, kind: ReadKind, latency: Duration, count: u32) {
+        self.0[kind as usize].lock().add_many(latency, count);
     }
 
-    /// Records `counts[kind]` reads of each kind that each lasted `took`.
-    pub(crate) fn add_all(&self, counts: [u32; READ_KIND_COUNT], took: Duration) {
+    /// Records `counts[kind]` reads of each kind that each lasted `latency`.
+    pub(crate) fn add_all(&self, counts: [u32; READ_KIND_COUNT], latency: Duration) {
         for (kind, count) in self.0.iter().zip(counts).filter(|(_, count)| *count > 0) {
-            kind.lock().add_many(took, count);
+            kind.lock().add_many(latency, count);
         }
     }
 }

@@ -12,9 +12,9 @@ use stela_types::code::Refusal;
 
 use super::read::{self, Read, ReplyMetadata};
 use super::read_latency::ReadKind;
+use super::read_state::Reads;
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::service::read_state::Reads;
 
 /// A request for the read position. It may refer to a dropped table.
 struct ReadPositionRequest(pb::Target);
@@ -36,16 +36,16 @@ impl Read for ReadPositionRequest {
         self.0
     }
 
-    fn find(&self, _: &Node, p: &LocalReplica) -> Result<ReadPosition, Refusal> {
-        Ok(p.visible_position())
+    fn find(&self, _: &Node, replica: &LocalReplica) -> Result<ReadPosition, Refusal> {
+        Ok(replica.visible_position())
     }
 
     fn read(
-        found: ReadPosition,
+        position: ReadPosition,
         _: &Log,
         _: &impl ReadMemory,
     ) -> Result<(Self::Reply, usize), ReadFailure> {
-        Ok((Ok(found), 0))
+        Ok((Ok(position), 0))
     }
 
     fn reply(outcome: Result<Self::Reply, Refusal>, _: ReplyMetadata) -> Self::Reply {

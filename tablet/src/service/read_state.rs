@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::large_reads::LargeKeys;
+use super::read_latency::ReadLatencies;
 use crate::node::Node;
-use crate::service::read_latency::ReadLatencies;
 
 /// Serves reads, and remembers what they cost.
 pub(super) struct Reads {

@@ -31,8 +31,8 @@ pub(super) fn find(shard: &mut Shard, key: PartitionKey) -> Result<&mut LocalRep
 pub(super) fn schema(node: &Node, request: pb::TableSchemaRequest) -> pb::TableSchemaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     match find(&mut node.shard(key), key) {
-        Ok(p) => {
-            let table = Some((&**p.store.table()).into());
+        Ok(replica) => {
+            let table = Some((&**replica.store.table()).into());
             pb::TableSchemaReply { status: wire::ok(), table }
         }
         Err(refusal) => pb::TableSchemaReply { status: wire::refused(&refusal), table: None },
@@ -43,16 +43,17 @@ pub(super) fn schema(node: &Node, request: pb::TableSchemaRequest) -> pb::TableS
 pub(super) fn load(node: &Node, request: &pb::LoadTableRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
+
     reply(match shard.partitions.get(&key) {
-        Some(p) if p.store.table().name != request.name => {
+        Some(replica) if replica.store.table().name != request.name => {
             let text = format!(
                 "table name does not match: {} is table {}",
                 request.tid,
-                p.store.table().name
+                replica.store.table().name
             );
             Err(Refusal::new(Code::InvalidParameter, text))
         }
-        Some(p) => match p.health.quarantine() {
+        Some(replica) => match replica.health.quarantine() {
             Some(reason) => {
                 let text = format!("{}: {reason}", Code::Quarantined.text());
                 Err(Refusal::new(Code::Quarantined, text))
@@ -71,10 +72,13 @@ pub(super) fn load(node: &Node, request: &pb::LoadTableRequest) -> pb::ReplicaRe
 pub(super) fn drop(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
-    let kept = || format!("it is kept in {}", node.config.dir.display());
+    let location = || format!("it is kept in {}", node.config.dir.display());
+
     reply(match shard.partitions.get(&key) {
-        Some(p) if p.snapshots.is_running() => Err(Code::MakingSnapshot.into()),
-        Some(p) if p.core.view().is_none_or(|v| v.replicas.contains(&node.tablet())) => {
+        Some(replica) if replica.snapshots.is_running() => Err(Code::MakingSnapshot.into()),
+        Some(replica)
+            if replica.core.view().is_none_or(|view| view.replicas.contains(&node.tablet())) =>
+        {
             Err(Refusal::new(
                 Code::InvalidParameter,
                 "the catalog has this replica: use delreplica, or drop the table",
@@ -82,11 +86,14 @@ pub(super) fn drop(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply
         }
         Some(_) => Err(Refusal::new(
             Code::InvalidParameter,
-            format!("the catalog does not have this replica any more: {}", kept()),
+            format!("the catalog does not have this replica any more: {}", location()),
         )),
         None if shard.orphans.contains_key(&key) => Err(Refusal::new(
             Code::InvalidParameter,
-            format!("a copy of it is here, and the catalog does not know the table: {}", kept()),
+            format!(
+                "a copy of it is here, and the catalog does not know the table: {}",
+                location()
+            ),
         )),
         None => Ok(()),
     })
@@ -96,5 +103,5 @@ pub(super) fn drop(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply
 /// are visible, stay in the indexes, and go into snapshots.
 pub(super) fn set_expire(node: &Node, request: pb::SetExpireRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
-    reply(find(&mut node.shard(key), key).map(|p| p.store.set_expires(request.on)))
+    reply(find(&mut node.shard(key), key).map(|replica| replica.store.set_expires(request.on)))
 }

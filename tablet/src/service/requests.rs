@@ -55,8 +55,9 @@ impl Read for pb::GetRequest {
         Some(&self.key)
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
-        check_key(p, self.target(), self.index, &self.key)?;
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
+        check_key(replica, self.target(), self.index, &self.key)?;
+
         let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let get = Get {
             ts: self.ts,
@@ -64,7 +65,8 @@ impl Read for pb::GetRequest {
             oldest: self.et,
             oldest_kind: kind(self.et_type, Match::Ge)?,
         };
-        Ok((p.store.view_for_get(self.index, &self.key, &get, node.time.now())?, get))
+
+        Ok((replica.store.view_for_get(self.index, &self.key, &get, node.time.now())?, get))
     }
 
     fn returned_bytes(reply: &pb::GetReply) -> usize {
@@ -81,7 +83,8 @@ impl Read for pb::GetRequest {
         view.find(log, &get)?.visit(|ts, value| {
             reserved = memory.ensure(REPLY_COPIES * value.len());
             if reserved.is_ok() {
-                (reply.ts, reply.value) = (ts, Bytes::copy_from_slice(value));
+                reply.ts = ts;
+                reply.value = Bytes::copy_from_slice(value);
             }
         })?;
         reserved.map(|()| (reply, 0))
@@ -100,8 +103,8 @@ impl Read for pb::GetRequest {
 }
 
 impl SessionRead for pb::GetRequest {
-    fn answer(id: u64, reply: pb::GetReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Get(reply)) });
+    fn answer(id: u64, reply: pb::GetReply, message: &mut pb::SessionAnswer) {
+        message.push(&pb::Answer { id, kind: Some(answer::Kind::Get(reply)) });
     }
 
     fn decoded_bytes(reply: &pb::GetReply) -> usize {
@@ -147,12 +150,13 @@ impl Read for pb::ScanRequest {
         self.filter.is_some() || self.distinct || self.skip > MAX_SHORT_SKIP_ROWS
     }
 
-    fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
-        Some((p.store.view_key(self.index, &self.key, 0).ok()?, 0, None))
+    fn extent(&self, replica: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+        Some((replica.store.view_key(self.index, &self.key, 0).ok()?, 0, None))
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
-        check_key(p, self.target(), self.index, &self.key)?;
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
+        check_key(replica, self.target(), self.index, &self.key)?;
+
         let mut range = Range {
             newest: self.st,
             oldest: self.et,
@@ -164,13 +168,15 @@ impl Read for pb::ScanRequest {
             distinct: self.distinct,
             bytes: SCAN_BYTES,
         };
-        let filter = p.store.filter(self.filter.as_deref())?;
+
+        let filter = replica.store.filter(self.filter.as_deref())?;
         if filter.is_some() {
             // The limits apply to matching rows, which are not known yet.
             range.limit = 0;
             range.at_least = if self.et == 0 && self.min_rows > 0 { u32::MAX } else { 0 };
         }
-        let view = p.store.view_key(self.index, &self.key, node.time.now())?;
+
+        let view = replica.store.view_key(self.index, &self.key, node.time.now())?;
         Ok((view, range, filter.map(|filter| (filter, self.limit))))
     }
 
@@ -183,14 +189,16 @@ impl Read for pb::ScanRequest {
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(EncodedScanReply, usize), ReadFailure> {
-        let found = view.find_range(log, range)?;
-        let examined = found.len();
-        let (oldest_first, mut last_examined) = (found.oldest_first(), None::<pb::Examined>);
+        let candidates = view.find_range(log, range)?;
+        let examined = candidates.len();
+        let oldest_first = candidates.oldest_first();
+
+        // The size of the reply can be estimated only without a filter.
         let mut rows = match filter {
             None => {
-                let estimate = found.prefetch();
+                let estimate = candidates.prefetch();
                 memory.expect(REPLY_COPIES * estimate)?;
-                pb::EncodedRows::with_capacity_for(found.len(), estimate)
+                pb::EncodedRows::with_capacity_for(candidates.len(), estimate)
             }
             Some(_) => pb::EncodedRows::default(),
         };
@@ -206,9 +214,12 @@ impl Read for pb::ScanRequest {
             row_count += 1;
             Some(row_count)
         };
+
+        // A filtered scan reports the last row that it examined, so that the next page can resume after it.
+        let mut last_examined = None::<pb::Examined>;
         let ScanRemainder { finished, left } = match filter {
-            None => found.visit_while(|ts, value| push(ts, value).is_some())?,
-            Some((filter, limit)) => found.visit_while(|ts, value| {
+            None => candidates.visit_while(|ts, value| push(ts, value).is_some())?,
+            Some((filter, limit)) => candidates.visit_while(|ts, value| {
                 let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
                 last_examined = Some(pb::Examined { ts, same: before + 1 });
                 let wants_more = |passed: usize| limit == 0 || passed < limit as usize;
@@ -228,15 +239,16 @@ impl Read for pb::ScanRequest {
         metadata: ReplyMetadata,
     ) -> EncodedScanReply {
         let (EncodedScanReply { reply, rows, row_count }, status) = split_outcome(outcome);
-        let (epoch, commit) = (metadata.epoch.0, metadata.commit.0);
+        let epoch = metadata.epoch.0;
+        let commit = metadata.commit.0;
         let reply = pb::ScanReply { status, leader: metadata.leader, epoch, commit, ..reply };
         EncodedScanReply { reply, rows, row_count }
     }
 }
 
 impl SessionRead for pb::ScanRequest {
-    fn answer(id: u64, reply: EncodedScanReply, to: &mut pb::SessionAnswer) {
-        to.push_scan(id, &reply.reply, &reply.rows);
+    fn answer(id: u64, reply: EncodedScanReply, message: &mut pb::SessionAnswer) {
+        message.push_scan(id, &reply.reply, &reply.rows);
     }
 
     fn decoded_bytes(reply: &EncodedScanReply) -> usize {
@@ -262,12 +274,13 @@ impl Read for pb::CountRequest {
         self.filter_expired && self.distinct
     }
 
-    fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
-        Some((p.store.view_key(self.index, &self.key, 0).ok()?, 0, None))
+    fn extent(&self, replica: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+        Some((replica.store.view_key(self.index, &self.key, 0).ok()?, 0, None))
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
-        check_key(p, self.target(), self.index, &self.key)?;
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
+        check_key(replica, self.target(), self.index, &self.key)?;
+
         let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let filter = CountFilter {
             newest: self.st,
@@ -279,7 +292,8 @@ impl Read for pb::CountRequest {
             oldest_kind: kind(self.et_type, Match::Gt)?,
             distinct: self.distinct,
         };
-        let view = p.store.view_key(self.index, &self.key, node.time.now())?;
+
+        let view = replica.store.view_key(self.index, &self.key, node.time.now())?;
         Ok((view, self.filter_expired.then_some(filter)))
     }
 
@@ -298,8 +312,8 @@ impl Read for pb::CountRequest {
 }
 
 impl SessionRead for pb::CountRequest {
-    fn answer(id: u64, reply: pb::CountReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Count(reply)) });
+    fn answer(id: u64, reply: pb::CountReply, message: &mut pb::SessionAnswer) {
+        message.push(&pb::Answer { id, kind: Some(answer::Kind::Count(reply)) });
     }
 
     fn decoded_bytes(_: &pb::CountReply) -> usize {
@@ -321,7 +335,7 @@ impl Read for pb::TraverseRequest {
         self.distinct
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
         let pages = PageRequest {
             limit: self.limit as usize,
             cursor: &self.cursor,
@@ -329,8 +343,9 @@ impl Read for pb::TraverseRequest {
             distinct: self.distinct,
             newest: self.newest,
         };
-        let filter = p.store.filter(self.filter.as_deref())?;
-        Ok((p.store.view_page(self.index, pages, node.time.now())?, filter))
+
+        let filter = replica.store.filter(self.filter.as_deref())?;
+        Ok((replica.store.view_page(self.index, pages, node.time.now())?, filter))
     }
 
     fn returned_bytes(reply: &pb::TraverseReply) -> usize {
@@ -347,6 +362,7 @@ impl Read for pb::TraverseRequest {
         if let Some(filter) = filter {
             page.rows.retain(|row| filter.passes(&row.value));
         }
+
         let row = |PageRow { key, ts, value }| pb::TraverseRow { key, ts, value };
         let reply = pb::TraverseReply {
             rows: page.rows.into_iter().map(row).collect(),
@@ -373,8 +389,8 @@ impl Read for pb::TraverseRequest {
 }
 
 impl SessionRead for pb::TraverseRequest {
-    fn answer(id: u64, reply: pb::TraverseReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
+    fn answer(id: u64, reply: pb::TraverseReply, message: &mut pb::SessionAnswer) {
+        message.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
     }
 
     fn decoded_bytes(reply: &pb::TraverseReply) -> usize {
@@ -400,28 +416,33 @@ impl Read for pb::AggregateRequest {
         true
     }
 
-    fn extent(&self, p: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
-        Some((p.store.view_key(self.index, self.key.as_deref()?, 0).ok()?, self.start, self.end))
+    fn extent(&self, replica: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
+        Some((
+            replica.store.view_key(self.index, self.key.as_deref()?, 0).ok()?,
+            self.start,
+            self.end,
+        ))
     }
 
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
+    fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
         if let Some(key) = &self.key {
-            check_key(p, self.target(), self.index, key)?;
+            check_key(replica, self.target(), self.index, key)?;
         }
-        p.store.check_column_count(self.columns)?;
+        replica.store.check_column_count(self.columns)?;
         let query = self.question.as_ref().ok_or(Malformed("question"))?;
-        let asked = QueryRange {
+
+        let concurrent_writes =
+            node.resources.recent_writes.are_expected(node.log.end(), Instant::now());
+        let range = QueryRange {
             key: self.key.as_deref(),
             start: self.start,
             end: self.end,
-            concurrent_writes: node
-                .resources
-                .recent_writes
-                .are_expected(node.log.end(), Instant::now()),
+            concurrent_writes,
             cursor: &self.cursor,
         };
-        let found = p.store.view_query(self.index, query, asked, node.time.now())?;
-        Ok((found, asked.concurrent_writes && asked.key.is_none()))
+
+        let view = replica.store.view_query(self.index, query, range, node.time.now())?;
+        Ok((view, range.concurrent_writes && range.key.is_none()))
     }
 
     fn read(
@@ -449,8 +470,8 @@ impl Read for pb::AggregateRequest {
 }
 
 impl SessionRead for pb::AggregateRequest {
-    fn answer(id: u64, reply: pb::AggregateReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Aggregate(reply)) });
+    fn answer(id: u64, reply: pb::AggregateReply, message: &mut pb::SessionAnswer) {
+        message.push(&pb::Answer { id, kind: Some(answer::Kind::Aggregate(reply)) });
     }
 
     fn decoded_bytes(reply: &pb::AggregateReply) -> usize {
@@ -459,6 +480,7 @@ impl SessionRead for pb::AggregateRequest {
         let bucket_bytes = |bucket: &pb::Bucket| {
             size_of::<pb::Bucket>() + bucket.parts.iter().map(part_bytes).sum::<usize>()
         };
+
         // The caller decodes the message, and then the partial aggregates in it.
         2 * (reply.encoded_len() + reply.buckets.iter().map(bucket_bytes).sum::<usize>())
     }

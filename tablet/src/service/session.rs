@@ -24,13 +24,13 @@ use super::cancellation::WaitingReads;
 use super::large_reads::MAX_SMALL_REPLY_BYTES;
 use super::read::{self, NotServed, Read as _, ReplyMetadata, SessionRead};
 use super::read_latency::{READ_KIND_COUNT, ReadKind};
+use super::read_state::Reads;
 use super::{MAX_WATCHERS, watch_rows};
 use crate::admission::Admission;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::request::Request;
 use crate::admission::waiters::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
-use crate::service::read_state::Reads;
 use crate::write::submit;
 
 /// The memory that a waiting read takes besides its request.
@@ -48,7 +48,7 @@ const MAX_PARKED_SESSION_READS: usize = 1024;
 pub(super) fn serve(
     reads: Arc<Reads>,
     admission: Arc<Admission>,
-    mut rights: Option<SessionAuthorizer>,
+    authorizer: Option<SessionAuthorizer>,
     account: Account,
     reports_progress: bool,
     mut frames: IncomingMessages,
@@ -56,107 +56,18 @@ pub(super) fn serve(
     let queue = BatchQueue::<Answers>::default();
     queue.fill(|answers| answers.charge_to(&account));
     queue.fill(|answers| answers.set_reports_progress(reports_progress));
-    let (end, ended) = oneshot::channel();
-    // The last message to a client that sent an invalid frame.
-    let last = futures::stream::once(ended).filter_map(async |reason| reason.ok().map(Err));
-    let answers = queue.stream().map(|a| Ok(a.message.into_bytes())).chain(last);
+
+    // A session that fails sends its status after the remaining replies.
+    let (status_sender, status) = oneshot::channel();
+    let last = futures::stream::once(status).filter_map(async |reason| reason.ok().map(Err));
+    let answers = queue.stream().map(|answers| Ok(answers.message.into_bytes())).chain(last);
+
     let replies = queue.clone();
     let serve_calls = async move {
-        let parked = Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS));
-        let watching = Arc::new(Semaphore::new(MAX_WATCHERS));
-        let waiting = WaitingReads::default();
-        let caller = rights.as_ref().map(SessionAuthorizer::caller);
-        // Only a gateway limits the size of replies.
-        let gateway_account = match &caller {
-            Some(caller) if caller.may_be_gateway() => account.clone().with_share_for_large_reads(),
-            _ => account.clone(),
-        };
-        let waiting_account = account.for_waiting_calls();
-        let mut revoked = std::pin::pin!(async {
-            match &caller {
-                Some(caller) => caller.until_revoked().await,
-                None => std::future::pending().await,
-            }
-        });
-        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
-        progress.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // The bytes that had been received at the last tick, and whether a frame has ended since then.
-        let (mut received, mut has_frame) = (account.received_bytes(), false);
-        loop {
-            let message = tokio::select! {
-                // On the bulk threads, the session must not poll the timer of a runtime that has stopped.
-                biased;
-                () = reads.node.stop.cancelled() => break,
-                () = &mut revoked => {
-                    // The client may reconnect with other credentials.
-                    let _ = end.send(Status::unauthenticated("the session has ended: log in again"));
-                    break;
-                }
-                _ = progress.tick(), if reports_progress => {
-                    let before = std::mem::replace(&mut received, account.received_bytes());
-                    let is_within_frame = !std::mem::take(&mut has_frame);
-                    if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_capacity(0) {
-                        queue.fill(Answers::report_progress);
-                    }
-                    continue;
-                }
-                message = frames.next() => message,
-            };
-            has_frame = true;
-            match message.and_then(|bytes| bytes.map(decode_frame).transpose()) {
-                Ok(Some(frame)) => {
-                    let (started, mut counts) = (Instant::now(), [0; READ_KIND_COUNT]);
-                    let mut pacer = Pacer::default();
-
-                    for call in frame.calls {
-                        if call.kind.is_none() && waiting.cancel(call.id) {
-                            continue;
-                        }
-                        // A client that does not read its replies is disconnected.
-                        if let Err(busy) = account.admit().await {
-                            let _ = end.send(Status::unavailable(busy.text));
-                            return queue.close();
-                        }
-                        let refused = rights
-                            .as_mut()
-                            .and_then(|r| authorize_call(&reads.node, r, started, &call).err());
-                        match refused {
-                            None => {
-                                let context = SessionReadContext {
-                                    reads: &reads,
-                                    queue: &queue,
-                                    parked: &parked,
-                                    watching: &watching,
-                                    waiting: &waiting,
-                                    account: match call.max_reply_bytes {
-                                        0 => &account,
-                                        _ => &gateway_account,
-                                    },
-                                    waiting_account: &waiting_account,
-                                    id: call.id,
-                                    max_reply_bytes: call.max_reply_bytes,
-                                };
-                                let read = serve_call(context, &admission, caller.as_ref(), call);
-                                read.into_iter().for_each(|kind| counts[kind as usize] += 1);
-                            }
-                            Some(refusal) => reject_call(&queue, call, refusal),
-                        }
-                        pacer.tick().await;
-                    }
-                    // These reads are too short to time individually, so record the average.
-                    let all: u32 = counts.iter().sum();
-                    if all > 0 {
-                        reads.latencies.add_all(counts, started.elapsed() / all);
-                    }
-                }
-                Ok(None) => break,
-                Err(e) => {
-                    tracing::debug!(error = %e, "a session ended");
-                    // The client may be gone.
-                    let _ = end.send(e);
-                    break;
-                }
-            }
+        let mut session = Session::new(reads, admission, authorizer, account, queue.clone());
+        if let Err(status) = session.serve_frames(&mut frames, reports_progress).await {
+            // The client may be gone.
+            let _ = status_sender.send(status);
         }
         queue.close();
     };
@@ -172,6 +83,165 @@ pub(super) fn serve(
     Box::pin(answers)
 }
 
+/// The state of one session.
+struct Session {
+    reads: Arc<Reads>,
+    admission: Arc<Admission>,
+    /// The client's permissions, if authentication is enabled.
+    authorizer: Option<SessionAuthorizer>,
+    caller: Option<guard::Caller>,
+    queue: BatchQueue<Answers>,
+    /// Limits the reads that wait in a task.
+    parked: Arc<Semaphore>,
+    /// Limits the watches.
+    watching: Arc<Semaphore>,
+    waiting: WaitingReads,
+    account: Account,
+    /// The account of the calls that limit the size of their replies, which only a gateway does.
+    gateway_account: Account,
+    /// The account that holds the requests of waiting reads.
+    waiting_account: Account,
+}
+
+impl Session {
+    fn new(
+        reads: Arc<Reads>,
+        admission: Arc<Admission>,
+        authorizer: Option<SessionAuthorizer>,
+        account: Account,
+        queue: BatchQueue<Answers>,
+    ) -> Self {
+        let caller = authorizer.as_ref().map(SessionAuthorizer::caller);
+        let gateway_account = match &caller {
+            Some(caller) if caller.may_be_gateway() => account.clone().with_share_for_large_reads(),
+            _ => account.clone(),
+        };
+        let waiting_account = account.for_waiting_calls();
+
+        Self {
+            reads,
+            admission,
+            authorizer,
+            caller,
+            queue,
+            parked: Arc::new(Semaphore::new(MAX_PARKED_SESSION_READS)),
+            watching: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            waiting: WaitingReads::default(),
+            account,
+            gateway_account,
+            waiting_account,
+        }
+    }
+
+    /// Serves frames until the session ends. An error is the last message to the client.
+    async fn serve_frames(
+        &mut self,
+        frames: &mut IncomingMessages,
+        reports_progress: bool,
+    ) -> Result<(), Status> {
+        let caller = self.caller.clone();
+        let mut revoked = std::pin::pin!(async {
+            match &caller {
+                Some(caller) => caller.until_revoked().await,
+                None => std::future::pending().await,
+            }
+        });
+
+        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
+        progress.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // The bytes that had been received at the last tick, and whether a frame has ended since then.
+        let mut received = self.account.received_bytes();
+        let mut has_frame = false;
+
+        loop {
+            let message = tokio::select! {
+                // On the bulk threads, the session must not poll the timer of a runtime that has stopped.
+                biased;
+                () = self.reads.node.stop.cancelled() => return Ok(()),
+                // The client may reconnect with other credentials.
+                () = &mut revoked => return Err(Status::unauthenticated("the session has ended: log in again")),
+                _ = progress.tick(), if reports_progress => {
+                    let before = std::mem::replace(&mut received, self.account.received_bytes());
+                    let is_within_frame = !std::mem::take(&mut has_frame);
+                    if is_within_frame && received - before >= MIN_PROGRESS_BYTES && self.account.has_capacity(0) {
+                        self.queue.fill(Answers::report_progress);
+                    }
+                    continue;
+                }
+                message = frames.next() => message,
+            };
+
+            has_frame = true;
+            match message.and_then(|bytes| bytes.map(decode_frame).transpose()) {
+                Ok(Some(frame)) => self.serve_frame(frame).await?,
+                Ok(None) => return Ok(()),
+                Err(error) => {
+                    tracing::debug!(%error, "a session ended");
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    /// Serves the calls of one frame in order.
+    async fn serve_frame(&mut self, frame: pb::SessionFrame) -> Result<(), Status> {
+        let started = Instant::now();
+        let mut counts = [0; READ_KIND_COUNT];
+        let mut pacer = Pacer::default();
+
+        for call in frame.calls {
+            // An empty call cancels the waiting read with its ID.
+            if call.kind.is_none() && self.waiting.cancel(call.id) {
+                continue;
+            }
+
+            // A client that does not read its replies is disconnected.
+            if let Err(busy) = self.account.admit().await {
+                return Err(Status::unavailable(busy.text));
+            }
+
+            if let Some(authorizer) = &mut self.authorizer
+                && let Err(refusal) = authorize_call(&self.reads.node, authorizer, started, &call)
+            {
+                reject_call(&self.queue, call, refusal);
+            } else if let Some(kind) = self.serve_call(call) {
+                counts[kind as usize] += 1;
+            }
+            pacer.tick().await;
+        }
+
+        // These reads are too short to time individually, so record the average.
+        let read_count: u32 = counts.iter().sum();
+        if read_count > 0 {
+            self.reads.latencies.add_all(counts, started.elapsed() / read_count);
+        }
+        Ok(())
+    }
+
+    /// Dispatches one call. Returns the read kind if it was a read that was answered immediately.
+    fn serve_call(&self, call: pb::Call) -> Option<ReadKind> {
+        let pb::Call { id, max_reply_bytes, .. } = call;
+        let account = if max_reply_bytes == 0 { &self.account } else { &self.gateway_account };
+        let read = ReadCall { session: self, account, id, max_reply_bytes };
+        let caller = || Caller::Session(self.queue.clone(), id);
+        let write = |request| submit(&self.reads.node, &self.admission, request, caller());
+
+        match call.kind {
+            Some(call::Kind::Put(request)) => write(Request::Put(request)),
+            Some(call::Kind::PutIfNewest(request)) => write(request.into()),
+            Some(call::Kind::Delete(request)) => write(Request::Delete(request)),
+            Some(call::Kind::Get(request)) => return read.serve(request),
+            Some(call::Kind::Scan(request)) => return read.serve(request),
+            Some(call::Kind::Count(request)) => return read.serve(request),
+            Some(call::Kind::Traverse(request)) => return read.serve(request),
+            Some(call::Kind::Aggregate(request)) => return read.serve(request),
+            Some(call::Kind::Changes(request)) => read.wait_for_rows(self.caller.clone(), request),
+            None => caller().answer(&rejected_write_reply(&Code::Malformed.into(), "", Epoch(0))),
+        }
+        None
+    }
+}
+
 fn decode_frame(bytes: Bytes) -> Result<pb::SessionFrame, Status> {
     pb::SessionFrame::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
@@ -179,32 +249,34 @@ fn decode_frame(bytes: Bytes) -> Result<pb::SessionFrame, Status> {
 /// Checks that the client has the role that a call requires for its table.
 fn authorize_call(
     node: &Node,
-    rights: &mut SessionAuthorizer,
+    authorizer: &mut SessionAuthorizer,
     now: Instant,
     call: &pb::Call,
 ) -> Result<(), Refusal> {
     let (role, target) = match &call.kind {
-        Some(call::Kind::Put(r)) => (Role::Writer, r.target),
-        Some(call::Kind::PutIfNewest(r)) => {
-            (Role::Writer, r.put.as_ref().and_then(|put| put.target))
+        Some(call::Kind::Put(request)) => (Role::Writer, request.target),
+        Some(call::Kind::PutIfNewest(request)) => {
+            (Role::Writer, request.put.as_ref().and_then(|put| put.target))
         }
-        Some(call::Kind::Delete(r)) => (Role::Writer, r.target),
-        Some(call::Kind::Get(r)) => (Role::Reader, r.target),
-        Some(call::Kind::Scan(r)) => (Role::Reader, r.target),
-        Some(call::Kind::Count(r)) => (Role::Reader, r.target),
-        Some(call::Kind::Traverse(r)) => (Role::Reader, r.target),
-        Some(call::Kind::Changes(r)) => (Role::Reader, r.target),
-        Some(call::Kind::Aggregate(r)) => (Role::Reader, r.target),
+        Some(call::Kind::Delete(request)) => (Role::Writer, request.target),
+        Some(call::Kind::Get(request)) => (Role::Reader, request.target),
+        Some(call::Kind::Scan(request)) => (Role::Reader, request.target),
+        Some(call::Kind::Count(request)) => (Role::Reader, request.target),
+        Some(call::Kind::Traverse(request)) => (Role::Reader, request.target),
+        Some(call::Kind::Changes(request)) => (Role::Reader, request.target),
+        Some(call::Kind::Aggregate(request)) => (Role::Reader, request.target),
         None => return Ok(()),
     };
+
     let tid = target.unwrap_or_default().tid;
-    rights.authorize(role, tid, now, || node.database_of(tid))
+    authorizer.authorize(role, tid, now, || node.database_of(tid))
 }
 
 fn reject_call(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
     fn read<R: SessionRead>(queue: &BatchQueue<Answers>, id: u64, refusal: Refusal) {
         answer_read::<R>(queue, id, R::reply(Err(refusal), ReplyMetadata::default()));
     }
+
     let id = call.id;
     match call.kind {
         Some(call::Kind::Get(_)) => read::<pb::GetRequest>(queue, id, refusal),
@@ -214,99 +286,62 @@ fn reject_call(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
         Some(call::Kind::Changes(_)) => read::<pb::ChangesRequest>(queue, id, refusal),
         Some(call::Kind::Aggregate(_)) => read::<pb::AggregateRequest>(queue, id, refusal),
         Some(call::Kind::Put(_) | call::Kind::PutIfNewest(_) | call::Kind::Delete(_)) | None => {
-            Caller::Session(queue.clone(), id).answer(&rejected_write_reply(
-                &refusal,
-                "",
-                Epoch(0),
-            ));
+            let reply = rejected_write_reply(&refusal, "", Epoch(0));
+            Caller::Session(queue.clone(), id).answer(&reply);
         }
     }
 }
 
-/// Dispatches one call. Returns the read kind if it was a read that was answered immediately.
-fn serve_call(
-    context: SessionReadContext<'_>,
-    admission: &Admission,
-    caller: Option<&guard::Caller>,
-    call: pb::Call,
-) -> Option<ReadKind> {
-    let SessionReadContext { reads, queue, id, .. } = context;
-    let node = &reads.node;
-    match call.kind {
-        Some(call::Kind::Put(r)) => {
-            submit(node, admission, Request::Put(r), Caller::Session(queue.clone(), id))
-        }
-        Some(call::Kind::PutIfNewest(r)) => {
-            submit(node, admission, r.into(), Caller::Session(queue.clone(), id))
-        }
-        Some(call::Kind::Delete(r)) => {
-            submit(node, admission, Request::Delete(r), Caller::Session(queue.clone(), id))
-        }
-        Some(call::Kind::Get(r)) => return context.serve(r),
-        Some(call::Kind::Scan(r)) => return context.serve(r),
-        Some(call::Kind::Count(r)) => return context.serve(r),
-        Some(call::Kind::Traverse(r)) => return context.serve(r),
-        Some(call::Kind::Aggregate(r)) => return context.serve(r),
-        Some(call::Kind::Changes(r)) => context.wait_for_rows(caller.cloned(), r),
-        None => Caller::Session(queue.clone(), id).answer(&rejected_write_reply(
-            &Code::Malformed.into(),
-            "",
-            Epoch(0),
-        )),
-    }
-    None
-}
-
-/// The context for serving one read of a session.
-struct SessionReadContext<'a> {
-    reads: &'a Arc<Reads>,
-    queue: &'a BatchQueue<Answers>,
-    parked: &'a Arc<Semaphore>,
-    watching: &'a Arc<Semaphore>,
-    waiting: &'a WaitingReads,
+/// One read of a session.
+struct ReadCall<'a> {
+    session: &'a Session,
+    /// The account to which the reply is charged.
     account: &'a Account,
-    /// The account that holds the requests of waiting reads.
-    waiting_account: &'a Account,
     id: u64,
     max_reply_bytes: u64,
 }
 
-impl SessionReadContext<'_> {
+impl ReadCall<'_> {
     /// Serves a read immediately and returns its kind, or spawns a task for it if it has to wait.
     fn serve<R>(self, request: R) -> Option<ReadKind>
     where
         R: SessionRead + Message + Default + Send + Sync + 'static,
         R::Reply: Send,
     {
-        let Self { id, max_reply_bytes, .. } = self;
+        let Self { session, id, max_reply_bytes, .. } = self;
         let since = Millis::now();
         let limit = match usize::try_from(max_reply_bytes) {
             Ok(allowed @ 1..MAX_SMALL_REPLY_BYTES) => allowed,
             _ => MAX_SMALL_REPLY_BYTES,
         };
-        match read::try_serve_read(self.reads, &request, since, self.account, limit) {
+
+        match read::try_serve_read(&session.reads, &request, since, self.account, limit) {
             Ok(reply) => {
-                answer_within::<R>(self.queue, id, max_reply_bytes, reply);
+                answer_within::<R>(&session.queue, id, max_reply_bytes, reply);
                 return Some(R::KIND);
             }
             // Computing the exact size would delay the calls behind this one.
             Err(NotServed::NeedsBytes(bytes)) if limit < MAX_SMALL_REPLY_BYTES => {
-                answer_needed_bytes(self.queue, id, bytes.min(MAX_SMALL_REPLY_BYTES) as u64);
+                answer_needed_bytes(&session.queue, id, bytes.min(MAX_SMALL_REPLY_BYTES) as u64);
                 return None;
             }
             Err(_) => {}
         }
 
-        let permit = self.parked.clone().try_acquire_many_owned(request.weight()).ok();
-        let Some(permit) = permit.filter(|_| self.waiting_account.has_capacity(0)) else {
+        // Waiting reads are limited both in number and in memory.
+        let permit = session.parked.clone().try_acquire_many_owned(request.weight()).ok();
+        let Some(permit) = permit.filter(|_| session.waiting_account.has_capacity(0)) else {
             let reply = R::reply(Err(Code::Busy.into()), ReplyMetadata::default());
-            answer_read::<R>(self.queue, id, reply);
+            answer_read::<R>(&session.queue, id, reply);
             return None;
         };
-        let (reads, queue, started) = (self.reads.clone(), self.queue.clone(), Instant::now());
+
+        let reads = session.reads.clone();
+        let queue = session.queue.clone();
+        let started = Instant::now();
         let account = self.account.clone();
-        let (request, charge) = detach_from_frame(request, self.waiting_account);
-        self.waiting.spawn(id, async move {
+        let (request, charge) = detach_from_frame(request, &session.waiting_account);
+        session.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
@@ -322,16 +357,18 @@ impl SessionReadContext<'_> {
 
     /// Serves a request for new rows in a task of its own.
     fn wait_for_rows(self, caller: Option<guard::Caller>, request: pb::ChangesRequest) {
-        let Self { id, max_reply_bytes, .. } = self;
-        let permit = self.watching.clone().try_acquire_owned().ok();
-        let Some(permit) = permit.filter(|_| self.waiting_account.has_capacity(0)) else {
+        let Self { session, id, max_reply_bytes, .. } = self;
+        let permit = session.watching.clone().try_acquire_owned().ok();
+        let Some(permit) = permit.filter(|_| session.waiting_account.has_capacity(0)) else {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), ReplyMetadata::default());
-            return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
+            return answer_read::<pb::ChangesRequest>(&session.queue, id, reply);
         };
-        let (reads, queue, account) =
-            (self.reads.clone(), self.queue.clone(), self.account.clone());
-        let (request, charge) = detach_from_frame(request, self.waiting_account);
-        self.waiting.spawn(id, async move {
+
+        let reads = session.reads.clone();
+        let queue = session.queue.clone();
+        let account = self.account.clone();
+        let (request, charge) = detach_from_frame(request, &session.waiting_account);
+        session.waiting.spawn(id, async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
@@ -352,7 +389,7 @@ fn detach_from_frame<R: Message + Default>(request: R, account: &Account) -> (R,
 }
 
 fn answer_read<R: SessionRead>(queue: &BatchQueue<Answers>, id: u64, reply: R::Reply) {
-    queue.fill(|answers| answers.add(|to| R::answer(id, reply, to)));
+    queue.fill(|answers| answers.add(|message| R::answer(id, reply, message)));
 }
 
 /// Answers with the reply, or with the memory that it needs if the caller has allowed less.
@@ -372,7 +409,7 @@ fn answer_within<R: SessionRead>(
 
 fn answer_needed_bytes(queue: &BatchQueue<Answers>, id: u64, needed: u64) {
     let answer = pb::Answer { id, kind: Some(pb::answer::Kind::NeededBytes(needed)) };
-    queue.fill(|answers| answers.add(|to| to.push(&answer)));
+    queue.fill(|answers| answers.add(|message| message.push(&answer)));
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Operator commands for snapshots: making one, merging its runs, pausing and resuming them, and waiting until a follower has one.
+//! Operator commands for snapshots: making one, merging its runs, pausing and resuming them, and waiting until a
+//! follower has one.
 //!
 //! A pause is not persisted across restarts. While it lasts, the log entries after the last snapshot cannot be trimmed.
 
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 use super::replica::{find, reply};
 use crate::background::Maintenance;
-use crate::node::Node;
+use crate::node::{Address, Node};
 
 /// The default and maximum time to wait for a follower.
 const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(20);
@@ -51,18 +52,18 @@ pub(super) async fn merge_runs(
 
 pub(super) fn pause(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
-    reply(find(&mut node.shard(key), key).and_then(|p| {
-        if p.snapshots.is_running() {
+    reply(find(&mut node.shard(key), key).and_then(|replica| {
+        if replica.snapshots.is_running() {
             return Err(Code::MakingSnapshot.into());
         }
-        p.snapshots.paused = true;
+        replica.snapshots.paused = true;
         Ok(())
     }))
 }
 
 pub(super) fn recover(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
-    reply(find(&mut node.shard(key), key).map(|p| p.snapshots.paused = false))
+    reply(find(&mut node.shard(key), key).map(|replica| replica.snapshots.paused = false))
 }
 
 /// Waits until a follower has all entries of the leader's last snapshot. Nothing is sent, because followers fetch
@@ -73,18 +74,19 @@ pub(super) async fn send(node: &Node, request: pb::SendSnapshotRequest) -> pb::R
         if requested.is_zero() { MAX_FOLLOWER_WAIT } else { requested.min(MAX_FOLLOWER_WAIT) };
     let deadline = Instant::now() + wait;
     let key = PartitionKey::new(request.tid, request.pid);
+
     reply(loop {
-        let standing = follower_progress(node, key, &request.endpoint);
-        let (has, wanted) = match standing {
-            Ok(standing) => standing,
+        let (acked, base) = match follower_progress(node, key, &request.endpoint) {
+            Ok(progress) => progress,
             Err(refusal) => break Err(refusal),
         };
-        if has >= wanted {
+        if acked >= base {
             break Ok(());
         }
+
         if Instant::now() >= deadline {
             let text = format!(
-                "{} has acknowledged entries up to {has}, the snapshot holds them up to {wanted}: it is on its way, ask again",
+                "{} has acknowledged entries up to {acked}, the snapshot holds them up to {base}: it is on its way, ask again",
                 request.endpoint
             );
             break Err(Refusal::new(Code::Behind, text));
@@ -102,25 +104,29 @@ fn follower_progress(
     key: PartitionKey,
     endpoint: &str,
 ) -> Result<(Offset, Offset), Refusal> {
-    let at = |(id, address): (&TabletId, &crate::node::Address)| {
-        (address.endpoint == endpoint).then_some(*id)
-    };
-    let peer = node.cluster.addresses.read().iter().find_map(at);
+    let id_at_endpoint =
+        |(id, address): (&TabletId, &Address)| (address.endpoint == endpoint).then_some(*id);
+    let peer = node.cluster.addresses.read().iter().find_map(id_at_endpoint);
+
     let mut shard = node.shard(key);
-    let p = find(&mut shard, key)?;
-    if !p.core.leads() {
+    let replica = find(&mut shard, key)?;
+    if !replica.core.leads() {
         return Err(Code::TableIsFollower.into());
     }
-    if !p.snapshots.paused {
+    if !replica.snapshots.paused {
         return Err(Code::SnapshotNotPaused.into());
     }
-    let replicas = p.core.view().map_or(&[][..], |view| &view.replicas);
-    let Some(follower) = peer.filter(|t| *t != node.tablet() && replicas.contains(t)) else {
+
+    let replicas = replica.core.view().map_or(&[][..], |view| &view.replicas);
+    let Some(follower) =
+        peer.filter(|tablet| *tablet != node.tablet() && replicas.contains(tablet))
+    else {
         let text = format!(
             "{endpoint} is not a follower of partition {key}: followers fetch snapshots themselves, add it with addreplica first"
         );
         return Err(Refusal::new(Code::InvalidParameter, text));
     };
-    let has = p.core.followers().find(|status| status.tablet == follower);
-    Ok((has.map_or(Offset(0), |status| status.acked), p.store.base()))
+
+    let progress = replica.core.followers().find(|status| status.tablet == follower);
+    Ok((progress.map_or(Offset(0), |status| status.acked), replica.store.base()))
 }

@@ -13,58 +13,64 @@ use crate::replica::LocalReplica;
 /// Returns the status of the local replicas that match the request. Hidden tables are included only if the request
 /// names their ID.
 pub(super) fn tables(node: &Node, request: &pb::GetTableStatusRequest) -> pb::GetTableStatusReply {
-    let wanted = |key: &PartitionKey| {
-        request.tid.is_none_or(|t| t == key.tid.0) && request.pid.is_none_or(|p| p == key.pid.0)
+    let is_requested = |key: &PartitionKey| {
+        request.tid.is_none_or(|tid| tid == key.tid.0)
+            && request.pid.is_none_or(|pid| pid == key.pid.0)
     };
+
     let mut rows = Vec::new();
     for shard in node.shards() {
-        let wanted = shard.partitions.iter().filter(|(key, _)| wanted(key));
-        let wanted = wanted.filter(|(_, p)| request.tid.is_some() || p.is_table_visible());
-        rows.extend(wanted.map(|(key, p)| row(node, *key, p)));
+        for (key, replica) in &shard.partitions {
+            if is_requested(key) && (request.tid.is_some() || replica.is_table_visible()) {
+                rows.push(row(node, *key, replica));
+            }
+        }
     }
+
     rows.sort_unstable_by_key(|row| (row.tid, row.pid));
     pb::GetTableStatusReply { status: wire::ok(), rows }
 }
 
-fn row(node: &Node, key: PartitionKey, p: &LocalReplica) -> pb::TableStatusRow {
+fn row(node: &Node, key: PartitionKey, replica: &LocalReplica) -> pb::TableStatusRow {
     let rebuild = node.transfers.progress(key);
     let ttl = |(_, index): (usize, &Index)| index.ttl.to_string();
+
     pb::TableStatusRow {
         tid: key.tid.0,
         pid: key.pid.0,
-        offset: p.last().0,
-        leading: p.core.leads(),
-        state: state(p, rebuild.is_some() || is_initial_sync_pending(node, p)).into(),
-        enable_expire: p.store.expires(),
-        memory: p.store.memory(),
-        key_cnt: p.store.keys(),
-        mapped: p.store.disk(),
-        commit: p.applied.0,
-        epoch: p.core.epoch().0,
-        record_cnt: p.store.records(),
-        serving: p.core.serving(),
-        loaded: load_percent(p, rebuild.as_ref()),
+        offset: replica.last().0,
+        leading: replica.core.leads(),
+        state: state(replica, rebuild.is_some() || is_initial_sync_pending(node, replica)).into(),
+        enable_expire: replica.store.expires(),
+        memory: replica.store.memory(),
+        key_cnt: replica.store.keys(),
+        mapped: replica.store.disk(),
+        commit: replica.applied.0,
+        epoch: replica.core.epoch().0,
+        record_cnt: replica.store.records(),
+        serving: replica.core.serving(),
+        loaded: load_percent(replica, rebuild.as_ref()),
         rebuilding: rebuild.is_some(),
-        rebuilt_bytes: rebuild.as_ref().map_or(0, |r| r.done),
-        rebuild_bytes: rebuild.map_or(0, |r| r.total),
-        ttl: p.store.table().live_indexes().next().map(ttl).unwrap_or_default(),
+        rebuilt_bytes: rebuild.as_ref().map_or(0, |progress| progress.done),
+        rebuild_bytes: rebuild.map_or(0, |progress| progress.total),
+        ttl: replica.store.table().live_indexes().next().map(ttl).unwrap_or_default(),
     }
 }
 
 /// Returns whether the replica's initial data is on its way. That requires a running leader: an operator who manually
 /// loads an empty replica must not wait for data that will never come.
-fn is_initial_sync_pending(node: &Node, p: &LocalReplica) -> bool {
-    let is_led = p.core.view().is_some_and(|view| {
+fn is_initial_sync_pending(node: &Node, replica: &LocalReplica) -> bool {
+    let is_led = replica.core.view().is_some_and(|view| {
         let leader =
             node.cluster.addresses.read().get(&view.leader).map(|address| address.incarnation);
         leader == Some(view.leader_incarnation)
     });
-    is_led && p.awaits_initial_sync(node.tablet())
+    is_led && replica.awaits_initial_sync(node.tablet())
 }
 
 /// Returns the progress of loading or rebuilding in percent, or 0 if neither is running or the progress is unknown.
-fn load_percent(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
-    match (rebuild, p.loading()) {
+fn load_percent(replica: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
+    match (rebuild, replica.loading()) {
         (Some(rebuild), _) => (rebuild.done * 100).checked_div(rebuild.total).unwrap_or(0),
         (None, Some(loading)) => loading.percent(),
         (None, None) => 0,
@@ -72,16 +78,16 @@ fn load_percent(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
 }
 
 /// Returns the OpenMLDB state name of a replica. If several apply, the most important one wins.
-fn state(p: &LocalReplica, rebuilding: bool) -> &'static str {
+fn state(replica: &LocalReplica, rebuilding: bool) -> &'static str {
     if rebuilding {
         "kTableLoading"
-    } else if p.health.quarantine().is_some() {
+    } else if replica.health.quarantine().is_some() {
         "kTableUndefined"
-    } else if p.health.is_suspended() {
+    } else if replica.health.is_suspended() {
         "kTableLoading"
-    } else if p.snapshots.is_running() {
+    } else if replica.snapshots.is_running() {
         "kMakingSnapshot"
-    } else if p.snapshots.paused {
+    } else if replica.snapshots.paused {
         "kSnapshotPaused"
     } else {
         "kTableNormal"
@@ -96,13 +102,15 @@ pub(super) fn followers(node: &Node, request: &pb::GetFollowerRequest) -> pb::Ge
         status: wire::refused(&code.into()),
         ..Default::default()
     };
-    let Some(p) = shard.partitions.get(&key) else {
+
+    let Some(replica) = shard.partitions.get(&key) else {
         return refuse(Code::TableNotFound);
     };
-    if !p.core.leads() {
+    if !replica.core.leads() {
         return refuse(Code::TableIsFollower);
     }
-    let mut followers: Vec<_> = p
+
+    let mut followers: Vec<_> = replica
         .core
         .followers()
         .filter_map(|follower| {
@@ -113,6 +121,7 @@ pub(super) fn followers(node: &Node, request: &pb::GetFollowerRequest) -> pb::Ge
     if followers.is_empty() {
         return refuse(Code::HasNoFollower);
     }
+
     followers.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
-    pb::GetFollowerReply { status: wire::ok(), leader_offset: p.last().0, followers }
+    pb::GetFollowerReply { status: wire::ok(), leader_offset: replica.last().0, followers }
 }
