@@ -25,6 +25,7 @@ use stela_types::schema::{Table, limits};
 use stela_types::{row, wire};
 
 use super::read;
+use super::read_scheduling::serve_read;
 use super::read_state::Reads;
 use crate::node::Node;
 
@@ -104,7 +105,7 @@ async fn copy_rows<T, F: Future<Output = Result<T, WriteError>>>(
     let mut omitted = 0;
 
     loop {
-        let reply = read::serve_read(reads, &page, Millis::now(), &Account::default()).await;
+        let reply = serve_read(reads, &page, Millis::now(), &Account::default()).await;
         wire::outcome(reply.status.as_ref())?;
         rows.extend(reply.rows);
 

@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use super::lost::encode_delete;
 use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
 use super::read_latency::ReadKind;
+use super::read_scheduling::serve_read;
 use super::read_state::Reads;
 use super::requests::REPLY_COPIES;
 use crate::node::Node;
@@ -61,7 +62,7 @@ pub(super) async fn serve_changes(
     loop {
         // Subscribe before reading, so that no row is missed.
         let next = next_rows(node, key_of(request.target()));
-        let reply = read::serve_read(reads, &request, Millis::now(), account).await;
+        let reply = serve_read(reads, &request, Millis::now(), account).await;
         if wire::outcome(reply.status.as_ref()).is_err() {
             return reply;
         }

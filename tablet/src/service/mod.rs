@@ -2,9 +2,9 @@
 //!
 //! * **Transport**: [`session`] multiplexes the calls of one client, and [`cancellation`] tracks its waiting reads.
 //!   [`http`] is the JSON API on the same port, and [`metrics`] the monitoring endpoint.
-//! * **Reads**: [`read`] decides which replica may answer, and [`large_reads`] tells small reads from large ones.
+//! * **Reads**: [`read`] decides which replica may answer, and [`read_scheduling`] on which thread.
 //!   [`requests`], [`changes`] and [`read_position`] implement the kinds of reads. They share the [`read_state`], which
-//!   includes the [`read_latency`] histograms.
+//!   includes the [`read_latency`] histograms and the keys that cause [`large_reads`].
 //! * **Operations**: [`status`], [`replica`] and [`snapshot`] are the operator's commands. [`lost`] serves the files in
 //!   `lost+found`, and [`backfill`] fills a new index.
 //!
@@ -20,6 +20,7 @@ mod metrics;
 mod read;
 mod read_latency;
 mod read_position;
+mod read_scheduling;
 mod read_state;
 mod replica;
 mod requests;
@@ -52,6 +53,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::large_reads::MAX_SMALL_REPLY_BYTES;
 use self::read::{Read, ReplyMetadata};
 use self::read_position::leader_read_position;
+use self::read_scheduling::{serve_read, try_serve_read};
 use self::read_state::Reads;
 use crate::admission::waiters::{Caller, rejected_write_reply};
 use crate::admission::{Admission, request};
@@ -229,12 +231,11 @@ impl Service {
         let started = Instant::now();
 
         // Only a read that cannot be served immediately takes slots of the wait queue.
-        let served =
-            read::try_serve_read(&self.reads, &request, since, &account, MAX_SMALL_REPLY_BYTES);
+        let served = try_serve_read(&self.reads, &request, since, &account, MAX_SMALL_REPLY_BYTES);
         let reply = match served {
             Ok(reply) => reply,
             Err(_) => match self.parked.try_acquire_many(request.weight()) {
-                Ok(_permit) => read::serve_read(&self.reads, &request, since, &account).await,
+                Ok(_permit) => serve_read(&self.reads, &request, since, &account).await,
                 Err(_) => R::reply(Err(Code::Busy.into()), ReplyMetadata::default()),
             },
         };

@@ -10,8 +10,9 @@ use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
 
-use super::read::{self, Read, ReplyMetadata};
+use super::read::{Read, ReplyMetadata};
 use super::read_latency::ReadKind;
+use super::read_scheduling::serve_read;
 use super::read_state::Reads;
 use crate::node::Node;
 use crate::replica::LocalReplica;
@@ -24,7 +25,7 @@ pub(super) async fn leader_read_position(
     reads: Arc<Reads>,
     target: pb::Target,
 ) -> Result<ReadPosition, Refusal> {
-    read::serve_read(&reads, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
+    serve_read(&reads, &ReadPositionRequest(target), Millis::now(), &Account::default()).await
 }
 
 impl Read for ReadPositionRequest {

@@ -22,8 +22,9 @@ use tonic::Status;
 
 use super::cancellation::WaitingReads;
 use super::large_reads::MAX_SMALL_REPLY_BYTES;
-use super::read::{self, NotServed, Read as _, ReplyMetadata, SessionRead};
+use super::read::{Read as _, ReplyMetadata, SessionRead};
 use super::read_latency::{READ_KIND_COUNT, ReadKind};
+use super::read_scheduling::{NotServed, serve_read, try_serve_read};
 use super::read_state::Reads;
 use super::{MAX_WATCHERS, watch_rows};
 use crate::admission::Admission;
@@ -315,7 +316,7 @@ impl ReadCall<'_> {
             _ => MAX_SMALL_REPLY_BYTES,
         };
 
-        match read::try_serve_read(&session.reads, &request, since, self.account, limit) {
+        match try_serve_read(&session.reads, &request, since, self.account, limit) {
             Ok(reply) => {
                 answer_within::<R>(&session.queue, id, max_reply_bytes, reply);
                 return Some(R::KIND);
@@ -345,7 +346,7 @@ impl ReadCall<'_> {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
-                reply = read::serve_read(&reads, &request, since, &account) => {
+                reply = serve_read(&reads, &request, since, &account) => {
                     reads.latencies.add(R::KIND, started.elapsed(), 1);
                     answer_within::<R>(&queue, id, max_reply_bytes, reply);
                 }
