@@ -123,3 +123,7 @@ mod tests;
 pub mod write;
 
 pub use self::store::Store;
+
+/// The target of every tracing event in this crate. It names the tablet, so that log filters such as
+/// `stela_tablet=debug` also select the engine's events.
+const LOG_TARGET: &str = "stela_tablet::engine";

@@ -21,6 +21,7 @@ use stela_storage::fs::{self, Disk, SyncReason};
 use stela_types::ids::PartitionKey;
 
 use super::{Header, Snapshot};
+use crate::LOG_TARGET;
 
 const LOCAL: &str = "snap";
 const INSTALLED: &str = "installed";
@@ -160,7 +161,7 @@ impl FoundSnapshots {
                     break;
                 }
                 Err(reason) => {
-                    tracing::error!(%key, why = %reason, "a snapshot cannot be used");
+                    tracing::error!(target: LOG_TARGET, %key, why = %reason, "a snapshot cannot be used");
                     snapshots.local_error.get_or_insert_with(|| reason.to_string());
                 }
             }
