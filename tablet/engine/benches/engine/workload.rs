@@ -124,7 +124,9 @@ impl Partitions {
         let bodies: Vec<Bytes> = requests
             .iter()
             .map(|(pid, request)| {
-                self.stores[*pid].encode_put(request, None, Format::Summed, 0, Level::FIRST).unwrap()
+                self.stores[*pid]
+                    .encode_put(request, None, Format::Summed, 0, Level::FIRST)
+                    .unwrap()
             })
             .collect();
         costs.check += start.elapsed();
