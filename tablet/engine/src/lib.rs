@@ -6,9 +6,11 @@
 //! # The life of a row
 //!
 //! 1. A put is validated and encoded as an [`entry`], which the caller appends to the log and replicates.
-//! 2. The committed entry is applied. The [`memtable`] now holds the row's timestamp and points to its value in the log.
+//! 2. The committed entry is applied. The [`memtable`] now holds the row's timestamp and points to its value in the
+//!    log.
 //! 3. A [`read`] captures a view under the caller's lock, and reads the values without that lock.
-//! 4. A [`flush`] copies the row to an immutable sorted run. A [`snapshot`] lists the runs and replaces the earlier log.
+//! 4. A [`flush`] copies the row to an immutable sorted run. A [`snapshot`] lists the runs and replaces the earlier
+//!    log.
 //! 5. A deletion or [`expiry`] marks the row as dead, and a [`merge`] rewrites its run without it.
 //!
 //! After a restart, [`recovery`] opens the snapshot and applies the later entries again.

@@ -2,7 +2,8 @@
 //! synced when the batch was written (R24).
 //!
 //! ```text
-//! magic u32 | crc32c u32 | len u32 | count u32 | crc32c of the records' checksums u32 | version u8 | 0 x 3 | mark u64 | position u64 | records
+//! magic u32 | crc32c u32 | len u32 | count u32 | crc32c of the records' checksums u32 | version u8 | 0 x 3
+//! | mark u64 | position u64 | records
 //! ```
 //!
 //! **Invariants**: the checksum is seeded with the log id and the segment number, so a batch from an earlier use of the

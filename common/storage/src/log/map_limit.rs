@@ -1,7 +1,7 @@
 //! Keeps the process below the kernel's limit on memory maps, `vm.max_map_count`.
 //!
-//! Every index of every replica has its own files, so many small tables can reach the limit with little data. Small files
-//! therefore leave the last maps to large files, the log and the allocator.
+//! Every index of every replica has its own files, so many small tables can reach the limit with little data. Small
+//! files therefore leave the last maps to large files, the log and the allocator.
 
 use std::io;
 use std::sync::LazyLock;

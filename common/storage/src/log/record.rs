@@ -1,7 +1,8 @@
 //! The record format, which is the same in the log, on the wire and in `lost+found`.
 //!
 //! ```text
-//! len u32 | crc32c u32 | kind u8 | flags u8 | reserved u16 | tid u32 | pid u32 | offset u64 | epoch u64 | commit_lag u32 | body
+//! len u32 | crc32c u32 | kind u8 | flags u8 | reserved u16 | tid u32 | pid u32 | offset u64 | epoch u64
+//! | commit_lag u32 | body
 //! ```
 //!
 //! Numbers are little-endian, and `len` includes the header. **Invariants**: the checksum covers everything except

@@ -1,7 +1,8 @@
 //! A segment file, its memory map, and the format of its header page.
 //!
 //! ```text
-//! magic 8 B | version u32 | crc32c u32 | log identity 16 B | number u64 | segment length u64 | 0 ...   twice, at 0 and at 2048
+//! magic 8 B | version u32 | crc32c u32 | log identity 16 B | number u64 | segment length u64 | 0 ...
+//! twice, at 0 and at 2048
 //! ```
 //!
 //! **Crashes**: the header, the opening batch and the owner's first batch are written to a spare file in one write, and

@@ -5,8 +5,9 @@
 //! body      format-specific, starting at byte 16
 //! header    JSON
 //! sums      crc32c u32 of each 64 KiB of all preceding bytes
-//! foot      magic | version u32 | crc32c u32 of the foot | header at u64 | sums at u64 | crc32c u32 of the sums | 0
-//! u32 ```
+//! foot      magic | version u32 | crc32c u32 of the foot | header at u64 | sums at u64
+//!           | crc32c u32 of the sums | 0 u32
+//! ```
 //!
 //! All integers are little-endian. **Invariants**
 //! * Every byte is covered by one checksum, and the checksums themselves by another. No input makes [`check`] panic.
