@@ -105,7 +105,8 @@ impl Disk {
     /// Returns the disk of a tablet at `endpoint` whose previous incarnations are `starts`.
     #[must_use]
     pub fn new(endpoint: &str, starts: Vec<u64>, boot_id: &str) -> Self {
-        let (dir_uuid, endpoint) = (format!("dir of {endpoint}"), endpoint.to_owned());
+        let dir_uuid = format!("dir of {endpoint}");
+        let endpoint = endpoint.to_owned();
         Self { endpoint, starts, dir_uuid, boot_id: boot_id.into() }
     }
 }
@@ -126,6 +127,7 @@ pub fn spawn(
         endpoint: disk.endpoint.clone(),
         ..Default::default()
     });
+
     runtime.spawn(serve(listener, Routes::new(TabletServer::new(service))));
     runtime.spawn(run_connection_loop(nameservers.to_vec(), disk, incarnation, state));
     incarnation
@@ -147,6 +149,7 @@ impl FakeTablet {
             listener.is_some()
         });
         let listener = listener.unwrap();
+
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let state = FakeTabletState::new(CLUSTER, Duration::from_millis(50), level);
         let state = Arc::new(Mutex::new(state));
@@ -252,18 +255,11 @@ async fn exchange_heartbeats(
     incarnation: u64,
     state: &Mutex<FakeTabletState>,
 ) -> Result<String, Status> {
-    if state.lock().id == 0 {
-        let level = state.lock().level;
-        let cluster = state.lock().cluster.clone();
-        let request = pb::RegisterRequest { level, cluster, ..registration(disk, incarnation) };
-        let reply = tokio::time::timeout(RESPONSE_TIMEOUT * 2, client.register(request));
-        let reply = reply.await.map_err(timeout_status)??.into_inner();
-        if let Some(status) = reply.status.filter(|s| s.code != 0) {
-            state.lock().registration_error = status.msg;
-            return Ok(reply.leader);
-        }
-        state.lock().id = reply.tablet;
+    if let Some(hint) = register_if_needed(client, disk, incarnation, state).await? {
+        return Ok(hint);
     }
+
+    // A new stream starts with full reports, and may repeat the views of an earlier one.
     let (sender, requests) = mpsc::channel(4);
     {
         let mut state = state.lock();
@@ -271,15 +267,18 @@ async fn exchange_heartbeats(
         state.received_views.clear();
         state.received_tables.clear();
     }
+
     let _ = sender.send(heartbeat(incarnation, state)).await;
     let open_stream = client.heartbeat(ReceiverStream::new(requests));
     let mut responses = tokio::time::timeout(RESPONSE_TIMEOUT, open_stream)
         .await
         .map_err(timeout_status)??
         .into_inner();
+
     let mut timer = tokio::time::interval(state.lock().heartbeat_interval);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut last_response, mut proposals) = (tokio::time::Instant::now(), JoinSet::new());
+    let mut last_response = tokio::time::Instant::now();
+    let mut proposals = JoinSet::new();
     loop {
         let mute = state.lock().mute;
         tokio::select! {
@@ -295,25 +294,63 @@ async fn exchange_heartbeats(
                 if let Ok(permit) = sender.try_reserve() {
                     permit.send(heartbeat(incarnation, state));
                 }
-                while proposals.try_join_next().is_some() {}
-                if proposals.is_empty() {
-                    for change in state.lock().in_sync_proposals(incarnation) {
-                        let (mut client, mut request) = (client.clone(), Request::new(change));
-                        request.set_timeout(RESPONSE_TIMEOUT);
-                        proposals.spawn(async move { client.change_in_sync(request).await.is_ok() });
-                    }
-                }
+                propose_in_sync_changes(client, incarnation, state, &mut proposals);
             }
             response = responses.next(), if !mute => {
                 let Some(down) = response else { return Ok(String::new()) };
                 let down = down?;
-                if down.status.as_ref().is_some_and(|s| s.code != 0) {
+                if down.status.as_ref().is_some_and(|status| status.code != 0) {
                     return Ok(down.hint);
                 }
                 last_response = tokio::time::Instant::now();
                 state.lock().apply_response(endpoint, down);
             }
         }
+    }
+}
+
+/// Registers the tablet unless it has an id. Returns the leader hint if the nameserver rejects the registration.
+async fn register_if_needed(
+    client: &mut RegistryClient<Channel>,
+    disk: &Disk,
+    incarnation: u64,
+    state: &Mutex<FakeTabletState>,
+) -> Result<Option<String>, Status> {
+    if state.lock().id != 0 {
+        return Ok(None);
+    }
+
+    let level = state.lock().level;
+    let cluster = state.lock().cluster.clone();
+    let request = pb::RegisterRequest { level, cluster, ..registration(disk, incarnation) };
+    let reply = tokio::time::timeout(RESPONSE_TIMEOUT * 2, client.register(request));
+    let reply = reply.await.map_err(timeout_status)??.into_inner();
+
+    if let Some(status) = reply.status.filter(|status| status.code != 0) {
+        state.lock().registration_error = status.msg;
+        return Ok(Some(reply.leader));
+    }
+    state.lock().id = reply.tablet;
+    Ok(None)
+}
+
+/// Proposes to add healthy followers to the in-sync sets, unless earlier proposals are still in flight.
+fn propose_in_sync_changes(
+    client: &RegistryClient<Channel>,
+    incarnation: u64,
+    state: &Mutex<FakeTabletState>,
+    proposals: &mut JoinSet<bool>,
+) {
+    while proposals.try_join_next().is_some() {}
+    if !proposals.is_empty() {
+        return;
+    }
+
+    for change in state.lock().in_sync_proposals(incarnation) {
+        let mut client = client.clone();
+        let mut request = Request::new(change);
+        request.set_timeout(RESPONSE_TIMEOUT);
+        proposals.spawn(async move { client.change_in_sync(request).await.is_ok() });
     }
 }
 
@@ -375,9 +412,12 @@ impl FakeTabletState {
             self.saw_deposed_nameserver = true;
             return;
         }
+
         self.largest_message_bytes = self.largest_message_bytes.max(down.encoded_len());
         self.partial_messages += usize::from(down.more);
-        self.received_tables.extend(down.tables.iter().map(|t| t.tid));
+        self.received_tables.extend(down.tables.iter().map(|table| table.tid));
+
+        // From format level 2 on, table definitions are sent separately from the views.
         let supports_split = self.level >= 2;
         assert!(
             supports_split || !down.more && down.tables.is_empty(),
@@ -391,22 +431,11 @@ impl FakeTabletState {
                 "missing definition of table {tid}"
             );
         }
+
         self.controller_epoch = down.controller_epoch;
-        self.addresses.extend(down.tablets.into_iter().map(|t| (t.id, t)));
-        for pb::PartitionView { partition, table } in down.views {
-            let view = partition.unwrap();
-            let key = (view.tid, view.pid);
-            let before = self.views.insert(key, view.clone()).map(|b| b.version);
-            assert!(
-                before.is_none_or(|b| b <= view.version),
-                "received an outdated view: {view:?}"
-            );
-            // At the first format level, a changed table definition is delivered by sending the views again.
-            let has_news = self.received_views.insert(key, table.clone()) != Some(table);
-            assert!(
-                has_news || before < Some(view.version),
-                "received a view twice on one stream: {view:?}"
-            );
+        self.addresses.extend(down.tablets.into_iter().map(|address| (address.id, address)));
+        for view in down.views {
+            self.apply_view(view);
         }
         for drop in down.drops {
             self.views.retain(|(tid, _), _| *tid != drop.tid);
@@ -415,17 +444,38 @@ impl FakeTabletState {
         for drain in down.drains.iter().filter(|_| !self.stuck) {
             self.surrendered.insert((drain.tid, drain.pid), drain.epoch);
         }
+
+        // Only the last message of a response advances the index or grants a lease.
         assert!(down.index >= self.index);
         if down.more {
             assert_eq!(down.lease_sent, 0, "a lease was granted before the response was complete");
             return;
         }
-        (self.index, self.term) = (down.index, down.term);
+        self.index = down.index;
+        self.term = down.term;
         if down.lease_sent != 0 {
             assert!(down.lease_sent <= self.sent && down.lease_ms > 0);
             self.leases.push(down.lease_sent);
             self.leader = from.to_owned();
         }
+    }
+
+    /// Stores a view, which must be neither outdated nor redundant.
+    fn apply_view(&mut self, pb::PartitionView { partition, table }: pb::PartitionView) {
+        let view = partition.unwrap();
+        let key = (view.tid, view.pid);
+        let before = self.views.insert(key, view.clone()).map(|previous| previous.version);
+        assert!(
+            before.is_none_or(|previous| previous <= view.version),
+            "received an outdated view: {view:?}"
+        );
+
+        // At the first format level, a changed table definition is delivered by sending the views again.
+        let has_news = self.received_views.insert(key, table.clone()) != Some(table);
+        assert!(
+            has_news || before < Some(view.version),
+            "received a view twice on one stream: {view:?}"
+        );
     }
 
     fn leads(&self, view: &common::Partition, incarnation: u64) -> bool {
@@ -438,16 +488,19 @@ impl FakeTabletState {
             .views
             .values()
             .filter(|view| self.expands_in_sync && self.leads(view, incarnation));
+
         let change = |view: &common::Partition| {
-            let is_in_sync = |id: &u32| view.in_sync.iter().any(|m| m.tablet == *id);
+            let is_in_sync = |id: &u32| view.in_sync.iter().any(|member| member.tablet == *id);
             let others = view.replicas.iter().filter(|id| !is_in_sync(id));
-            let healthy = others.filter_map(|id| self.addresses.get(id).filter(|t| t.healthy));
-            let member = |t: &common::TabletAddress| common::Member {
-                tablet: t.id,
-                incarnation: t.incarnation,
+            let healthy =
+                others.filter_map(|id| self.addresses.get(id).filter(|address| address.healthy));
+            let member = |address: &common::TabletAddress| common::Member {
+                tablet: address.id,
+                incarnation: address.incarnation,
                 untrusted: false,
             };
             let in_sync: Vec<_> = view.in_sync.iter().copied().chain(healthy.map(member)).collect();
+
             (in_sync.len() > view.in_sync.len()).then(|| pb::ChangeInSyncRequest {
                 cluster: self.cluster.clone(),
                 tid: view.tid,
@@ -473,6 +526,7 @@ impl FakeTabletState {
             let serves = leads && !self.stuck && surrendered == 0;
             let diverged = self.diverged.contains(key) && !leads;
             let (offset, last_epoch) = self.offsets.get(key).copied().unwrap_or_default();
+
             let report = pb::ReplicaReport {
                 tid: key.0,
                 pid: key.1,
@@ -489,6 +543,7 @@ impl FakeTabletState {
                 epoch_start: serves.then_some(offset),
                 ..Default::default()
             };
+
             if self.reported.insert(*key, report) != Some(report) {
                 reports.push(report);
             }

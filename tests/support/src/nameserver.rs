@@ -29,13 +29,12 @@ pub struct Metadata {
 
 impl Default for Metadata {
     fn default() -> Self {
-        let (tables, writes) = (vec![], vec![]);
         Self {
             cluster: CLUSTER.into(),
             leader: String::new(),
-            tables,
+            tables: Vec::new(),
             show_table_calls: 0,
-            writes,
+            writes: Vec::new(),
             write_error: None,
         }
     }
@@ -89,7 +88,8 @@ impl Service for Scripted {
         _: Request<pb::ClusterRequest>,
     ) -> Result<Response<pb::ClusterReply>, Status> {
         let metadata = self.0.lock();
-        let (cluster, leader) = (metadata.cluster.clone(), metadata.leader.clone());
+        let cluster = metadata.cluster.clone();
+        let leader = metadata.leader.clone();
         Ok(Response::new(pb::ClusterReply { cluster, leader, ..Default::default() }))
     }
 
@@ -134,7 +134,7 @@ pub fn table_row(table: common::Table, leaders: &[&str], replicas: &[&str]) -> p
     let partitions = (0..).zip(leaders).map(|(pid, leader)| pb::PartitionRow {
         pid,
         epoch: 1,
-        replicas: replicas.iter().map(|e| replica(e, e == leader)).collect(),
+        replicas: replicas.iter().map(|endpoint| replica(endpoint, endpoint == leader)).collect(),
         serving: true,
         ..Default::default()
     });

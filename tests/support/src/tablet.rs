@@ -59,7 +59,9 @@ impl Tablet {
             frames: Arc::default(),
             script: Arc::new(Mutex::new(script)),
         };
-        let (calls, frames) = (scripted.calls.clone(), scripted.frames.clone());
+
+        let calls = scripted.calls.clone();
+        let frames = scripted.frames.clone();
         let server = Server::start(|_| Routes::new(TabletServer::new(scripted)));
         Self { endpoint: server.endpoint.clone(), calls, frames, _server: server }
     }
@@ -85,7 +87,8 @@ impl<S: FnMut(&pb::Call) -> CallAction + Send + 'static> Service for Scripted<S>
         &self,
         request: Request<Streaming<pb::SessionFrame>>,
     ) -> Result<Response<BoxStream<pb::SessionAnswer>>, Status> {
-        let (calls, frames) = (self.calls.clone(), self.frames.clone());
+        let calls = self.calls.clone();
+        let frames = self.frames.clone();
         let script = self.script.clone();
         let frames = request.into_inner().inspect(move |_| *frames.lock() += 1);
         Ok(session(frames, move |call| {
@@ -101,8 +104,9 @@ pub fn session(
     mut script: impl FnMut(&pb::Call) -> CallAction + Send + 'static,
 ) -> Response<BoxStream<pb::SessionAnswer>> {
     let answers = frames.flat_map(move |frame| {
-        let (mut answers, mut hang_up) = (vec![], false);
-        for call in frame.map(|f| f.calls).unwrap_or_default() {
+        let mut answers = vec![];
+        let mut hang_up = false;
+        for call in frame.map(|frame| frame.calls).unwrap_or_default() {
             match script(&call) {
                 CallAction::Reply(kind) => {
                     answers.push(pb::Answer { id: call.id, kind: Some(kind) })
@@ -111,9 +115,11 @@ pub fn session(
                 CallAction::HangUp => hang_up = true,
             }
         }
+
         let end = hang_up.then(|| Err(Status::unavailable("hung up")));
         futures::stream::iter(std::iter::once(Ok(answers.into())).chain(end))
     });
+
     // The session ends after the first error.
     let answers = answers.scan(false, |ended, item| {
         let next = (!*ended).then_some(item);

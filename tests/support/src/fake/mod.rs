@@ -100,6 +100,7 @@ pub fn start() -> FakeCluster {
     let down = ClosedPort::reserve();
     let model = Model { auto_failover: true, down: down.endpoint.clone(), ..Model::default() };
     let service = Service(Arc::new(Mutex::new(model)));
+
     let nameserver = Server::start(|endpoint| {
         service.0.lock().nameserver = endpoint.into();
         Routes::new(NameserverServer::new(service.clone()))
@@ -108,6 +109,7 @@ pub fn start() -> FakeCluster {
         service.0.lock().tablet = endpoint.into();
         Routes::new(TabletServer::new(service.clone()))
     });
+
     FakeCluster {
         nameserver: nameserver.endpoint.clone(),
         tablet: tablet.endpoint.clone(),
@@ -121,8 +123,9 @@ impl FakeCluster {
     /// Resets the cluster to its initial state.
     pub fn clear(&self) {
         let mut model = self.model.lock();
-        let (nameserver, tablet, down) =
-            (model.nameserver.clone(), model.tablet.clone(), model.down.clone());
+        let nameserver = model.nameserver.clone();
+        let tablet = model.tablet.clone();
+        let down = model.down.clone();
         *model = Model { auto_failover: true, nameserver, tablet, down, ..Model::default() };
     }
 
@@ -137,8 +140,8 @@ impl FakeCluster {
         model
             .tables
             .iter()
-            .filter_map(|t| t.table.as_ref())
-            .map(|t| (t.name.clone(), t.db.clone()))
+            .filter_map(|row| row.table.as_ref())
+            .map(|table| (table.name.clone(), table.db.clone()))
             .collect()
     }
 }

@@ -51,12 +51,14 @@ impl Nameserver for Service {
             let model = self.0.lock();
             (model.nameserver.clone(), model.down.clone())
         };
+
         // The list has an unreachable nameserver, a reachable follower, the leader and a learner.
         let port = leader.rsplit(':').next().unwrap_or_default();
         let standby = format!("0.0.0.0:{port}");
         let learner = ns::NameserverRow { voter: false, ..row(4, &standby, false) };
         let nameservers =
             vec![row(1, &down, false), row(2, &standby, false), row(3, &leader, true), learner];
+
         Ok(Response::new(ns::ClusterReply {
             cluster: "test".into(),
             leader,
@@ -70,41 +72,45 @@ impl Nameserver for Service {
         &self,
         _: Request<ns::ShowTabletRequest>,
     ) -> Result<Response<ns::ShowTabletReply>, Status> {
-        let (status, tablets) = (self.status(None), self.0.lock().tablets.clone());
+        let status = self.status(None);
+        let tablets = self.0.lock().tablets.clone();
         Ok(Response::new(ns::ShowTabletReply { status, tablets }))
     }
 
     async fn show_table(
         &self,
-        r: Request<ns::ShowTableRequest>,
+        request: Request<ns::ShowTableRequest>,
     ) -> Result<Response<ns::ShowTableReply>, Status> {
-        let (status, r) = (self.status(None), r.into_inner());
+        let status = self.status(None);
+        let request = request.into_inner();
         let mut tables = self.0.lock().tables.clone();
         tables.retain(|row| {
             let table = row.table.as_ref().unwrap();
-            table.db == r.db && (r.name.is_empty() || table.name == r.name)
+            table.db == request.db && (request.name.is_empty() || table.name == request.name)
         });
         Ok(Response::new(ns::ShowTableReply { status, tables, index: 1, ..Default::default() }))
     }
 
     async fn show_op_status(
         &self,
-        r: Request<ns::ShowOpStatusRequest>,
+        request: Request<ns::ShowOpStatusRequest>,
     ) -> Result<Response<ns::ShowOpStatusReply>, Status> {
-        let (status, r) = (self.status(None), r.into_inner());
+        let status = self.status(None);
+        let request = request.into_inner();
         let mut ops = self.0.lock().ops.clone();
         ops.retain(|op| {
-            (r.name.is_empty() || op.name == r.name) && (r.pid.is_none() || op.pid == r.pid)
+            (request.name.is_empty() || op.name == request.name)
+                && (request.pid.is_none() || op.pid == request.pid)
         });
         Ok(Response::new(ns::ShowOpStatusReply { status, ops }))
     }
 
     async fn conf_get(
         &self,
-        r: Request<ns::ConfGetRequest>,
+        request: Request<ns::ConfGetRequest>,
     ) -> Result<Response<ns::ConfGetReply>, Status> {
-        let known = ["", "auto_failover"].contains(&r.into_inner().key.as_str());
-        let status = self.status(error_unless(known, Code::InvalidParameter));
+        let is_valid = ["", "auto_failover"].contains(&request.into_inner().key.as_str());
+        let status = self.status(error_unless(is_valid, Code::InvalidParameter));
         let value = self.0.lock().auto_failover.to_string();
         Ok(Response::new(ns::ConfGetReply {
             status,
@@ -114,13 +120,13 @@ impl Nameserver for Service {
 
     async fn conf_set(
         &self,
-        r: Request<ns::ConfSetRequest>,
+        request: Request<ns::ConfSetRequest>,
     ) -> Result<Response<ns::WriteReply>, Status> {
-        let r = r.into_inner();
-        let value = r.value.parse::<bool>();
-        let valid = r.key == "auto_failover" && value.is_ok();
-        self.apply_write(error_unless(valid, Code::InvalidParameter), |m| {
-            m.auto_failover = value.unwrap()
+        let request = request.into_inner();
+        let value = request.value.parse::<bool>();
+        let valid = request.key == "auto_failover" && value.is_ok();
+        self.apply_write(error_unless(valid, Code::InvalidParameter), |model| {
+            model.auto_failover = value.unwrap()
         })
     }
 
@@ -128,7 +134,8 @@ impl Nameserver for Service {
         &self,
         _: Request<ns::ShowDbRequest>,
     ) -> Result<Response<ns::ShowDbReply>, Status> {
-        let (status, names) = (self.status(None), self.0.lock().databases.clone());
+        let status = self.status(None);
+        let names = self.0.lock().databases.clone();
         Ok(Response::new(ns::ShowDbReply { status, names, ..Default::default() }))
     }
 
@@ -144,42 +151,54 @@ impl Nameserver for Service {
 
     async fn create_db(
         &self,
-        r: Request<ns::DbRequest>,
+        request: Request<ns::DbRequest>,
     ) -> Result<Response<ns::WriteReply>, Status> {
-        let name = r.into_inner().name;
+        let name = request.into_inner().name;
         let exists = self.0.lock().databases.contains(&name);
-        self.apply_write(error_unless(!exists, Code::DatabaseExists), |m| m.databases.push(name))
-    }
-
-    async fn drop_db(&self, r: Request<ns::DbRequest>) -> Result<Response<ns::WriteReply>, Status> {
-        let name = r.into_inner().name;
-        let full = self.0.lock().tables.iter().any(|t| t.table.as_ref().unwrap().db == name);
-        self.apply_write(error_unless(!full, Code::DatabaseNotEmpty), |m| {
-            m.databases.retain(|n| *n != name)
+        self.apply_write(error_unless(!exists, Code::DatabaseExists), |model| {
+            model.databases.push(name)
         })
     }
 
-    async fn use_db(&self, r: Request<ns::DbRequest>) -> Result<Response<ns::WriteReply>, Status> {
-        let exists = self.0.lock().databases.contains(&r.into_inner().name);
+    async fn drop_db(
+        &self,
+        request: Request<ns::DbRequest>,
+    ) -> Result<Response<ns::WriteReply>, Status> {
+        let name = request.into_inner().name;
+        let has_tables =
+            self.0.lock().tables.iter().any(|row| row.table.as_ref().unwrap().db == name);
+        self.apply_write(error_unless(!has_tables, Code::DatabaseNotEmpty), |model| {
+            model.databases.retain(|n| *n != name)
+        })
+    }
+
+    async fn use_db(
+        &self,
+        request: Request<ns::DbRequest>,
+    ) -> Result<Response<ns::WriteReply>, Status> {
+        let exists = self.0.lock().databases.contains(&request.into_inner().name);
         self.apply_write(error_unless(exists, Code::DatabaseNotFound), |_| {})
     }
 
     async fn create_table(
         &self,
-        r: Request<ns::CreateTableRequest>,
+        request: Request<ns::CreateTableRequest>,
     ) -> Result<Response<ns::WriteReply>, Status> {
-        let mut table = r.into_inner().table.unwrap();
+        let mut table = request.into_inner().table.unwrap();
         if table.partition_num > 1000 || table.replica_num > 100 {
             return self.apply_write(Some(Code::InvalidParameter), |_| {});
         }
+
         let (exists, tid) = {
             let model = self.0.lock();
-            let same = |t: &ns::TableRow| {
-                t.table.as_ref().is_some_and(|t| t.db == table.db && t.name == table.name)
+            let has_same_name = |row: &ns::TableRow| {
+                row.table.as_ref().is_some_and(|row| row.db == table.db && row.name == table.name)
             };
-            (model.tables.iter().any(same), u32::try_from(model.tables.len() + 1).unwrap())
+            (model.tables.iter().any(has_same_name), u32::try_from(model.tables.len() + 1).unwrap())
         };
         table.tid = tid;
+
+        // The fake tablet leads every partition. The followers exist only in the listing.
         let replica = |leader, endpoint: &str| ns::ReplicaRow {
             endpoint: endpoint.into(),
             leader,
@@ -202,20 +221,22 @@ impl Nameserver for Service {
                 ..Default::default()
             })
             .collect();
+
         let row = ns::TableRow { complete_until: None, table: Some(table), partitions };
-        self.apply_write(error_unless(!exists, Code::TableExists), |m| m.tables.push(row))
+        self.apply_write(error_unless(!exists, Code::TableExists), |model| model.tables.push(row))
     }
 
     async fn drop_table(
         &self,
-        r: Request<ns::DropTableRequest>,
+        request: Request<ns::DropTableRequest>,
     ) -> Result<Response<ns::WriteReply>, Status> {
-        let r = r.into_inner();
-        let is_target =
-            |t: &ns::TableRow| t.table.as_ref().is_some_and(|t| t.db == r.db && t.name == r.name);
+        let request = request.into_inner();
+        let is_target = |row: &ns::TableRow| {
+            row.table.as_ref().is_some_and(|row| row.db == request.db && row.name == request.name)
+        };
         let exists = self.0.lock().tables.iter().any(is_target);
-        self.apply_write(error_unless(exists, Code::TableNotFound), |m| {
-            m.tables.retain(|t| !is_target(t))
+        self.apply_write(error_unless(exists, Code::TableNotFound), |model| {
+            model.tables.retain(|row| !is_target(row))
         })
     }
 

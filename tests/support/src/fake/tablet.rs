@@ -15,71 +15,58 @@ use super::{Model, Service, StoredRow};
 
 impl Model {
     fn newest_first(&self, tid: u32, index: u32, key: &[u8]) -> Vec<StoredRow> {
-        let mut found: Vec<_> = self
+        let mut rows: Vec<_> = self
             .rows
             .iter()
             .rev()
-            .filter(|r| r.tid == tid && r.index == index && r.key == key)
+            .filter(|row| row.tid == tid && row.index == index && row.key == key)
             .cloned()
             .collect();
-        found.sort_by_key(|r| std::cmp::Reverse(r.ts));
-        found
+        rows.sort_by_key(|row| std::cmp::Reverse(row.ts));
+        rows
     }
 
     fn handle_call(&mut self, call: CallKind) -> AnswerKind {
         let tid = |target: Option<pb::Target>| target.unwrap().tid;
         match call {
-            CallKind::Put(r) => {
-                let status = match &self.put_error {
-                    Some(refusal) => wire::refused(refusal),
-                    None => wire::ok(),
-                };
-                if self.put_error.is_none() {
-                    for row in r.rows {
-                        for d in row.dimensions {
-                            let (tid, key) = (tid(r.target), d.key.to_vec());
-                            self.rows.push(StoredRow {
-                                tid,
-                                index: d.index,
-                                key,
-                                ts: row.time,
-                                value: row.value.clone(),
-                            });
-                        }
-                    }
-                }
-                AnswerKind::Put(put_reply(status, 1, "", 1))
-            }
-            CallKind::Delete(r) => {
-                let tid = tid(r.target);
-                self.rows.retain(|s| {
-                    !(s.tid == tid
-                        && r.dimensions.iter().any(|d| d.index == s.index && d.key == s.key))
+            CallKind::Put(request) => AnswerKind::Put(self.put(request)),
+            CallKind::Delete(request) => {
+                let tid = tid(request.target);
+                self.rows.retain(|stored| {
+                    !(stored.tid == tid
+                        && request.dimensions.iter().any(|dimension| {
+                            dimension.index == stored.index && dimension.key == stored.key
+                        }))
                 });
                 AnswerKind::Put(put_reply(wire::ok(), 1, "", 1))
             }
-            CallKind::Get(r) => {
-                let found = self.newest_first(tid(r.target), r.index, &r.key);
-                AnswerKind::Get(match found.iter().find(|s| r.ts == 0 || s.ts == r.ts) {
-                    Some(s) => pb::GetReply {
-                        status: wire::ok(),
-                        ts: s.ts,
-                        value: s.value.clone(),
-                        ..Default::default()
+            CallKind::Get(request) => {
+                let matching = self.newest_first(tid(request.target), request.index, &request.key);
+                AnswerKind::Get(
+                    match matching.iter().find(|stored| request.ts == 0 || stored.ts == request.ts)
+                    {
+                        Some(stored) => pb::GetReply {
+                            status: wire::ok(),
+                            ts: stored.ts,
+                            value: stored.value.clone(),
+                            ..Default::default()
+                        },
+                        None => pb::GetReply {
+                            status: wire::refused(&Code::KeyNotFound.into()),
+                            ..Default::default()
+                        },
                     },
-                    None => pb::GetReply {
-                        status: wire::refused(&Code::KeyNotFound.into()),
-                        ..Default::default()
-                    },
-                })
+                )
             }
-            CallKind::Scan(r) => AnswerKind::Scan(self.scan(tid(r.target), &r)),
-            CallKind::Traverse(r) => AnswerKind::Traverse(self.traverse(&r)),
+            CallKind::Scan(request) => AnswerKind::Scan(self.scan(tid(request.target), &request)),
+            CallKind::Traverse(request) => AnswerKind::Traverse(self.traverse(&request)),
             CallKind::PutIfNewest(_) | CallKind::Changes(_) | CallKind::Aggregate(_) => {
                 unreachable!("no command sends it")
             }
-            CallKind::Count(r) => {
-                let count = self.newest_first(tid(r.target), r.index, &r.key).len() as u64;
+            CallKind::Count(request) => {
+                let count = self
+                    .newest_first(tid(request.target), request.index, &request.key)
+                    .len() as u64;
                 AnswerKind::Count(pb::CountReply {
                     status: wire::ok(),
                     count,
@@ -89,54 +76,85 @@ impl Model {
         }
     }
 
+    /// Stores each row under all of its keys, unless the test has injected an error.
+    fn put(&mut self, request: pb::PutRequest) -> pb::PutReply {
+        if let Some(refusal) = &self.put_error {
+            return put_reply(wire::refused(refusal), 1, "", 1);
+        }
+
+        for row in request.rows {
+            for dimension in row.dimensions {
+                let tid = request.target.unwrap().tid;
+                let key = dimension.key.to_vec();
+                self.rows.push(StoredRow {
+                    tid,
+                    index: dimension.index,
+                    key,
+                    ts: row.time,
+                    value: row.value.clone(),
+                });
+            }
+        }
+        put_reply(wire::ok(), 1, "", 1)
+    }
+
     /// Returns a page of rows in key order. The cursor is the number of rows that were already returned.
-    fn traverse(&self, r: &pb::TraverseRequest) -> pb::TraverseReply {
-        let target = r.target.unwrap();
-        let table =
-            self.tables.iter().find_map(|t| t.table.as_ref().filter(|t| t.tid == target.tid));
-        let count = table.map_or(1, |t| t.partition_num);
-        let is_in_partition = |s: &&StoredRow| {
-            let pid = stela_types::route::partition_of(&s.key, count).0;
-            (s.tid, s.index, pid) == (target.tid, r.index, target.pid)
+    fn traverse(&self, request: &pb::TraverseRequest) -> pb::TraverseReply {
+        let target = request.target.unwrap();
+        let table = self
+            .tables
+            .iter()
+            .find_map(|table| table.table.as_ref().filter(|table| table.tid == target.tid));
+        let count = table.map_or(1, |table| table.partition_num);
+        let is_in_partition = |stored: &&StoredRow| {
+            let pid = stela_types::route::partition_of(&stored.key, count).0;
+            (stored.tid, stored.index, pid) == (target.tid, request.index, target.pid)
         };
-        let mut found: Vec<_> = self.rows.iter().rev().filter(is_in_partition).cloned().collect();
-        found.sort_by_key(|s| (s.key.clone(), std::cmp::Reverse(s.ts)));
-        let from = r.cursor.first().map_or(0, |n| usize::from(*n));
-        let limit = [r.limit as usize, self.page_size].into_iter().filter(|n| *n > 0).min();
-        let upto = limit.map_or(found.len(), |limit| (from + limit).min(found.len()));
-        let row = |s: &StoredRow| pb::TraverseRow {
-            key: s.key.clone().into(),
-            ts: s.ts,
-            value: s.value.clone(),
+        let mut matching: Vec<_> =
+            self.rows.iter().rev().filter(is_in_partition).cloned().collect();
+        matching.sort_by_key(|stored| (stored.key.clone(), std::cmp::Reverse(stored.ts)));
+
+        let from = request.cursor.first().map_or(0, |n| usize::from(*n));
+        let limit = [request.limit as usize, self.page_size].into_iter().filter(|n| *n > 0).min();
+        let upto = limit.map_or(matching.len(), |limit| (from + limit).min(matching.len()));
+
+        let row = |stored: &StoredRow| pb::TraverseRow {
+            key: stored.key.clone().into(),
+            ts: stored.ts,
+            value: stored.value.clone(),
         };
         pb::TraverseReply {
             status: wire::ok(),
-            rows: found[from..upto].iter().map(row).collect(),
-            finished: upto == found.len(),
+            rows: matching[from..upto].iter().map(row).collect(),
+            finished: upto == matching.len(),
             cursor: vec![u8::try_from(upto).unwrap()].into(),
             ..Default::default()
         }
     }
 
-    fn scan(&self, tid: u32, r: &pb::ScanRequest) -> pb::ScanReply {
-        if r.st != 0 && r.st < r.et {
+    fn scan(&self, tid: u32, request: &pb::ScanRequest) -> pb::ScanReply {
+        if request.st != 0 && request.st < request.et {
             return pb::ScanReply {
                 status: wire::refused(&Code::StartBeforeEnd.into()),
                 ..Default::default()
             };
         }
-        let mut found = self.newest_first(tid, r.index, &r.key);
-        found.retain(|s| (r.st == 0 || s.ts <= r.st) && s.ts > r.et);
-        let limit = [r.limit as usize, self.page_size]
+
+        let mut matching = self.newest_first(tid, request.index, &request.key);
+        matching.retain(|stored| {
+            (request.st == 0 || stored.ts <= request.st) && stored.ts > request.et
+        });
+
+        let limit = [request.limit as usize, self.page_size]
             .into_iter()
             .filter(|n| *n > 0)
             .min()
             .unwrap_or(usize::MAX);
-        let finished = found.len() <= limit;
-        let rows = found
+        let finished = matching.len() <= limit;
+        let rows = matching
             .into_iter()
             .take(limit)
-            .map(|s| pb::ScanRow { ts: s.ts, value: s.value })
+            .map(|stored| pb::ScanRow { ts: stored.ts, value: stored.value })
             .collect();
         pb::ScanReply { status: wire::ok(), rows, finished, ..Default::default() }
     }
@@ -173,37 +191,41 @@ impl Tablet for Service {
         request: Request<tonic::Streaming<pb::SessionFrame>>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::SessionAnswer>>, Status> {
         let model = self.0.clone();
-        let say = move |call: &pb::Call| {
+        let script = move |call: &pb::Call| {
             CallAction::Reply(model.lock().handle_call(call.kind.clone().unwrap()))
         };
-        Ok(session(request.into_inner(), say))
+        Ok(session(request.into_inner(), script))
     }
 
     async fn get_table_status(
         &self,
-        r: Request<pb::GetTableStatusRequest>,
+        request: Request<pb::GetTableStatusRequest>,
     ) -> Result<Response<pb::GetTableStatusReply>, Status> {
-        let r = r.into_inner();
+        let request = request.into_inner();
         let mut rows = self.0.lock().status.clone();
-        rows.retain(|row| r.tid.is_none_or(|t| t == row.tid) && r.pid.is_none_or(|p| p == row.pid));
+        rows.retain(|row| {
+            request.tid.is_none_or(|tid| tid == row.tid)
+                && request.pid.is_none_or(|pid| pid == row.pid)
+        });
         Ok(Response::new(pb::GetTableStatusReply { status: wire::ok(), rows }))
     }
 
     async fn make_snapshot(
         &self,
-        r: Request<pb::MakeSnapshotRequest>,
+        request: Request<pb::MakeSnapshotRequest>,
     ) -> Result<Response<pb::MakeSnapshotReply>, Status> {
-        let status = self.record_manual_request("make", &r.into_inner());
+        let status = self.record_manual_request("make", &request.into_inner());
         Ok(Response::new(pb::MakeSnapshotReply { status, offset: 1 }))
     }
 
     async fn table_schema(
         &self,
-        r: Request<pb::TableSchemaRequest>,
+        request: Request<pb::TableSchemaRequest>,
     ) -> Result<Response<pb::TableSchemaReply>, Status> {
-        let tid = r.into_inner().tid;
+        let tid = request.into_inner().tid;
         let tables = &self.0.lock().tables;
-        let table = tables.iter().filter_map(|t| t.table.clone()).find(|t| t.tid == tid);
+        let table =
+            tables.iter().filter_map(|table| table.table.clone()).find(|table| table.tid == tid);
         let status = match &table {
             Some(_) => wire::ok(),
             None => wire::refused(&Code::TableNotFound.into()),
@@ -213,11 +235,11 @@ impl Tablet for Service {
 
     async fn count(
         &self,
-        r: Request<pb::CountRequest>,
+        request: Request<pb::CountRequest>,
     ) -> Result<Response<pb::CountReply>, Status> {
-        let r = r.into_inner();
-        let status = self.record_manual_request("count", &r);
-        let AnswerKind::Count(reply) = self.0.lock().handle_call(CallKind::Count(r)) else {
+        let request = request.into_inner();
+        let status = self.record_manual_request("count", &request);
+        let AnswerKind::Count(reply) = self.0.lock().handle_call(CallKind::Count(request)) else {
             unreachable!()
         };
         Ok(Response::new(pb::CountReply { status, ..reply }))
@@ -225,11 +247,11 @@ impl Tablet for Service {
 
     async fn delete(
         &self,
-        r: Request<pb::DeleteRequest>,
+        request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::PutReply>, Status> {
-        let r = r.into_inner();
-        let status = self.record_manual_request("delete", &r);
-        let AnswerKind::Put(reply) = self.0.lock().handle_call(CallKind::Delete(r)) else {
+        let request = request.into_inner();
+        let status = self.record_manual_request("delete", &request);
+        let AnswerKind::Put(reply) = self.0.lock().handle_call(CallKind::Delete(request)) else {
             unreachable!()
         };
         Ok(Response::new(pb::PutReply { status, ..reply }))
