@@ -130,13 +130,16 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
     let work_dir = tempfile::tempdir()?;
+
     let mut passed = true;
     for (role, golden, reference) in
         [("ns_client", NS_CLIENT, &NS_COMMANDS[..]), ("client", CLIENT, &TABLET_COMMANDS[..])]
     {
         let mut session = Session::new(&cluster, &client, work_dir.path().to_owned()).await?;
         let mut actual = String::new();
-        let (mut used, mut cases, mut failures) = (BTreeSet::new(), 0, 0);
+        let mut used = BTreeSet::new();
+        let mut cases = 0;
+        let mut failures = 0;
         for line in golden.lines() {
             if let Some(command) = line.strip_prefix("> ") {
                 let printed = session.run_command(&cluster, role, command)?;
@@ -153,13 +156,16 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
                 actual.push_str(&format!("{line}\n"));
             }
         }
-        let missing: Vec<&&str> = reference.iter().filter(|c| !used.contains(**c)).collect();
+
+        let missing: Vec<&&str> =
+            reference.iter().filter(|command| !used.contains(**command)).collect();
         println!(
             "{role}: {} commands, {cases} cases, {failures} of them errors; not tried: {missing:?}",
             used.len()
         );
         passed &= missing.is_empty() && matches_golden(role, &actual, golden)?;
     }
+
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
@@ -180,13 +186,17 @@ impl Session {
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         names.insert("N1".into(), leader.clone());
         let others = cluster.servers_with_role(Role::Nameserver).into_iter();
-        let others = others.map(|at| &cluster.servers[at].endpoint).filter(|e| **e != leader);
-        for (n, endpoint) in (2..).zip(others) {
-            names.insert(format!("N{n}"), endpoint.clone());
+        let others = others
+            .map(|index| &cluster.servers[index].endpoint)
+            .filter(|endpoint| **endpoint != leader);
+        for (number, endpoint) in (2..).zip(others) {
+            names.insert(format!("N{number}"), endpoint.clone());
         }
-        for (n, at) in (1..).zip(cluster.servers_with_role(Role::Tablet)) {
-            names.insert(format!("T{n}"), cluster.servers[at].endpoint.clone());
+
+        for (number, index) in (1..).zip(cluster.servers_with_role(Role::Tablet)) {
+            names.insert(format!("T{number}"), cluster.servers[index].endpoint.clone());
         }
+
         let tablet = names["T1"].clone();
         let tid = match client.table(DB, "flow").await {
             Ok(table) => table.tid().to_string(),
@@ -196,11 +206,11 @@ impl Session {
     }
 
     fn expand_placeholders(&self, line: &str) -> String {
-        let word = |w: &str| match w {
-            w if w.contains("TID") => w.replace("TID", &self.tid),
-            w => self.names.get(w).cloned().unwrap_or_else(|| w.to_owned()),
+        let expand = |word: &str| match word {
+            word if word.contains("TID") => word.replace("TID", &self.tid),
+            word => self.names.get(word).cloned().unwrap_or_else(|| word.to_owned()),
         };
-        line.split(' ').map(word).collect::<Vec<_>>().join(" ")
+        line.split(' ').map(expand).collect::<Vec<_>>().join(" ")
     }
 
     /// Runs a command and returns its masked output.
@@ -219,6 +229,7 @@ impl Session {
                 .arg(format!("--database={DB}")),
             _ => command.arg(format!("--endpoint={}", self.tablet)),
         };
+
         let output = command.output()?;
         ensure!(output.status.success(), "{line} exited with {}", output.status);
         let text = String::from_utf8(output.stdout)?;
@@ -230,21 +241,25 @@ impl Session {
         for (name, endpoint) in &self.names {
             text = text.replace(endpoint.as_str(), name);
         }
-        let (mut header, mut previous_line, mut out) = (Vec::new(), String::new(), String::new());
-        for line in text.lines().filter(|l| !l.starts_with("ns leader:")) {
+
+        // The line above a rule of dashes names the columns of the indented rows below it.
+        let mut header = Vec::new();
+        let mut previous_line = String::new();
+        let mut out = String::new();
+        for line in text.lines().filter(|line| !line.starts_with("ns leader:")) {
             let tokens: Vec<&str> = line.split_whitespace().collect();
             if line.starts_with("------") {
                 header = previous_line.split_whitespace().map(str::to_owned).collect();
                 out.push_str("---\n");
             } else if line.starts_with("  ") && !header.is_empty() {
-                let cell = |(at, t): (usize, &&str)| match header.get(at) {
-                    Some(column) if MASKED_COLUMNS.contains(&column.as_str()) && *t != "-" => {
+                let cell = |(index, token): (usize, &&str)| match header.get(index) {
+                    Some(column) if MASKED_COLUMNS.contains(&column.as_str()) && *token != "-" => {
                         "*".into()
                     }
-                    _ => (*t).to_owned(),
+                    _ => (*token).to_owned(),
                 };
                 // Drop size units that are printed as a separate word. They occur only in masked columns.
-                let values = tokens.iter().filter(|t| !["K", "M"].contains(t));
+                let values = tokens.iter().filter(|token| !["K", "M"].contains(token));
                 let cells = values.enumerate().map(cell);
                 out.push_str(&cells.collect::<Vec<_>>().join(" "));
                 out.push('\n');
@@ -277,10 +292,11 @@ async fn apply_event(
         ["kill", name] => {
             let endpoint = &session.names[name];
             cluster.kill(cluster.find(endpoint).context("no such server")?)?;
+
             let deadline = Instant::now() + WAIT_TIMEOUT;
             loop {
                 let tablets = client.admin().show_tablet().await?.tablets;
-                if tablets.iter().any(|t| t.endpoint == *endpoint && !t.healthy) {
+                if tablets.iter().any(|tablet| tablet.endpoint == *endpoint && !tablet.healthy) {
                     return Ok(());
                 }
                 ensure!(Instant::now() < deadline, "{name} is not reported as offline");
@@ -288,9 +304,9 @@ async fn apply_event(
             }
         }
         ["start", name] => {
-            let at = cluster.find(&session.names[name]).context("no such server")?;
-            cluster.launch(at)?;
-            cluster.await_ready(at).await
+            let server = cluster.find(&session.names[name]).context("no such server")?;
+            cluster.launch(server)?;
+            cluster.await_ready(server).await
         }
         ["at", name] => {
             session.tablet = session.names[name].clone();
@@ -316,14 +332,18 @@ async fn await_serving(client: &Client, description: &str, require_caught_up: bo
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let tables = client.admin().show_table("", "", true).await?.tables;
-        let is_ready = tables.iter().flat_map(|t| &t.partitions).all(|p| {
-            let offset = p.replicas.first().map(|r| r.offset);
-            let equal = p.replicas.iter().all(|r| r.alive && r.known && Some(r.offset) == offset);
-            p.serving && (equal || !require_caught_up)
+        let is_ready = tables.iter().flat_map(|table| &table.partitions).all(|partition| {
+            let offset = partition.replicas.first().map(|replica| replica.offset);
+            let equal = partition
+                .replicas
+                .iter()
+                .all(|replica| replica.alive && replica.known && Some(replica.offset) == offset);
+            partition.serving && (equal || !require_caught_up)
         });
         if is_ready {
             return Ok(());
         }
+
         ensure!(Instant::now() < deadline, "timed out waiting until {description}: {tables:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -335,18 +355,16 @@ fn matches_golden(role: &str, actual: &str, expected: &str) -> Result<bool> {
     if actual == expected {
         return Ok(true);
     }
+
     let saved_path = std::env::current_exe()?.with_file_name(format!("golden-{role}.txt"));
     fs::write(&saved_path, actual)?;
     println!("{role}: DIFFERS; the actual output is in {}", saved_path.display());
-    let (actual, expected): (Vec<_>, Vec<_>) =
-        (actual.lines().collect(), expected.lines().collect());
-    let at = actual
-        .iter()
-        .zip(&expected)
-        .position(|(g, w)| g != w)
-        .unwrap_or(actual.len().min(expected.len()));
-    for n in at.saturating_sub(3)..(at + 6) {
-        println!("  - {}\n  + {}", expected.get(n).unwrap_or(&""), actual.get(n).unwrap_or(&""));
+
+    let actual: Vec<_> = actual.lines().collect();
+    let expected: Vec<_> = expected.lines().collect();
+    let first_difference = actual.iter().zip(&expected).take_while(|(a, b)| a == b).count();
+    for i in first_difference.saturating_sub(3)..(first_difference + 6) {
+        println!("  - {}\n  + {}", expected.get(i).unwrap_or(&""), actual.get(i).unwrap_or(&""));
     }
     Ok(false)
 }

@@ -44,19 +44,23 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     fs::write(secret.path(), "a secret of the servers")?;
     let flags = vec![format!("--peer_secrets={}", secret.path().display())];
     let extra = ExtraSettings { flags, ..ExtraSettings::default() };
-    let (nameserver, tablet) = (extra.clone(), extra);
+    let nameserver = extra.clone();
+    let tablet = extra;
     let setup = Setup { faults: true, nameserver, tablet, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
+
     let dir = cluster.root().join("openmldb");
     write_source_files(&dir)?;
     let client = cluster.client().await?;
     let mut drill = Drill { cluster, client, dir };
+
     drill.check_non_utf8_strings().await?;
     drill.check_concurrent_restore().await?;
     drill.check_dropped_table().await?;
     drill.check_full_disk().await?;
     drill.check_permissions().await?;
     check_old_servers(&drill.dir).await?;
+
     ensure!(drill.cluster.panics().is_empty(), "panics: {:?}", drill.cluster.panics());
     Ok(Outcome::Pass)
 }
@@ -72,6 +76,7 @@ fn write_source_files(dir: &std::path::Path) -> Result<()> {
         ttl: Ttl::default(),
         dropped: false,
     };
+
     let mut writer = Writer::new(dir, &table(7, "moved", columns, vec![index], 1), 0)?;
     for number in 0..ROWS {
         let city = if number == 0 { GBK_CITY } else { b"Oslo" };
@@ -141,7 +146,9 @@ impl Drill {
     /// Returns the sorted row numbers, and the city of row 0.
     async fn rows(&self, name: &str) -> Result<(Vec<i64>, Option<String>)> {
         let table = self.client.table(DB, name).await?;
-        let (mut rows, mut city, mut cursor) = (Vec::new(), None, Bytes::new());
+        let mut rows = Vec::new();
+        let mut city = None;
+        let mut cursor = Bytes::new();
         loop {
             let page = self.client.traverse(&table, 0, table.first_index(), 0, cursor).await?;
             for (.., value) in page.rows {
@@ -155,6 +162,7 @@ impl Drill {
                 None => break,
             }
         }
+
         rows.sort_unstable();
         Ok((rows, city))
     }
@@ -176,7 +184,8 @@ impl Drill {
     /// Starts an import and suspends it once it has stored its first rows, so that it cannot finish before the fault is
     /// injected.
     async fn start_and_suspend(&self, name: &str, extra_args: &[&str]) -> Result<Child> {
-        let (import, started) = (self.import(name, extra_args)?, Instant::now());
+        let import = self.import(name, extra_args)?;
+        let started = Instant::now();
         loop {
             signal(&import, Signal::STOP)?;
             if self.rows(name).await.is_ok_and(|(rows, _)| !rows.is_empty()) {
@@ -190,7 +199,8 @@ impl Drill {
 
     /// Waits until every server accepts the token or, if `is_valid` is false, rejects it.
     async fn await_token(&self, token: &str, is_valid: bool) -> Result<()> {
-        let (security, started) = (with_token(token)?, Instant::now());
+        let security = with_token(token)?;
+        let started = Instant::now();
         for server in &self.cluster.servers {
             while security.get(&server.endpoint, "/dbs").await.is_ok() != is_valid {
                 ensure!(
@@ -217,8 +227,10 @@ impl Drill {
             let inspect = inspect.stdout(std::process::Stdio::piped());
             anyhow::Ok(inspect.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
         };
+
         CommandOutput::wait_for(inspect(&[])?).await?.expect(3, "--encoding")?;
         CommandOutput::wait_for(inspect(&["--encoding", "gbk"])?).await?.expect(0, "complete")?;
+
         let without = import(self.cluster.nameservers(), &self.dir, "texts", &[])?;
         CommandOutput::wait_for(without).await?.expect(3, "--encoding")?;
         self.client.drop_table(DB, "texts").await?;
@@ -235,13 +247,16 @@ impl Drill {
             command.args(args).args(["--nameservers", self.cluster.nameservers()]);
             anyhow::Ok(command.kill_on_drop(true).output())
         };
+
         let saved = command(&["backup", "create", "--to", &backup_dir])?.await?;
         ensure!(saved.status.success(), "{saved:?}");
+
         let import = self.start_and_suspend("beside", &[]).await?;
         let args = ["restore", "--from", &backup_dir, "--table", "db/texts", "--as", "db/restored"];
         signal(&import, Signal::CONT)?;
         let restored = command(&args)?.await?;
         ensure!(restored.status.success(), "{restored:?}");
+
         CommandOutput::wait_for(import).await?.expect(0, "complete")?;
         self.verify_table("beside").await?;
         self.verify_table("restored").await
@@ -259,14 +274,16 @@ impl Drill {
         println!("\nthe disks are full");
         let import = self.start_and_suspend("full", &[]).await?;
         let full = Faults { disk: Disk { full: true, ..Disk::default() }, ..Faults::default() };
-        for at in self.cluster.servers_with_role(Role::Tablet) {
-            self.cluster.inject_faults(at, full).await?;
+        for tablet in self.cluster.servers_with_role(Role::Tablet) {
+            self.cluster.inject_faults(tablet, full).await?;
         }
+
         let output = CommandOutput::wait_for(import).await?;
-        for at in self.cluster.servers_with_role(Role::Tablet) {
-            self.cluster.inject_faults(at, Faults::default()).await?;
+        for tablet in self.cluster.servers_with_role(Role::Tablet) {
+            self.cluster.inject_faults(tablet, Faults::default()).await?;
         }
         output.expect(1, "disk is full")?;
+
         // Tablets notice the free space only at their next disk check.
         let started = Instant::now();
         loop {
@@ -290,6 +307,7 @@ impl Drill {
             };
             anyhow::Ok(client.admin().change_user(request).await?.token)
         };
+
         let token = user(&self.client, "root", "admin").await?;
         self.client.admin().set_access(Some(true), None).await?;
         let options = Options::from(self.cluster.nameservers());
@@ -300,10 +318,13 @@ impl Drill {
         CommandOutput::wait_for(self.import("users", &["--token", &reader])?)
             .await?
             .expect(1, "needs the role operator")?;
+
+        // A user who is removed during the import stops it, and a new token resumes it.
         let mover = user(&root, "mover", "operator").await?;
         self.await_token(&mover, true).await?;
         self.client = root.clone();
         let import = self.start_and_suspend("users", &["--token", &mover]).await?;
+
         let removal =
             ChangeUserRequest { name: "mover".into(), remove: true, ..Default::default() };
         root.admin().change_user(removal).await?;
@@ -312,6 +333,7 @@ impl Drill {
             1,
             "the token is invalid or has expired; fix this, and run the same command to resume",
         )?;
+
         let mover = user(&root, "mover", "operator").await?;
         CommandOutput::wait_for(self.import("users", &["--token", &mover])?)
             .await?

@@ -31,6 +31,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let setup = Setup { tablets: 4, ..Setup::default() }.tolerating_stragglers();
     let mut cluster = Cluster::start(&setup).await?;
     let client = cluster.client().await?;
+
     // Keep the last tablet down while the tables are created, so that it starts out empty.
     let last = *cluster.servers_with_role(Role::Tablet).last().context("no tablet")?;
     cluster.kill(last)?;
@@ -44,8 +45,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     // With `auto_failover` off, restarted replicas are not recovered automatically, so `recoverdata` has to repair
     // them.
     client.admin().conf_set("auto_failover", "false").await?;
-    for at in cluster.servers_with_role(Role::Tablet) {
-        cluster.kill(at)?;
+    for server in cluster.servers_with_role(Role::Tablet) {
+        cluster.kill(server)?;
     }
     cluster.launch_all().await?;
     let tool = Tool::connect(&cluster)?;
@@ -64,38 +65,45 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let counts = replica_counts(&client).await?;
     ensure!(!counts.contains_key(&leaving), "after scalein the replicas are {counts:?}");
 
-    let first = *cluster.servers_with_role(Role::Tablet).first().context("no tablet")?;
-    let endpoint = cluster.servers[first].endpoint.clone();
-    let mut moved = Vec::new();
-    run_operation(&tool, "pre-upgrade", async |tool| {
-        moved = tool.pre_upgrade(&endpoint).await?;
-        Ok(())
-    })
-    .await?;
-    ensure!(!moved.is_empty(), "there was nothing to move");
-    cluster.stop(first)?;
-    cluster.launch(first)?;
-    cluster.await_ready(first).await?;
-    await_replicas_alive(&client).await?;
-    run_operation(&tool, "post-upgrade", async |tool| tool.post_upgrade(&endpoint, &moved).await)
-        .await?;
+    upgrade_first_tablet(&mut cluster, &client, &tool).await?;
 
-    for at in cluster.servers_with_role(Role::Nameserver) {
-        tool.await_same_reply_as_leader(&cluster.servers[at].endpoint).await?;
+    for server in cluster.servers_with_role(Role::Nameserver) {
+        tool.await_same_reply_as_leader(&cluster.servers[server].endpoint).await?;
     }
     println!("showopstatus: {} rows", tool.show_op_status()?);
     println!("showtablestatus: {} tables", tool.show_table_status()?);
+
     await_replicas_alive(&client).await?;
     verify_rows(&client, &rows).await?;
     let auto_failover = client.admin().conf_get("auto_failover").await?.rows;
     ensure!(
-        auto_failover.iter().all(|r| r.value == "true"),
+        auto_failover.iter().all(|row| row.value == "true"),
         "auto_failover is left as {auto_failover:?}"
     );
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     println!("{} rows acknowledged and read back", rows.len());
     println!("{} commands and {} posts", tool.commands.get(), tool.posts.get());
     Ok(if repaired { Outcome::Pass } else { Outcome::Unknown })
+}
+
+/// Restarts the first tablet between `pre-upgrade` and `post-upgrade`.
+async fn upgrade_first_tablet(cluster: &mut Cluster, client: &Client, tool: &Tool) -> Result<()> {
+    let first = *cluster.servers_with_role(Role::Tablet).first().context("no tablet")?;
+    let endpoint = cluster.servers[first].endpoint.clone();
+    let mut moved = Vec::new();
+    run_operation(tool, "pre-upgrade", async |tool| {
+        moved = tool.pre_upgrade(&endpoint).await?;
+        Ok(())
+    })
+    .await?;
+    ensure!(!moved.is_empty(), "there was nothing to move");
+
+    cluster.stop(first)?;
+    cluster.launch(first)?;
+    cluster.await_ready(first).await?;
+    await_replicas_alive(client).await?;
+    run_operation(tool, "post-upgrade", async |tool| tool.post_upgrade(&endpoint, &moved).await)
+        .await
 }
 
 /// Runs an operation as the tool does: disables `auto_failover`, and enables it again afterwards if it was on.
@@ -128,9 +136,14 @@ struct Row {
     offset: u64,
 }
 
-/// A leadership that `pre-upgrade` moved: the database, table and partition, and the endpoint of the temporary replica
-/// if one was added.
-type MovedLeader = (String, String, String, Option<String>);
+/// A leadership that `pre-upgrade` moved.
+struct MovedLeader {
+    db: String,
+    name: String,
+    pid: String,
+    /// The endpoint of the temporary replica, if one was added.
+    extra: Option<String>,
+}
 
 struct Tool {
     zk: String,
@@ -147,12 +160,13 @@ impl Tool {
             commands: Default::default(),
             posts: Default::default(),
         };
+
         let nameservers = parse_table(&this.ns_via_zk("--cmd=showns")?);
-        let leader = nameservers.iter().find(|r| r.get(2).is_some_and(|role| role == "leader"));
+        let leader = nameservers.iter().find(|row| row.get(2).is_some_and(|role| role == "leader"));
         let leader = leader.context("connect OpenMLDB failed, get ns failed")?;
         ensure!(leader[1] == "-", "a real endpoint that was never set: {leader:?}");
         this.leader = leader[0].clone();
-        ensure!(parse_table(&this.ns_via_zk("--cmd=showtablet")?).iter().all(|r| r[1] == "-"));
+        ensure!(parse_table(&this.ns_via_zk("--cmd=showtablet")?).iter().all(|row| row[1] == "-"));
         Ok(this)
     }
 
@@ -193,7 +207,7 @@ impl Tool {
 
     fn databases(&self) -> Result<Vec<String>> {
         let rows = parse_table(&self.ns("showdb", None)?);
-        Ok(rows.into_iter().filter(|r| r.len() >= 2).map(|r| r[1].clone()).collect())
+        Ok(rows.into_iter().filter(|row| row.len() >= 2).map(|row| row[1].clone()).collect())
     }
 
     /// Returns all databases, starting with the internal ones, which `showdb` never lists.
@@ -205,17 +219,17 @@ impl Tool {
     /// Returns the rows of `showtable`, grouped by table name.
     fn tables(&self, db: &str, name: &str) -> Result<BTreeMap<String, Vec<Row>>> {
         let mut tables: BTreeMap<String, Vec<Row>> = BTreeMap::new();
-        for r in parse_table(&self.ns(&format!("showtable {name}"), Some(db))?) {
-            if r.len() < 4 {
+        for row in parse_table(&self.ns(&format!("showtable {name}"), Some(db))?) {
+            if row.len() < 4 {
                 continue;
             }
-            let offset = if r[6] == "-" { 0 } else { r[6].parse().context("an offset")? };
-            tables.entry(r[0].clone()).or_default().push(Row {
-                tid: r[1].clone(),
-                pid: r[2].clone(),
-                endpoint: r[3].clone(),
-                leader: r[4] == "leader",
-                alive: r[5] == "yes",
+            let offset = if row[6] == "-" { 0 } else { row[6].parse().context("an offset")? };
+            tables.entry(row[0].clone()).or_default().push(Row {
+                tid: row[1].clone(),
+                pid: row[2].clone(),
+                endpoint: row[3].clone(),
+                leader: row[4] == "leader",
+                alive: row[5] == "yes",
                 offset,
             });
         }
@@ -224,7 +238,7 @@ impl Tool {
 
     fn healthy_tablets(&self) -> Result<Vec<String>> {
         let rows = parse_table(&self.ns("showtablet", None)?);
-        Ok(rows.into_iter().filter(|r| r[2] == "kHealthy").map(|r| r[0].clone()).collect())
+        Ok(rows.into_iter().filter(|row| row[2] == "kHealthy").map(|row| row[0].clone()).collect())
     }
 
     /// Returns the mode and state of each partition on a tablet, keyed by `<tid>_<pid>`.
@@ -241,8 +255,10 @@ impl Tool {
             format!("--cmd=gettablestatus {tid} {pid}"),
         ])?;
         ensure!(!text.contains("failed"), "{text}");
-        let rows = parse_table(&text).into_iter().filter(|r| r.len() >= 4);
-        Ok(rows.map(|r| (format!("{}_{}", r[0], r[1]), (r[3].clone(), r[4].clone()))).collect())
+        let rows = parse_table(&text).into_iter().filter(|row| row.len() >= 4);
+        Ok(rows
+            .map(|row| (format!("{}_{}", row[0], row[1]), (row[3].clone(), row[4].clone())))
+            .collect())
     }
 
     /// Waits until the latest operation on a partition has finished.
@@ -295,9 +311,11 @@ impl Tool {
         dst: &str,
     ) -> Result<()> {
         let rows: Vec<Row> = self.tables(db, name)?.remove(name).context("the table is missing")?;
-        let rows: Vec<Row> = rows.into_iter().filter(|r| r.pid == pid).collect();
+        let rows: Vec<Row> = rows.into_iter().filter(|row| row.pid == pid).collect();
         let is_sole_replica = rows.len() == 1;
-        if rows.iter().any(|r| r.endpoint == src && r.leader) {
+
+        // A leader cannot be migrated, so its leadership is moved first.
+        if rows.iter().any(|row| row.endpoint == src && row.leader) {
             if is_sole_replica {
                 let cmd = format!("addreplica {name} {pid} {dst}");
                 self.run_and_wait(&cmd, "ok", db, name, pid).await?;
@@ -309,6 +327,7 @@ impl Tool {
                 return self.run_and_wait(&cmd, "ok", db, name, pid).await;
             }
         }
+
         let cmd = format!("migrate {src} {name} {pid} {dst}");
         self.run_and_wait(&cmd, "migrate ok", db, name, pid).await
     }
@@ -341,44 +360,20 @@ impl Tool {
         if self.is_healthy(&rows)? {
             return Ok(());
         }
+
         let body = serde_json::json!({"db": db, "name": name}).to_string();
         let reply = self.post(&self.leader, "/NameServer/ShowTable", &body)?;
         let tables = reply["table_info"].as_array().context("no table_info")?;
         ensure!(reply["code"] == 0 && tables.len() == 1, "{reply}");
         for partition in tables[0]["table_partition"].as_array().context("no partitions")? {
-            let pid = partition["pid"].as_u64().context("no pid")?.to_string();
-            let metas = partition["partition_meta"].as_array().context("no replicas")?;
-            ensure!(metas.iter().all(|m| m["offset"].is_u64()), "KeyError: offset in {partition}");
-            let endpoint_of =
-                |m: &serde_json::Value| m["endpoint"].as_str().unwrap_or_default().to_owned();
-            let Some(leader) = metas.iter().rfind(|m| m["is_leader"] == true) else { continue };
-            let (endpoint, tid) = (endpoint_of(leader), rows[0].tid.clone());
-            if !self.partition_status(&endpoint, &tid, &pid)?.contains_key(&format!("{tid}_{pid}"))
-            {
-                let body = format!(
-                    r#"{{"table_meta": {{"name": "{name}", "tid": {tid}, "pid": {pid}, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}}}"#
-                );
-                self.post(&endpoint, "/TabletServer/LoadTable", &body)?;
-            }
-            if leader["is_alive"] == false {
-                let cmd = format!("updatetablealive {name} {pid} {endpoint} yes");
-                ensure!(self.ns(&cmd, Some(db))?.contains("update ok"), "{cmd}");
-            }
-            for other in metas.iter().map(endpoint_of).filter(|e| *e != endpoint) {
-                let alive = metas.iter().any(|m| endpoint_of(m) == other && m["is_alive"] != false);
-                if alive {
-                    let cmd = format!("updatetablealive {name} {pid} {other} no");
-                    ensure!(self.ns(&cmd, Some(db))?.contains("update ok"), "{cmd}");
-                }
-                let cmd = format!("recovertable {name} {pid} {other}");
-                ensure!(self.ns(&cmd, Some(db))?.contains("recover table ok"), "{cmd}");
-            }
+            self.recover_partition(db, name, &rows[0].tid, partition)?;
         }
+
         let started = Instant::now();
         loop {
             let ops = parse_table(&self.ns(&format!("showopstatus {name}  "), Some(db))?);
             let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
-            if ops.iter().all(|r| r[4] != "kDoing") && self.is_healthy(&rows)? {
+            if ops.iter().all(|row| row[4] != "kDoing") && self.is_healthy(&rows)? {
                 return Ok(());
             }
             ensure!(started.elapsed() < WAIT_TIMEOUT, "the table is not healthy: {rows:?}");
@@ -386,26 +381,83 @@ impl Tool {
         }
     }
 
+    /// Loads and revives the leader of a partition if necessary, and starts the recovery of the other replicas.
+    fn recover_partition(
+        &self,
+        db: &str,
+        name: &str,
+        tid: &str,
+        partition: &serde_json::Value,
+    ) -> Result<()> {
+        let pid = partition["pid"].as_u64().context("no pid")?.to_string();
+        let metas = partition["partition_meta"].as_array().context("no replicas")?;
+        ensure!(
+            metas.iter().all(|meta| meta["offset"].is_u64()),
+            "KeyError: offset in {partition}"
+        );
+        let endpoint_of =
+            |meta: &serde_json::Value| meta["endpoint"].as_str().unwrap_or_default().to_owned();
+
+        let Some(leader) = metas.iter().rfind(|meta| meta["is_leader"] == true) else {
+            return Ok(());
+        };
+        let endpoint = endpoint_of(leader);
+        if !self.partition_status(&endpoint, tid, &pid)?.contains_key(&format!("{tid}_{pid}")) {
+            let body = format!(
+                r#"{{"table_meta": {{"name": "{name}", "tid": {tid}, "pid": {pid}, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}}}"#
+            );
+            self.post(&endpoint, "/TabletServer/LoadTable", &body)?;
+        }
+        if leader["is_alive"] == false {
+            let cmd = format!("updatetablealive {name} {pid} {endpoint} yes");
+            ensure!(self.ns(&cmd, Some(db))?.contains("update ok"), "{cmd}");
+        }
+
+        for other in metas.iter().map(endpoint_of).filter(|other| *other != endpoint) {
+            let alive =
+                metas.iter().any(|meta| endpoint_of(meta) == other && meta["is_alive"] != false);
+            if alive {
+                let cmd = format!("updatetablealive {name} {pid} {other} no");
+                ensure!(self.ns(&cmd, Some(db))?.contains("update ok"), "{cmd}");
+            }
+            let cmd = format!("recovertable {name} {pid} {other}");
+            ensure!(self.ns(&cmd, Some(db))?.contains("recover table ok"), "{cmd}");
+        }
+        Ok(())
+    }
+
     async fn scale_out(&self) -> Result<()> {
         for db in self.databases()? {
             loop {
                 let endpoints = self.healthy_tablets()?;
                 let tables = self.tables(&db, "")?;
-                let partitions_on = |e: &String| -> Vec<(&String, &String)> {
-                    let all =
-                        tables.iter().flat_map(|(name, rows)| rows.iter().map(move |r| (name, r)));
-                    all.filter(|(_, r)| r.endpoint == *e).map(|(name, r)| (name, &r.pid)).collect()
+                let partitions_on = |endpoint: &String| -> Vec<(&String, &String)> {
+                    let replicas = tables
+                        .iter()
+                        .flat_map(|(name, rows)| rows.iter().map(move |row| (name, row)));
+                    replicas
+                        .filter(|(_, row)| row.endpoint == *endpoint)
+                        .map(|(name, row)| (name, &row.pid))
+                        .collect()
                 };
-                let fullest =
-                    endpoints.iter().max_by_key(|e| partitions_on(e).len()).context("no tablet")?;
-                let emptiest =
-                    endpoints.iter().min_by_key(|e| partitions_on(e).len()).context("no tablet")?;
+
+                // Replicas move one at a time, until the tablets' counts differ by at most one.
+                let fullest = endpoints
+                    .iter()
+                    .max_by_key(|endpoint| partitions_on(endpoint).len())
+                    .context("no tablet")?;
+                let emptiest = endpoints
+                    .iter()
+                    .min_by_key(|endpoint| partitions_on(endpoint).len())
+                    .context("no tablet")?;
                 if partitions_on(fullest).len() <= partitions_on(emptiest).len() + 1 {
                     break;
                 }
+
                 let on_target: BTreeSet<_> = partitions_on(emptiest).into_iter().collect();
-                let mut movable =
-                    partitions_on(fullest).into_iter().filter(|p| !on_target.contains(p));
+                let mut movable = partitions_on(fullest)
+                    .into_iter()
+                    .filter(|partition| !on_target.contains(partition));
                 let (name, pid) = movable.next().context("IndexError: nothing can be moved")?;
                 self.migrate_partition(&db, name, pid, fullest, emptiest).await?;
             }
@@ -415,17 +467,28 @@ impl Tool {
 
     async fn scale_in(&self, leaving: &str) -> Result<()> {
         let remaining: Vec<String> =
-            self.healthy_tablets()?.into_iter().filter(|e| e != leaving).collect();
+            self.healthy_tablets()?.into_iter().filter(|endpoint| endpoint != leaving).collect();
         for db in self.databases()? {
             for (name, rows) in self.tables(&db, "")? {
-                for row in rows.iter().filter(|r| r.endpoint == leaving) {
+                for row in rows.iter().filter(|replica| replica.endpoint == leaving) {
                     let tables = self.tables(&db, "")?;
-                    let count =
-                        |e: &String| tables.values().flatten().filter(|r| r.endpoint == *e).count();
-                    let has_replica = |e: &String| {
-                        tables[&name].iter().any(|r| r.pid == row.pid && r.endpoint == *e)
+                    let count = |endpoint: &String| {
+                        tables
+                            .values()
+                            .flatten()
+                            .filter(|replica| replica.endpoint == *endpoint)
+                            .count()
                     };
-                    let to = remaining.iter().filter(|e| !has_replica(e)).min_by_key(|e| count(e));
+                    let has_replica = |endpoint: &String| {
+                        tables[&name]
+                            .iter()
+                            .any(|replica| replica.pid == row.pid && replica.endpoint == *endpoint)
+                    };
+
+                    let to = remaining
+                        .iter()
+                        .filter(|endpoint| !has_replica(endpoint))
+                        .min_by_key(|endpoint| count(endpoint));
                     let to = to.context("can not find endpoint to migrate")?;
                     self.migrate_partition(&db, &name, &row.pid, leaving, to).await?;
                 }
@@ -438,26 +501,36 @@ impl Tool {
         let mut moved = Vec::new();
         for db in self.databases()? {
             for (name, rows) in self.tables(&db, "")? {
-                for row in rows.iter().filter(|r| r.endpoint == endpoint) {
+                for row in rows.iter().filter(|replica| replica.endpoint == endpoint) {
                     let status = self.partition_status(endpoint, &row.tid, &row.pid)?;
                     let mode = status.get(&format!("{}_{}", row.tid, row.pid));
                     if mode.is_none_or(|(mode, _)| mode != "kTableLeader") {
                         continue;
                     }
                     let _ = row.offset;
-                    let is_sole_replica = rows.iter().filter(|r| r.pid == row.pid).count() == 1;
+
+                    // A sole replica needs a temporary second one that can take over.
+                    let is_sole_replica =
+                        rows.iter().filter(|replica| replica.pid == row.pid).count() == 1;
                     let mut extra = None;
                     if is_sole_replica {
-                        let others = self.healthy_tablets()?.into_iter().filter(|e| e != endpoint);
+                        let others =
+                            self.healthy_tablets()?.into_iter().filter(|other| other != endpoint);
                         let to = others.min().context("no other tablet")?;
                         let cmd = format!("addreplica {name} {} {to}", row.pid);
                         self.run_and_wait(&cmd, "ok", &db, &name, &row.pid).await?;
                         extra = Some(to);
                     }
+
                     let to = extra.as_deref().unwrap_or("auto");
                     self.change_leader(&db, &name, &row.pid, to).await?;
                     self.recover(&db, &name, &row.pid, endpoint).await?;
-                    moved.push((db.clone(), name.clone(), row.pid.clone(), extra));
+                    moved.push(MovedLeader {
+                        db: db.clone(),
+                        name: name.clone(),
+                        pid: row.pid.clone(),
+                        extra,
+                    });
                 }
             }
         }
@@ -467,13 +540,14 @@ impl Tool {
     async fn post_upgrade(&self, endpoint: &str, moved: &[MovedLeader]) -> Result<()> {
         let started = Instant::now();
         for db in self.all_databases()? {
-            let is_pending = |r: &Vec<String>| ["kInited", "kDoing"].contains(&r[4].as_str());
+            let is_pending = |row: &Vec<String>| ["kInited", "kDoing"].contains(&row[4].as_str());
             while parse_table(&self.ns("showopstatus   ", Some(&db))?).iter().any(is_pending) {
                 ensure!(started.elapsed() < WAIT_TIMEOUT, "the operations did not finish");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
-        for (db, name, pid, extra) in moved {
+
+        for MovedLeader { db, name, pid, extra } in moved {
             let rows = self.tables(db, name)?.remove(name).context("the table is missing")?;
             let key = format!("{}_{pid}", rows[0].tid);
             let status = self.partition_status(endpoint, &rows[0].tid, pid)?;
@@ -481,7 +555,9 @@ impl Tool {
             if mode == "kTableLeader" {
                 continue;
             }
-            let leader = rows.iter().find(|r| r.pid == *pid && r.leader).context("no leader")?;
+
+            let leader =
+                rows.iter().find(|row| row.pid == *pid && row.leader).context("no leader")?;
             let leader = extra.clone().unwrap_or_else(|| leader.endpoint.clone());
             self.change_leader(db, name, pid, endpoint).await?;
             self.recover(db, name, pid, &leader).await?;
@@ -513,10 +589,14 @@ impl Tool {
         let text = self.run_via_zk("sql_client", "--cmd=show table status like '%';")?;
         ensure!(!text.contains("failed"), "{text}");
         let rows = parse_table(&text);
-        ensure!(rows.first().is_some_and(|r| r.len() == 14), "the header is {:?}", rows.first());
-        let tables = rows.iter().skip(1).filter(|r| [13, 14].contains(&r.len()));
+        ensure!(
+            rows.first().is_some_and(|row| row.len() == 14),
+            "the header is {:?}",
+            rows.first()
+        );
+        let tables = rows.iter().skip(1).filter(|row| [13, 14].contains(&row.len()));
         let tables: Vec<_> = tables.collect();
-        ensure!(tables.len() == 2 && tables.iter().all(|r| r[8] == "0"), "{text}");
+        ensure!(tables.len() == 2 && tables.iter().all(|row| row[8] == "0"), "{text}");
         Ok(tables.len())
     }
 
@@ -531,6 +611,7 @@ impl Tool {
             if reply == expected && reply["code"] == 0 {
                 return Ok(());
             }
+
             // Tablet reports may arrive between the two requests, so a mismatch is retried.
             ensure!(
                 started.elapsed() < WAIT_TIMEOUT,
@@ -549,6 +630,7 @@ impl Tool {
             "POST {path} HTTP/1.1\r\nHost: {endpoint}\r\nUser-Agent: python-requests/2.31.0\r\nAccept-Encoding: gzip, deflate\r\nAccept: */*\r\nConnection: close\r\nContent-type: application/json\r\nAuthorization: foo\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         )?;
+
         let mut response = String::new();
         stream.read_to_string(&mut response)?;
         let (head, body) = response.split_once("\r\n\r\n").context("no HTTP response")?;
@@ -559,7 +641,8 @@ impl Tool {
 
 /// Returns the rows after the first line of six or more dashes, split at whitespace.
 fn parse_table(text: &str) -> Vec<Vec<String>> {
-    let (mut rows, mut in_body) = (Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut in_body = false;
     for line in text.lines().map(str::trim_start) {
         if line.starts_with("------") {
             in_body = true;
@@ -588,8 +671,8 @@ async fn verify_rows(client: &Client, rows: &[(&str, String)]) -> Result<()> {
     for (name, key) in rows {
         let handle = client.table(DB, name).await?;
         let index = handle.first_index();
-        let got = client.get(&handle, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
-        ensure!(got.is_some_and(|(_, value)| value == *key), "row {key} is lost");
+        let stored = client.get(&handle, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
+        ensure!(stored.is_some_and(|(_, value)| value == *key), "row {key} is lost");
     }
     Ok(())
 }
@@ -598,7 +681,9 @@ async fn verify_rows(client: &Client, rows: &[(&str, String)]) -> Result<()> {
 async fn replica_counts(client: &Client) -> Result<BTreeMap<String, usize>> {
     let mut counts = BTreeMap::new();
     let tables = client.admin().show_table(DB, "", false).await?.tables;
-    for replica in tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas) {
+    for replica in
+        tables.iter().flat_map(|table| &table.partitions).flat_map(|partition| &partition.replicas)
+    {
         *counts.entry(replica.endpoint.clone()).or_default() += 1;
     }
     Ok(counts)
@@ -608,10 +693,10 @@ async fn await_replicas_alive(client: &Client) -> Result<()> {
     let started = Instant::now();
     loop {
         let tables = client.admin().show_table(DB, "", false).await?.tables;
-        let is_healthy = |p: &stela_proto::nameserver::PartitionRow| {
-            p.serving && p.replicas.iter().all(|r| r.alive)
+        let is_healthy = |partition: &stela_proto::nameserver::PartitionRow| {
+            partition.serving && partition.replicas.iter().all(|replica| replica.alive)
         };
-        if tables.iter().flat_map(|t| &t.partitions).all(is_healthy) {
+        if tables.iter().flat_map(|table| &table.partitions).all(is_healthy) {
             return Ok(());
         }
         ensure!(started.elapsed() < WAIT_TIMEOUT, "not fully replicated: {tables:?}");
@@ -623,7 +708,7 @@ async fn await_offline(client: &Client, endpoint: &str) -> Result<()> {
     let started = Instant::now();
     loop {
         let tablets = client.admin().show_tablet().await?.tablets;
-        if tablets.iter().any(|t| t.endpoint == endpoint && !t.healthy) {
+        if tablets.iter().any(|tablet| tablet.endpoint == endpoint && !tablet.healthy) {
             return Ok(());
         }
         ensure!(started.elapsed() < WAIT_TIMEOUT, "{endpoint} is not reported as offline");

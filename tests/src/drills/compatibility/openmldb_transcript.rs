@@ -43,18 +43,25 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, "flow", 2, 3).await?;
     await_fully_replicated(&client, Duration::from_secs(30)).await?;
+
     // A tablet that was slow to create its replicas may have left and rejoined their in-sync sets. Delete those
     // operations, so that they do not appear in the transcript.
     await_ops(&client).await?;
     client.admin().delete_ops("done", "").await?;
-    let shown = client.admin().show_table("drill", "flow", false).await?;
-    let partition = shown
+
+    let reply = client.admin().show_table("drill", "flow", false).await?;
+    let partition = reply
         .tables
         .first()
-        .and_then(|t| t.partitions.first())
+        .and_then(|table| table.partitions.first())
         .context("the table has no partition")?;
-    let victim =
-        partition.replicas.iter().find(|r| r.leader).context("no leader")?.endpoint.clone();
+    let victim = partition
+        .replicas
+        .iter()
+        .find(|replica| replica.leader)
+        .context("no leader")?
+        .endpoint
+        .clone();
 
     let mut command = stela()?;
     command.arg("--role=ns_client").arg(format!("--zk_cluster={}", cluster.nameservers()));
@@ -67,6 +74,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         text.push_str(&output);
         Ok(output)
     };
+
     for line in [
         "use drill",
         "confget",
@@ -79,8 +87,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     enter(&format!("offlineendpoint {victim}"), &mut text)?;
     enter("showtablet", &mut text)?;
     enter("showtable", &mut text)?;
-    let at = cluster.find(&victim).context("unknown tablet")?;
-    cluster.kill(at)?;
+
+    let server = cluster.find(&victim).context("unknown tablet")?;
+    cluster.kill(server)?;
     await_failover(&client, &victim).await?;
     for line in ["showtablet", "showtable", "showopstatus"] {
         enter(line, &mut text)?;
@@ -90,31 +99,39 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let actual = mask(&text, &mut endpoints);
     let mut passed = matches_golden("in a terminal", &actual, AUTOMATIC_MODE_GOLDEN);
 
-    let piped = run_piped(&cluster, "use drill\nshowtable flow\n")?;
-    let actual = mask(&piped, &mut endpoints);
-    let table = command_output(AUTOMATIC_MODE_GOLDEN, "> showtable", 2).unwrap_or_default();
-    let expected = format!("ns leader: A\nUse database: drill\n{table}");
-    let actual = actual
-        .lines()
-        .skip_while(|l| l.starts_with("Welcome"))
-        .map(|l| format!("{l}\n"))
-        .collect::<String>();
-    passed &= matches_golden("through a pipe", &actual, &expected);
-    cluster.launch(at)?;
-    cluster.await_ready(at).await?;
+    passed &= check_piped(&cluster, &mut endpoints)?;
+
+    cluster.launch(server)?;
+    cluster.await_ready(server).await?;
     await_fully_replicated(&client, Duration::from_secs(30)).await?;
     passed &= run_manual_mode(&mut cluster, &client).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })
 }
 
+/// Returns whether `showtable` prints the same table through a pipe as it did in the terminal after the failover.
+fn check_piped(cluster: &Cluster, endpoints: &mut BTreeMap<String, char>) -> Result<bool> {
+    let piped = run_piped(cluster, "use drill\nshowtable flow\n")?;
+    let actual = mask(&piped, endpoints);
+
+    let table = command_output(AUTOMATIC_MODE_GOLDEN, "> showtable", 2).unwrap_or_default();
+    let expected = format!("ns leader: A\nUse database: drill\n{table}");
+    let actual = actual
+        .lines()
+        .skip_while(|line| line.starts_with("Welcome"))
+        .map(|line| format!("{line}\n"))
+        .collect::<String>();
+    Ok(matches_golden("through a pipe", &actual, &expected))
+}
+
 /// Runs the document's commands for manual mode. Returns whether the transcript matches and the one-click recovery
 /// succeeded.
 async fn run_manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     let leader = |partition: &PartitionRow| {
-        let leader = partition.replicas.iter().find(|r| r.leader && r.alive);
-        leader.map(|r| r.endpoint.clone()).unwrap_or_default()
+        let leader = partition.replicas.iter().find(|replica| replica.leader && replica.alive);
+        leader.map(|replica| replica.endpoint.clone()).unwrap_or_default()
     };
+
     let mut command = stela()?;
     command.arg("--role=ns_client");
     command.arg(format!("--zk_cluster={}", cluster.nameservers()));
@@ -126,65 +143,117 @@ async fn run_manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool>
         text.push_str(&terminal.until_prompt()?);
         Ok(())
     };
+
     enter("use drill".into(), &mut text)?;
     // Delete the operations of the previous session.
     client.admin().delete_ops("done", "").await?;
     let before = partitions(client).await?;
-    let (victim, follower) = (leader(&before[0]), leader(&before[1]));
+    let victim = leader(&before[0]);
+    let follower = leader(&before[1]);
     ensure!(victim != follower, "one tablet leads both partitions");
     enter("confset auto_failover false".into(), &mut text)?;
 
-    insert_note(&mut text, "# a node fails");
-    let at = cluster.find(&victim).context("unknown tablet")?;
-    cluster.kill(at)?;
-    await_partitions(client, "the other partition serves without the failed node", |p| {
-        p[1].serving && p[1].replicas.iter().all(|r| r.in_sync != (r.endpoint == victim))
+    replay_tablet_failure(cluster, client, &victim, &mut enter, &mut text).await?;
+    let finished = replay_one_click_recovery(cluster, &mut enter, &mut text).await?;
+    replay_data_recovery(cluster, client, &before, &mut enter, &mut text).await?;
+    enter("confset auto_failover true".into(), &mut text)?;
+
+    let actual = mask(&text, &mut BTreeMap::new());
+    Ok(matches_golden("in manual mode", &actual, MANUAL_MODE_GOLDEN) && finished)
+}
+
+/// Types a line into the terminal, and appends its output to the transcript.
+type EnterLine<'a> = &'a mut dyn FnMut(String, &mut String) -> Result<()>;
+
+/// Kills the tablet `victim`, takes it offline manually, and recovers it after its restart.
+async fn replay_tablet_failure(
+    cluster: &mut Cluster,
+    client: &Client,
+    victim: &str,
+    enter: EnterLine<'_>,
+    text: &mut String,
+) -> Result<()> {
+    insert_note(text, "# a node fails");
+    let server = cluster.find(victim).context("unknown tablet")?;
+    cluster.kill(server)?;
+    await_partitions(client, "the other partition serves without the failed node", |partitions| {
+        partitions[1].serving
+            && partitions[1]
+                .replicas
+                .iter()
+                .all(|replica| replica.in_sync != (replica.endpoint == victim))
     })
     .await?;
-    // The partition leader may detect the failure before the nameservers do.
-    await_offline(client, &victim).await?;
-    enter("showtablet".into(), &mut text)?;
-    enter(format!("offlineendpoint {victim}"), &mut text)?;
-    await_ops(client).await?;
-    await_partitions(client, "both partitions are serving", |p| p.iter().all(|p| p.serving))
-        .await?;
-    enter("showtable".into(), &mut text)?;
-    enter("changeleader flow 0".into(), &mut text)?;
-    enter(format!("recoverendpoint {victim}"), &mut text)?;
 
-    insert_note(&mut text, "# the node has recovered");
-    cluster.launch(at)?;
-    cluster.await_ready(at).await?;
-    enter("showtablet".into(), &mut text)?;
-    enter(format!("recoverendpoint {victim}"), &mut text)?;
+    // The partition leader may detect the failure before the nameservers do.
+    await_offline(client, victim).await?;
+    enter("showtablet".into(), text)?;
+    enter(format!("offlineendpoint {victim}"), text)?;
+    await_ops(client).await?;
+    await_partitions(client, "both partitions are serving", |partitions| {
+        partitions.iter().all(|partition| partition.serving)
+    })
+    .await?;
+    enter("showtable".into(), text)?;
+    enter("changeleader flow 0".into(), text)?;
+    enter(format!("recoverendpoint {victim}"), text)?;
+
+    insert_note(text, "# the node has recovered");
+    cluster.launch(server)?;
+    cluster.await_ready(server).await?;
+    enter("showtablet".into(), text)?;
+    enter(format!("recoverendpoint {victim}"), text)?;
     await_ops(client).await?;
     await_fully_replicated(client, Duration::from_secs(30)).await?;
-    enter("showopstatus".into(), &mut text)?;
-    enter("showtable".into(), &mut text)?;
-    enter(format!("recovertable flow 0 {victim}"), &mut text)?;
+    enter("showopstatus".into(), text)?;
+    enter("showtable".into(), text)?;
+    enter(format!("recovertable flow 0 {victim}"), text)?;
+    Ok(())
+}
 
-    insert_note(&mut text, "# one-click recovery");
+/// Restarts all tablets, and returns whether `ops recoverdata` succeeded.
+async fn replay_one_click_recovery(
+    cluster: &mut Cluster,
+    enter: EnterLine<'_>,
+    text: &mut String,
+) -> Result<bool> {
+    insert_note(text, "# one-click recovery");
     restart_tablets(cluster).await?;
-    enter("showtable".into(), &mut text)?;
+    enter("showtable".into(), text)?;
+
     let output = stela()?
         .args(["ops", "recoverdata", "--wait", "--nameservers", cluster.nameservers()])
         .stderr(Stdio::null())
         .output()?;
     let finished = output.status.success();
     insert_note(
-        &mut text,
+        text,
         &format!("$ ops recoverdata --wait\nstatus {}", output.status.code().unwrap_or(-1)),
     );
-    enter("showtable".into(), &mut text)?;
-    enter("confget auto_failover".into(), &mut text)?;
 
-    insert_note(&mut text, "# manual data recovery");
+    enter("showtable".into(), text)?;
+    enter("confget auto_failover".into(), text)?;
+    Ok(finished)
+}
+
+/// Restarts all tablets, and recovers each partition manually. `before` lists the partitions before any failure.
+async fn replay_data_recovery(
+    cluster: &mut Cluster,
+    client: &Client,
+    before: &[PartitionRow],
+    enter: EnterLine<'_>,
+    text: &mut String,
+) -> Result<()> {
+    insert_note(text, "# manual data recovery");
     restart_tablets(cluster).await?;
-    enter("showtable flow".into(), &mut text)?;
-    let tablets: Vec<String> = before[0].replicas.iter().map(|r| r.endpoint.clone()).collect();
+    enter("showtable flow".into(), text)?;
+    let tablets: Vec<String> =
+        before[0].replicas.iter().map(|replica| replica.endpoint.clone()).collect();
     for tablet in &tablets {
-        enter(format!("updatetablealive flow * {tablet} no"), &mut text)?;
+        enter(format!("updatetablealive flow * {tablet} no"), text)?;
     }
+
+    // The operator chooses each leader, and recovers the other replicas from it.
     let tid = client.table("drill", "flow").await?.tid();
     for (pid, leader) in [(0, &tablets[1]), (1, &tablets[2])] {
         for line in
@@ -192,33 +261,29 @@ async fn run_manual_mode(cluster: &mut Cluster, client: &Client) -> Result<bool>
         {
             let masked_line = line.replace(&format!(" {tid} "), " TID ");
             let printed = tablet_client(leader, &line)?;
-            insert_note(
-                &mut text,
-                &format!("$ client {leader} {masked_line}\n{}", printed.trim_end()),
-            );
+            insert_note(text, &format!("$ client {leader} {masked_line}\n{}", printed.trim_end()));
         }
-        enter(format!("updatetablealive flow {pid} {leader} yes"), &mut text)?;
-        for other in tablets.iter().filter(|t| *t != leader) {
-            enter(format!("recovertable flow {pid} {other}"), &mut text)?;
+        enter(format!("updatetablealive flow {pid} {leader} yes"), text)?;
+        for other in tablets.iter().filter(|tablet| *tablet != leader) {
+            enter(format!("recovertable flow {pid} {other}"), text)?;
         }
     }
+
     await_ops(client).await?;
     await_fully_replicated(client, Duration::from_secs(30)).await?;
-    enter("showtable flow".into(), &mut text)?;
-    enter("confset auto_failover true".into(), &mut text)?;
-    let actual = mask(&text, &mut BTreeMap::new());
-    Ok(matches_golden("in manual mode", &actual, MANUAL_MODE_GOLDEN) && finished)
+    enter("showtable flow".into(), text)?;
+    Ok(())
 }
 
 /// Inserts lines that do not come from the terminal into the transcript, before the last prompt.
 fn insert_note(text: &mut String, lines: &str) {
-    let prompt = text.rfind('\n').map_or(0, |at| at + 1);
+    let prompt = text.rfind('\n').map_or(0, |newline| newline + 1);
     text.insert_str(prompt, &format!("{lines}\n"));
 }
 
 async fn partitions(client: &Client) -> Result<Vec<PartitionRow>> {
-    let shown = client.admin().show_table("drill", "flow", false).await?;
-    Ok(shown.tables.into_iter().flat_map(|t| t.partitions).collect())
+    let reply = client.admin().show_table("drill", "flow", false).await?;
+    Ok(reply.tables.into_iter().flat_map(|table| table.partitions).collect())
 }
 
 async fn await_partitions(
@@ -245,7 +310,7 @@ async fn await_offline(client: &Client, victim: &str) -> Result<()> {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     loop {
         let tablets = client.admin().show_tablet().await?.tablets;
-        if tablets.iter().any(|t| t.endpoint == victim && !t.healthy) {
+        if tablets.iter().any(|tablet| tablet.endpoint == victim && !tablet.healthy) {
             return Ok(());
         }
         ensure!(std::time::Instant::now() < deadline, "{victim} is not offline");
@@ -265,8 +330,8 @@ async fn await_ops(client: &Client) -> Result<()> {
 
 /// Restarts all tablets at the same time, as after a power failure.
 async fn restart_tablets(cluster: &mut Cluster) -> Result<()> {
-    for at in cluster.servers_with_role(Role::Tablet) {
-        cluster.kill(at)?;
+    for server in cluster.servers_with_role(Role::Tablet) {
+        cluster.kill(server)?;
     }
     cluster.launch_all().await
 }
@@ -285,12 +350,16 @@ fn tablet_client(endpoint: &str, line: &str) -> Result<String> {
 async fn await_failover(client: &Client, victim: &str) -> Result<()> {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     loop {
-        let shown = client.admin().show_table("drill", "flow", false).await?;
-        let partitions: Vec<_> = shown.tables.iter().flat_map(|t| &t.partitions).collect();
-        let done = |p: &&PartitionRow| {
-            p.serving && p.replicas.iter().all(|r| r.alive == (r.endpoint != victim))
+        let reply = client.admin().show_table("drill", "flow", false).await?;
+        let partitions: Vec<_> = reply.tables.iter().flat_map(|table| &table.partitions).collect();
+        let has_failed_over = |partition: &&PartitionRow| {
+            partition.serving
+                && partition
+                    .replicas
+                    .iter()
+                    .all(|replica| replica.alive == (replica.endpoint != victim))
         };
-        if !partitions.is_empty() && partitions.iter().all(done) {
+        if !partitions.is_empty() && partitions.iter().all(has_failed_over) {
             return Ok(());
         }
         ensure!(std::time::Instant::now() < deadline, "no failover: {partitions:?}");
@@ -312,19 +381,10 @@ fn run_piped(cluster: &Cluster, lines: &str) -> Result<String> {
 
 /// Returns the lines of `text` between the `nth` line that ends with `suffix` and the next prompt.
 fn command_output(text: &str, suffix: &str, nth: usize) -> Option<String> {
-    let at = text
-        .lines()
-        .enumerate()
-        .filter(|(_, l)| l.ends_with(suffix))
-        .map(|(n, _)| n)
-        .nth(nth - 1)?;
-    Some(
-        text.lines()
-            .skip(at + 1)
-            .take_while(|l| !l.contains("> "))
-            .map(|l| format!("{l}\n"))
-            .collect(),
-    )
+    let mut commands = text.lines().enumerate().filter(|(_, line)| line.ends_with(suffix));
+    let (command_index, _) = commands.nth(nth - 1)?;
+    let output = text.lines().skip(command_index + 1).take_while(|line| !line.contains("> "));
+    Some(output.map(|line| format!("{line}\n")).collect())
 }
 
 fn matches_golden(label: &str, actual: &str, expected: &str) -> bool {
@@ -332,15 +392,17 @@ fn matches_golden(label: &str, actual: &str, expected: &str) -> bool {
         println!("{label}: as in the document ({} lines)", actual.lines().count());
         return true;
     }
+
     println!("{label}: DIFFERS");
-    let (actual, expected): (Vec<_>, Vec<_>) =
-        (actual.lines().collect(), expected.lines().collect());
-    for n in 0..actual.len().max(expected.len()) {
-        let (g, w) = (actual.get(n).copied().unwrap_or(""), expected.get(n).copied().unwrap_or(""));
-        if g == w {
-            println!("    {g}");
+    let actual: Vec<_> = actual.lines().collect();
+    let expected: Vec<_> = expected.lines().collect();
+    for i in 0..actual.len().max(expected.len()) {
+        let actual_line = actual.get(i).copied().unwrap_or("");
+        let expected_line = expected.get(i).copied().unwrap_or("");
+        if actual_line == expected_line {
+            println!("    {actual_line}");
         } else {
-            println!("  - {w}\n  + {g}");
+            println!("  - {expected_line}\n  + {actual_line}");
         }
     }
     false
@@ -351,21 +413,27 @@ fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
     let mut rows: Vec<String> = Vec::new();
     let mut previous_line = String::new();
     let mut out = String::new();
+
+    // The rows of a table are buffered for sorting. The added empty line flushes the last table.
     for line in text.lines().chain([""]) {
         let tokens: Vec<&str> = line.split_whitespace().collect();
         if line.starts_with("------") {
             header = previous_line.split_whitespace().map(Into::into).collect();
             out.push_str("---\n");
         } else if tokens.is_empty() || line.contains("> ") || !line.starts_with("  ") {
-            if header.first().is_some_and(|h| h == "op_id") {
+            if header.first().is_some_and(|column| column == "op_id") {
                 rows.sort_unstable();
             }
-            rows.drain(..).for_each(|row| out.extend([row.as_str(), "\n"]));
+            for row in rows.drain(..) {
+                out.extend([row.as_str(), "\n"]);
+            }
             header.clear();
             if line.is_empty() {
                 continue;
             }
-            let words: Vec<String> = line.split(' ').map(|t| mask_endpoint(t, endpoints)).collect();
+
+            let words: Vec<String> =
+                line.split(' ').map(|token| mask_endpoint(token, endpoints)).collect();
             let line = words.join(" ");
             let line = if line.starts_with("Welcome") {
                 "Welcome to openmldb with version *"
@@ -377,11 +445,11 @@ fn mask(text: &str, endpoints: &mut BTreeMap<String, char>) -> String {
             let cells: Vec<String> = tokens
                 .iter()
                 .enumerate()
-                .map(|(at, t)| match header.get(at) {
-                    Some(column) if MASKED_COLUMNS.contains(&column.as_str()) && *t != "-" => {
+                .map(|(index, token)| match header.get(index) {
+                    Some(column) if MASKED_COLUMNS.contains(&column.as_str()) && *token != "-" => {
                         "*".into()
                     }
-                    _ => mask_endpoint(t, endpoints),
+                    _ => mask_endpoint(token, endpoints),
                 })
                 .collect();
             if header.is_empty() {
@@ -404,6 +472,7 @@ fn mask_endpoint(token: &str, endpoints: &mut BTreeMap<String, char>) -> String 
     if !is_endpoint {
         return token.into();
     }
+
     let next = char::from(b'A' + u8::try_from(endpoints.len()).unwrap_or(25));
     endpoints.entry(token.into()).or_insert(next).to_string()
 }

@@ -28,42 +28,50 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     if let Ok(other) = std::env::var(OTHER) {
         return upgrade::run(plan, upgrade::other_version::binary(&other)?).await;
     }
+
     println!("{OTHER} is not set: a rolling restart, no upgrade");
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
     let rounds = plan.rounds.unwrap_or(usize::MAX);
     let mut pauses: Vec<(String, Duration)> = Vec::new();
+
     let servers = stage
         .cluster
         .servers_with_role(Role::Tablet)
         .into_iter()
         .chain(stage.cluster.servers_with_role(Role::Nameserver));
-    for at in servers.take(rounds).collect::<Vec<_>>() {
-        let server = &stage.cluster.servers[at];
-        let (endpoint, is_tablet) = (server.endpoint.clone(), server.role == Role::Tablet);
+    for index in servers.take(rounds).collect::<Vec<_>>() {
+        let server = &stage.cluster.servers[index];
+        let endpoint = server.endpoint.clone();
+        let is_tablet = server.role == Role::Tablet;
         let name = format!("{:?} {endpoint}", server.role);
         stage.load.await_acked(500).await?;
+
         let from = Instant::now();
         if is_tablet {
             run_job(&stage.client, "pre-upgrade", from_ref(&endpoint)).await?;
         }
-        stage.cluster.stop(at)?;
-        stage.cluster.launch(at)?;
-        stage.cluster.await_ready(at).await?;
+        stage.cluster.stop(index)?;
+        stage.cluster.launch(index)?;
+        stage.cluster.await_ready(index).await?;
         stage.await_fully_replicated().await?;
         if is_tablet {
             run_job(&stage.client, "post-upgrade", from_ref(&endpoint)).await?;
         }
+
+        // A pause is only measurable once a later write has ended it.
         stage.load.await_acked(500).await?;
         let pause = p99_pause(&stage, from, Instant::now());
         println!("{name}: restarted in {:.1?}, p99 of the pauses {pause:.3?}", from.elapsed());
         pauses.push((name, pause));
     }
+
     let (name, longest) = pauses
         .iter()
         .max_by_key(|(_, pause)| *pause)
         .cloned()
         .context("no server was restarted")?;
     println!("{} servers, the longest pause at {name}", pauses.len());
+
     let errors: usize = stage.load.tally.lock().write_errors.values().sum();
     let promises = [
         Promise::within("p99 of the pauses at each server", longest, MAX_P99_PAUSE),

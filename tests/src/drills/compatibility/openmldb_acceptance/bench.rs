@@ -39,6 +39,7 @@ impl Bench {
         let client = cluster.client_of(0, CONDITION_TIMEOUT).await?;
         create_table(&client, "t", PARTITIONS, 3).await?;
         create_table(&client, "one", 2, 1).await?;
+
         let mut bench = Self { cluster, client, rows: BTreeMap::new(), last_row_number: 0 };
         bench.await_fully_replicated().await?;
         bench.put("t", 40).await?;
@@ -59,16 +60,19 @@ impl Bench {
         let handle = self.client.table(DB, table).await?;
         let first = self.last_row_number + 1;
         self.last_row_number += rows as u64;
-        let put = |n: u64| {
-            let row = handle.plain(format!("k{n}"), n.to_string(), n);
+
+        let put = |number: u64| {
+            let row = handle.plain(format!("k{number}"), number.to_string(), number);
             observe(&handle, None, self.client.put(&handle, vec![row]))
         };
         let acknowledged = stream::iter(first..=self.last_row_number)
             .map(put)
             .buffer_unordered(MAX_CONCURRENT_REQUESTS);
         acknowledged.try_for_each(async |_| Ok(())).await.map_err(|e| anyhow::anyhow!("{e:?}"))?;
+
         self.rows.extend(
-            (first..=self.last_row_number).map(|n| ((table.to_owned(), format!("k{n}")), n)),
+            (first..=self.last_row_number)
+                .map(|number| ((table.to_owned(), format!("k{number}")), number)),
         );
         Ok(())
     }
@@ -87,12 +91,13 @@ impl Bench {
         let handle = &self.client.table(DB, table).await?;
         let index = handle.first_index();
         let rows = self.rows.iter().filter(|((row_table, _), _)| row_table == table);
+
         stream::iter(rows.map(anyhow::Ok))
             .try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, async |((_, key), value)| {
-                let got =
+                let stored =
                     self.client.get(handle, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
                 let is_intact =
-                    got.is_some_and(|(ts, bytes)| ts == *value && bytes == value.to_string());
+                    stored.is_some_and(|(ts, bytes)| ts == *value && bytes == value.to_string());
                 ensure!(is_intact, "row {key} of '{table}' is lost");
                 Ok(())
             })
@@ -101,13 +106,14 @@ impl Bench {
 
     pub async fn partitions(&self, table: &str) -> Result<Vec<ns::PartitionRow>> {
         let reply = self.client.admin().show_table(DB, table, false).await?;
-        Ok(reply.tables.into_iter().flat_map(|t| t.partitions).collect())
+        Ok(reply.tables.into_iter().flat_map(|row| row.partitions).collect())
     }
 
     pub async fn partition(&self, table: &str, pid: u32) -> Result<ns::PartitionRow> {
-        let all = self.partitions(table).await?;
-        all.into_iter()
-            .find(|p| p.pid == pid)
+        let partitions = self.partitions(table).await?;
+        partitions
+            .into_iter()
+            .find(|partition| partition.pid == pid)
             .with_context(|| format!("partition {pid} of {table} does not exist"))
     }
 
@@ -118,7 +124,10 @@ impl Bench {
 
     pub async fn followers(&self, table: &str, pid: u32) -> Result<Vec<String>> {
         let rows = self.partition(table, pid).await?.replicas.into_iter();
-        Ok(rows.filter(|r| !r.leader && r.alive).map(|r| r.endpoint).collect())
+        Ok(rows
+            .filter(|replica| !replica.leader && replica.alive)
+            .map(|replica| replica.endpoint)
+            .collect())
     }
 
     /// Returns a tablet that has no replica of the partition.
@@ -126,8 +135,8 @@ impl Bench {
         let replicas = self.partition(table, pid).await?.replicas;
         let tablets = self.cluster.servers_with_role(Role::Tablet).into_iter();
         let mut free = tablets
-            .map(|at| self.cluster.servers[at].endpoint.clone())
-            .filter(|e| replicas.iter().all(|r| r.endpoint != *e));
+            .map(|server| self.cluster.servers[server].endpoint.clone())
+            .filter(|endpoint| replicas.iter().all(|replica| replica.endpoint != *endpoint));
         free.next().context("every tablet has a replica")
     }
 
@@ -140,26 +149,26 @@ impl Bench {
     }
 
     /// Disconnects a server from all other servers and from the default client.
-    pub fn isolate(&self, at: usize) -> Result<()> {
+    pub fn isolate(&self, server: usize) -> Result<()> {
         let others: Vec<Party> = (0..self.cluster.servers.len())
-            .filter(|other| *other != at)
+            .filter(|other| *other != server)
             .map(Party::Server)
             .chain([Party::Clients(0)])
             .collect();
-        self.net()?.set(between(&[Party::Server(at)], &others, Flow::Cut));
+        self.net()?.set(between(&[Party::Server(server)], &others, Flow::Cut));
         Ok(())
     }
 
     /// Applies `flow` to the links between a server and all other servers with the role `from`.
-    pub fn cut_off(&self, at: usize, from: Role, flow: Flow) -> Result<()> {
+    pub fn cut_off(&self, server: usize, from: Role, flow: Flow) -> Result<()> {
         let others: Vec<Party> = self
             .cluster
             .servers_with_role(from)
             .into_iter()
-            .filter(|o| *o != at)
+            .filter(|other| *other != server)
             .map(Party::Server)
             .collect();
-        self.net()?.set(between(&[Party::Server(at)], &others, flow));
+        self.net()?.set(between(&[Party::Server(server)], &others, flow));
         Ok(())
     }
 
@@ -188,28 +197,17 @@ impl Bench {
     /// Formats the current state of all replicas for an error message.
     async fn describe_replicas(&self) -> String {
         let admin = self.client.admin();
-        match admin.show_table(DB, "", false).await {
-            Ok(reply) => reply
-                .tables
-                .iter()
-                .flat_map(|t| {
-                    let name = t.table.as_ref().map_or("", |t| &t.name);
-                    t.partitions.iter().map(move |p| (name, p))
-                })
-                .map(|(name, p)| {
-                    let replica = |r: &ns::ReplicaRow| {
-                        format!(
-                            "{} leader={} alive={} known={} offset={}",
-                            r.endpoint, r.leader, r.alive, r.known, r.offset
-                        )
-                    };
-                    let rows: Vec<String> = p.replicas.iter().map(replica).collect();
-                    let rows = rows.join(", ");
-                    format!("[{name} {} serving={} {rows} {}]", p.pid, p.serving, p.waits)
-                })
-                .collect(),
-            Err(e) => e.to_string(),
+        let reply = match admin.show_table(DB, "", false).await {
+            Ok(reply) => reply,
+            Err(e) => return e.to_string(),
+        };
+
+        let mut text = String::new();
+        for row in &reply.tables {
+            let name = row.table.as_ref().map_or("", |table| &table.name);
+            text.extend(row.partitions.iter().map(|partition| describe_partition(name, partition)));
         }
+        text
     }
 
     /// Waits until every replica of `table` on `endpoint` is reported with the given `alive` status.
@@ -221,8 +219,8 @@ impl Bench {
     ) -> Result<Duration> {
         self.wait_until(&format!("{endpoint} is alive={alive}"), || async {
             let partitions = self.partitions(table).await?;
-            let mut rows = partitions.iter().flat_map(|p| &p.replicas);
-            Ok(rows.all(|r| r.endpoint != endpoint || r.alive == alive))
+            let mut rows = partitions.iter().flat_map(|partition| &partition.replicas);
+            Ok(rows.all(|replica| replica.endpoint != endpoint || replica.alive == alive))
         })
         .await
     }
@@ -231,9 +229,9 @@ impl Bench {
     pub async fn await_failover_from(&self, table: &str, endpoint: &str) -> Result<Duration> {
         self.wait_until(&format!("all leaders have moved off {endpoint}"), || async {
             let partitions = self.partitions(table).await?;
-            Ok(partitions.iter().all(|p| {
-                let leader = alive_leader(p);
-                p.serving && !leader.is_empty() && leader != endpoint
+            Ok(partitions.iter().all(|partition| {
+                let leader = alive_leader(partition);
+                partition.serving && !leader.is_empty() && leader != endpoint
             }))
         })
         .await
@@ -253,10 +251,12 @@ impl Bench {
     pub async fn await_fully_replicated(&self) -> Result<Duration> {
         self.wait_until("all replicas are alive and caught up", || async {
             let tables = self.client.admin().show_table(DB, "", false).await?.tables;
-            Ok(tables.iter().flat_map(|t| &t.partitions).all(|p| {
-                let offset = p.replicas.first().map(|r| r.offset);
-                p.serving
-                    && p.replicas.iter().all(|r| r.alive && r.known && Some(r.offset) == offset)
+            Ok(tables.iter().flat_map(|table| &table.partitions).all(|partition| {
+                let offset = partition.replicas.first().map(|replica| replica.offset);
+                partition.serving
+                    && partition.replicas.iter().all(|replica| {
+                        replica.alive && replica.known && Some(replica.offset) == offset
+                    })
             }))
         })
         .await
@@ -280,16 +280,16 @@ impl Bench {
     }
 
     pub async fn restart(&mut self, endpoint: &str) -> Result<()> {
-        let at = self.server_index(endpoint)?;
-        self.cluster.kill(at)?;
-        self.cluster.launch(at)?;
-        self.cluster.await_ready(at).await
+        let server = self.server_index(endpoint)?;
+        self.cluster.kill(server)?;
+        self.cluster.launch(server)?;
+        self.cluster.await_ready(server).await
     }
 
     pub async fn start_server(&mut self, endpoint: &str) -> Result<()> {
-        let at = self.server_index(endpoint)?;
-        self.cluster.launch(at)?;
-        self.cluster.await_ready(at).await
+        let server = self.server_index(endpoint)?;
+        self.cluster.launch(server)?;
+        self.cluster.await_ready(server).await
     }
 
     /// Restores the initial state: all links work, all servers run, `auto_failover` is on, every partition is fully
@@ -299,6 +299,7 @@ impl Bench {
         self.set_auto_failover(true).await?;
         self.await_operations().await?;
         self.await_fully_replicated().await?;
+
         for partition in self.partitions("t").await? {
             if partition.replicas.len() > 3 {
                 let follower = self.followers("t", partition.pid).await?.remove(0);
@@ -306,6 +307,7 @@ impl Bench {
                 admin.del_replica(Self::table_name("t"), vec![partition.pid], &follower).await?;
             }
         }
+
         self.await_operations().await?;
         self.await_fully_replicated().await?;
         ensure!(self.cluster.panics().is_empty(), "panics: {:?}", self.cluster.panics());
@@ -313,7 +315,19 @@ impl Bench {
     }
 }
 
+fn describe_partition(name: &str, partition: &ns::PartitionRow) -> String {
+    let describe = |replica: &ns::ReplicaRow| {
+        format!(
+            "{} leader={} alive={} known={} offset={}",
+            replica.endpoint, replica.leader, replica.alive, replica.known, replica.offset
+        )
+    };
+    let rows: Vec<String> = partition.replicas.iter().map(describe).collect();
+    let rows = rows.join(", ");
+    format!("[{name} {} serving={} {rows} {}]", partition.pid, partition.serving, partition.waits)
+}
+
 pub fn alive_leader(partition: &ns::PartitionRow) -> String {
-    let leader = partition.replicas.iter().find(|r| r.leader && r.alive);
-    leader.map(|r| r.endpoint.clone()).unwrap_or_default()
+    let leader = partition.replicas.iter().find(|replica| replica.leader && replica.alive);
+    leader.map(|replica| replica.endpoint.clone()).unwrap_or_default()
 }

@@ -64,7 +64,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     // Item 23 is the drill `kill-during-operations`.
     let mut bench = Bench::start().await?;
     let is_selected = |number: u32| plan.rounds.is_none_or(|only| only as u32 == number);
-    let (mut passed, mut failed) = (0, Vec::new());
+
+    let mut passed = 0;
+    let mut failed = Vec::new();
     for (number, name) in ITEMS.iter().filter(|(number, _)| is_selected(*number)) {
         let started = Instant::now();
         let outcome = async {
@@ -86,6 +88,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             }
         }
     }
+
     println!(
         "{passed} passed, {} failed {failed:?}; {} rows acknowledged and read back",
         failed.len(),

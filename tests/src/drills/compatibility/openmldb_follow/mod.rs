@@ -46,16 +46,55 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let cluster = Cluster::start(&Setup::default()).await?;
     check_failure_cases(&cluster, plan.seed).await?;
     migrate_from_snapshots(&cluster, plan.seed).await?;
+
     let mut source = Source::start("readings", plan.seed).await?;
-    let (log, copy) = (cluster.root().join("follow.log"), cluster.root().join("copy"));
+    let log = cluster.root().join("follow.log");
+    let copy = cluster.root().join("copy");
     (0..INITIAL_CHANGES).try_for_each(|_| source.change())?;
     source.copy(&copy)?;
+
     let mut follow = Process::new(log);
     let command = follow_command(&cluster, &source, Some(&copy));
     follow.launch(command()?)?;
     timeout(PROGRESS_TIMEOUT, source.caught_up())
         .await
         .context("follow did not start replicating")?;
+    measure_throughput(&mut source).await?;
+
+    let seconds = plan.seconds.unwrap_or(30);
+    change_under_faults(&mut source, &mut follow, &command, seconds).await?;
+
+    // As the manual instructs, the writers stop once the table has been compared and has no replication lag.
+    await_comparison(&mut source, &follow).await?;
+    timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not catch up")?;
+    (0..CHANGES_PER_SECOND / 100).try_for_each(|_| source.change())?;
+
+    let stopped = Instant::now();
+    let mut finish = command()?;
+    let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
+    let paused = stopped.elapsed();
+    println!("finished {paused:.1?} after the writers stopped, with {}", output.status);
+    print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
+    ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
+
+    let comparison = source.compare(&cluster).await?;
+    let receivers = source.replicated_partitions();
+    println!(
+        "{} rows, {} missing, {} unexpected; {receivers} partitions are still replicated",
+        comparison.rows, comparison.missing, comparison.too_many
+    );
+
+    let passed =
+        output.status.success() && comparison.missing + comparison.too_many == 0 && receivers == 0;
+    Ok(if passed && (!plan.enforce_time_limits || paused < MAX_CUTOVER_PAUSE) {
+        Outcome::Pass
+    } else {
+        Outcome::Fail
+    })
+}
+
+/// Writes a burst of rows, and prints the rate at which the command migrates them.
+async fn measure_throughput(source: &mut Source) -> Result<()> {
     let started = Instant::now();
     (0..BURST_ROWS).try_for_each(|_| source.put())?;
     timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not catch up")?;
@@ -63,18 +102,29 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         "throughput: {:.0} rows per second",
         BURST_ROWS as f64 / started.elapsed().as_secs_f64()
     );
+    Ok(())
+}
 
-    let seconds = plan.seconds.unwrap_or(30);
-    let (started, mut done, mut compared) = (Instant::now(), 0, None);
+/// Changes the source at a steady rate, and injects a fault after each of the first three quarters of the changes.
+async fn change_under_faults(
+    source: &mut Source,
+    follow: &mut Process,
+    command: impl Fn() -> Result<Command>,
+    seconds: u64,
+) -> Result<()> {
+    let started = Instant::now();
+    let mut changes = 0;
+    let mut compared = None;
     let mut events = [1, 2, 3]
         .map(|part| part * seconds * CHANGES_PER_SECOND / 4)
         .into_iter()
         .zip(1..)
         .peekable();
-    while done < seconds * CHANGES_PER_SECOND {
+
+    while changes < seconds * CHANGES_PER_SECOND {
         source.change()?;
-        done += 1;
-        if let Some((_, event)) = events.next_if(|(at, _)| *at == done) {
+        changes += 1;
+        if let Some((_, event)) = events.next_if(|(due, _)| *due == changes) {
             println!(
                 "after {:.1?}: {}",
                 started.elapsed(),
@@ -88,12 +138,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 source.change_leaders(0);
             }
         }
-        if done == seconds * CHANGES_PER_SECOND / 8 {
+
+        // The comparison runs during the changes, and must end before the command is killed.
+        if changes == seconds * CHANGES_PER_SECOND / 8 {
             let mut compare = tokio::process::Command::from(command()?);
             let compared_now = compare.arg("--compare").kill_on_drop(true).output();
             compared = Some(tokio::spawn(compared_now));
         }
-        if done == seconds * CHANGES_PER_SECOND / 2 - 1
+        if changes == seconds * CHANGES_PER_SECOND / 2 - 1
             && let Some(compared) = compared.take()
         {
             let output =
@@ -105,14 +157,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             );
             print!("--compare: {printed}");
         }
-        let ahead = Duration::from_millis(done * 1000 / CHANGES_PER_SECOND)
+
+        let ahead = Duration::from_millis(changes * 1000 / CHANGES_PER_SECOND)
             .saturating_sub(started.elapsed());
         if ahead > MIN_SLEEP {
             sleep(ahead).await;
         }
     }
+    Ok(())
+}
 
-    // As the manual instructs, the writers stop once the table has been compared and has no replication lag.
+/// Keeps changing the source until the latest invocation of the command has compared the table.
+async fn await_comparison(source: &mut Source, follow: &Process) -> Result<()> {
     let started = Instant::now();
     while !follow
         .printed()
@@ -128,27 +184,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         source.change()?;
         sleep(MIN_SLEEP).await;
     }
-    timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not catch up")?;
-    (0..CHANGES_PER_SECOND / 100).try_for_each(|_| source.change())?;
-    let stopped = Instant::now();
-    let mut finish = command()?;
-    let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
-    let paused = stopped.elapsed();
-    println!("finished {paused:.1?} after the writers stopped, with {}", output.status);
-    print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
-    ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
-    let found = source.compare(&cluster).await?;
-    let receivers = source.replicated_partitions();
-    println!(
-        "{} rows, {} missing, {} unexpected; {receivers} partitions are still replicated",
-        found.rows, found.missing, found.too_many
-    );
-    let passed = output.status.success() && found.missing + found.too_many == 0 && receivers == 0;
-    Ok(if passed && (!plan.enforce_time_limits || paused < MAX_CUTOVER_PAUSE) {
-        Outcome::Pass
-    } else {
-        Outcome::Fail
-    })
+    Ok(())
 }
 
 /// Migrates a table without a copy, from snapshots that the leaders send. The command is killed and restarted during
@@ -157,7 +193,9 @@ async fn migrate_from_snapshots(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut source = Source::start("levels", seed).await?;
     (0..INITIAL_CHANGES).try_for_each(|_| source.change())?;
     source.trim();
-    let (log, dir) = (cluster.root().join("fetched.log"), cluster.root().join("snapshots"));
+
+    let log = cluster.root().join("fetched.log");
+    let dir = cluster.root().join("snapshots");
     let command = follow_command(cluster, &source, None);
     let fetch = || {
         let mut command = command()?;
@@ -166,6 +204,8 @@ async fn migrate_from_snapshots(cluster: &Cluster, seed: u64) -> Result<()> {
     };
     let mut follow = Process::new(log);
     follow.launch(fetch()?)?;
+
+    // A leader pauses its snapshots while it sends one, which shows that the transfer has begun.
     let started = Instant::now();
     while source.paused_partitions() == 0 {
         ensure!(
@@ -176,22 +216,26 @@ async fn migrate_from_snapshots(cluster: &Cluster, seed: u64) -> Result<()> {
         sleep(Duration::from_millis(1)).await;
     }
     follow.kill().context("follow has already exited")?;
+
     (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
     follow.launch(fetch()?)?;
     timeout(PROGRESS_TIMEOUT, source.caught_up())
         .await
         .context("follow did not catch up after a snapshot")?;
     (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
+
     let mut finish = fetch()?;
     let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
     print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
-    let found = source.compare(cluster).await?;
+
+    let comparison = source.compare(cluster).await?;
     println!(
-        "from snapshots: {found:?}, {} partitions with snapshots paused",
+        "from snapshots: {comparison:?}, {} partitions with snapshots paused",
         source.paused_partitions()
     );
     ensure!(
-        output.status.success() && found.missing + found.too_many + source.paused_partitions() == 0,
+        output.status.success()
+            && comparison.missing + comparison.too_many + source.paused_partitions() == 0,
         "the migration failed; --finish exited with {}",
         output.status
     );
@@ -218,9 +262,11 @@ fn follow_command<'a>(
 /// binlogs afterwards.
 async fn check_failure_cases(cluster: &Cluster, seed: u64) -> Result<()> {
     let mut source = Source::start("alarms", seed).await?;
-    let (log, copy) = (cluster.root().join("troubles.log"), cluster.root().join("alarms"));
+    let log = cluster.root().join("troubles.log");
+    let copy = cluster.root().join("alarms");
     (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
     source.copy(&copy)?;
+
     let mut follow = Process::new(log);
     follow.launch(follow_command(cluster, &source, None)()?)?;
     expect_exit(&mut follow, 1, "name copies of the tablets").await?;
@@ -234,6 +280,7 @@ async fn check_failure_cases(cluster: &Cluster, seed: u64) -> Result<()> {
     expect_exit(&mut follow, 130, "interrupted").await?;
     ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs after an interruption");
 
+    // A killed command cannot deregister itself, so `release` has to.
     follow.launch(command()?)?;
     (0..CHANGES_PER_SECOND).try_for_each(|_| source.change())?;
     timeout(PROGRESS_TIMEOUT, source.caught_up()).await.context("follow did not resume")?;
@@ -256,6 +303,7 @@ async fn check_failure_cases(cluster: &Cluster, seed: u64) -> Result<()> {
     expect_exit(&mut follow, 1, "dropped in Stela").await?;
     ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs for a dropped table");
 
+    // The new leaders lack entries that the command has already received.
     follow.launch(command()?)?;
     timeout(PROGRESS_TIMEOUT, source.caught_up())
         .await
@@ -263,6 +311,7 @@ async fn check_failure_cases(cluster: &Cluster, seed: u64) -> Result<()> {
     source.change_leaders(5);
     expect_exit(&mut follow, 1, "does not have them").await?;
     ensure!(source.replicated_partitions() == 0, "OpenMLDB keeps its logs for an abandoned table");
+
     // Later runs would report the incomplete table, which their source does not have.
     cluster.client().await?.drop_table("plant", "alarms").await?;
     Ok(())
@@ -283,6 +332,7 @@ async fn expect_exit(follow: &mut Process, status: i32, message: &str) -> Result
         sleep(Duration::from_millis(50)).await;
     };
     follow.release();
+
     let is_expected = ended.code() == Some(status) && follow.printed().contains(message);
     ensure!(
         is_expected,

@@ -77,6 +77,7 @@ impl Source {
             next_number: 0,
             has_note: false,
         };
+
         for pid in 0..PARTITIONS {
             source.tablets[0].create(TID, pid, 1);
             source.tablets[0].set_table_meta(TID, pid, source.meta(pid));
@@ -91,9 +92,9 @@ impl Source {
             kind: Some(kind),
             ..ColumnInfo::default()
         };
-        let replica = |(at, tablet): (usize, &Tablet)| ReplicaInfo {
+        let replica = |(index, tablet): (usize, &Tablet)| ReplicaInfo {
             endpoint: tablet.address().into(),
-            is_leader: at == self.leader,
+            is_leader: index == self.leader,
             is_alive: Some(true),
         };
         let partition = |(pid, terms): (u32, &Vec<Term>)| PartitionInfo {
@@ -101,6 +102,7 @@ impl Source {
             replicas: self.tablets.iter().enumerate().map(replica).collect(),
             terms: terms.clone(),
         };
+
         let index = |name: &str, column: &str| IndexInfo {
             name: name.into(),
             columns: vec![column.into()],
@@ -110,6 +112,7 @@ impl Source {
         if self.has_note {
             indexes.push(index("by_note", "note"));
         }
+
         self.nameservers[1].set_tables(vec![TableInfo {
             name: self.name.into(),
             db: "plant".into(),
@@ -129,6 +132,7 @@ impl Source {
         if !self.random.random_ratio(1, CHANGES_PER_DELETE) {
             return self.put();
         }
+
         let key = self.random.random_range(0..KEYS);
         self.tablets[self.leader].delete(TID, key % PARTITIONS, (0, &format!("key{key}")));
         self.rows.remove(&key);
@@ -187,7 +191,8 @@ impl Source {
     }
 
     pub(super) fn change_leaders(&mut self, lost: usize) {
-        let (old, new) = (&self.tablets[self.leader], &self.tablets[1 - self.leader]);
+        let old = &self.tablets[self.leader];
+        let new = &self.tablets[1 - self.leader];
         for (pid, terms) in (0..).zip(&mut self.terms) {
             let end = old.change_leader(new, TID, pid, lost);
             let term = terms.last().map_or(0, |term| term.term) + 1;
@@ -213,20 +218,23 @@ impl Source {
         let table = client.table("plant", self.name).await?;
         let indexes = table.schema().live_indexes().count();
         ensure!(indexes == 1 + usize::from(self.has_note), "the table has {indexes} indexes");
+
+        // Each expected row is marked when it is seen, so that a duplicate counts as unexpected.
         let mut expected: BTreeMap<i64, bool> =
-            self.rows.values().flatten().map(|n| (*n, false)).collect();
-        let mut found = RowComparison { rows: expected.len(), missing: 0, too_many: 0 };
+            self.rows.values().flatten().map(|number| (*number, false)).collect();
+        let mut comparison = RowComparison { rows: expected.len(), missing: 0, too_many: 0 };
         for pid in 0..PARTITIONS {
             let mut cursor = Bytes::new();
             loop {
                 let page = client.traverse(&table, pid, table.first_index(), 1000, cursor).await?;
                 for (_, _, value) in &page.rows {
-                    let Some(Value::BigInt(n)) = table.decode(value)?.into_iter().next() else {
+                    let Some(Value::BigInt(number)) = table.decode(value)?.into_iter().next()
+                    else {
                         bail!("a row without a number");
                     };
-                    match expected.get_mut(&n) {
+                    match expected.get_mut(&number) {
                         Some(seen) if !*seen => *seen = true,
-                        _ => found.too_many += 1,
+                        _ => comparison.too_many += 1,
                     }
                 }
                 match page.next {
@@ -235,8 +243,9 @@ impl Source {
                 }
             }
         }
-        found.missing = expected.values().filter(|seen| !**seen).count();
-        Ok(found)
+
+        comparison.missing = expected.values().filter(|seen| !**seen).count();
+        Ok(comparison)
     }
 }
 
@@ -246,6 +255,7 @@ fn encode_row(number: i64, text: &str, has_note: bool) -> Result<Vec<u8>> {
         if has_note { (2, 0b1111_1000, 24) } else { (1, 0b1111_1100, 16) };
     let size =
         u8::try_from(text.len())?.checked_add(string_offset).context("the text is too long")?;
+
     let mut row = vec![1, version, size, 0, 0, 0, nulls];
     row.extend(number.to_le_bytes());
     if has_note {

@@ -41,8 +41,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let setup = Setup { nameservers: 1, tablets: 1, ..Setup::default() };
         let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
         let mut results = Vec::new();
-        for seed in (lane..seeds).step_by(lanes).map(|at| plan.seed + at as u64) {
+        for seed in (lane..seeds).step_by(lanes).map(|offset| plan.seed + offset as u64) {
             let result = migrate(&cluster, seed).await;
+
             // The next seed would report an incomplete table that its source does not have.
             let client = cluster.client().await?;
             let name = format!("t{}", table_id(seed));
@@ -55,8 +56,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
         Ok(results)
     };
+
     let results = futures::future::try_join_all((0..lanes).map(lane)).await?.concat();
-    let count = |result| results.iter().filter(|it| **it == result).count();
+    let count = |result| results.iter().filter(|actual| **actual == result).count();
     println!(
         "{seeds} seeds: {} ended with the source's rows, {} reported a loss, {} were wrong",
         count(Some(true)),
@@ -86,25 +88,14 @@ fn table_id(seed: u64) -> u32 {
 
 /// Runs one seed. Returns whether the table was migrated.
 async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
-    let (mut random, home) = (StdRng::seed_from_u64(seed), tempfile::tempdir()?);
+    let mut random = StdRng::seed_from_u64(seed);
+    let home = tempfile::tempdir()?;
     let mut source = Source::start(table_id(seed), &mut random).await?;
-    let (dir, password) = (home.path().join("files"), home.path().join("password"));
+    let dir = home.path().join("files");
+    let password = home.path().join("password");
     fs::write(&password, format!("{}\n", LOGIN.1))?;
-    // Give the source a history in which its terms have both risen and fallen.
-    for event in
-        [Event::Write, Event::ChangeLeader(0), Event::Write, Event::Restart(0), Event::Write]
-    {
-        source.apply(event, &mut random);
-    }
-    let base: Vec<&Path> = match random.random_range(0..3) {
-        0 => Vec::new(),
-        1 => source.copy(&dir).map(|()| vec![&*dir])?,
-        _ => {
-            source.apply(Event::Snapshot, &mut random);
-            source.is_lossy = false;
-            vec![Path::new("--fetch"), &dir]
-        }
-    };
+    let base = prepare_source(&mut source, &dir, &mut random)?;
+
     let from = source.nameserver.address().to_owned();
     let command = |extra_args: &[&str]| {
         let mut command = stela()?;
@@ -125,6 +116,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
             .args(extra_args);
         anyhow::Ok(command)
     };
+
     let backlog = seed.is_multiple_of(SEEDS_PER_BACKLOG).then(|| source.write_backlog(&mut random));
     let mut follow = Process::new(home.path().join("follow.log"));
     follow.launch(command(&[])?)?;
@@ -145,6 +137,7 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
         let pause =
             Duration::from_millis(if random.random() { 2500 } else { random.random_range(0..300) });
         let _ = timeout(pause, source.caught_up()).await;
+
         let event = random_event(&mut random, may_lose);
         let interruption = random
             .random_ratio(1, 10)
@@ -152,14 +145,9 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
         let interruption = interruption
             .filter(|_| follow.exit_status().is_none() && is_receiving(&follow, launches));
         if let Some(signal) = interruption {
-            follow.signal(signal)?;
-            let status = await_exit(&mut follow).await?;
-            ensure!(
-                status.code().is_none() || !source.keeps_logs(),
-                "logs are kept after {status}:\n{}",
-                follow.tail()
-            );
+            interrupt(&mut follow, &source, signal).await?;
         }
+
         source.apply(event, &mut random);
         events.push((interruption, event));
         if interruption.is_some() {
@@ -169,12 +157,8 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     }
 
     // Two commands that start together would compete for the lease.
-    let _ = timeout(EXIT_TIMEOUT, async {
-        while follow.exit_status().is_none() && !is_receiving(&follow, launches) {
-            sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    await_lease(&mut follow, launches).await;
+
     // Until the source has garbage-collected its deleted rows, they can hide truncated rows from the count.
     source.collect_garbage();
     let mut finish = Process::new(home.path().join("finish.log"));
@@ -182,15 +166,64 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     if !has_exited {
         finish.launch(command(&["--finish"])?)?;
     }
+
     sleep(Duration::from_millis(random.random_range(0..1000))).await;
     source.finish_loading();
     let status = await_exit(&mut follow).await.with_context(|| format!("{events:?}"))?;
     if !has_exited {
         await_exit(&mut finish).await?;
     }
+
     let verdict = check_outcome(cluster, &source, status, &follow.printed()).await;
     verdict
         .with_context(|| format!("{events:?}, {status}\n{}{}", follow.printed(), finish.printed()))
+}
+
+/// Gives the source its initial history. Returns the arguments that make the command start from the logs alone, from
+/// a copy in `dir`, or from snapshots that it fetches to `dir`.
+fn prepare_source<'a>(
+    source: &mut Source,
+    dir: &'a Path,
+    random: &mut StdRng,
+) -> Result<Vec<&'a Path>> {
+    // Give the source a history in which its terms have both risen and fallen.
+    for event in
+        [Event::Write, Event::ChangeLeader(0), Event::Write, Event::Restart(0), Event::Write]
+    {
+        source.apply(event, random);
+    }
+
+    Ok(match random.random_range(0..3) {
+        0 => Vec::new(),
+        1 => source.copy(dir).map(|()| vec![dir])?,
+        _ => {
+            source.apply(Event::Snapshot, random);
+            source.is_lossy = false;
+            vec![Path::new("--fetch"), dir]
+        }
+    })
+}
+
+/// Ends the command with a signal. If the command handles the signal, it must release the source's logs.
+async fn interrupt(follow: &mut Process, source: &Source, signal: Signal) -> Result<()> {
+    follow.signal(signal)?;
+    let status = await_exit(follow).await?;
+    ensure!(
+        status.code().is_none() || !source.keeps_logs(),
+        "logs are kept after {status}:\n{}",
+        follow.tail()
+    );
+    Ok(())
+}
+
+/// Waits until the latest invocation has acquired the lease or exited, for at most [`EXIT_TIMEOUT`].
+async fn await_lease(follow: &mut Process, launches: usize) {
+    let _ = timeout(EXIT_TIMEOUT, async {
+        while follow.exit_status().is_none() && !is_receiving(follow, launches) {
+            sleep(POLL_INTERVAL).await;
+        }
+    })
+    .await;
 }
 
 /// Kills the command as soon as it has acknowledged a part of the backlog that follows `log_ends`.
@@ -242,6 +275,7 @@ async fn check_outcome(
         );
         return Ok(false);
     }
+
     let table = match cluster.client().await?.table(DB, &source.name).await {
         Err(e)
             if source.is_dropped
@@ -251,6 +285,7 @@ async fn check_outcome(
         }
         table => table?,
     };
+
     #[derive(serde::Deserialize)]
     struct Row {
         n: i64,
@@ -263,6 +298,7 @@ async fn check_outcome(
         stored.len(),
         source.rows().len()
     );
+
     let indexes = table.schema().live_indexes().count();
     ensure!(indexes == 1 + usize::from(source.has_second_index), "the table has {indexes} indexes");
     Ok(true)

@@ -74,6 +74,7 @@ impl Source {
             is_lossy: false,
             next_number: 0,
         };
+
         for pid in 0..PARTITIONS {
             source.tablets[0].create(tid, pid, 1);
             source.tablets[0].set_table_meta(tid, pid, source.meta(pid));
@@ -112,10 +113,11 @@ impl Source {
         indexes.extend(
             self.has_second_index.then(|| index(format!("by_n{}", self.indexes_built), "n")),
         );
+
         let partition = |(pid, (leader, terms)): (u32, &(usize, Vec<Term>))| {
-            let replica = |(at, tablet): (usize, &Tablet)| ReplicaInfo {
+            let replica = |(index, tablet): (usize, &Tablet)| ReplicaInfo {
                 endpoint: tablet.address().into(),
-                is_leader: at == *leader,
+                is_leader: index == *leader,
                 is_alive: Some(true),
             };
             PartitionInfo {
@@ -124,6 +126,7 @@ impl Source {
                 terms: terms.clone(),
             }
         };
+
         let table = TableInfo {
             name: self.name.clone(),
             db: DB.into(),
@@ -141,16 +144,24 @@ impl Source {
         if self.is_dropped {
             return;
         }
-        let (tid, pid) = (self.tid, random.random_range(0..PARTITIONS));
+
+        let tid = self.tid;
+        let pid = random.random_range(0..PARTITIONS);
         if !matches!(event, Event::Restart(_)) {
             self.finish_loading();
         }
+
         match event {
-            Event::Write => (0..random.random_range(1..80)).for_each(|_| self.write(random)),
+            Event::Write => {
+                for _ in 0..random.random_range(1..80) {
+                    self.write(random);
+                }
+            }
             Event::Restart(lost) => self.is_lossy |= self.leader(pid).crash(tid, pid, lost) > 0,
             Event::ChangeLeader(lost) => {
                 let (leader, terms) = &mut self.partitions[pid as usize];
-                let (old, new) = (&self.tablets[*leader], &self.tablets[1 - *leader]);
+                let old = &self.tablets[*leader];
+                let new = &self.tablets[1 - *leader];
                 let first = old.change_leader(new, tid, pid, lost) + 1;
                 let term = terms.len() as u64 + 1;
                 new.set_term(tid, pid, term);
@@ -170,21 +181,28 @@ impl Source {
                 self.has_second_index = !self.has_second_index;
                 if self.has_second_index {
                     self.indexes_built += 1;
-                    (0..PARTITIONS)
-                        .for_each(|pid| self.leader(pid).build_index(tid, pid, self.indexes_built));
+                    for pid in 0..PARTITIONS {
+                        self.leader(pid).build_index(tid, pid, self.indexes_built);
+                    }
                 }
             }
             Event::Truncate => {
-                (0..PARTITIONS).for_each(|pid| self.leader(pid).truncate(tid, pid));
+                for pid in 0..PARTITIONS {
+                    self.leader(pid).truncate(tid, pid);
+                }
                 self.is_lossy = true;
             }
             Event::DropTable => {
                 for tablet in &self.tablets {
-                    (0..PARTITIONS).for_each(|pid| tablet.drop_partition(tid, pid));
+                    for pid in 0..PARTITIONS {
+                        tablet.drop_partition(tid, pid);
+                    }
                 }
-                (self.is_dropped, self.is_lossy) = (true, true);
+                self.is_dropped = true;
+                self.is_lossy = true;
             }
         }
+
         self.publish();
     }
 
@@ -193,7 +211,9 @@ impl Source {
         self.finish_loading();
         let log_end = |pid: u32| self.leader(pid).log(self.tid, pid).len() as u64;
         let ends = (0..PARTITIONS).map(log_end).collect();
-        (0..BACKLOG_ENTRIES).for_each(|_| self.write(random));
+        for _ in 0..BACKLOG_ENTRIES {
+            self.write(random);
+        }
         ends
     }
 
@@ -212,11 +232,13 @@ impl Source {
     /// Puts a row, or deletes all rows of a key.
     fn write(&mut self, random: &mut StdRng) {
         let key = random.random_range(0..KEYS);
-        let (pid, text) = (key % PARTITIONS, format!("key{key}"));
+        let pid = key % PARTITIONS;
+        let text = format!("key{key}");
         if random.random_ratio(1, 15) {
             self.leader(pid).delete(self.tid, pid, (0, &text));
             return;
         }
+
         let header = [1, 1, 16 + text.len() as u8, 0, 0, 0, 0b1111_1100];
         let row = [&header[..], &self.next_number.to_le_bytes(), &[16], text.as_bytes()].concat();
         self.leader(pid).put(self.tid, pid, wall_ms(), &[(0, &text)], &row);
@@ -224,15 +246,15 @@ impl Source {
     }
 
     pub(super) fn finish_loading(&self) {
-        (0..PARTITIONS)
-            .filter(|_| !self.is_dropped)
-            .for_each(|pid| self.leader(pid).finish_loading(self.tid, pid));
+        for pid in (0..PARTITIONS).filter(|_| !self.is_dropped) {
+            self.leader(pid).finish_loading(self.tid, pid);
+        }
     }
 
     pub(super) fn collect_garbage(&self) {
-        (0..PARTITIONS)
-            .filter(|_| !self.is_dropped)
-            .for_each(|pid| self.leader(pid).collect_garbage(self.tid, pid));
+        for pid in (0..PARTITIONS).filter(|_| !self.is_dropped) {
+            self.leader(pid).collect_garbage(self.tid, pid);
+        }
     }
 
     /// Waits until the log of every partition has been acknowledged by a replica.

@@ -43,58 +43,25 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let (samples, failed_samples) = samples::check(&cluster).await?;
     println!("{samples} samples were imported, and {failed_samples} have unexpected rows");
+
     let dir = cluster.root().join("openmldb");
     let expected = write_source_files(&dir, &mut random)?;
-    let count = |rows: &Rows| rows.values().map(Vec::len).sum::<usize>();
     let client = cluster.client().await?;
-    let mut killed_at = Vec::new();
-    loop {
-        let mut import = Command::from(stela()?);
-        import.args(["openmldb", "import", "--nameservers", cluster.nameservers()]).arg(&dir);
-        let mut import = import.kill_on_drop(true).spawn()?;
-        let before = killed_at.last().copied().unwrap_or(0);
-        let kill_threshold = before + random.random_range(1..ROWS / 4);
-        let status = loop {
-            if let Some(status) = import.try_wait()? {
-                break Some(status);
-            }
-            if killed_at.len() < MAX_KILLS {
-                // Suspend the import while its rows are counted. Otherwise a fast import could finish before it is
-                // killed.
-                signal(&import, Signal::STOP)?;
-                let imported = read_stored_rows(&client).await.map_or(0, |rows| count(&rows));
-                if (kill_threshold..count(&expected)).contains(&imported) {
-                    killed_at.push(imported);
-                    import.kill().await?;
-                    break None;
-                }
-                signal(&import, Signal::CONT)?;
-            }
-            tokio::time::sleep(COUNT_INTERVAL).await;
-        };
-        if let Some(status) = status {
-            ensure!(status.success(), "the import exited with {status}");
-            break;
-        }
-        if killed_at.len() == MAX_KILLS / 2 {
-            let (leader, _) = busiest_leader(&client, "moved").await?;
-            let at = cluster.find(&leader).context("unknown tablet")?;
-            cluster.kill(at)?;
-            cluster.launch(at)?;
-        }
-    }
+    let killed_at = import_with_kills(&mut cluster, &client, &dir, &expected, &mut random).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
-    let found = read_stored_rows(&client).await?;
-    println!("{} rows; the import was killed when it had stored {killed_at:?}", count(&found));
+
+    let stored = read_stored_rows(&client).await?;
+    println!("{} rows; the import was killed when it had stored {killed_at:?}", count(&stored));
     let mismatch =
-        expected.iter().find(|(key_and_time, rows)| found.get(key_and_time) != Some(rows));
+        expected.iter().find(|(key_and_time, rows)| stored.get(key_and_time) != Some(rows));
     if let Some((key_and_time, rows)) = mismatch {
         println!(
             "{key_and_time:?} should have the rows {rows:?}, and has {:?}",
-            found.get(key_and_time)
+            stored.get(key_and_time)
         );
     }
-    let is_complete = mismatch.is_none() && found.len() == expected.len() && failed_samples == 0;
+
+    let is_complete = mismatch.is_none() && stored.len() == expected.len() && failed_samples == 0;
     println!(
         "{} rows were expected: {}",
         count(&expected),
@@ -107,6 +74,58 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     } else {
         Outcome::Unknown
     })
+}
+
+fn count(rows: &Rows) -> usize {
+    rows.values().map(Vec::len).sum()
+}
+
+/// Restarts the import until it completes. Returns the number of stored rows at each of its kills.
+async fn import_with_kills(
+    cluster: &mut Cluster,
+    client: &Client,
+    dir: &std::path::Path,
+    expected: &Rows,
+    random: &mut StdRng,
+) -> Result<Vec<usize>> {
+    let mut killed_at = Vec::new();
+    loop {
+        let mut import = Command::from(stela()?);
+        import.args(["openmldb", "import", "--nameservers", cluster.nameservers()]).arg(dir);
+        let mut import = import.kill_on_drop(true).spawn()?;
+
+        let before = killed_at.last().copied().unwrap_or(0);
+        let kill_threshold = before + random.random_range(1..ROWS / 4);
+        let status = loop {
+            if let Some(status) = import.try_wait()? {
+                break Some(status);
+            }
+            if killed_at.len() < MAX_KILLS {
+                // Suspend the import while its rows are counted. Otherwise a fast import could finish before it is
+                // killed.
+                signal(&import, Signal::STOP)?;
+                let imported = read_stored_rows(client).await.map_or(0, |rows| count(&rows));
+                if (kill_threshold..count(expected)).contains(&imported) {
+                    killed_at.push(imported);
+                    import.kill().await?;
+                    break None;
+                }
+                signal(&import, Signal::CONT)?;
+            }
+            tokio::time::sleep(COUNT_INTERVAL).await;
+        };
+        if let Some(status) = status {
+            ensure!(status.success(), "the import exited with {status}");
+            return Ok(killed_at);
+        }
+
+        if killed_at.len() == MAX_KILLS / 2 {
+            let (leader, _) = busiest_leader(client, "moved").await?;
+            let tablet = cluster.find(&leader).context("unknown tablet")?;
+            cluster.kill(tablet)?;
+            cluster.launch(tablet)?;
+        }
+    }
 }
 
 fn signal(import: &Child, signal: Signal) -> Result<()> {
@@ -127,6 +146,7 @@ fn write_source_files(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows
     };
     let indexes = vec![index("by_name", "name"), index("by_number", "number")];
     let table = Table { db: DB.into(), ..table(7, "moved", columns, indexes, PARTITIONS) };
+
     let mut rows = Rows::new();
     for pid in 0..PARTITIONS {
         let mut writer = Writer::new(dir, &table, pid)?;
@@ -139,16 +159,17 @@ fn write_source_files(dir: &std::path::Path, random: &mut StdRng) -> Result<Rows
                 writer.delete(0, name.as_bytes())?;
                 rows.retain(|(key, _), _| *key != name);
             }
-            let (time, number) = (
-                if is_hot { BASE_TIMESTAMP_MS } else { BASE_TIMESTAMP_MS + number as u64 },
-                number as i64,
-            );
+
+            let time = if is_hot { BASE_TIMESTAMP_MS } else { BASE_TIMESTAMP_MS + number as u64 };
+            let number = number as i64;
             let fields = [Field::Text(Bytes::from(name.clone())), Field::BigInt(number)];
             let copies = if random.random_bool(0.01) { 2 } else { 1 };
             for _ in 0..copies {
                 writer.put(time, &fields)?;
                 rows.entry((name.clone(), time)).or_default().push(number);
             }
+
+            // The import must read both a snapshot and the binlog that follows it.
             if number == 10_000 {
                 writer.snapshot(SnapshotCompression::Snappy)?;
                 writer.roll()?;
@@ -179,7 +200,10 @@ async fn read_stored_rows(client: &Client) -> Result<Rows> {
             }
         }
     }
+
     // A traversal returns the newest row first.
-    rows.values_mut().for_each(|rows| rows.reverse());
+    for rows in rows.values_mut() {
+        rows.reverse();
+    }
     Ok(rows)
 }

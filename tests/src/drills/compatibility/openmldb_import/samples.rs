@@ -30,12 +30,14 @@ type Rows = BTreeMap<(String, u64), Vec<String>>;
 /// Imports all samples. Returns the number of samples, and the number whose rows differ from the expected ones.
 pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
     let client = cluster.client().await?;
-    let (mut total, mut failed) = (0, 0);
+    let mut total = 0;
+    let mut failed = 0;
     for sample in std::fs::read_dir(SAMPLES_DIR)? {
         let sample = sample?.path();
         if !sample.is_dir() {
             continue;
         }
+
         let name =
             sample.file_name().and_then(|name| name.to_str()).context("invalid sample name")?;
         let mut import = Command::from(stela()?);
@@ -50,6 +52,7 @@ pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
             output.status,
             String::from_utf8_lossy(&output.stderr)
         );
+
         total += 1;
         let tables = survey(std::slice::from_ref(&sample))?.tables;
         let db = &tables.first().context("no table")?.db;
@@ -69,23 +72,25 @@ async fn has_expected_rows(client: &Client, table: &TableHandle, sample: &Path) 
         sample.with_file_name(DEFAULT_SAMPLE).join("expected.jsonl")
     };
     let lines = fs::read_to_string(file)?;
+
     let mut all_match = true;
-    for (at, index) in table.schema().live_indexes() {
+    for (position, index) in table.schema().live_indexes() {
         let mut expected = Rows::new();
         for line in lines.lines() {
             let line: Json = serde_json::from_str(line)?;
             let put = line["put"].as_u64().context("a row without a time")?;
             add_row(&mut expected, index, &line["row"], put);
         }
-        let found = read_stored_rows(client, table, (u32::try_from(at)?, index)).await?;
-        let differs = |rows: &&(String, u64)| found.get(*rows) != expected.get(*rows);
-        if let Some(key_and_time) = expected.keys().chain(found.keys()).find(differs) {
+
+        let stored = read_stored_rows(client, table, (u32::try_from(position)?, index)).await?;
+        let differs = |rows: &&(String, u64)| stored.get(*rows) != expected.get(*rows);
+        if let Some(key_and_time) = expected.keys().chain(stored.keys()).find(differs) {
             println!(
                 "{}, index {}: {key_and_time:?} should have {:?}, and has {:?}",
                 table.name(),
                 index.name,
                 expected.get(key_and_time),
-                found.get(key_and_time)
+                stored.get(key_and_time)
             );
             all_match = false;
         }
@@ -96,21 +101,23 @@ async fn has_expected_rows(client: &Client, table: &TableHandle, sample: &Path) 
 async fn read_stored_rows(
     client: &Client,
     table: &TableHandle,
-    (at, index): (u32, &Index),
+    (position, index): (u32, &Index),
 ) -> Result<Rows> {
     let mut rows = Rows::new();
     for pid in 0..table.schema().partition_num {
-        let (mut cursor, mut found) = (Bytes::new(), Vec::new());
+        let mut cursor = Bytes::new();
+        let mut stored = Vec::new();
         loop {
-            let page = client.traverse(table, pid, at, 7, cursor).await?;
-            found.extend(page.rows);
+            let page = client.traverse(table, pid, position, 7, cursor).await?;
+            stored.extend(page.rows);
             match page.next {
                 Some(next) => cursor = next,
                 None => break,
             }
         }
+
         // A traversal returns the newest row first.
-        for (key, time, value) in found.into_iter().rev() {
+        for (key, time, value) in stored.into_iter().rev() {
             add_row(&mut rows, index, &row_to_json(table, &key, &value)?, time);
         }
     }

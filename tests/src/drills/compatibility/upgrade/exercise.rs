@@ -52,7 +52,8 @@ impl Exercise<'_> {
     /// Runs a command, and checks that a line of its output starts with `expected`.
     fn expect_output(&self, line: &str, expected: &str) -> Result<()> {
         let printed = self.run_command(line)?;
-        let is_expected = printed.lines().any(|l| l.trim_start().starts_with(expected));
+        let is_expected =
+            printed.lines().any(|output_line| output_line.trim_start().starts_with(expected));
         self.command_count.set(self.command_count.get() + 1);
         ensure!(is_expected, "'{line}' printed unexpected output: {printed}");
         Ok(())
@@ -73,6 +74,7 @@ impl Exercise<'_> {
         ] {
             self.expect_output(line, expected)?;
         }
+
         await_fully_replicated(&self.stage.client, WAIT_TIMEOUT).await?;
         for (line, expected) in [
             ("put flow k1 1 v1", "Put ok"),
@@ -84,6 +86,7 @@ impl Exercise<'_> {
         ] {
             self.expect_output(line, expected)?;
         }
+
         await_operations(&self.stage.client).await?;
         self.await_index_filled("count rows extra more").await?;
         for (line, expected) in [
@@ -101,13 +104,23 @@ impl Exercise<'_> {
 
     async fn run_operations(&self) -> Result<()> {
         let admin = self.stage.client.admin();
-        let shown = admin.show_table(self.database, "flow", false).await?;
-        let replicas = &shown.tables.first().context("no table")?.partitions[0].replicas;
-        let has_replica = |endpoint: &String| replicas.iter().any(|r| r.endpoint == *endpoint);
+        let reply = admin.show_table(self.database, "flow", false).await?;
+        let replicas = &reply.tables.first().context("no table")?.partitions[0].replicas;
+        let has_replica =
+            |endpoint: &String| replicas.iter().any(|replica| replica.endpoint == *endpoint);
         let tablets = self.stage.cluster.servers_with_role(Role::Tablet).into_iter();
-        let mut tablets = tablets.map(|at| self.stage.cluster.servers[at].endpoint.clone());
-        let spare = tablets.find(|e| !has_replica(e)).context("every tablet has a replica")?;
-        let follower = replicas.iter().find(|r| !r.leader).context("no follower")?.endpoint.clone();
+        let mut tablets = tablets.map(|server| self.stage.cluster.servers[server].endpoint.clone());
+        let spare = tablets
+            .find(|endpoint| !has_replica(endpoint))
+            .context("every tablet has a replica")?;
+        let follower = replicas
+            .iter()
+            .find(|replica| !replica.leader)
+            .context("no follower")?
+            .endpoint
+            .clone();
+
+        // Most of these operations are rejected while `auto_failover` is on.
         self.expect_output("confset auto_failover false", "set auto_failover ok")?;
         for (line, expected) in [
             ("makesnapshot flow 0".to_owned(), "MakeSnapshot ok"),
@@ -123,6 +136,7 @@ impl Exercise<'_> {
             self.expect_output(&line, expected)?;
             await_operations(&self.stage.client).await?;
         }
+
         self.expect_output("confset auto_failover true", "set auto_failover ok")?;
         await_fully_replicated(&self.stage.client, WAIT_TIMEOUT).await?;
         self.expect_output("deleteop done", "Delete op ok!")

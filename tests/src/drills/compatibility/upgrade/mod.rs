@@ -66,7 +66,7 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     let writes = MetadataWriter::start(stage.cluster.client().await?);
     let rounds = plan.rounds.unwrap_or(usize::MAX);
     let states = StateChecker::default();
-    let mut this = Upgrade {
+    let mut upgrade = Upgrade {
         stage,
         states,
         old,
@@ -76,40 +76,49 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
         phases: 0,
         commands: 0,
     };
-    this.exercise("all old").await?;
-    this.old_level = this.level().await?;
-    this.switch_version(true, true).await?;
-    this.switch_version(false, false).await?;
-    this.switch_version(true, false).await?;
-    let raised = this.raise_level().await?;
+
+    upgrade.exercise("all old").await?;
+    upgrade.old_level = upgrade.level().await?;
+    upgrade.switch_version(true, true).await?;
+    upgrade.switch_version(false, false).await?;
+    upgrade.switch_version(true, false).await?;
+    let raised = upgrade.raise_level().await?;
     if raised {
-        this.check_zones_and_quotas().await?;
+        upgrade.check_zones_and_quotas().await?;
     }
 
     // A reached quota is a bad state, which must end when the quota is removed.
-    for database in &this.zoned_databases {
-        this.stage.client.admin().set_quota(database, Some(0), None).await?;
+    for database in &upgrade.zoned_databases {
+        upgrade.stage.client.admin().set_quota(database, Some(0), None).await?;
     }
 
     let written = writes.stats();
     drop(writes);
     println!(
         "{} metadata writes, the longest pause {:.3?}; {} commands in {} phases; {} states compared",
-        written.count, written.longest, this.commands, this.phases, this.states.compared
+        written.count, written.longest, upgrade.commands, upgrade.phases, upgrade.states.compared
     );
+
     let mut promises = Vec::new();
     if raised {
-        let is_rejected = this.old_version_rejects_directories().await?;
+        let is_rejected = upgrade.old_version_rejects_directories().await?;
         promises.push(Promise::new(
             "the old version refuses directories of a newer format level",
             is_rejected,
         ));
     }
-    let errors: usize = this.stage.load.tally.lock().write_errors.values().sum();
-    let differing = std::mem::take(&mut this.states.differing);
+    promises.extend(collect_promises(&mut upgrade, &written));
+    upgrade.stage.conclude(&promises).await
+}
+
+/// Returns the pass criteria on client errors, metadata writes and the nameservers' states.
+fn collect_promises(upgrade: &mut Upgrade, written: &writes::WriteStats) -> [Promise; 5] {
+    let errors: usize = upgrade.stage.load.tally.lock().write_errors.values().sum();
+    let differing = std::mem::take(&mut upgrade.states.differing);
     let mismatch_reports =
-        this.stage.cluster.log_lines_containing("differs from that of the others");
-    promises.extend([
+        upgrade.stage.cluster.log_lines_containing("differs from that of the others");
+
+    [
         Promise::within("a metadata write waits", written.longest, MAX_METADATA_WRITE_PAUSE),
         Promise::new(
             format!("every metadata write succeeds ({:?})", written.errors),
@@ -120,9 +129,11 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
             differing.is_empty() && mismatch_reports.is_empty(),
         ),
         Promise::new(format!("no error seen by a client ({errors})"), errors == 0),
-        Promise::new("the state of every nameserver was compared twice", this.states.compared >= 6),
-    ]);
-    this.stage.conclude(&promises).await
+        Promise::new(
+            "the state of every nameserver was compared twice",
+            upgrade.states.compared >= 6,
+        ),
+    ]
 }
 
 impl Upgrade {
@@ -146,10 +157,12 @@ impl Upgrade {
                     "no nameserver holds the level back: {replies:?}"
                 );
             }
+
             let tablet_count = if step == last { usize::MAX } else { 1 };
             for tablet in tablets.by_ref().take(tablet_count) {
                 self.restart(tablet, to_new).await?;
             }
+
             let version = if to_new { "new" } else { "old" };
             if step < self.rounds {
                 self.exercise(&format!("{} of {} nameservers are {version}", step + 1, last + 1))
@@ -203,19 +216,23 @@ impl Upgrade {
         Ok(())
     }
 
-    async fn restart(&mut self, at: usize, to_new: bool) -> Result<()> {
+    async fn restart(&mut self, index: usize, to_new: bool) -> Result<()> {
         self.stage.load.await_acked(500).await?;
         let started = Instant::now();
-        self.stage.cluster.stop(at)?;
-        let server = &mut self.stage.cluster.servers[at];
+        self.stage.cluster.stop(index)?;
+
+        let server = &mut self.stage.cluster.servers[index];
         server.program = (!to_new).then(|| self.old.clone());
-        server.zone = (to_new || self.old_level >= zones::REQUIRED_LEVEL).then(|| zone_of(at));
-        let (role, endpoint, dir) = (server.role, server.endpoint.clone(), server.dir.clone());
+        server.zone = (to_new || self.old_level >= zones::REQUIRED_LEVEL).then(|| zone_of(index));
+        let role = server.role;
+        let endpoint = server.endpoint.clone();
+        let dir = server.dir.clone();
         if role == Role::Nameserver {
             self.states.compare(&endpoint, &dir)?;
         }
-        self.stage.cluster.launch(at)?;
-        self.stage.cluster.await_ready(at).await?;
+
+        self.stage.cluster.launch(index)?;
+        self.stage.cluster.await_ready(index).await?;
         self.stage.await_fully_replicated().await?;
         let version = if to_new { "new" } else { "old" };
         println!("{role:?} {endpoint} is {version}, after {:.1?}", started.elapsed());
@@ -242,11 +259,12 @@ impl Upgrade {
         let table = self.stage.client.table(database, "rows").await?;
         let counted = table.count("c1").filter("value > 2").await;
         let scanned = table.scan::<serde_json::Value>("c1").filter("value > 2").await;
+
         let expected = if self.level().await? < Level(3) { Err(Code::LevelTooLow) } else { Ok(1) };
-        for found in [counted, scanned.map(|rows| rows.len() as u64)] {
+        for count in [counted, scanned.map(|rows| rows.len() as u64)] {
             ensure!(
-                found.clone().map_err(|e| e.code) == expected,
-                "a filtered query returned {found:?}"
+                count.clone().map_err(|e| e.code) == expected,
+                "a filtered query returned {count:?}"
             );
         }
         Ok(())
@@ -264,9 +282,9 @@ impl Upgrade {
     /// level.
     async fn level(&self) -> Result<Level> {
         let mut errors = Vec::new();
-        for (endpoint, answer) in self.stage.client.admin().show_level().await {
-            match answer {
-                Ok(answer) => return Ok(Level(answer.level)),
+        for (endpoint, reply) in self.stage.client.admin().show_level().await {
+            match reply {
+                Ok(reply) => return Ok(Level(reply.level)),
                 Err(refusal) if refusal.code == Code::Malformed => return Ok(Level::FIRST),
                 Err(refusal) => errors.push((endpoint, refusal)),
             }
@@ -283,6 +301,7 @@ impl Upgrade {
             println!("both versions have level {}, so it is not raised", self.old_level);
             return Ok(false);
         }
+
         let started = Instant::now();
         while self.level().await? < Level::KNOWN {
             ensure!(started.elapsed() < LEVEL_RAISE_TIMEOUT, "the level is not raised");
@@ -293,6 +312,7 @@ impl Upgrade {
             Level::KNOWN,
             started.elapsed()
         );
+
         self.exercise("the new level is active").await?;
         Ok(true)
     }
@@ -302,23 +322,26 @@ impl Upgrade {
     async fn old_version_rejects_directories(&mut self) -> Result<bool> {
         let mut all_rejected = true;
         for role in [Role::Nameserver, Role::Tablet] {
-            let at = *self.stage.cluster.servers_with_role(role).last().context("no server")?;
-            self.stage.cluster.stop(at)?;
-            self.stage.cluster.servers[at].program = Some(self.old.clone());
-            self.stage.cluster.servers[at].zone = None;
-            self.stage.cluster.launch(at)?;
-            let exited = self.stage.cluster.await_exit(at, Duration::from_secs(20)).await?;
-            let printed = self.stage.cluster.servers[at].printed();
+            let index = *self.stage.cluster.servers_with_role(role).last().context("no server")?;
+            self.stage.cluster.stop(index)?;
+            self.stage.cluster.servers[index].program = Some(self.old.clone());
+            self.stage.cluster.servers[index].zone = None;
+            self.stage.cluster.launch(index)?;
+
+            let exited = self.stage.cluster.await_exit(index, Duration::from_secs(20)).await?;
+            let printed = self.stage.cluster.servers[index].printed();
             let last_line = printed.lines().last().unwrap_or_default();
             println!("{role:?} as the old version: {last_line}");
             all_rejected &= exited && last_line.contains(&format!("format {}", Level::KNOWN));
             if !exited {
-                self.stage.cluster.kill(at)?;
+                self.stage.cluster.kill(index)?;
             }
-            self.stage.cluster.servers[at].program = None;
-            self.stage.cluster.servers[at].zone = Some(zone_of(at));
-            self.stage.cluster.launch(at)?;
-            self.stage.cluster.await_ready(at).await?;
+
+            // The rejection must have left the directory usable for this version.
+            self.stage.cluster.servers[index].program = None;
+            self.stage.cluster.servers[index].zone = Some(zone_of(index));
+            self.stage.cluster.launch(index)?;
+            self.stage.cluster.await_ready(index).await?;
             self.stage.await_fully_replicated().await?;
         }
         Ok(all_rejected)

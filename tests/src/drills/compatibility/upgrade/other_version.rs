@@ -29,6 +29,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
     if fs::exists(name) {
         return Ok(name.into());
     }
+
     let variable = format!("STELA_RELEASE_{name}");
     if let Some(path) = std::env::var_os(&variable).map(PathBuf::from) {
         ensure!(
@@ -38,6 +39,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         );
         return Ok(std::path::absolute(path)?);
     }
+
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("no repository")?;
     let commit = resolve(repository, name).with_context(|| {
         format!("cannot build version {name} (to use an existing binary, set {variable}=PATH)")
@@ -47,6 +49,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
     if fs::exists(&cached) {
         return Ok(cached);
     }
+
     fs::create_dir_all(&Disk::real(), versions.join(&commit))?;
     // Concurrent drills share the source and build directories. The lock is released when the file is closed.
     let lock = fs::open_read(&versions)?;
@@ -68,17 +71,18 @@ fn resolve(repository: &Path, name: &str) -> Result<String> {
         "{} has no git history: run the drill in a clone instead of a source archive",
         repository.display()
     );
-    let found = Command::new("git")
+
+    let output = Command::new("git")
         .args(["rev-parse", "--verify", "--quiet", &format!("{name}^{{commit}}")])
         .current_dir(repository)
         .stderr(Stdio::inherit())
         .output()
         .context("cannot run git: install it")?;
     ensure!(
-        found.status.success(),
+        output.status.success(),
         "'{name}' is neither a file nor a commit of this clone: if the clone is shallow, run `git fetch --unshallow`"
     );
-    Ok(String::from_utf8(found.stdout)?.trim().to_owned())
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
 /// Replaces the directory `source` with the files of a commit.
@@ -87,6 +91,7 @@ fn extract(repository: &Path, commit: &str, source: &Path) -> Result<()> {
         fs::remove_dir_all(source)?;
     }
     fs::create_dir_all(&Disk::real(), source)?;
+
     let mut git = Command::new("git")
         .args(["archive", commit])
         .current_dir(repository)
@@ -96,6 +101,7 @@ fn extract(repository: &Path, commit: &str, source: &Path) -> Result<()> {
     // The archived files carry the commit's timestamp, so Cargo would consider the artifacts of the previous build
     // fresh. `-m` gives them the current time.
     let tar = Command::new("tar").args(["-x", "-m", "-C"]).arg(source).stdin(archive).status();
+
     let archived = git.wait()?.success();
     let extracted = tar.context("cannot run tar: install it")?.success();
     ensure!(archived && extracted, "cannot extract {commit} to {}", source.display());
@@ -119,6 +125,7 @@ fn build(source: &Path, target: &Path, name: &str) -> Result<PathBuf> {
         .env_remove("CARGO_BUILD_TARGET")
         .status()
         .context("cannot run cargo: install Rust")?;
+
     ensure!(
         status.success(),
         "the build of {name} failed ({status}): see the errors above, or set STELA_RELEASE_{name}=PATH"

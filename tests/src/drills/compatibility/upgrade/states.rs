@@ -28,18 +28,21 @@ impl StateChecker {
     /// # Errors
     /// Fails if the state or the log cannot be read.
     pub fn compare(&mut self, endpoint: &str, dir: &Path) -> Result<()> {
+        // Opening a directory may change it, so a copy is opened.
         let temp_dir = tempfile::tempdir()?;
         let copy = temp_dir.path().join("copy");
         copy_dir_recursively(dir, &copy)?;
         let (log, machine) = stopped::open(&copy)?;
         let actual = machine.store().read(State::clone);
         machine.copy().close();
+
         if let Some(mut expected) = self.last.take() {
             // This nameserver was lagging when it stopped, so its state is no newer than the previous one.
             if actual.applied <= expected.applied {
                 self.last = Some(expected);
                 return Ok(());
             }
+
             let since =
                 log.batches(expected.applied + 1, actual.applied).map_err(|e| anyhow!(e))?;
             for (index, batch) in since {
@@ -50,6 +53,7 @@ impl StateChecker {
                 self.differing.push(format!("{endpoint} at entry {}", actual.applied));
             }
         }
+
         self.last = Some(actual);
         Ok(())
     }

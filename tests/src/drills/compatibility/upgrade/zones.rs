@@ -39,8 +39,12 @@ pub async fn check_rejected(client: &Client) -> Result<()> {
         expect_level_error(&format!("changing a table to {option}"), changed.err())
     });
     try_join_all(checks).await?;
+
     let tables = client.tables(DB).await?;
-    ensure!(tables.iter().all(|t| t.definition.name != NEW_TABLE), "a rejected table was created");
+    ensure!(
+        tables.iter().all(|table| table.definition.name != NEW_TABLE),
+        "a rejected table was created"
+    );
     expect_level_error("setting a quota", admin.set_quota(DB, Some(1), None).await.err())
 }
 
@@ -52,14 +56,18 @@ pub async fn check_supported(cluster: &Cluster, client: &Client, database: &str)
         create_defined_table(client, &new_table(database, changes.apply(Options::default())))
             .await?;
     client.put(&table, vec![table.plain("key", "value", 1)]).await?;
+
     until_ok("the new table survives a zone and is led from its zone", WAIT_TIMEOUT, async || {
         let placement = admin.show_placement().await?;
         for tablet in &placement.tablets {
-            let expected = cluster.find(&tablet.endpoint).and_then(|at| cluster.servers[at].zone);
+            let expected =
+                cluster.find(&tablet.endpoint).and_then(|server| cluster.servers[server].zone);
             let reported = tablet.locality.as_ref().map(|locality| locality.zone.as_str());
             ensure!(reported == expected, "the zone must be {expected:?}: {tablet:?}");
         }
-        let row = placement.tables.iter().find(|t| t.db == database && t.name == NEW_TABLE);
+
+        let row =
+            placement.tables.iter().find(|table| table.db == database && table.name == NEW_TABLE);
         let row = row.context("ShowPlacement does not list the table")?;
         ensure!(
             row.accepts_writes() == Survival::SurvivesZone && row.leaders_outside_zone == 0,

@@ -63,9 +63,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 /// Restarts a cluster with this version, and keeps it at its format level.
 async fn upgrade_with_hold(cluster: &mut Cluster) -> Result<()> {
     site::run(cluster, "cluster level --hold").await?;
-    for at in 0..cluster.servers.len() {
-        cluster.stop(at)?;
-        cluster.servers[at].program = None;
+    for server in 0..cluster.servers.len() {
+        cluster.stop(server)?;
+        cluster.servers[server].program = None;
     }
     cluster.launch_all().await
 }
@@ -128,6 +128,7 @@ async fn run_scenario(east: &mut Cluster, west: &mut Cluster) -> Result<Vec<Prom
     await_supported_level(&west.client().await?).await?;
     ensure!(level_of(east).await? == Level::KNOWN, "the primary's level rose before the standby's");
     writer.verify(west).await.context("after the upgrade")?;
+
     let rows = writer.finish().await?;
     check_rows(west, east, rows).await.context("after the upgrade")?;
     Ok(vec![Promise::new(format!("both clusters have all {rows} acknowledged rows once"), true)])
@@ -175,19 +176,20 @@ async fn change_ttl(primary: &Cluster, standby: &Cluster, kept_rows: u64) -> Res
 
 /// Promotes `west` while `east` is down and has a row more, and lets `east` return as the standby.
 async fn fail_over(east: &mut Cluster, west: &mut Cluster) -> Result<()> {
-    (0..west.servers.len()).try_for_each(|at| west.kill(at))?;
+    (0..west.servers.len()).try_for_each(|server| west.kill(server))?;
     let client = east.client().await?;
     let table = client.table(DB, TABLE).await?;
     client.put(&table, vec![table.plain(key(1), "only in east", 1)]).await?;
-    (0..east.servers.len()).try_for_each(|at| east.kill(at))?;
+    (0..east.servers.len()).try_for_each(|server| east.kill(server))?;
 
     west.launch_all().await?;
     site::run(west, "replication failover --yes").await?;
     east.launch_all().await?;
     await_standbys(west).await?;
+
     let saved = site::saved_rows(east, &format!("{DB}.{TABLE}")).await?;
     ensure!(
-        !saved.is_empty() && saved.iter().all(|it| it == "only in east"),
+        !saved.is_empty() && saved.iter().all(|value| value == "only in east"),
         "lost+found has {saved:?}"
     );
     Ok(())
@@ -196,14 +198,15 @@ async fn fail_over(east: &mut Cluster, west: &mut Cluster) -> Result<()> {
 /// Restarts each server that runs the old version with this one.
 async fn upgrade(cluster: &mut Cluster, writer: &Writer) -> Result<()> {
     let client = cluster.client().await?;
-    for at in 0..cluster.servers.len() {
-        if cluster.servers[at].program.take().is_none() {
+    for server in 0..cluster.servers.len() {
+        if cluster.servers[server].program.take().is_none() {
             continue;
         }
+
         await_fully_replicated(&client, WAIT_TIMEOUT).await?;
-        cluster.stop(at)?;
-        cluster.launch(at)?;
-        cluster.await_ready(at).await?;
+        cluster.stop(server)?;
+        cluster.launch(server)?;
+        cluster.await_ready(server).await?;
         writer.await_progress().await?;
     }
     Ok(())
@@ -213,13 +216,14 @@ async fn upgrade(cluster: &mut Cluster, writer: &Writer) -> Result<()> {
 async fn check_rows(primary: &Cluster, standby: &Cluster, rows: u64) -> Result<()> {
     await_standbys(primary).await?;
     site::run(primary, "replication verify").await?;
+
     for cluster in [primary, standby] {
         let table = cluster.client().await?.table(DB, TABLE).await?;
         for first in 0..KEYS {
             let deleted = if first == 0 { DELETED_ROWS } else { 0 };
             let expected = (first + deleted * KEYS..rows).step_by(KEYS as usize).map(|row| row + 1);
-            let found: Vec<(String, String, u64)> = table.scan(key(first).as_str()).await?;
-            let times: Vec<u64> = found.iter().rev().map(|(.., time)| *time).collect();
+            let stored: Vec<(String, String, u64)> = table.scan(key(first).as_str()).await?;
+            let times: Vec<u64> = stored.iter().rev().map(|(.., time)| *time).collect();
             let is_complete = times.iter().copied().eq(expected);
             ensure!(
                 is_complete,
