@@ -1,8 +1,8 @@
 //! Checkers that verify a stored history.
 //!
-//! * `set`: every read that must see an acknowledged row returns it exactly once.
-//! * `register`: the operations on each register are linearizable.
-//! * `replicas`: every replica has the same rows.
+//! * [`set`]: every read that must see an acknowledged row returns it exactly once.
+//! * [`register`]: the operations on each register are linearizable.
+//! * [`replicas`]: every replica has the same rows.
 //!
 //! A verdict has three values: a history with too little evidence is UNKNOWN, never PASS.
 
@@ -79,15 +79,16 @@ impl fmt::Display for CheckResult {
 #[must_use]
 pub fn all(history: &StoredHistory) -> Vec<CheckResult> {
     let is_row = |op: &Op| matches!(op, Op::Put { .. } | Op::Scan { .. });
-    let (rows, registers) =
-        (history.done.iter().any(|d| is_row(&d.op)), history.done.iter().any(|d| !is_row(&d.op)));
-    let mut found = Vec::new();
-    if rows {
-        found.push(set::check(history));
-        found.push(replicas::check(history));
+    let has_rows = history.done.iter().any(|recorded| is_row(&recorded.op));
+    let has_registers = history.done.iter().any(|recorded| !is_row(&recorded.op));
+
+    let mut results = Vec::new();
+    if has_rows {
+        results.push(set::check(history));
+        results.push(replicas::check(history));
     }
-    if registers {
-        found.push(register::check(history));
+    if has_registers {
+        results.push(register::check(history));
     }
-    found
+    results
 }

@@ -50,28 +50,36 @@ const MAX_SEARCH_STEPS: u64 = 20_000_000;
 
 pub(super) fn check(history: &StoredHistory) -> CheckResult {
     let mut registers: BTreeMap<&str, Vec<&RecordedOp>> = BTreeMap::new();
-    for done in &history.done {
-        if let Op::Write { key, .. } | Op::Read { key } | Op::Cas { key, .. } = &done.op {
-            registers.entry(key).or_default().push(done);
+    for recorded in &history.done {
+        if let Op::Write { key, .. } | Op::Read { key } | Op::Cas { key, .. } = &recorded.op {
+            registers.entry(key).or_default().push(recorded);
         }
     }
-    let (mut outcome, mut examples, mut count, mut unknown) = (Outcome::Pass, Vec::new(), 0, 0);
-    for (key, all) in &registers {
+
+    // Registers are independent, so each is searched separately.
+    let mut outcome = Outcome::Pass;
+    let mut examples = Vec::new();
+    let mut count = 0;
+    let mut unknown = 0;
+    for (key, recorded_ops) in &registers {
         let mut numbers = HashMap::new();
-        let (mut operations, mut shown) = (Vec::new(), Vec::new());
-        for done in all {
-            if let Some(operation) = operation(done, &mut numbers) {
+        let mut operations = Vec::new();
+        let mut sources = Vec::new();
+        for recorded in recorded_ops {
+            if let Some(operation) = operation(recorded, &mut numbers) {
                 unknown += usize::from(operation.ended.is_none());
                 operations.push(operation);
-                shown.push(*done);
+                sources.push(*recorded);
             }
         }
         count += operations.len();
-        let (verdict, what) = match linearize(&operations, MAX_SEARCH_STEPS) {
+
+        let (verdict, example) = match linearize(&operations, MAX_SEARCH_STEPS) {
             Linearization::Exists => (Outcome::Pass, None),
-            Linearization::None(at) => {
-                let RecordedOp { op, invoked, ended, answer, .. } = shown[at];
-                let (from, to) = (invoked / 1000, ended / 1000);
+            Linearization::None(index) => {
+                let RecordedOp { op, invoked, ended, answer, .. } = sources[index];
+                let from = invoked / 1000;
+                let to = ended / 1000;
                 (
                     Outcome::Fail,
                     Some(format!(
@@ -85,8 +93,9 @@ pub(super) fn check(history: &StoredHistory) -> CheckResult {
             ),
         };
         outcome = outcome.max(verdict);
-        examples.extend(what);
+        examples.extend(example);
     }
+
     if count == 0 {
         outcome = outcome.max(Outcome::Unknown);
     }
@@ -99,24 +108,28 @@ pub(super) fn check(history: &StoredHistory) -> CheckResult {
 }
 
 /// Converts a history entry to a register operation. Returns `None` if it had no effect and returned nothing.
-fn operation<'a>(done: &'a RecordedOp, numbers: &mut HashMap<&'a str, u32>) -> Option<Operation> {
+fn operation<'a>(
+    recorded: &'a RecordedOp,
+    numbers: &mut HashMap<&'a str, u32>,
+) -> Option<Operation> {
     let mut number = |value: &'a str| {
         let next = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
         *numbers.entry(value).or_insert(next)
     };
-    if done.end == Completion::Fail {
+    if recorded.end == Completion::Fail {
         return None;
     }
-    let ended = (done.end == Completion::Ok).then_some(done.ended);
-    let act = match &done.op {
+
+    let ended = (recorded.end == Completion::Ok).then_some(recorded.ended);
+    let act = match &recorded.op {
         Op::Write { value, .. } => RegisterAction::Write(number(value)),
-        Op::Read { .. } => RegisterAction::Read(number(ended.and(done.answer.got.as_deref())?)),
+        Op::Read { .. } => RegisterAction::Read(number(ended.and(recorded.answer.got.as_deref())?)),
         Op::Cas { from, to, .. } => {
-            RegisterAction::Cas(number(from), number(to), done.answer.swapped)
+            RegisterAction::Cas(number(from), number(to), recorded.answer.swapped)
         }
         Op::Put { .. } | Op::Scan { .. } => return None,
     };
-    Some(Operation { invoked: done.invoked, ended, act })
+    Some(Operation { invoked: recorded.invoked, ended, act })
 }
 
 /// The value of a register. `None` means that the value is still unknown and matches any read.
@@ -166,78 +179,86 @@ enum Entry {
 impl<'a> Search<'a> {
     fn new(operations: &'a [Operation]) -> Self {
         let mut times: Vec<(u64, bool, usize)> = Vec::new();
-        for (at, operation) in operations.iter().enumerate() {
+        for (index, operation) in operations.iter().enumerate() {
             // At equal times, invocations sort first, so that the operations count as concurrent.
-            times.push((operation.invoked, false, at));
-            times.extend(operation.ended.map(|ended| (ended, true, at)));
+            times.push((operation.invoked, false, index));
+            times.extend(operation.ended.map(|ended| (ended, true, index)));
         }
         times.sort_unstable();
+
         let mut ends = vec![0; operations.len()];
-        let mut likes = vec![None; operations.len()];
+        let mut previous_identical = vec![None; operations.len()];
         let mut last: HashMap<RegisterAction, usize> = HashMap::new();
         let mut entries = vec![Entry::End(usize::MAX)];
-        for (_, end, at) in times {
-            if end {
-                ends[at] = entries.len();
-                entries.push(Entry::End(at));
+        for (_, is_end, index) in times {
+            if is_end {
+                ends[index] = entries.len();
+                entries.push(Entry::End(index));
             } else {
-                if operations[at].ended.is_none() {
-                    likes[at] = last.insert(operations[at].act, at);
+                if operations[index].ended.is_none() {
+                    previous_identical[index] = last.insert(operations[index].act, index);
                 }
-                entries.push(Entry::Invocation(at));
+                entries.push(Entry::Invocation(index));
             }
         }
+
+        // The list is circular, through its head.
         let count = entries.len();
-        let next = (1..=count).map(|at| at % count).collect();
-        let previous = (0..count).map(|at| (at + count - 1) % count).collect();
+        let next = (1..=count).map(|index| index % count).collect();
+        let previous = (0..count).map(|index| (index + count - 1) % count).collect();
         let placed = Bits::new(operations.len());
-        Self { operations, entries, next, previous, ends, previous_identical: likes, placed }
+        Self { operations, entries, next, previous, ends, previous_identical, placed }
     }
 
     fn run(mut self, steps: u64) -> Linearization {
-        let mut open = self.operations.iter().filter(|o| o.ended.is_some()).count();
+        let mut unplaced =
+            self.operations.iter().filter(|operation| operation.ended.is_some()).count();
         let mut value: Value = None;
         // The placed operations, with the value before each.
         let mut path: Vec<(usize, usize, Value)> = Vec::new();
         let mut tried: HashSet<(Box<[u64]>, Value)> = HashSet::new();
-        let (mut furthest, mut culprit) = (0, 0);
-        let mut at = self.next[0];
+        let mut furthest = 0;
+        let mut culprit = 0;
+
+        let mut cursor = self.next[0];
         for _ in 0..steps {
-            if open == 0 {
+            if unplaced == 0 {
                 return Linearization::Exists;
             }
-            match self.entries[at] {
+            match self.entries[cursor] {
                 Entry::Invocation(number) => {
-                    let first =
-                        self.previous_identical[number].is_none_or(|like| self.placed.has(like));
-                    let after = self.operations[number].act.step(value).filter(|_| first);
+                    let is_eligible = self.previous_identical[number]
+                        .is_none_or(|earlier| self.placed.has(earlier));
+                    let after = self.operations[number].act.step(value).filter(|_| is_eligible);
                     if let Some(after) = after {
                         self.placed.set(number);
                         if tried.insert((self.placed.key(), after)) {
-                            path.push((at, number, value));
+                            path.push((cursor, number, value));
                             value = after;
-                            self.take_out(at, number);
-                            open -= usize::from(self.ends[number] != 0);
-                            at = self.next[0];
+                            self.take_out(cursor, number);
+                            unplaced -= usize::from(self.ends[number] != 0);
+                            cursor = self.next[0];
                             continue;
                         }
                         self.placed.clear(number);
                     }
-                    at = self.next[at];
+                    cursor = self.next[cursor];
                 }
                 Entry::End(number) => {
                     // This operation should have been placed by now, so the last placement was wrong.
-                    if at > furthest {
-                        (furthest, culprit) = (at, number);
+                    if cursor > furthest {
+                        furthest = cursor;
+                        culprit = number;
                     }
+
                     let Some((entry, number, before)) = path.pop() else {
                         return Linearization::None(culprit);
                     };
                     self.placed.clear(number);
                     self.put_back(entry, number);
-                    open += usize::from(self.ends[number] != 0);
+                    unplaced += usize::from(self.ends[number] != 0);
                     value = before;
-                    at = self.next[entry];
+                    cursor = self.next[entry];
                 }
             }
         }
@@ -258,17 +279,19 @@ impl<'a> Search<'a> {
         self.link(entry);
     }
 
-    fn unlink(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+    fn unlink(&mut self, entry: usize) {
+        let previous = self.previous[entry];
+        let next = self.next[entry];
         self.next[previous] = next;
         self.previous[next] = previous;
     }
 
     /// Undoes the last `unlink` that was not undone yet.
-    fn link(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
-        self.next[previous] = at;
-        self.previous[next] = at;
+    fn link(&mut self, entry: usize) {
+        let previous = self.previous[entry];
+        let next = self.next[entry];
+        self.next[previous] = entry;
+        self.previous[next] = entry;
     }
 }
 
@@ -380,7 +403,8 @@ mod tests {
     fn generate_history(seed: u64, clients: usize, count: usize, unknown: u32) -> Vec<Operation> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut free = vec![0u64; clients];
-        let (mut moments, mut operations) = (Vec::new(), Vec::new());
+        let mut moments = Vec::new();
+        let mut operations = Vec::new();
         for number in 0..count {
             let client = (0..clients).min_by_key(|c| free[*c]).unwrap();
             let invoked = free[client] + random.random_range(0..20);

@@ -10,33 +10,39 @@ type Rows = [(u64, String)];
 
 pub(super) fn check(history: &StoredHistory) -> CheckResult {
     let mut copies: BTreeMap<(&str, &str), BTreeMap<&str, &Rows>> = BTreeMap::new();
-    for done in &history.done {
-        if let (Op::Scan { table, key, limit: 0, at }, Completion::Ok) = (&done.op, done.end) {
-            let rows = done.answer.rows.as_deref().unwrap_or_default();
+    for recorded in &history.done {
+        if let (Op::Scan { table, key, limit: 0, at }, Completion::Ok) =
+            (&recorded.op, recorded.end)
+        {
+            let rows = recorded.answer.rows.as_deref().unwrap_or_default();
             // The last read of each replica counts.
-            let place = at.as_deref().unwrap_or("the leader");
-            copies.entry((table, key)).or_default().insert(place, rows);
+            let replica = at.as_deref().unwrap_or("the leader");
+            copies.entry((table, key)).or_default().insert(replica, rows);
         }
     }
-    let (mut compared, mut differ) = (0, Vec::new());
+
+    // Equality is transitive, so comparing each copy with the first is enough.
+    let mut compared = 0;
+    let mut differences = Vec::new();
     for ((table, key), copies) in copies.iter().filter(|(_, copies)| copies.len() > 1) {
         let mut copies = copies.iter();
         let Some((first, rows)) = copies.next() else { continue };
-        for (place, copy) in copies {
+        for (replica, copy) in copies {
             compared += rows.len();
             if rows != copy {
-                let at = rows.iter().zip(copy.iter()).take_while(|(a, b)| a == b).count();
-                differ.push(format!(
-                    "{key} of {table}: {first} has {} rows, {place} {}, they differ at row {at}: {:?}, {:?}",
+                let index = rows.iter().zip(copy.iter()).take_while(|(a, b)| a == b).count();
+                differences.push(format!(
+                    "{key} of {table}: {first} has {} rows, {replica} {}, they differ at row {index}: {:?}, {:?}",
                     rows.len(),
                     copy.len(),
-                    rows.get(at),
-                    copy.get(at)
+                    rows.get(index),
+                    copy.get(index)
                 ));
             }
         }
     }
-    let outcome = match (differ.is_empty(), compared) {
+
+    let outcome = match (differences.is_empty(), compared) {
         (false, _) => Outcome::Fail,
         (true, 0) => Outcome::Unknown,
         (true, _) => Outcome::Pass,
@@ -44,9 +50,9 @@ pub(super) fn check(history: &StoredHistory) -> CheckResult {
     let summary = format!(
         "replicas: {compared} rows of {} keys compared, {} replicas differ",
         copies.len(),
-        differ.len()
+        differences.len()
     );
-    CheckResult::new(outcome, summary, differ)
+    CheckResult::new(outcome, summary, differences)
 }
 
 #[cfg(test)]

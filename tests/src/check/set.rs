@@ -47,50 +47,56 @@ struct Findings {
 }
 
 pub(super) fn check(history: &StoredHistory) -> CheckResult {
-    let (mut keys, mut finds) = (Keys::new(), Findings::default());
-    for done in &history.done {
-        if let Op::Put { table, key, ts, value } = &done.op {
-            let acked = done.end == Completion::Ok;
-            finds.acked += usize::from(acked);
-            finds.unknown += usize::from(done.end == Completion::Info);
-            let known = if acked { done.ended } else { u64::MAX };
+    let mut keys = Keys::new();
+    let mut findings = Findings::default();
+    for recorded in &history.done {
+        if let Op::Put { table, key, ts, value } = &recorded.op {
+            let acked = recorded.end == Completion::Ok;
+            findings.acked += usize::from(acked);
+            findings.unknown += usize::from(recorded.end == Completion::Info);
             let row = Row {
                 value,
-                invoked: done.invoked,
-                refused: done.end == Completion::Fail,
+                invoked: recorded.invoked,
+                refused: recorded.end == Completion::Fail,
                 acked,
-                visible_since: known,
+                visible_since: if acked { recorded.ended } else { u64::MAX },
                 missed: None,
             };
             let rows = keys.entry((table, key)).or_default();
             if rows.insert(*ts, row).is_some() {
-                finds.phantom.push(format!("{key}@{ts} was written twice: the history is wrong"));
+                findings
+                    .phantom
+                    .push(format!("{key}@{ts} was written twice: the history is wrong"));
             }
         }
     }
+
     // Scans are checked in completion order, so that each one is held to what earlier scans returned.
     let mut scans: Vec<&RecordedOp> = history
         .done
         .iter()
-        .filter(|d| matches!(d.op, Op::Scan { .. }) && d.end == Completion::Ok)
+        .filter(|recorded| matches!(recorded.op, Op::Scan { .. }) && recorded.end == Completion::Ok)
         .collect();
-    scans.sort_by_key(|d| d.ended);
+    scans.sort_by_key(|recorded| recorded.ended);
     let last = last_full_scans(&scans);
     for (number, scan) in scans.iter().enumerate() {
-        check_scan(scan, last.contains(&number), &mut keys, &mut finds);
+        check_scan(scan, last.contains(&number), &mut keys, &mut findings);
     }
-    let whole: BTreeSet<Key<'_>> = last.iter().map(|number| key_of(scans[*number])).collect();
+
+    // Without a full scan of its key, the loss of a row would go unnoticed.
+    let fully_read: BTreeSet<Key<'_>> = last.iter().map(|number| key_of(scans[*number])).collect();
     for (key, rows) in &keys {
-        if rows.values().any(|r| r.acked) && !whole.contains(key) {
-            finds.unread.push(format!("{} of {} was never read back", key.1, key.0));
+        if rows.values().any(|row| row.acked) && !fully_read.contains(key) {
+            findings.unread.push(format!("{} of {} was never read back", key.1, key.0));
         }
     }
-    check_epochs(history, &mut finds);
-    finds.conclude(worst_staleness(&keys))
+
+    check_epochs(history, &mut findings);
+    findings.conclude(worst_staleness(&keys))
 }
 
-fn key_of(done: &RecordedOp) -> Key<'_> {
-    match &done.op {
+fn key_of(recorded: &RecordedOp) -> Key<'_> {
+    match &recorded.op {
         Op::Scan { table, key, .. } | Op::Put { table, key, .. } => (table, key),
         Op::Write { key, .. } | Op::Read { key } | Op::Cas { key, .. } => ("", key),
     }
@@ -107,49 +113,60 @@ fn last_full_scans(scans: &[&RecordedOp]) -> BTreeSet<usize> {
     last.into_values().collect()
 }
 
-fn check_scan<'a>(scan: &'a RecordedOp, last: bool, keys: &mut Keys<'a>, finds: &mut Findings) {
+fn check_scan<'a>(
+    scan: &'a RecordedOp,
+    is_final: bool,
+    keys: &mut Keys<'a>,
+    findings: &mut Findings,
+) {
     let Op::Scan { table, key, limit, at } = &scan.op else { return };
-    let place = at.as_deref().unwrap_or("the leader");
-    let found = scan.answer.rows.as_deref().unwrap_or_default();
+    let replica = at.as_deref().unwrap_or("the leader");
+    let returned = scan.answer.rows.as_deref().unwrap_or_default();
     let rows = keys.entry((table, key)).or_default();
-    finds.reads += 1;
+    findings.reads += 1;
+
+    // Every returned row must have been written, and must appear only once.
     let mut seen = BTreeSet::new();
-    for (ts, value) in found {
+    for (ts, value) in returned {
         if !seen.insert(*ts) {
-            finds.doubled.push(format!("{key}@{ts} at {place}"));
+            findings.doubled.push(format!("{key}@{ts} at {replica}"));
         }
         match rows.get_mut(ts) {
-            None => finds.phantom.push(format!("{key}@{ts} at {place}: it was never written")),
+            None => findings.phantom.push(format!("{key}@{ts} at {replica}: it was never written")),
             Some(row) if row.value != value => {
-                finds.phantom.push(format!("{key}@{ts} at {place} has another value"));
+                findings.phantom.push(format!("{key}@{ts} at {replica} has another value"));
             }
             Some(row) if row.invoked > scan.ended => {
-                finds.phantom.push(format!("{key}@{ts} at {place} before it was written"));
+                findings.phantom.push(format!("{key}@{ts} at {replica} before it was written"));
             }
             Some(row) if row.refused => {
-                finds.phantom.push(format!("{key}@{ts} at {place}: its write was refused"));
+                findings.phantom.push(format!("{key}@{ts} at {replica}: its write was refused"));
             }
             Some(row) if at.is_none() => row.visible_since = row.visible_since.min(scan.ended),
             Some(_) => {}
         }
     }
+
     // A read with a limit proves nothing about older rows.
-    let whole = *limit == 0 || found.len() < *limit;
-    let from = if whole { 0 } else { found.iter().map(|(ts, _)| *ts).min().unwrap_or(0) };
+    let is_complete = *limit == 0 || returned.len() < *limit;
+    let from = if is_complete { 0 } else { returned.iter().map(|(ts, _)| *ts).min().unwrap_or(0) };
     for (ts, row) in rows.range_mut(from..) {
         if row.visible_since >= scan.invoked {
             continue;
         }
-        finds.looked_for += 1;
+        findings.looked_for += 1;
         if seen.contains(ts) {
             continue;
         }
-        if last {
-            finds.lost.push(format!("{key}@{ts} at {place}"));
+
+        if is_final {
+            findings.lost.push(format!("{key}@{ts} at {replica}"));
         } else if at.is_none() {
             row.missed = Some(scan.invoked.max(row.missed.unwrap_or(0)));
-            let late = Duration::from_nanos(scan.invoked - row.visible_since);
-            finds.stale.push(format!("{key}@{ts}: a read {late:.3?} after it was known missed it"));
+            let staleness = Duration::from_nanos(scan.invoked - row.visible_since);
+            findings
+                .stale
+                .push(format!("{key}@{ts}: a read {staleness:.3?} after it was known missed it"));
         }
     }
 }
@@ -162,31 +179,34 @@ fn worst_staleness(keys: &Keys<'_>) -> Duration {
 }
 
 /// Checks that no write is acknowledged in an old epoch after a newer epoch has acknowledged one.
-fn check_epochs(history: &StoredHistory, finds: &mut Findings) {
+fn check_epochs(history: &StoredHistory, findings: &mut Findings) {
     let mut acked: Vec<(&RecordedOp, (&str, u32), u64)> = Vec::new();
-    for done in &history.done {
+    for recorded in &history.done {
         if let (Op::Put { table, .. }, Completion::Ok, Some(pid), Some(epoch)) =
-            (&done.op, done.end, done.answer.pid, done.answer.epoch)
+            (&recorded.op, recorded.end, recorded.answer.pid, recorded.answer.epoch)
         {
-            acked.push((done, (table, pid), epoch));
+            acked.push((recorded, (table, pid), epoch));
         }
     }
+
     let mut ended: Vec<usize> = (0..acked.len()).collect();
-    ended.sort_by_key(|at| acked[*at].0.ended);
+    ended.sort_by_key(|index| acked[*index].0.ended);
     let mut ended = ended.into_iter().peekable();
     let mut highest: HashMap<(&str, u32), u64> = HashMap::new();
     // `acked` is in the order of invocation.
-    for (done, place, epoch) in &acked {
-        while let Some(at) = ended.next_if(|at| acked[*at].0.ended < done.invoked) {
-            let (_, place, epoch) = acked[at];
-            let highest = highest.entry(place).or_default();
+    for (recorded, partition, epoch) in &acked {
+        while let Some(index) = ended.next_if(|index| acked[*index].0.ended < recorded.invoked) {
+            let (_, partition, epoch) = acked[index];
+            let highest = highest.entry(partition).or_default();
             *highest = epoch.max(*highest);
         }
-        let before = highest.get(place).copied().unwrap_or(0);
+
+        let before = highest.get(partition).copied().unwrap_or(0);
         if *epoch < before {
-            let (table, pid) = place;
-            let what = format!("partition {pid} of {table} acknowledged in {epoch} after {before}");
-            finds.regressed.push(what);
+            let (table, pid) = partition;
+            let violation =
+                format!("partition {pid} of {table} acknowledged in {epoch} after {before}");
+            findings.regressed.push(violation);
         }
     }
 }
@@ -201,6 +221,7 @@ impl Findings {
         } else {
             Outcome::Pass
         };
+
         let summary = format!(
             "set: {} rows acknowledged, {} of unknown outcome; {} reads looked for {} rows: {} lost, {} stale (worst \
              {staleness:.3?}), {} doubled, {} phantom, {} acknowledged in an old epoch, {} keys not read back",
@@ -215,6 +236,7 @@ impl Findings {
             self.regressed.len(),
             self.unread.len()
         );
+
         let named = |name: &'static str, list: Vec<String>| {
             list.into_iter().take(3).map(move |what| format!("{name}: {what}"))
         };

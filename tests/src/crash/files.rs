@@ -42,6 +42,8 @@ pub fn run(seed: u64, states: usize) -> Result<Report> {
     files.create(&identity())?;
     replace(&files, 0)?;
     recorder.mark(0, 0);
+
+    // Each recorded operation yields one crash state for every kind of power cut.
     let steps = |ops: &[Op]| ops.len() * Cut::ALL.len();
     let mut number = 0;
     while steps(&recorder.ops()) < states {
@@ -50,30 +52,35 @@ pub fn run(seed: u64, states: usize) -> Result<Report> {
         recorder.mark(0, number);
     }
 
-    let nothing = super::image::Files::new();
+    let no_files = super::image::Files::new();
     let mut images =
-        [Image::with_files(&dir, &nothing), Image::with_files(&dir.join("tables"), &nothing)];
+        [Image::with_files(&dir, &no_files), Image::with_files(&dir.join("tables"), &no_files)];
     let mut random = StdRng::seed_from_u64(seed);
-    let (mut report, mut reported) = (Report::default(), None);
+    let mut report = Report::default();
+    let mut reported = None;
     for (step, op) in recorder.ops().iter().enumerate() {
-        images.iter_mut().for_each(|image| image.apply(op));
+        for image in &mut images {
+            image.apply(op);
+        }
         if let Op::Mark { value, .. } = op {
             reported = Some(*value);
         }
+
         for cut in Cut::ALL {
             report.states += 1;
-            let left = base.path().join("left");
-            fs::create_dir_all(&Disk::real(), left.join("tables"))?;
-            for (image, dir) in images.iter().zip([left.clone(), left.join("tables")]) {
+            let crash_dir = base.path().join("left");
+            fs::create_dir_all(&Disk::real(), crash_dir.join("tables"))?;
+            for (image, dir) in images.iter().zip([crash_dir.clone(), crash_dir.join("tables")]) {
                 for (name, bytes) in image.cut(cut, &mut random) {
                     fs::write(dir.join(name), bytes)?;
                 }
             }
+
             // Before the first reported replacement, the only guarantee is that no incomplete file is read.
-            if let Err(e) = check_recovery(&left, reported) {
+            if let Err(e) = check_recovery(&crash_dir, reported) {
                 report.failures.push(format!("step {step}, {cut:?}: {e:#}"));
             }
-            fs::remove_dir_all(&left)?;
+            fs::remove_dir_all(&crash_dir)?;
         }
     }
     Ok(report)
@@ -81,9 +88,11 @@ pub fn run(seed: u64, states: usize) -> Result<Report> {
 
 fn replace(files: &Files, number: Number) -> Result<()> {
     let starts = vec![Incarnation(number)];
-    let (controller, decision) = (number, number);
+    let controller = number;
+    let decision = number;
     let fences = Fences { starts, controller, decision, ..Fences::default() };
     files.set_fences(&fences)?;
+
     let table = Table {
         tid: TableId(1),
         db: "db".into(),
@@ -95,22 +104,26 @@ fn replace(files: &Files, number: Number) -> Result<()> {
 }
 
 /// Reads the files as a starting tablet does, and checks them against the last reported replacement.
-fn check_recovery(left: &Path, reported: Option<Number>) -> Result<()> {
-    let files = Files::new(Disk::real(), left.to_owned());
-    let found = files.identity().context("its identity")?;
+fn check_recovery(crash_dir: &Path, reported: Option<Number>) -> Result<()> {
+    let files = Files::new(Disk::real(), crash_dir.to_owned());
+    let stored_identity = files.identity().context("its identity")?;
     let fences = files.fences().context("its fences")?;
     let tables = files.tables().context("its tables")?;
+
     let Some(number) = reported else { return Ok(()) };
-    anyhow::ensure!(found == Some(identity()), "its identity is {found:?}");
-    let whole = fences.starts == [Incarnation(fences.controller)];
-    let next = number..=number + 1;
+    anyhow::ensure!(stored_identity == Some(identity()), "its identity is {stored_identity:?}");
+
+    // The replacement that was in progress may have become durable too.
+    let is_intact = fences.starts == [Incarnation(fences.controller)];
+    let allowed = number..=number + 1;
     anyhow::ensure!(
-        whole && next.contains(&fences.controller) && fences.decision == fences.controller,
+        is_intact && allowed.contains(&fences.controller) && fences.decision == fences.controller,
         "after replacement {number} was reported its fences are {fences:?}"
     );
-    let created = tables.get(&TableId(1)).map(|held| held.table.created_index);
+
+    let created = tables.get(&TableId(1)).map(|hosted| hosted.table.created_index);
     anyhow::ensure!(
-        created.is_some_and(|created| next.contains(&created)),
+        created.is_some_and(|created| allowed.contains(&created)),
         "after replacement {number} was reported its table is of {created:?}"
     );
     Ok(())

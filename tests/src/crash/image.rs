@@ -65,6 +65,7 @@ pub struct Image {
     /// The names as a process sees them.
     view: BTreeMap<String, usize>,
     handles: HashMap<Handle, usize>,
+    /// The syncs in progress: the inode, or `None` for the directory, and the number of changes that each covers.
     syncs: HashMap<u64, (Option<usize>, usize)>,
 }
 
@@ -105,6 +106,7 @@ impl<T> Queue<T> {
         self.done + self.pending.len()
     }
 
+    /// Removes and returns the pending changes among the first `len` of all changes.
     fn upto(&mut self, len: usize) -> impl Iterator<Item = T> {
         let count = len.saturating_sub(self.done);
         self.done += count;
@@ -120,6 +122,7 @@ impl Image {
             .map(|bytes| Inode { durable: bytes.clone(), ..Inode::default() })
             .collect();
         let names: BTreeMap<String, usize> = files.keys().cloned().zip(0..).collect();
+
         Self {
             dir: dir.to_owned(),
             inodes,
@@ -138,9 +141,10 @@ impl Image {
         self.dir = dir.to_owned();
         self.handles.clear();
         self.syncs.clear();
+
         for inode in &mut self.inodes {
             let len = inode.changes.len();
-            inode.changes.upto(len).for_each(drop);
+            drop(inode.changes.upto(len));
         }
         self
     }
@@ -195,18 +199,22 @@ impl Image {
             Op::SyncDone { sync } => match self.syncs.remove(sync) {
                 Some((Some(inode), upto)) => self.inodes[inode].sync(upto),
                 Some((None, upto)) => {
-                    self.changes.upto(upto).for_each(|change| change.apply(&mut self.names))
+                    for change in self.changes.upto(upto) {
+                        change.apply(&mut self.names);
+                    }
                 }
                 None => {}
             },
             Op::Rename { from, to } => {
-                let (Some(from), Some(to)) = (self.name(from), self.name(to)) else { return };
+                let Some(from) = self.name(from) else { return };
+                let Some(to) = self.name(to) else { return };
                 if let Some(inode) = self.view.get(&from).copied() {
                     self.rename(Some(from), Some((to, inode)));
                 }
             }
             Op::Link { from, to } => {
-                let (Some(from), Some(to)) = (self.name(from), self.name(to)) else { return };
+                let Some(from) = self.name(from) else { return };
+                let Some(to) = self.name(to) else { return };
                 if let Some(inode) = self.view.get(&from).copied() {
                     self.rename(None, Some((to, inode)));
                 }

@@ -59,14 +59,14 @@ impl Report {
         self.failures == 0 && self.panics == 0 && self.states > 0
     }
 
-    fn add(&mut self, tried: StateResult, what: impl FnOnce() -> String) {
+    fn add(&mut self, result: StateResult, describe_state: impl FnOnce() -> String) {
         self.states += 1;
-        self.second += tried.second;
-        self.lost += tried.lost;
-        if let Some(failure) = tried.failure {
+        self.second += result.second;
+        self.lost += result.lost;
+        if let Some(failure) = result.failure {
             self.failures += 1;
             if self.examples.len() < MAX_EXAMPLES {
-                self.examples.push(format!("{}: {failure}", what()));
+                self.examples.push(format!("{}: {failure}", describe_state()));
             }
         }
     }
@@ -115,50 +115,63 @@ pub fn run(seed: u64, states: usize) -> anyhow::Result<Report> {
 /// Runs the crash test on a log that omits the durability step `skip`, if given. Such a run stops at the first lost
 /// record.
 fn run_without(seed: u64, states: usize, skip: Option<Skip>) -> anyhow::Result<Report> {
-    let (began, panics) = (Instant::now(), panics());
+    let started = Instant::now();
+    let panics = panics();
     let base = tempfile::tempdir()?;
     let dir = base.path().join("run");
     stela_common::fs::create_dir_all(&stela_common::fs::Disk::real(), &dir)?;
     let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
-    let story = recording::record(&dir, recorder, StdRng::seed_from_u64(seed))?;
+    let recorded = recording::record(&dir, recorder, StdRng::seed_from_u64(seed))?;
 
     // Use all steps or an evenly spaced sample, with enough kinds of power cut per step to reach `states`. The threads
     // take steps from a shared counter.
-    let all = steps(&story.ops);
-    let count = states.clamp(1, all.len());
-    let steps: Vec<usize> = (0..count).map(|turn| all[turn * all.len() / count]).collect();
-    let ways = states.div_ceil(steps.len()).max(1);
-    let (next, caught) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let all_steps = steps(&recorded.ops);
+    let count = states.clamp(1, all_steps.len());
+    let steps: Vec<usize> =
+        (0..count).map(|index| all_steps[index * all_steps.len() / count]).collect();
+    let cuts_per_step = states.div_ceil(steps.len()).max(1);
+
+    let next = AtomicUsize::new(0);
+    let caught = AtomicBool::new(false);
     let work = || {
         let mut report = Report::default();
-        let mut at = Replay::new(&dir);
+        let mut replay = Replay::new(&dir);
         loop {
-            let turn = next.fetch_add(1, Ordering::Relaxed);
-            let Some(step) = steps.get(turn).filter(|_| !caught.load(Ordering::Relaxed)) else {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(step) = steps.get(index).filter(|_| !caught.load(Ordering::Relaxed)) else {
                 return report;
             };
-            at.advance_to(&story.ops, *step);
-            for way in 0..ways {
-                let cut = Cut::ALL[(turn + way) % Cut::ALL.len()];
-                let random = StdRng::seed_from_u64(seed ^ ((turn * ways + way) as u64) << 20);
-                let tried = at.state(&story, base.path(), cut, skip).verify(random);
-                report.add(tried, || format!("step {step} of {}, {cut:?}", story.ops.len()));
+
+            replay.advance_to(&recorded.ops, *step);
+            for cut_index in 0..cuts_per_step {
+                let cut = Cut::ALL[(index + cut_index) % Cut::ALL.len()];
+                let random = StdRng::seed_from_u64(
+                    seed ^ ((index * cuts_per_step + cut_index) as u64) << 20,
+                );
+                let result = replay.state(&recorded, base.path(), cut, skip).verify(random);
+                report.add(result, || format!("step {step} of {}, {cut:?}", recorded.ops.len()));
             }
             caught.fetch_or(skip.is_some() && report.lost > 0, Ordering::Relaxed);
         }
     };
+
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(4);
     let reports = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         threads.into_iter().map(|thread| thread.join()).collect::<Vec<_>>()
     });
-    let mut report =
-        Report { seed, ops: story.ops.len(), records: story.entries.len(), ..Report::default() };
-    for one in reports {
-        report.join(one.map_err(|_| anyhow::anyhow!("the harness panicked"))?);
+
+    let mut report = Report {
+        seed,
+        ops: recorded.ops.len(),
+        records: recorded.entries.len(),
+        ..Report::default()
+    };
+    for thread_report in reports {
+        report.join(thread_report.map_err(|_| anyhow::anyhow!("the harness panicked"))?);
     }
     report.panics = self::panics() - panics;
-    report.took = began.elapsed();
+    report.took = started.elapsed();
     Ok(report)
 }
 
@@ -224,13 +237,13 @@ impl Replay {
 
     fn state<'a>(
         &self,
-        story: &'a RecordedRun,
+        recorded: &'a RecordedRun,
         base: &'a std::path::Path,
         cut: Cut,
         skip: Option<Skip>,
     ) -> State<'a> {
         let expected = Expected {
-            entries: &story.entries,
+            entries: &recorded.entries,
             synced: self.synced,
             purged: self.purged,
             appended: self.appended,

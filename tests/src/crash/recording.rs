@@ -80,8 +80,9 @@ impl RecordGenerator {
 
     /// Almost fills the current segment, so that the log soon rolls over.
     pub fn fill(&mut self, log: &Log, entries: &mut Vec<Entry>) -> anyhow::Result<Position> {
-        let room = usize::try_from(SEGMENT_BYTES - log.end().0 % SEGMENT_BYTES)? / UNIT_BYTES;
-        let length = UNIT_BYTES * room.saturating_sub(self.random.random_range(3..10)).min(1500);
+        let free_units = usize::try_from(SEGMENT_BYTES - log.end().0 % SEGMENT_BYTES)? / UNIT_BYTES;
+        let length =
+            UNIT_BYTES * free_units.saturating_sub(self.random.random_range(3..10)).min(1500);
         self.batch(log, entries, &[length])
     }
 
@@ -98,6 +99,7 @@ impl RecordGenerator {
             self.random.fill(&mut body[..]);
             bodies.push(body);
         }
+
         let parts: Vec<[&[u8]; 1]> = bodies.iter().map(|body| [body.as_slice()]).collect();
         let records: Vec<NewRecord<'_>> = parts.iter().map(|body| self.record(body)).collect();
         let appended = log.append(&records)?;
@@ -117,11 +119,13 @@ impl RecordGenerator {
             3 => Kind::Note,
             _ => Kind::Entry,
         };
+
         match kind {
             Kind::Entry => *last += 1,
             Kind::Truncate => *last -= self.random.random_range(0..=(*last).min(5)),
             _ => {}
         }
+
         let partition = PartitionKey::new(1, u32::try_from(pid).unwrap_or_default());
         NewRecord { kind, partition, offset: Offset(*last), epoch: Epoch(1), commit_lag: 0, body }
     }
@@ -153,8 +157,9 @@ pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<
 
 /// Performs the run and records it.
 pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Result<RecordedRun> {
-    let mut author = RecordGenerator::new(random);
+    let mut generator = RecordGenerator::new(random);
     let mut entries: Vec<Entry> = Vec::new();
+
     let lives = 7;
     for life in 0..lives {
         let (log, recovery) = open(&recorder, dir, life == 2)?;
@@ -163,48 +168,13 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
             "a run without a power cut: {recovery:?}"
         );
         mark_progress(&recorder, &log, &entries);
+
         for _ in 0..60 {
-            match author.random.random_range(0..100) {
-                0..5 => {
-                    // Unsynced data may grow over several segments.
-                    recorder.slow(true);
-                    for _ in 0..author.random.random_range(2..40) {
-                        author.append(&log, &mut entries)?;
-                        mark_progress(&recorder, &log, &entries);
-                        if author.random.random_bool(0.05) {
-                            // Purge up to the end of the log while it is not yet synced.
-                            recorder.mark(PURGED, log.end().0);
-                            log.purge(log.end())?;
-                        }
-                    }
-                    recorder.slow(false);
-                }
-                5..12 => {
-                    let back = author.random.random_range(20..100);
-                    let upto = entries
-                        .len()
-                        .checked_sub(back)
-                        .and_then(|at| entries.get(at))
-                        .map_or(0, |e| e.at.0);
-                    recorder.mark(PURGED, upto);
-                    log.purge(Position(upto))?;
-                }
-                12..15 => {
-                    // The append fails atomically, and the log stays usable.
-                    recorder.inject(|op| {
-                        matches!(op, Op::Write { .. }).then(|| io::ErrorKind::StorageFull.into())
-                    });
-                    ensure!(author.append(&log, &mut entries).is_err(), "an append to a full disk");
-                    recorder.heal();
-                }
-                15..60 => {
-                    let end = author.append(&log, &mut entries)?;
-                    wait_until("an append is synced", || log.synced() >= end)?;
-                }
-                _ => drop(author.append(&log, &mut entries)?),
-            }
+            random_event(&mut generator, &recorder, &log, &mut entries)?;
             mark_progress(&recorder, &log, &entries);
-            if let Some(entry) = entries.get(author.random.random_range(0..entries.len().max(1)))
+
+            // A record that has not been purged must read back unchanged.
+            if let Some(entry) = entries.get(generator.random.random_range(0..entries.len().max(1)))
                 && entry.at >= log.start()
             {
                 ensure!(
@@ -213,18 +183,20 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
                 );
             }
         }
+
         if life == 2 {
             let end = log.end();
             wait_until("an idle log is marked", || log.end() > end && log.synced() == log.end())?;
             mark_progress(&recorder, &log, &entries);
         }
+
         if life % 3 == 1 {
             log.close().context("clean stop")?;
         } else {
             // Drop the log without closing it, while the sync thread may be busy.
             recorder.slow(true);
             for _ in 0..3 {
-                author.append(&log, &mut entries)?;
+                generator.append(&log, &mut entries)?;
                 mark_progress(&recorder, &log, &entries);
             }
             let stopping = std::thread::spawn(move || drop(log));
@@ -232,5 +204,52 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
             ensure!(stopping.join().is_ok(), "the log panicked");
         }
     }
+
     Ok(RecordedRun { ops: recorder.ops(), entries })
+}
+
+/// Performs one random event: a burst on a slow disk, a purge, an append to a full disk, or an ordinary append.
+fn random_event(
+    generator: &mut RecordGenerator,
+    recorder: &Recorder,
+    log: &Log,
+    entries: &mut Vec<Entry>,
+) -> anyhow::Result<()> {
+    match generator.random.random_range(0..100) {
+        0..5 => {
+            // Unsynced data may grow over several segments.
+            recorder.slow(true);
+            for _ in 0..generator.random.random_range(2..40) {
+                generator.append(log, entries)?;
+                mark_progress(recorder, log, entries);
+                if generator.random.random_bool(0.05) {
+                    // Purge up to the end of the log while it is not yet synced.
+                    recorder.mark(PURGED, log.end().0);
+                    log.purge(log.end())?;
+                }
+            }
+            recorder.slow(false);
+        }
+        5..12 => {
+            let retained = generator.random.random_range(20..100);
+            let first_retained = entries.len().checked_sub(retained);
+            let upto = first_retained.map_or(0, |index| entries[index].at.0);
+            recorder.mark(PURGED, upto);
+            log.purge(Position(upto))?;
+        }
+        12..15 => {
+            // The append fails atomically, and the log stays usable.
+            recorder.inject(|op| {
+                matches!(op, Op::Write { .. }).then(|| io::ErrorKind::StorageFull.into())
+            });
+            ensure!(generator.append(log, entries).is_err(), "an append to a full disk");
+            recorder.heal();
+        }
+        15..60 => {
+            let end = generator.append(log, entries)?;
+            wait_until("an append is synced", || log.synced() >= end)?;
+        }
+        _ => drop(generator.append(log, entries)?),
+    }
+    Ok(())
 }

@@ -64,16 +64,16 @@ fn violation<T>(text: impl Into<String>) -> Result<T, Violation> {
 impl State<'_> {
     /// Opens the log and checks it.
     pub fn verify(self, random: StdRng) -> StateResult {
-        let mut tried = StateResult::default();
-        match catch_unwind(AssertUnwindSafe(|| self.check(random, &mut tried.second))) {
+        let mut result = StateResult::default();
+        match catch_unwind(AssertUnwindSafe(|| self.check(random, &mut result.second))) {
             Ok(Ok(())) => {}
-            Ok(Err(wrong)) => {
-                tried.lost = wrong.lost;
-                tried.failure = Some(wrong.text);
+            Ok(Err(violation)) => {
+                result.lost = violation.lost;
+                result.failure = Some(violation.text);
             }
-            Err(_) => tried.failure = Some("it panicked".into()),
+            Err(_) => result.failure = Some("it panicked".into()),
         }
-        tried
+        result
     }
 
     fn check(self, mut random: StdRng, second: &mut usize) -> Result<(), Violation> {
@@ -85,6 +85,7 @@ impl State<'_> {
             _ => Image::with_files(dir.path(), &files),
         };
         write_files(dir.path(), &files)?;
+
         let recorder = Arc::new(Recorder::new().skip(self.skip).without_physical_sync());
         let (log, recovery) = recording::open(&recorder, dir.path(), false)?;
         recorder.mark(OPENED, 0);
@@ -94,19 +95,7 @@ impl State<'_> {
         recording::mark_progress(&recorder, &log, &entries);
 
         // The recovered log must accept appends. Its sync progress is recorded for the second power cut.
-        let mut author = RecordGenerator::new(StdRng::seed_from_u64(random.random()));
-        let roll = random.random_bool(0.4);
-        for at in 0..random.random_range(1..8) {
-            if at == 1 && roll {
-                author.fill(&log, &mut entries)?;
-            } else {
-                author.append(&log, &mut entries)?;
-            }
-            recording::mark_progress(&recorder, &log, &entries);
-        }
-        let end = log.end();
-        recording::wait_until("a recovered log syncs", || log.synced() >= end)?;
-        recording::mark_progress(&recorder, &log, &entries);
+        append_and_sync(&log, &recorder, &mut entries, &mut random)?;
         drop(log);
 
         // The power fails again: right after recovery, during it, and some time later.
@@ -114,8 +103,8 @@ impl State<'_> {
         let opened = ops
             .iter()
             .position(|op| matches!(op, Op::Mark { what: OPENED, .. }))
-            .map_or(0, |at| at + 1);
-        let again = RecoveredRun {
+            .map_or(0, |index| index + 1);
+        let recovered = RecoveredRun {
             image: &image,
             ops: &ops,
             opened,
@@ -124,28 +113,53 @@ impl State<'_> {
             reported,
             entries: &entries,
         };
-        let any = |random: &mut StdRng| Cut::ALL[random.random_range(0..Cut::ALL.len())];
-        let at_once = if random.random_bool(0.5) { Cut::Drop } else { Cut::Tear };
+
+        let any_cut = |random: &mut StdRng| Cut::ALL[random.random_range(0..Cut::ALL.len())];
+        let immediate_cut = if random.random_bool(0.5) { Cut::Drop } else { Cut::Tear };
         let cuts = [
-            (opened, at_once),
-            (random.random_range(0..=opened), any(&mut random)),
-            (random.random_range(opened..=ops.len()), any(&mut random)),
+            (opened, immediate_cut),
+            (random.random_range(0..=opened), any_cut(&mut random)),
+            (random.random_range(opened..=ops.len()), any_cut(&mut random)),
         ];
         for (step, cut) in cuts {
             *second += 1;
-            again.check(self.base, step, cut, self.skip, &mut random).map_err(|wrong| {
+            recovered.check(self.base, step, cut, self.skip, &mut random).map_err(|violation| {
                 Violation {
-                    lost: wrong.lost,
+                    lost: violation.lost,
                     text: format!(
                         "second power cut at step {step} of {} ({opened} in recovery), {cut:?}: {}",
                         ops.len(),
-                        wrong.text
+                        violation.text
                     ),
                 }
             })?;
         }
         Ok(())
     }
+}
+
+/// Appends a few batches, sometimes across the end of a segment, and waits until they are synced.
+fn append_and_sync(
+    log: &Log,
+    recorder: &Recorder,
+    entries: &mut Vec<Entry>,
+    random: &mut StdRng,
+) -> anyhow::Result<()> {
+    let mut generator = RecordGenerator::new(StdRng::seed_from_u64(random.random()));
+    let roll = random.random_bool(0.4);
+    for index in 0..random.random_range(1..8) {
+        if index == 1 && roll {
+            generator.fill(log, entries)?;
+        } else {
+            generator.append(log, entries)?;
+        }
+        recording::mark_progress(recorder, log, entries);
+    }
+
+    let end = log.end();
+    recording::wait_until("a recovered log syncs", || log.synced() >= end)?;
+    recording::mark_progress(recorder, log, entries);
+    Ok(())
 }
 
 /// The run after the first power cut.
@@ -174,12 +188,15 @@ impl RecoveredRun<'_> {
     ) -> Result<(), Violation> {
         let mut image = self.image.clone();
         let mut expected = self.first;
+
+        // Once recovery has ended, everything that it reported must survive.
         if step >= self.opened {
             let synced =
                 self.entries.get(self.reported.wrapping_sub(1)).map_or(0, |last| last.at.0 + 1);
             let appended = self.reported as u64;
             expected = Expected { entries: self.entries, synced, purged: self.start.0, appended };
         }
+
         for op in &self.ops[..step] {
             image.apply(op);
             match op {
@@ -188,6 +205,7 @@ impl RecoveredRun<'_> {
                 _ => {}
             }
         }
+
         let dir = tempfile::tempdir_in(base).map_err(anyhow::Error::from)?;
         write_files(dir.path(), &image.cut(cut, random))?;
         let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
@@ -205,27 +223,29 @@ fn write_files(dir: &Path, files: &Files) -> anyhow::Result<()> {
 
 /// Compares the log with the expected entries. Returns the index of the first expected entry after the end of the log.
 fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usize, Violation> {
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     let mut walk = log.walk(Position(0));
     loop {
         let at = walk.position();
         let Some(record) = walk.next() else { break };
-        found.push(Entry { at, raw: record.raw.into() });
+        records.push(Entry { at, raw: record.raw.into() });
     }
+
+    // Every synced record must be present, unless it was purged.
     let start = log.start();
     let from = expected.entries.partition_point(|entry| entry.at < start);
     let possible = &expected.entries[from..];
     let synced = possible.partition_point(|entry| entry.at.0 < expected.synced);
-    let same = found.iter().zip(possible).take_while(|(found, entry)| found == entry).count();
-    if same < synced {
-        let at = possible[same].at;
+    let matching = records.iter().zip(possible).take_while(|(a, b)| a == b).count();
+    if matching < synced {
+        let at = possible[matching].at;
         return Err(Violation {
-            lost: synced - same,
+            lost: synced - matching,
             text: format!(
                 "{} records up to {} were synced, from {at} on {} are lost",
                 synced,
                 expected.synced,
-                synced - same
+                synced - matching
             ),
         });
     }
@@ -235,15 +255,21 @@ fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usi
             recovery.end, expected.synced
         ));
     }
+
+    // Recovery must not invent corruption, records or a clean shutdown.
     if !recovery.corruption.is_empty() {
         return violation(format!("damage where there is none: {:?}", recovery.corruption));
     }
-    if same < found.len() {
-        return violation(format!("a record at {} that was never appended there", found[same].at));
+    if matching < records.len() {
+        return violation(format!(
+            "a record at {} that was never appended there",
+            records[matching].at
+        ));
     }
-    if recovery.clean && ((from + found.len()) as u64) < expected.appended {
+    if recovery.clean && ((from + records.len()) as u64) < expected.appended {
         return violation("a clean stop, it says, but appended records are missing");
     }
+
     let first = expected.entries.first().map_or(0, |entry| entry.at.0);
     if start.0 > expected.purged.max(first) {
         return violation(format!(
@@ -252,11 +278,15 @@ fn compare(log: &Log, recovery: &Recovery, expected: Expected<'_>) -> Result<usi
         ));
     }
     if let Some(checkpoint) = &recovery.checkpoint {
-        let set =
-            checkpoint.first_chunk().map_or(u64::MAX, |set| u64::from_le_bytes(*set)) as usize;
-        if set > from || from - set > 6 {
-            return violation(format!("a checkpoint of record {set} in front of record {from}"));
+        let checkpointed = checkpoint
+            .first_chunk()
+            .map_or(u64::MAX, |checkpointed| u64::from_le_bytes(*checkpointed))
+            as usize;
+        if checkpointed > from || from - checkpointed > 6 {
+            return violation(format!(
+                "a checkpoint of record {checkpointed} in front of record {from}"
+            ));
         }
     }
-    Ok(from + found.len())
+    Ok(from + records.len())
 }

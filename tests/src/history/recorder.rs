@@ -56,6 +56,7 @@ impl History {
             fs::open_append(&path)
         };
         let file = begin().with_context(|| format!("cannot write {}", path.display()))?;
+
         let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
         let head = Head { drill: drill.into(), seed, commit: commit(), started };
         let out = Mutex::new(Out { file, broken: None });
@@ -112,9 +113,8 @@ impl History {
     }
 
     fn event(&self, call: &Call, what: EventType, answer: Answer) {
-        let Call { id, process, op } = call;
-        let (id, p, op) = (*id, *process, op.clone());
-        self.0.write(|t| Line::Event(Event { t, id, p, what, op, answer }));
+        let op = call.op.clone();
+        self.0.write(|t| Line::Event(Event { t, id: call.id, p: call.process, what, op, answer }));
     }
 }
 
@@ -122,11 +122,13 @@ impl Inner {
     /// Appends a line. The timestamp is taken under the lock, so that the lines are in time order.
     fn write<T: Serialize>(&self, line: impl FnOnce(u64) -> T) {
         let mut out = self.out.lock();
-        let t = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let written = serde_json::to_vec(&line(t)).map_err(Into::into).and_then(|mut text| {
-            text.push(b'\n');
-            out.file.write_all(&text)
-        });
+        let elapsed_ns = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let written =
+            serde_json::to_vec(&line(elapsed_ns)).map_err(Into::into).and_then(|mut text| {
+                text.push(b'\n');
+                out.file.write_all(&text)
+            });
+
         if let Err(e) = written {
             out.broken.get_or_insert(e);
         }
@@ -139,6 +141,9 @@ fn commit() -> String {
         .args(["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"])
         .output()
         .ok()
-        .filter(|o| o.status.success())
-        .map_or_else(|| "unknown".into(), |o| String::from_utf8_lossy(&o.stdout).trim().to_owned())
+        .filter(|output| output.status.success())
+        .map_or_else(
+            || "unknown".into(),
+            |output| String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        )
 }

@@ -47,17 +47,21 @@ impl StoredHistory {
         let mut lines = BufReader::new(fs::open_read(&path).with_context(context)?).lines();
         let head = lines.next().with_context(context)?.with_context(context)?;
         let head = serde_json::from_str(&head).with_context(context)?;
+
         let mut stored = Self { head, done: Vec::new() };
-        let (mut open, mut broken) = (HashMap::new(), None);
-        for (at, line) in lines.enumerate() {
+        let mut open = HashMap::new();
+        let mut parse_error = None;
+        for (index, line) in lines.enumerate() {
             let line = line.with_context(context)?;
-            if let Some(e) = broken {
-                return Err(e).with_context(|| format!("{} line {}", path.display(), at + 1));
+
+            // An invalid line is an error only if another line follows it.
+            if let Some(e) = parse_error {
+                return Err(e).with_context(|| format!("{} line {}", path.display(), index + 1));
             }
             match serde_json::from_str(&line) {
                 Ok(Line::Event(event)) => stored.add(event, &mut open)?,
                 Ok(Line::Note { .. }) => {}
-                Err(e) => broken = Some(e),
+                Err(e) => parse_error = Some(e),
             }
         }
         Ok(stored)
@@ -70,16 +74,21 @@ impl StoredHistory {
                 if open.insert(id, self.done.len()).is_some() {
                     bail!("operation {id} was invoked twice");
                 }
-                let (ended, end) = (u64::MAX, Completion::Info);
+
+                // The outcome is unknown until a result follows.
+                let ended = u64::MAX;
+                let end = Completion::Info;
                 self.done.push(RecordedOp { op, invoked: t, ended, end, answer });
             }
             EventType::End(end) => {
-                let at = open.get(&id).with_context(|| format!("operation {id} never began"))?;
-                let done = &mut self.done[*at];
-                if done.ended != u64::MAX {
+                let index = open.get(&id).with_context(|| format!("operation {id} never began"))?;
+                let recorded = &mut self.done[*index];
+                if recorded.ended != u64::MAX {
                     bail!("operation {id} ended twice");
                 }
-                (done.ended, done.end, done.answer) = (t, end, answer);
+                recorded.ended = t;
+                recorded.end = end;
+                recorded.answer = answer;
             }
         }
         Ok(())

@@ -40,6 +40,7 @@ pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
     let config = config(&base.path().join("run"));
     fs::create_dir_all(&Disk::real(), config.dir.join("log"))?;
     let mut member = Member::bootstrap(config.clone(), recorder.clone(), hasty).await?;
+
     // About one state in seven differs from all earlier ones.
     while recorder.len() * Cut::ALL.len() < 10 * states {
         member = member.step(&mut others, &mut random).await?;
@@ -48,33 +49,43 @@ pub async fn run(seed: u64, states: usize, hasty: bool) -> Result<Report> {
     let log = config.dir.join("log");
     let mut images =
         [&config.dir, &log].map(|dir| Image::with_files(dir, &super::image::Files::new()));
-    let (mut report, mut moment, mut seen) = (Report::default(), None, HashSet::new());
+    let mut report = Report::default();
+    let mut acked = None;
+    let mut seen = HashSet::new();
     let mut has_log = false;
     for (step, op) in recorder.ops().iter().enumerate() {
-        images.iter_mut().for_each(|image| image.apply(op));
+        for image in &mut images {
+            image.apply(op);
+        }
         match op {
-            Op::Mark { value, .. } => moment = member.acked_states.get(usize::try_from(*value)?),
+            Op::Mark { value, .. } => acked = member.acked_states.get(usize::try_from(*value)?),
             Op::Create { path, .. } => has_log |= path.starts_with(&log),
             _ => {}
         }
+
         for cut in Cut::ALL {
             let files = images.each_ref().map(|image| image.cut(cut, &mut random));
+
+            // A state is checked only once, unless more has been acknowledged since.
             let mut hash = DefaultHasher::new();
-            (&files, moment.map(std::ptr::from_ref)).hash(&mut hash);
+            (&files, acked.map(std::ptr::from_ref)).hash(&mut hash);
             if !seen.insert(hash.finish()) {
                 continue;
             }
             report.states += 1;
-            let left = tempfile::tempdir_in(base.path())?;
+
+            let crash_dir = tempfile::tempdir_in(base.path())?;
             if has_log {
-                fs::create_dir_all(&Disk::real(), left.path().join("log"))?;
+                fs::create_dir_all(&Disk::real(), crash_dir.path().join("log"))?;
             }
-            for (files, dir) in files.iter().zip([left.path(), &left.path().join("log")]) {
+            for (files, dir) in files.iter().zip([crash_dir.path(), &crash_dir.path().join("log")])
+            {
                 for (name, bytes) in files {
                     fs::write(dir.join(name), bytes)?;
                 }
             }
-            if let Err(e) = check_recovery(left.path(), moment, &others.committed).await {
+
+            if let Err(e) = check_recovery(crash_dir.path(), acked, &others.committed).await {
                 report.failures.push(format!("step {step}, {cut:?}: {e:#}"));
             }
         }
@@ -93,56 +104,69 @@ fn config(dir: &Path) -> Config {
 
 /// Opens the directory as a nameserver does, checks it, appends an entry, and opens it again.
 async fn check_recovery(
-    left: &Path,
-    moment: Option<&AckedState>,
+    crash_dir: &Path,
+    acked: Option<&AckedState>,
     committed: &[Entry],
 ) -> Result<()> {
-    let config = config(left);
+    let config = config(crash_dir);
     check_directory(&config)?;
-    let identity = match Identity::read(left)? {
+    let identity = match Identity::read(crash_dir)? {
         Some(identity) => identity,
         None => {
             let identity = Identity::generate(&config);
-            identity.write(&Disk::real(), left)?;
+            identity.write(&Disk::real(), crash_dir)?;
             identity
         }
     };
-    let nothing = AckedState::default();
-    let moment = moment.unwrap_or(&nothing);
-    ensure!(!moment.member || identity.node == NODE, "its number is {}", identity.node);
+
+    let nothing_acked = AckedState::default();
+    let acked = acked.unwrap_or(&nothing_acked);
+    ensure!(!acked.member || identity.node == NODE, "its number is {}", identity.node);
+
     let next = {
-        let (mut log, mut machine) = recording::open(Disk::real(), left, false)?;
+        let (mut log, mut machine) = recording::open(Disk::real(), crash_dir, false)?;
         ensure!(log.bounds().pristine || identity.node == NODE, "it has a log, but no number");
         recording::load_initial_state(&mut log, &mut machine)
             .await
             .context("the library does not begin")?;
+
+        // The vote and every acknowledged entry must have survived.
         let vote = log.read_vote().await?;
-        ensure!(vote >= moment.vote, "its vote went back to {vote:?} from {:?}", moment.vote);
-        let ends = log.bounds();
-        let behind = ends.purged.map_or(0, |id| id.index + 1);
-        for id in &moment.log {
-            let there = id.index < behind || log.id_at(id.index) == Some(*id);
-            ensure!(there, "entry {id} is lost; the log has {ends:?}");
+        ensure!(vote >= acked.vote, "its vote went back to {vote:?} from {:?}", acked.vote);
+        let bounds = log.bounds();
+        let first_index = bounds.purged.map_or(0, |id| id.index + 1);
+        for id in &acked.log {
+            let is_present = id.index < first_index || log.id_at(id.index) == Some(*id);
+            ensure!(is_present, "entry {id} is lost; the log has {bounds:?}");
         }
+
+        // The state machine must reflect exactly a prefix of the committed entries.
         let (applied, _) = machine.applied_state().await?;
         ensure!(
-            applied >= ends.purged,
+            applied >= bounds.purged,
             "applied up to {applied:?}, purged up to {:?}",
-            ends.purged
+            bounds.purged
         );
         if let Some(applied) = applied {
-            let names = machine.store().read(|state| state.databases.len() as u64);
-            let theirs = committed.get(usize::try_from(applied.index)?).map(|e| e.log_id);
-            ensure!(theirs == Some(applied), "{applied} is applied, committed is {theirs:?}");
-            ensure!(names == applied.index, "{names} databases after {applied}");
+            let databases = machine.store().read(|state| state.databases.len() as u64);
+            let committed_id = committed.get(usize::try_from(applied.index)?).map(|e| e.log_id);
+            ensure!(
+                committed_id == Some(applied),
+                "{applied} is applied, committed is {committed_id:?}"
+            );
+            ensure!(databases == applied.index, "{databases} databases after {applied}");
         }
-        let next = recording::entry(u64::MAX, ends.last.map_or(0, |id| id.index + 1), "next")?;
+
+        // The recovered log must accept an entry, and keep it across another restart.
+        let next = recording::entry(u64::MAX, bounds.last.map_or(0, |id| id.index + 1), "next")?;
         log.save_vote(&stela_meta::raft::types::Vote::new(u64::MAX, 2)).await?;
         log.blocking_append([next.clone()]).await?;
         machine.copy().close();
         next.log_id
     };
-    let (log, machine) = recording::open(Disk::real(), left, false).context("the second start")?;
+
+    let (log, machine) =
+        recording::open(Disk::real(), crash_dir, false).context("the second start")?;
     ensure!(log.bounds().last == Some(next), "what it appended is gone: {:?}", log.bounds());
     machine.copy().close();
     Ok(())

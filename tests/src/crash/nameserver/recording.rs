@@ -64,13 +64,15 @@ pub struct Member {
 /// snapshot, which is the bug that the test must detect.
 pub fn open(disk: Disk, dir: &Path, hasty: bool) -> Result<(LogStore, Machine)> {
     let snapshots = Snapshots::open(disk.clone(), dir)?;
-    let told = watch::Sender::new(*snapshots.0.covered().borrow());
-    let covered = if hasty { told.subscribe() } else { snapshots.0.covered() };
-    let list = vec!["a:1".to_owned()];
-    let config = Config::new("a:1".into(), list, dir.to_owned(), "c".into());
+    let hasty_covered = watch::Sender::new(*snapshots.0.covered().borrow());
+    let covered = if hasty { hasty_covered.subscribe() } else { snapshots.0.covered() };
+
+    let nameservers = vec!["a:1".to_owned()];
+    let config = Config::new("a:1".into(), nameservers, dir.to_owned(), "c".into());
     let owner = IdentityStore::new(disk.clone(), dir.to_owned(), Identity::generate(&config));
+
     let log = LogStore::open(disk, &dir.join("log"), SEGMENT_BYTES, covered, Arc::new(()), |_| {})?;
-    told.send_replace(Some(id(u64::MAX, u64::MAX)));
+    hasty_covered.send_replace(Some(id(u64::MAX, u64::MAX)));
     let machine = Machine::open(dir, snapshots, &log, owner, Arc::new(()))?;
     Ok((log, machine))
 }
@@ -128,6 +130,7 @@ impl Member {
         let (log, machine) = open(disk.clone(), &config.dir, hasty)?;
         identity.node = NODE;
         identity.write(&disk, &config.dir)?;
+
         let now = AckedState { member: true, ..AckedState::default() };
         let mut member =
             Self { config, recorder, log, machine, now, acked_states: Vec::new(), hasty };
@@ -199,6 +202,7 @@ impl Member {
         self.apply(others).await?;
         let snapshot = self.machine.build_snapshot().await?;
         let last = snapshot.meta.last_log_id.context("a snapshot of nothing")?;
+
         let upto = last.index.saturating_sub(keep);
         let purged = self.log.bounds().purged.map_or(0, |id| id.index);
         if upto > purged {
@@ -212,13 +216,14 @@ impl Member {
     async fn install(
         &mut self,
         others: &mut OtherMembers,
-        behind: u64,
+        lag: u64,
         append_concurrently: bool,
     ) -> Result<()> {
         self.apply(others).await?;
-        others.commit(behind).await?;
+        others.commit(lag).await?;
         let snapshot = others.machine.build_snapshot().await?;
         let last = snapshot.meta.last_log_id.context("a snapshot of nothing")?;
+
         let common = self.committed_prefix_len(others);
         let ours = self.now.log.get(usize::try_from(last.index)?).copied();
         if ours.is_some_and(|ours| ours != last) {
@@ -228,6 +233,7 @@ impl Member {
             self.now.log.truncate(common);
             self.mark_acked();
         }
+
         let mut machine = self.machine.clone();
         let install =
             async move { machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await };
@@ -238,6 +244,7 @@ impl Member {
             false => tokio::spawn(install).right_future(),
         };
         self.log.purge(last).await?;
+
         let upto = usize::try_from(last.index)? + 1;
         if !append_concurrently {
             installing.await??;
@@ -245,6 +252,7 @@ impl Member {
             self.mark_acked();
             return Ok(());
         }
+
         others.commit(2).await?;
         self.log.blocking_append(others.committed[upto..].to_vec()).await?;
         // The entries are acknowledged before openraft learns that the install has completed.
@@ -255,16 +263,17 @@ impl Member {
     }
 
     async fn restart(self, clean: bool) -> Result<Self> {
-        let Self { config, recorder, log, machine, now, acked_states: moments, hasty } = self;
+        let Self { config, recorder, log, machine, now, acked_states, hasty } = self;
         machine.copy().close();
         if clean {
             log.close()?;
         }
         drop((log, machine));
+
         let disk = Disk::recording(recorder.clone());
         let (mut log, mut machine) = open(disk, &config.dir, hasty)?;
         load_initial_state(&mut log, &mut machine).await?;
-        Ok(Self { config, recorder, log, machine, now, acked_states: moments, hasty })
+        Ok(Self { config, recorder, log, machine, now, acked_states, hasty })
     }
 
     /// Performs one random storage event.
@@ -290,8 +299,9 @@ impl Member {
                 self.compact(others, random.random_range(0..6)).await?;
             }
             72..92 => {
-                let (behind, at_once) = (random.random_range(1..20), random.random_bool(0.4));
-                self.install(others, behind, at_once).await?;
+                let lag = random.random_range(1..20);
+                let append_concurrently = random.random_bool(0.4);
+                self.install(others, lag, append_concurrently).await?;
             }
             _ => return self.restart(random.random_bool(0.5)).await,
         }
