@@ -173,6 +173,7 @@ impl Cluster {
     pub async fn start(setup: &Setup) -> Result<Self> {
         let [a, b, c]: [u8; 3] = rand::random();
         let mut cluster = Self::prepare(setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
+
         if let Some(old) = &setup.old_tablet {
             cluster.bootstrap_with(old).await?;
         }
@@ -188,13 +189,14 @@ impl Cluster {
     async fn bootstrap_with(&mut self, old: &Path) -> Result<()> {
         let nameservers = self.servers_with_role(Role::Nameserver);
         let program = self.servers[nameservers[0]].program.clone();
-        for &at in &nameservers {
-            self.servers[at].program = Some(old.to_owned());
+        for &index in &nameservers {
+            self.servers[index].program = Some(old.to_owned());
         }
         self.launch_all().await?;
-        for at in nameservers {
-            self.stop(at)?;
-            self.servers[at].program.clone_from(&program);
+
+        for index in nameservers {
+            self.stop(index)?;
+            self.servers[index].program.clone_from(&program);
         }
         Ok(())
     }
@@ -206,12 +208,13 @@ impl Cluster {
     pub fn prepare(setup: &Setup, [a, b, c]: [u8; 3]) -> Result<Self> {
         let root = tempfile::Builder::new().prefix("stela-drill-").tempdir()?;
         let ip = setup.address.unwrap_or(Ipv4Addr::new(127, a, b, c));
-        let place = |role: Role, n: usize| {
-            let port = if role == Role::Nameserver { 6527 } else { 9527 } + n;
-            let name = format!("{}{n}", role.word());
+
+        let new_server = |role: Role, number: usize| {
+            let port = if role == Role::Nameserver { 6527 } else { 9527 } + number;
+            let name = format!("{}{number}", role.word());
             let extra =
                 if role == Role::Tablet { &setup.tablet } else { &setup.nameserver }.clone();
-            let old = setup.old_tablet.clone().filter(|_| (role, n) == (Role::Tablet, 0));
+            let old = setup.old_tablet.clone().filter(|_| (role, number) == (Role::Tablet, 0));
             Server {
                 role,
                 endpoint: format!("{ip}:{port}"),
@@ -222,33 +225,38 @@ impl Cluster {
                 ),
                 dir: root.path().join(&name),
                 program: old.or_else(|| setup.program.clone()),
-                zone: setup.zones.iter().copied().cycle().nth(n),
+                zone: setup.zones.iter().copied().cycle().nth(number),
                 control: root.path().join(format!("{name}.faults")),
                 process: Process::new(root.path().join(format!("{name}.log"))),
                 retired: false,
             }
         };
+
         let servers: Vec<Server> = (0..setup.nameservers)
-            .map(|n| place(Role::Nameserver, n))
-            .chain((0..setup.tablets).map(|n| place(Role::Tablet, n)))
+            .map(|number| new_server(Role::Nameserver, number))
+            .chain((0..setup.tablets).map(|number| new_server(Role::Tablet, number)))
             .collect();
-        let list: Vec<_> = servers
+        let endpoints: Vec<_> = servers
             .iter()
-            .filter(|s| s.role == Role::Nameserver)
-            .map(|s| s.endpoint.clone())
+            .filter(|server| server.role == Role::Nameserver)
+            .map(|server| server.endpoint.clone())
             .collect();
+
         let net = if setup.links { Some(Net::start()?) } else { None };
         if let Some(net) = &net {
-            for (at, server) in servers.iter().enumerate() {
-                net.add_server(at, server.endpoint.parse()?, server.listen.parse()?);
+            for (index, server) in servers.iter().enumerate() {
+                net.add_server(index, server.endpoint.parse()?, server.listen.parse()?);
             }
         }
+
+        // A server records its unsynced changes only if its undo directory exists when it starts.
         if setup.power {
             for server in &servers {
                 fs::create_dir_all(&fs::Disk::real(), faults::undo_dir(&server.control))?;
             }
         }
-        let nameservers = list.join(",");
+
+        let nameservers = endpoints.join(",");
         Ok(Self {
             nameservers,
             net,
@@ -293,6 +301,7 @@ impl Cluster {
         if let Some(net) = &self.net {
             net.add_client_group(source, group);
         }
+
         let options = Options {
             timeout,
             source: self.net.is_some().then_some(source),
@@ -302,14 +311,14 @@ impl Cluster {
         Ok(Client::connect(options).await?)
     }
 
-    /// Creates a client in `group` for direct requests to the tablet at index `at`.
+    /// Creates a client in `group` for direct requests to the tablet at index `index`.
     ///
     /// # Errors
     /// Fails if the endpoint is invalid.
-    pub fn tablet_at(&self, at: usize, group: u8) -> Result<TabletClient<Channel>> {
+    pub fn tablet_at(&self, index: usize, group: u8) -> Result<TabletClient<Channel>> {
         let [a, b, c] = self.ip;
         let source = self.net.as_ref().map(|_| IpAddr::from([127, a, b, c + 1 + group]));
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.servers[at].endpoint))?;
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.servers[index].endpoint))?;
         Ok(TabletClient::new(endpoint.local_address(source).connect_lazy()))
     }
 
@@ -327,6 +336,7 @@ impl Cluster {
         let [a, b, c] = self.ip;
         let endpoint = format!("127.{a}.{b}.{c}:{}", 6527 + number);
         let name = format!("nameserver{number}");
+
         self.servers.push(Server {
             role: Role::Nameserver,
             listen: endpoint.clone(),
@@ -339,6 +349,7 @@ impl Cluster {
             process: Process::new(self.root.path().join(format!("{name}.log"))),
             retired: false,
         });
+
         self.list_nameservers();
         self.servers.len() - 1
     }
@@ -348,14 +359,16 @@ impl Cluster {
     /// # Errors
     /// Fails if the tablet's addresses are invalid.
     pub fn add_tablet(&mut self, zone: &'static str) -> Result<usize> {
-        let (at, number) = (self.servers.len(), self.servers_with_role(Role::Tablet).len());
+        let index = self.servers.len();
+        let number = self.servers_with_role(Role::Tablet).len();
         let [a, b, c] = self.ip;
         let address = |offset: usize| format!("127.{a}.{b}.{c}:{}", 9527 + number + offset);
-        let (endpoint, listen) =
-            (address(0), address(if self.net.is_some() { PROXIED_PORT_OFFSET } else { 0 }));
+        let endpoint = address(0);
+        let listen = address(if self.net.is_some() { PROXIED_PORT_OFFSET } else { 0 });
         if let Some(net) = &self.net {
-            net.add_server(at, endpoint.parse()?, listen.parse()?);
+            net.add_server(index, endpoint.parse()?, listen.parse()?);
         }
+
         let name = format!("tablet{number}");
         self.servers.push(Server {
             role: Role::Tablet,
@@ -369,12 +382,12 @@ impl Cluster {
             process: Process::new(self.root.path().join(format!("{name}.log"))),
             retired: false,
         });
-        Ok(at)
+        Ok(index)
     }
 
     /// Marks a stopped server as having left the cluster.
-    pub fn retire(&mut self, at: usize) {
-        self.servers[at].retired = true;
+    pub fn retire(&mut self, index: usize) {
+        self.servers[index].retired = true;
         self.list_nameservers();
     }
 
@@ -382,8 +395,8 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server's address has no port.
-    pub fn change_address(&mut self, at: usize) -> Result<()> {
-        let server = &mut self.servers[at];
+    pub fn change_address(&mut self, index: usize) -> Result<()> {
+        let server = &mut self.servers[index];
         let (host, port) = server.endpoint.rsplit_once(':').context("an address without a port")?;
         server.endpoint = format!("{host}:{}", port.parse::<u16>()? + 100);
         server.listen.clone_from(&server.endpoint);
@@ -392,25 +405,29 @@ impl Cluster {
     }
 
     fn list_nameservers(&mut self) {
-        let here = self.servers.iter().filter(|s| s.role == Role::Nameserver && !s.retired);
-        self.nameservers = here.map(|s| s.endpoint.clone()).collect::<Vec<_>>().join(",");
+        let present =
+            self.servers.iter().filter(|server| server.role == Role::Nameserver && !server.retired);
+        self.nameservers =
+            present.map(|server| server.endpoint.clone()).collect::<Vec<_>>().join(",");
     }
 
     /// Starts a server that is down.
     ///
     /// # Errors
     /// Fails if the server is already running or cannot be started.
-    pub fn launch(&mut self, at: usize) -> Result<()> {
+    pub fn launch(&mut self, index: usize) -> Result<()> {
         let nameservers = self.nameservers.clone();
-        let keeps_power = self.can_lose_power(at);
-        let server = &mut self.servers[at];
+        let has_undo_log = self.can_lose_power(index);
+        let server = &mut self.servers[index];
         ensure!(server.pid().is_none(), "{} runs already", server.endpoint);
-        if keeps_power {
+
+        if has_undo_log {
             // Without a power cut, everything that the previous process wrote is kept, so its undo log is obsolete.
             let undo = faults::undo_dir(&server.control);
             fs::remove_dir_all(&undo)?;
             fs::create_dir_all(&fs::Disk::real(), &undo)?;
         }
+
         let mut command = match &server.program {
             Some(program) => isolated_command(program),
             None => stela()?,
@@ -423,22 +440,25 @@ impl Cluster {
         if self.faults {
             command.env(faults::ENVIRONMENT, &server.control);
         }
+
+        // The audit needs to know every server, to check what the cluster reports about it.
         if server.role == Role::Nameserver {
             let probe = Probe {
                 address: server.listen.clone(),
                 flags: server.extra.flags.clone(),
                 may_be_released: server.program.is_some(),
             };
-            self.audit.set_nameserver(at, probe);
+            self.audit.set_nameserver(index, probe);
         } else {
             self.audit.add_tablet(&server.endpoint);
         }
+
         if server.listen != server.endpoint {
             command.arg(format!("--listen={}", server.listen));
         }
         server.process.launch(command)?;
         if let Some((net, pid)) = self.net.as_ref().zip(server.pid()) {
-            net.up(at, pid);
+            net.up(index, pid);
         }
         Ok(())
     }
@@ -448,18 +468,25 @@ impl Cluster {
     /// # Errors
     /// Fails if a server does not become ready.
     pub async fn launch_all(&mut self) -> Result<()> {
-        let here: Vec<usize> =
-            (0..self.servers.len()).filter(|at| !self.servers[*at].retired).collect();
-        for at in here.iter().copied() {
-            if !self.is_up(at) {
-                self.launch(at)?;
+        let present: Vec<usize> =
+            (0..self.servers.len()).filter(|index| !self.servers[*index].retired).collect();
+        for index in present.iter().copied() {
+            if !self.is_up(index) {
+                self.launch(index)?;
             }
         }
-        for at in here {
-            if let Err(e) = self.await_ready(at).await {
+
+        // Servers wait for each other, so all of them are started before any is awaited.
+        for index in present {
+            if let Err(e) = self.await_ready(index).await {
                 // The server may be waiting for another one, so the state of all servers is reported.
-                let state = |s: &mut Server| {
-                    format!("{}: {:?}\n{}", s.endpoint, s.process.exit_status(), s.tail())
+                let state = |server: &mut Server| {
+                    format!(
+                        "{}: {:?}\n{}",
+                        server.endpoint,
+                        server.process.exit_status(),
+                        server.tail()
+                    )
                 };
                 let others = self.servers.iter_mut().map(state);
                 bail!("{e:#}\n{}", others.collect::<Vec<_>>().join("\n"));
@@ -472,8 +499,8 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server exits, or is not ready within a minute.
-    pub async fn await_ready(&mut self, at: usize) -> Result<()> {
-        let server = &mut self.servers[at];
+    pub async fn await_ready(&mut self, index: usize) -> Result<()> {
+        let server = &mut self.servers[index];
         let endpoint = server.endpoint.clone();
         server.process.ready(Duration::from_secs(60)).await.context(endpoint)
     }
@@ -482,11 +509,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub fn kill(&mut self, at: usize) -> Result<()> {
+    pub fn kill(&mut self, index: usize) -> Result<()> {
         if let Some(net) = &self.net {
-            net.down(at);
+            net.down(index);
         }
-        let server = &mut self.servers[at];
+        let server = &mut self.servers[index];
         server.process.kill().with_context(|| format!("{} does not run", server.endpoint))?;
         Ok(())
     }
@@ -495,12 +522,13 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is not running, or exits with a non-zero status.
-    pub fn stop(&mut self, at: usize) -> Result<()> {
-        self.signal(at, Signal::TERM)?;
+    pub fn stop(&mut self, index: usize) -> Result<()> {
+        self.signal(index, Signal::TERM)?;
         if let Some(net) = &self.net {
-            net.down(at);
+            net.down(index);
         }
-        let server = &mut self.servers[at];
+
+        let server = &mut self.servers[index];
         let child = server.process.release();
         let mut child = child.with_context(|| format!("{} does not run", server.endpoint))?;
         let status = child.wait()?;
@@ -512,20 +540,20 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub fn pause(&self, at: usize) -> Result<()> {
-        self.signal(at, Signal::STOP)
+    pub fn pause(&self, index: usize) -> Result<()> {
+        self.signal(index, Signal::STOP)
     }
 
     /// Sends SIGCONT.
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub fn resume(&self, at: usize) -> Result<()> {
-        self.signal(at, Signal::CONT)
+    pub fn resume(&self, index: usize) -> Result<()> {
+        self.signal(index, Signal::CONT)
     }
 
-    fn signal(&self, at: usize, signal: Signal) -> Result<()> {
-        let server = &self.servers[at];
+    fn signal(&self, index: usize, signal: Signal) -> Result<()> {
+        let server = &self.servers[index];
         server.signal(signal).with_context(|| server.endpoint.clone())
     }
 
@@ -533,11 +561,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server does not confirm the faults, or if fault injection is disabled.
-    pub async fn inject_faults(&mut self, at: usize, faults: Faults) -> Result<()> {
+    pub async fn inject_faults(&mut self, index: usize, faults: Faults) -> Result<()> {
         ensure!(self.faults, "this cluster has no faults");
         self.fault_sequence += 1;
-        let ordered = FaultRequest { number: self.fault_sequence, faults };
-        faults::request_faults(&self.servers[at].control, ordered, self.is_up(at)).await
+        let request = FaultRequest { number: self.fault_sequence, faults };
+        faults::request_faults(&self.servers[index].control, request, self.is_up(index)).await
     }
 
     /// Simulates a power loss on the machine of a killed server by undoing all or some of its unsynced changes. Returns
@@ -545,8 +573,8 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is running, or if the cluster was set up without power loss.
-    pub fn power_cut(&self, at: usize, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
-        let server = &self.servers[at];
+    pub fn power_cut(&self, index: usize, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
+        let server = &self.servers[index];
         ensure!(server.pid().is_none(), "{} runs", server.endpoint);
         faults::power_cut(&server.dir, &faults::undo_dir(&server.control), cut, random)
     }
@@ -555,34 +583,36 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub async fn await_exit(&mut self, at: usize, limit: Duration) -> Result<bool> {
+    pub async fn await_exit(&mut self, index: usize, limit: Duration) -> Result<bool> {
         let poller = Poller::start(limit, Duration::from_millis(2));
-        let server = &mut self.servers[at];
+        let server = &mut self.servers[index];
         ensure!(server.pid().is_some(), "{} does not run", server.endpoint);
+
         while server.process.exit_status().is_none() {
             if !poller.next_attempt_async().await {
                 return Ok(false);
             }
         }
+
         server.process.release();
         if let Some(net) = &self.net {
-            net.down(at);
+            net.down(index);
         }
         Ok(true)
     }
 
     /// Returns whether the server was started and has not been seen to exit.
     #[must_use]
-    pub fn is_up(&self, at: usize) -> bool {
-        self.servers[at].pid().is_some()
+    pub fn is_up(&self, index: usize) -> bool {
+        self.servers[index].pid().is_some()
     }
 
     /// Removes the directory of a server that is down.
     ///
     /// # Errors
     /// Fails if the server is running, or if the directory cannot be removed.
-    pub fn wipe(&self, at: usize) -> Result<()> {
-        let server = &self.servers[at];
+    pub fn wipe(&self, index: usize) -> Result<()> {
+        let server = &self.servers[index];
         ensure!(server.pid().is_none(), "{} runs", server.endpoint);
         Ok(fs::remove_dir_all(&server.dir)?)
     }
@@ -595,9 +625,9 @@ impl Cluster {
         if let Some(net) = &self.net {
             net.heal();
         }
-        for at in 0..self.servers.len() {
-            if self.is_up(at) {
-                self.resume(at)?;
+        for index in 0..self.servers.len() {
+            if self.is_up(index) {
+                self.resume(index)?;
             }
         }
         self.launch_all().await
@@ -606,19 +636,22 @@ impl Cluster {
     /// Returns the index of the server with this endpoint.
     #[must_use]
     pub fn find(&self, endpoint: &str) -> Option<usize> {
-        self.servers.iter().position(|s| s.endpoint == endpoint)
+        self.servers.iter().position(|server| server.endpoint == endpoint)
     }
 
     /// Returns the indexes of the servers with this role.
     #[must_use]
     pub fn servers_with_role(&self, role: Role) -> Vec<usize> {
-        (0..self.servers.len()).filter(|at| self.servers[*at].role == role).collect()
+        (0..self.servers.len()).filter(|index| self.servers[*index].role == role).collect()
     }
 
     /// Returns the indexes of the servers with this role that have not left the cluster.
     #[must_use]
     pub fn present(&self, role: Role) -> Vec<usize> {
-        self.servers_with_role(role).into_iter().filter(|at| !self.servers[*at].retired).collect()
+        self.servers_with_role(role)
+            .into_iter()
+            .filter(|index| !self.servers[*index].retired)
+            .collect()
     }
 
     /// Returns the indexes of the servers in this zone that have not left the cluster, nameservers first.
@@ -626,21 +659,21 @@ impl Cluster {
     pub fn present_in_zone(&self, zone: &str) -> Vec<usize> {
         let present =
             [Role::Nameserver, Role::Tablet].into_iter().flat_map(|role| self.present(role));
-        present.filter(|at| self.servers[*at].zone == Some(zone)).collect()
+        present.filter(|index| self.servers[*index].zone == Some(zone)).collect()
     }
 
     /// Returns whether a power loss can be simulated for this server, which requires that it has an undo log.
     #[must_use]
-    pub fn can_lose_power(&self, at: usize) -> bool {
-        faults::has_undo_log(&faults::undo_dir(&self.servers[at].control))
+    pub fn can_lose_power(&self, index: usize) -> bool {
+        faults::has_undo_log(&faults::undo_dir(&self.servers[index].control))
     }
 
     /// Returns whether the server has exited on its own. If so, it counts as down from now on.
     ///
     /// # Errors
     /// Fails if the state of the process cannot be read.
-    pub fn reap(&mut self, at: usize) -> Result<bool> {
-        let process = &mut self.servers[at].process;
+    pub fn reap(&mut self, index: usize) -> Result<bool> {
+        let process = &mut self.servers[index].process;
         let ended = process.exit_status().is_some();
         if ended {
             process.release();
@@ -664,22 +697,22 @@ impl Cluster {
     }
 
     /// Returns the number that follows `name` in `/proc/<pid>/<file>` of a running server.
-    pub fn proc_stat(&self, at: usize, file: &str, name: &str) -> Option<u64> {
-        let pid = self.servers[at].pid()?;
+    pub fn proc_stat(&self, index: usize, file: &str, name: &str) -> Option<u64> {
+        let pid = self.servers[index].pid()?;
         let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
-        let figure = text.lines().find_map(|line| line.strip_prefix(name))?;
-        figure.split_whitespace().next()?.parse().ok()
+        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+        value.split_whitespace().next()?.parse().ok()
     }
 
     /// Returns the resident memory of a running server, in KiB.
-    pub fn resident_kib(&self, at: usize) -> Option<u64> {
-        self.proc_stat(at, "status", "VmRSS:")
+    pub fn resident_kib(&self, index: usize) -> Option<u64> {
+        self.proc_stat(index, "status", "VmRSS:")
     }
 
     /// Returns the process ids of the running servers.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        self.servers.iter().filter_map(|s| s.pid()).collect()
+        self.servers.iter().filter_map(|server| server.pid()).collect()
     }
 
     /// Returns every output line in which a server reports a panic.
@@ -691,11 +724,12 @@ impl Cluster {
     /// Returns every line of the servers' output that contains `text`.
     #[must_use]
     pub fn log_lines_containing(&self, text: &str) -> Vec<String> {
-        let lines = |s: &Server| -> Vec<String> {
-            s.printed()
+        let lines = |server: &Server| -> Vec<String> {
+            server
+                .printed()
                 .lines()
-                .filter(|l| l.contains(text))
-                .map(|l| format!("{}: {l}", s.endpoint))
+                .filter(|line| line.contains(text))
+                .map(|line| format!("{}: {line}", server.endpoint))
                 .collect()
         };
         self.servers.iter().flat_map(lines).collect()
@@ -705,7 +739,7 @@ impl Cluster {
     /// a drill calls this only before it takes the cluster apart.
     pub fn check_recovery(&self) {
         let mut running = self.present(Role::Nameserver);
-        running.retain(|at| self.is_up(*at));
+        running.retain(|index| self.is_up(*index));
         self.audit.check_recovery(&running, RECOVERY_REPORT_TIMEOUT);
     }
 

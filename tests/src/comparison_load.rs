@@ -63,6 +63,7 @@ pub async fn run(system: System) -> Result<()> {
     let load = match &system {
         System::RedisWait { load, .. } | System::Etcd { load, .. } => load.clone(),
     };
+
     let started = Instant::now();
     let end = started + Duration::from_secs(load.seconds);
     match system {
@@ -83,11 +84,12 @@ pub async fn run(system: System) -> Result<()> {
             }
         }
     }
-    let mut answered = 0;
+
+    let mut completed = 0;
     while let Some(caller) = callers.join_next().await {
-        answered += caller??;
+        completed += caller??;
     }
-    println!("{:.0}", answered as f64 / started.elapsed().as_secs_f64());
+    println!("{:.0}", completed as f64 / started.elapsed().as_secs_f64());
     Ok(())
 }
 
@@ -96,7 +98,9 @@ async fn redis(port: u16, replicas: u32, load: Load, end: Instant) -> Result<u64
     stream.set_nodelay(true)?;
     let value = "v".repeat(load.value_size);
     let expected = format!("+OK\r\n:{replicas}\r\n");
-    let (mut answered, mut answer) = (0, vec![0; expected.len()]);
+
+    let mut completed = 0;
+    let mut response = vec![0; expected.len()];
     while Instant::now() < end {
         let key = load.key();
         let request = format!(
@@ -105,13 +109,14 @@ async fn redis(port: u16, replicas: u32, load: Load, end: Instant) -> Result<u64
             value.len()
         );
         stream.write_all(request.as_bytes()).await?;
-        stream.read_exact(&mut answer).await?;
-        if answer != expected.as_bytes() {
-            bail!("Redis answers {:?}", String::from_utf8_lossy(&answer));
+
+        stream.read_exact(&mut response).await?;
+        if response != expected.as_bytes() {
+            bail!("Redis answers {:?}", String::from_utf8_lossy(&response));
         }
-        answered += 1;
+        completed += 1;
     }
-    Ok(answered)
+    Ok(completed)
 }
 
 /// The fields of etcd's `PutRequest` that are used here.
@@ -129,14 +134,14 @@ struct PutResponse {}
 
 async fn etcd(channel: tonic::transport::Channel, load: Load, end: Instant) -> Result<u64> {
     let mut client = tonic::client::Grpc::new(channel);
-    let mut answered = 0;
+    let mut completed = 0;
     while Instant::now() < end {
         client.ready().await?;
         let put = Put { key: load.key().into_bytes(), value: vec![b'v'; load.value_size] };
         let codec: tonic_prost::ProstCodec<Put, PutResponse> = tonic_prost::ProstCodec::default();
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
         client.unary(tonic::Request::new(put), path, codec).await?;
-        answered += 1;
+        completed += 1;
     }
-    Ok(answered)
+    Ok(completed)
 }

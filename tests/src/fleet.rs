@@ -28,16 +28,18 @@ impl Fleet {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let nameservers: Vec<String> = nameservers.split(',').map(Into::into).collect();
+
         let start = |_| {
             let listener = TcpListener::bind((address, 0))?;
-            let known =
+            let state =
                 FakeTabletState::new("openmldb", Duration::from_millis(200), Level::KNOWN.0);
-            let known = Arc::new(Mutex::new(known));
-            known.lock().expands_in_sync = true;
+            let state = Arc::new(Mutex::new(state));
+            state.lock().expands_in_sync = true;
             let disk = Disk::new(&listener.local_addr()?.to_string(), Vec::new(), "one");
-            member::spawn(runtime.handle(), &nameservers, listener, disk, known.clone());
-            Ok(known)
+            member::spawn(runtime.handle(), &nameservers, listener, disk, state.clone());
+            Ok(state)
         };
+
         let tablets = (0..tablets).map(start).collect::<Result<_>>()?;
         Ok(Self { tablets, runtime: Some(runtime) })
     }

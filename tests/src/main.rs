@@ -97,6 +97,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
+
+    // The servers of a drill are this binary too.
     if args.get(1).is_some_and(|a| a == cluster::AS_STELA) {
         if let Err(e) = faults::start_injection() {
             eprintln!("the harness failed: {e:#}");
@@ -107,6 +109,7 @@ fn main() -> ExitCode {
         }
         return stela::main_with(args.into_iter().skip(1).map(Into::into));
     }
+
     let command = match Command::try_parse() {
         Ok(command) => command,
         // By default clap exits with status 2, which here means an inconclusive drill.
@@ -116,6 +119,7 @@ fn main() -> ExitCode {
         }
         Err(help) => help.exit(),
     };
+
     match run(command) {
         Ok(Outcome::Pass) => ExitCode::SUCCESS,
         Ok(Outcome::Fail) => ExitCode::from(1),
@@ -141,6 +145,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
             };
             let timeout = timeout.map_or(Duration::MAX, Duration::from_secs);
             watchdog::start(timeout);
+
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             // Dropping the drill kills its servers.
             let result = runtime.block_on(async {
@@ -154,9 +159,12 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
             let stored = StoredHistory::read(&history)?;
             let history::Head { drill, seed, commit, .. } = &stored.head;
             println!("history of drill {drill}, seed {seed}, commit {commit}");
-            let found = check::all(&stored);
-            found.iter().for_each(|found| println!("{found}"));
-            Ok(found.iter().map(|found| found.outcome).max().unwrap_or(Outcome::Unknown))
+
+            let results = check::all(&stored);
+            for result in &results {
+                println!("{result}");
+            }
+            Ok(results.iter().map(|result| result.outcome).max().unwrap_or(Outcome::Unknown))
         }
         Command::Sim(args) => sim::run_command(&args),
         Command::Placement(args) => Ok(placement::run_command(&args)),

@@ -80,25 +80,26 @@ impl SeedResult {
 /// Fails if a test name is unknown, or if the directory cannot be written.
 pub fn run(args: &Args) -> Result<Outcome> {
     let drills = Drill::value_variants().iter().map(Drill::to_string);
-    let all: Vec<String> = drills.chain([SIM.to_owned()]).collect();
+    let parts: Vec<String> = drills.chain([SIM.to_owned()]).collect();
     let selected: Vec<String> = args.parts.iter().map(|part| current_name(part)).collect();
-    if let Some(unknown) = selected.iter().find(|part| !all.contains(part)) {
+    if let Some(unknown) = selected.iter().find(|part| !parts.contains(part)) {
         anyhow::bail!("there is no '{unknown}': give sim, or a drill that `drill --help` lists");
     }
-    let wanted = |part: &&String| selected.is_empty() || selected.contains(part);
+    let is_selected = |part: &&String| selected.is_empty() || selected.contains(part);
 
     fs::create_dir_all(&Disk::real(), &args.dir)?;
     let results = args.dir.join(RESULTS);
-    let known = if args.again || !fs::exists(&results) {
+    let stored = if args.again || !fs::exists(&results) {
         String::new()
     } else {
         fs::read_to_string(&results)?
     };
-    let mut ended: Vec<SeedResult> = known.lines().filter_map(SeedResult::parse).collect();
+    let mut ended: Vec<SeedResult> = stored.lines().filter_map(SeedResult::parse).collect();
+
     // Seeds are the outer loop, so that every test has run at least once if the run is interrupted early.
     for seed in 1..=args.seeds {
-        for part in all.iter().filter(wanted) {
-            if ended.iter().any(|it| (&it.part, it.seed) == (part, seed)) {
+        for part in parts.iter().filter(is_selected) {
+            if ended.iter().any(|result| (&result.part, result.seed) == (part, seed)) {
                 continue;
             }
             println!("{part}, seed {seed}");
@@ -107,9 +108,10 @@ pub fn run(args: &Args) -> Result<Outcome> {
             fs::write(&results, text)?;
         }
     }
-    ended.retain(|it| wanted(&&it.part) && it.seed <= args.seeds);
+
+    ended.retain(|result| is_selected(&&result.part) && result.seed <= args.seeds);
     println!("{}", table(&ended, &args.dir));
-    Ok(ended.iter().map(|it| it.outcome).max().unwrap_or(Outcome::Unknown))
+    Ok(ended.iter().map(|result| result.outcome).max().unwrap_or(Outcome::Unknown))
 }
 
 /// Translates the former name of a drill, and returns any other name unchanged.
@@ -140,8 +142,10 @@ fn run_seed(part: &str, seed: u64, args: &Args) -> Result<SeedResult> {
         command = drill_command(drill, timeout, &args.dir)?;
         command.args(["--seed", &seed.to_string(), "--seconds", &args.seconds.to_string()]);
     }
+
     let output = command.stdin(Stdio::null()).output().context("the part cannot be started")?;
     fs::write(log(&args.dir, part, seed), [output.stdout, output.stderr].concat())?;
+
     let outcome = match output.status.code() {
         Some(0) => Outcome::Pass,
         Some(2) => Outcome::Unknown,
@@ -153,16 +157,20 @@ fn run_seed(part: &str, seed: u64, args: &Args) -> Result<SeedResult> {
 /// Formats one line per test, with the log file of each seed that did not pass.
 fn table(ended: &[SeedResult], dir: &Path) -> String {
     let mut parts: BTreeMap<&str, Vec<&SeedResult>> = BTreeMap::new();
-    ended.iter().for_each(|it| parts.entry(&it.part).or_default().push(it));
+    for result in ended {
+        parts.entry(&result.part).or_default().push(result);
+    }
+
     let mut text = format!("{:<24} {:>5} {:>7} {:>8}  result\n", "part", "seeds", "passed", "time");
     for (part, seeds) in parts {
-        let passed = seeds.iter().filter(|it| it.outcome == Outcome::Pass).count();
-        let time = Duration::from_secs(seeds.iter().map(|it| it.seconds).sum());
-        let worst = seeds.iter().map(|it| it.outcome).max().unwrap_or(Outcome::Unknown);
+        let passed = seeds.iter().filter(|result| result.outcome == Outcome::Pass).count();
+        let time = Duration::from_secs(seeds.iter().map(|result| result.seconds).sum());
+        let worst = seeds.iter().map(|result| result.outcome).max().unwrap_or(Outcome::Unknown);
         let time = format!("{time:?}");
+
         let _ = write!(text, "{part:<24} {:>5} {passed:>7} {time:>8}  {worst}", seeds.len());
-        for it in seeds.iter().filter(|it| it.outcome != Outcome::Pass) {
-            let _ = write!(text, " {}", log(dir, part, it.seed).display());
+        for result in seeds.iter().filter(|result| result.outcome != Outcome::Pass) {
+            let _ = write!(text, " {}", log(dir, part, result.seed).display());
         }
         text.push('\n');
     }

@@ -64,7 +64,8 @@ fn measure(situation: Situation) -> Outcome {
         Ok(measured) => {
             let is_fast = measured.slowest_pass < PASS_TIME_LIMIT;
             let outcome = if is_fast { Outcome::Pass } else { Outcome::Fail };
-            let (millis, copies) = (measured.slowest_pass.as_millis(), measured.copies);
+            let millis = measured.slowest_pass.as_millis();
+            let copies = measured.copies;
             println!("{name:<32} {millis:>9} ms {copies:>7}  {outcome}");
             outcome
         }

@@ -38,9 +38,14 @@ pub struct Args {
 /// Fails if the named mistake or profile does not exist.
 pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
     let mistake = args.mistake.as_deref().map(find_mistake).transpose()?;
-    let forced =
-        args.profile.as_deref().map(find_profile).transpose()?.or(mistake.map(|m| m.profile));
+    let forced = args
+        .profile
+        .as_deref()
+        .map(find_profile)
+        .transpose()?
+        .or(mistake.map(|mistake| mistake.profile));
     let choose = |seed| forced.unwrap_or_else(|| profile::for_seed(seed));
+
     let outcome = if args.trace {
         println!("seed {}, profile {}", args.seed, choose(args.seed).name);
         let result = run(args.seed, choose(args.seed), mistake, true);
@@ -50,16 +55,19 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
         let planted = mistake.map_or(mistake::ALL, std::slice::from_ref);
         let max_seeds = args.seeds.unwrap_or(5000);
         // Every mistake is tried, even if an earlier one was not detected.
-        let detected =
-            planted.iter().filter(|m| search_and_report(m, args.seed, max_seeds)).count();
+        let detected = planted
+            .iter()
+            .filter(|mistake| search_and_report(mistake, args.seed, max_seeds))
+            .count();
         println!("{detected} of {} deliberate mistakes detected", planted.len());
         outcome_of(detected == planted.len())
     } else {
         let report = run_batch(args.seed, args.seeds.unwrap_or(2000), None, choose);
         println!("{report}");
-        let lacking = if forced.is_some() { Vec::new() } else { report.coverage_gaps() };
-        Outcome::of_simulation(report.violations.len(), &lacking)
+        let coverage_gaps = if forced.is_some() { Vec::new() } else { report.coverage_gaps() };
+        Outcome::of_simulation(report.violations.len(), &coverage_gaps)
     };
+
     println!("{outcome}");
     Ok(outcome)
 }
@@ -70,7 +78,9 @@ fn search_and_report(mistake: &Mistake, first_seed: u64, seeds: u64) -> bool {
     let detected = find_detecting_seed(mistake, first_seed, seeds);
     print!("{:<4} {}: ", mistake.name, mistake.description);
     match &detected {
-        Some(broken) => println!("detected after {} runs: {broken}", broken.seed - first_seed + 1),
+        Some(violation) => {
+            println!("detected after {} runs: {violation}", violation.seed - first_seed + 1)
+        }
         None => println!("NOT detected in {seeds} runs ({:.1} s)", started.elapsed().as_secs_f64()),
     }
     detected.is_some()
@@ -81,14 +91,14 @@ fn outcome_of(passed: bool) -> Outcome {
 }
 
 fn find_mistake(name: &str) -> anyhow::Result<&'static Mistake> {
-    let names = || mistake::ALL.iter().map(|m| m.name).collect::<Vec<_>>().join(", ");
-    let found = mistake::ALL.iter().find(|m| m.name.eq_ignore_ascii_case(name));
-    found.ok_or_else(|| anyhow::anyhow!("no mistake named {name}; known: {}", names()))
+    let names = || mistake::ALL.iter().map(|mistake| mistake.name).collect::<Vec<_>>().join(", ");
+    let matching = mistake::ALL.iter().find(|mistake| mistake.name.eq_ignore_ascii_case(name));
+    matching.ok_or_else(|| anyhow::anyhow!("no mistake named {name}; known: {}", names()))
 }
 
 fn find_profile(name: &str) -> anyhow::Result<Profile> {
-    let all = || profile::ALL.iter().chain(&profile::BY_NAME);
-    let names = || all().map(|p| p.name).collect::<Vec<_>>().join(", ");
-    let found = all().find(|p| p.name == name).copied();
-    found.ok_or_else(|| anyhow::anyhow!("no profile named {name}; known: {}", names()))
+    let profiles = || profile::ALL.iter().chain(&profile::BY_NAME);
+    let names = || profiles().map(|profile| profile.name).collect::<Vec<_>>().join(", ");
+    let matching = profiles().find(|profile| profile.name == name).copied();
+    matching.ok_or_else(|| anyhow::anyhow!("no profile named {name}; known: {}", names()))
 }

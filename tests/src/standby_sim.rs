@@ -24,9 +24,13 @@ pub struct Args {
 /// Runs the command and prints the result.
 pub fn run_command(args: &Args) -> Outcome {
     let outcome = if args.trace {
-        trace(args.seed)
-            .inspect(|violation| println!("{violation}"))
-            .map_or(Outcome::Pass, |_| Outcome::Fail)
+        match trace(args.seed) {
+            Some(violation) => {
+                println!("{violation}");
+                Outcome::Fail
+            }
+            None => Outcome::Pass,
+        }
     } else if args.mistakes {
         Mistake::ALL
             .map(|mistake| detect(mistake, args))
@@ -36,6 +40,7 @@ pub fn run_command(args: &Args) -> Outcome {
     } else {
         batch(args)
     };
+
     println!("{outcome}");
     outcome
 }

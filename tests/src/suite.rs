@@ -103,12 +103,14 @@ struct Run {
 pub fn run(args: &Args) -> Result<Outcome> {
     let runs = select(&args.drills)?;
     fs::create_dir_all(&Disk::real(), &args.dir)?;
+
     let mut failed = Vec::new();
     for run in &runs {
         if !execute(run, &args.dir)? {
             failed.push(run.name.as_str());
         }
     }
+
     if !failed.is_empty() {
         println!("FAIL: {}", failed.join(", "));
     }
@@ -124,6 +126,8 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
             ensure!(selected.is_empty(), "{drill} has no short form: run `nightly {drill}`");
             continue;
         };
+
+        // This drill needs a second version, so it runs once for each release that supports standbys.
         if drill == Drill::StandbyUpgrade {
             for commit in releases(STANDBY_LEVEL) {
                 let upgrade_from = Some(release_binary(&commit)?);
@@ -136,6 +140,7 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
             }
             continue;
         }
+
         runs.push(Run { name: drill.to_string(), drill, arguments, upgrade_from: None });
         if drill == Drill::RollingRestart {
             for commit in releases(Level::FIRST) {
@@ -173,17 +178,21 @@ fn execute(run: &Run, dir: &Path) -> Result<bool> {
         Some(binary) => command.env(UPGRADE_FROM_VARIABLE, binary),
         None => command.env_remove(UPGRADE_FROM_VARIABLE),
     };
+
     let output =
         command.output().with_context(|| format!("cannot start the drill {}", run.name))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     let log = dir.join(format!("{}.log", run.name));
     fs::write(&log, &text)?;
+
     let passed = output.status.success();
     let verdict = if passed { Outcome::Pass } else { Outcome::Fail };
     println!("{verdict} {:<24} {:>4} s", run.name, started.elapsed().as_secs());
     if !passed {
         let skipped = text.lines().count().saturating_sub(FAILURE_EXCERPT_LINES);
-        text.lines().skip(skipped).for_each(|line| println!("    {line}"));
+        for line in text.lines().skip(skipped) {
+            println!("    {line}");
+        }
         println!("    {}; the whole output is in {}", output.status, log.display());
     }
     Ok(passed)

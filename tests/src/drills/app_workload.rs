@@ -83,7 +83,9 @@ impl Findings {
         let mut outcome = Outcome::Pass;
         for (name, violations) in &self.verdicts {
             println!("{name}: {}", if violations.is_empty() { "ok" } else { "BROKEN" });
-            violations.iter().take(10).for_each(|line| println!("  {line}"));
+            for line in violations.iter().take(10) {
+                println!("  {line}");
+            }
             if !violations.is_empty() {
                 outcome = Outcome::Fail;
             }
@@ -114,14 +116,16 @@ impl AppWorkload {
         await_fully_replicated(client, WAIT_TIMEOUT).await?;
         let table = client.table(DB, TABLE).await?;
 
+        // The watches start before the writers, so that they must see every row.
         let stop = Arc::new(AtomicBool::new(false));
         let mut watches = Vec::new();
         for (name, pause) in [("a watch", Duration::ZERO), ("a slow watch", SLOW_WATCH_DELAY)] {
-            let (began, watch_ready) = tokio::sync::oneshot::channel();
-            let watching = tokio::spawn(watch(table.clone(), began, pause, stop.clone()));
+            let (ready, watch_ready) = tokio::sync::oneshot::channel();
+            let watching = tokio::spawn(watch(table.clone(), ready, pause, stop.clone()));
             watch_ready.await.context("the watch failed to start")?;
             watches.push((name, watching));
         }
+
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
             writers.spawn(write(
@@ -137,18 +141,21 @@ impl AppWorkload {
                 stop.clone(),
             ));
         }
-        let (began, mut counters) = (Instant::now(), JoinSet::new());
+
+        let started = Instant::now();
+        let mut counters = JoinSet::new();
         for number in 0..COUNTERS {
             let history = history.map(|history| (history.clone(), FIRST_PROCESS_ID + number));
             counters.spawn(increment_counters(
                 table.clone(),
-                began,
+                started,
                 write_interval,
                 history,
                 stop.clone(),
             ));
         }
-        Ok(Self { table, started: began, stop, writers, counters, watches })
+
+        Ok(Self { table, started, stop, writers, counters, watches })
     }
 
     /// Stops the workload, and compares what its clients observed with the table. The cluster must be healthy.
@@ -162,10 +169,13 @@ impl AppWorkload {
             let (name, rows) = writer??;
             acknowledged.insert(name, rows);
         }
-        let (mut increments, mut indeterminate) = (0, 0);
+
+        let mut increments = 0;
+        let mut indeterminate = 0;
         while let Some(counter) = self.counters.join_next().await {
             let (succeeded, unknown) = counter??;
-            (increments, indeterminate) = (increments + succeeded, indeterminate + unknown);
+            increments += succeeded;
+            indeterminate += unknown;
         }
         let rows: u64 = acknowledged.values().sum();
         println!(
@@ -180,6 +190,7 @@ impl AppWorkload {
         }
         let mut verdicts =
             vec![("every row is there once", check_stored_rows(&stored, &acknowledged))];
+
         // An end marker for each writer makes the watches finish.
         for writer in acknowledged.keys() {
             self.table.put(&NumberRow::new(writer, END_MARKER)).await?;
@@ -190,14 +201,17 @@ impl AppWorkload {
                 seen.with_context(|| format!("timed out waiting for {name} to finish"))???;
             verdicts.push((name, check_watched_rows(&seen, &stored)));
         }
+
+        // An increment with an unknown outcome may or may not have been applied.
         let mut total = 0;
         for slot in 0..=self.started.elapsed().as_secs() / COUNTER_SLOT_SECONDS {
             let last: Option<NumberRow> = self.table.get(counter_key(slot)).await?;
             total += last.map_or(0, |last| last.n);
         }
-        let mismatch = !(increments..=increments + indeterminate).contains(&total);
-        let mismatch =
-            mismatch.then(|| format!("the counters add up to {total}")).into_iter().collect();
+        let mut mismatch = Vec::new();
+        if !(increments..=increments + indeterminate).contains(&total) {
+            mismatch.push(format!("the counters add up to {total}"));
+        }
         verdicts.push(("the counters", mismatch));
         Ok(Findings { verdicts })
     }
@@ -232,13 +246,13 @@ fn check_watched_rows(seen: &RowsByWriter, stored: &RowsByWriter) -> Vec<String>
     let differ = stored.iter().filter(|(writer, rows)| seen.get(*writer) != Some(rows));
     let differ = differ.map(|(writer, rows)| {
         let seen = seen.get(writer).map(Vec::as_slice).unwrap_or_default();
-        let at = seen.iter().zip(rows).take_while(|(a, b)| a == b).count();
+        let index = seen.iter().zip(rows).take_while(|(a, b)| a == b).count();
         format!(
-            "{writer}: {} rows reported, {} stored; the first difference is at {at}: {:?} instead of {:?}",
+            "{writer}: {} rows reported, {} stored; the first difference is at {index}: {:?} instead of {:?}",
             seen.len(),
             rows.len(),
-            seen.get(at),
-            rows.get(at)
+            seen.get(index),
+            rows.get(index)
         )
     });
     differ.collect()
@@ -253,7 +267,9 @@ async fn watch(
 ) -> Result<RowsByWriter> {
     let mut watch = table.watch::<NumberRow>().await?;
     ready.send(()).map_err(|()| anyhow::anyhow!("the receiver of the ready signal was dropped"))?;
-    let (mut seen, mut ended) = (RowsByWriter::new(), 0);
+
+    let mut seen = RowsByWriter::new();
+    let mut ended = 0;
     while ended < 2 * WRITERS {
         // Errors, such as a partition without a leader, do not end the watch.
         let Some(Ok(new)) = watch.next().await else { continue };
@@ -275,13 +291,13 @@ async fn write(
     write_interval: Duration,
     stop: Arc<AtomicBool>,
 ) -> Result<(String, u64)> {
-    let mut n = 0;
-    while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
-        observe(&table, None, table.put(&NumberRow::new(&writer, n))).await?;
+    let mut acknowledged = 0;
+    while acknowledged < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
+        observe(&table, None, table.put(&NumberRow::new(&writer, acknowledged))).await?;
         tokio::time::sleep(write_interval).await;
-        n += 1;
+        acknowledged += 1;
     }
-    Ok((writer, n))
+    Ok((writer, acknowledged))
 }
 
 /// Posts rows to the servers in round-robin order. A failed request is retried on the next server.
@@ -294,17 +310,20 @@ async fn post(
     static NEXT_SERVER: AtomicU64 = AtomicU64::new(0);
     let http: Http<HttpConnector, Full<bytes::Bytes>> =
         Http::builder(TokioExecutor::new()).build_http();
-    let mut n = 0;
-    while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
-        let body = serde_json::to_vec(&NumberRow::new(&writer, n))?;
+
+    let mut acknowledged = 0;
+    while acknowledged < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
+        let body = serde_json::to_vec(&NumberRow::new(&writer, acknowledged))?;
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             ensure!(Instant::now() < deadline, "no server accepts a row from {writer}");
             let next = NEXT_SERVER.fetch_add(1, Ordering::Relaxed);
             let server = &endpoints[usize::try_from(next)? % endpoints.len()];
+
+            // The idempotency key keeps a retry from storing the row twice.
             let request =
                 http::Request::post(format!("http://{server}/dbs/{DB}/tables/{TABLE}/rows"))
-                    .header("Idempotency-Key", format!("{writer} {n}"))
+                    .header("Idempotency-Key", format!("{writer} {acknowledged}"))
                     .body(Full::from(body.clone()))?;
             if let Ok(Ok(reply)) =
                 tokio::time::timeout(Duration::from_secs(5), http.request(request)).await
@@ -321,10 +340,11 @@ async fn post(
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+
         tokio::time::sleep(write_interval).await;
-        n += 1;
+        acknowledged += 1;
     }
-    Ok((writer, n))
+    Ok((writer, acknowledged))
 }
 
 /// Increments the shared counters with compare-and-set. Returns the number of successful increments, and the number
@@ -342,7 +362,9 @@ async fn increment_counters(
             history.ok(call, answer);
         }
     };
-    let (mut succeeded, mut unknown) = (0, 0);
+
+    let mut succeeded = 0;
+    let mut unknown = 0;
     while succeeded < MIN_INCREMENTS_PER_COUNTER || !stop.load(Ordering::Relaxed) {
         tokio::time::sleep(write_interval).await;
         let name = counter_key(started.elapsed().as_secs() / COUNTER_SLOT_SECONDS);
@@ -350,9 +372,10 @@ async fn increment_counters(
         let last: Option<NumberRow> = table.get(&name).await?;
         let from = last.as_ref().map_or(0, |last| last.n);
         ok(call, Answer { got: Some(from.to_string()), ..Answer::default() });
+
         let next = NumberRow::new(&name, from + 1);
-        let (key, to) = (name, (from + 1).to_string());
-        let call = invoke(Op::Cas { key, from: from.to_string(), to });
+        let call =
+            invoke(Op::Cas { key: name, from: from.to_string(), to: (from + 1).to_string() });
         match table.put_if_newest(last.as_ref(), &next).await {
             Ok(stored) => {
                 succeeded += u64::from(stored);

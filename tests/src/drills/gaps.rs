@@ -32,7 +32,7 @@ impl Gaps {
 
     /// Returns the length that `per_mille` out of 1000 gaps do not exceed, or zero if there are no gaps.
     pub fn quantile(&self, per_mille: usize) -> Duration {
-        let mut lengths: Vec<Duration> = self.0.iter().map(|g| g.length).collect();
+        let mut lengths: Vec<Duration> = self.0.iter().map(|gap| gap.length).collect();
         lengths.sort_unstable();
         let index = (lengths.len() * per_mille).div_ceil(1000).saturating_sub(1);
         lengths.get(index).copied().unwrap_or_default()
@@ -60,10 +60,12 @@ impl fmt::Display for Gaps {
             self.quantile(950),
             self.worst()
         )?;
+
         let mut from = 0;
         for bound in BUCKET_BOUNDS_MS.into_iter().chain([u64::MAX]) {
-            let within =
-                |g: &&Gap| (u128::from(from)..u128::from(bound)).contains(&g.length.as_millis());
+            let within = |gap: &&Gap| {
+                (u128::from(from)..u128::from(bound)).contains(&gap.length.as_millis())
+            };
             let count = self.0.iter().filter(within).count();
             if count > 0 {
                 let stars = "*".repeat((count * 60).div_ceil(self.0.len().max(1)));
@@ -72,7 +74,8 @@ impl fmt::Display for Gaps {
             }
             from = bound;
         }
-        match self.0.iter().max_by_key(|g| g.length) {
+
+        match self.0.iter().max_by_key(|gap| gap.length) {
             Some(worst) => write!(f, "  the worst: {:.3?}, {}", worst.length, worst.cause),
             None => write!(f, "  none"),
         }

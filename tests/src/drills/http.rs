@@ -44,10 +44,12 @@ impl HttpClient {
     pub async fn metric(&self, name: &str, labels: &[&str]) -> Result<f64> {
         let response = self.send("GET", "/metrics", Bytes::new()).await?;
         ensure!(response.status().is_success(), "GET /metrics failed: {response:?}");
+
         let value = response.body().lines().find_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;
-            let (found, found_labels) = series.split_once('{').unwrap_or((series, ""));
-            let matches = found == name && labels.iter().all(|label| found_labels.contains(label));
+            let (series_name, series_labels) = series.split_once('{').unwrap_or((series, ""));
+            let matches =
+                series_name == name && labels.iter().all(|label| series_labels.contains(label));
             value.parse().ok().filter(|_| matches)
         });
         value.with_context(|| format!("{} does not export {name} with {labels:?}", self.endpoint))

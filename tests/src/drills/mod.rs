@@ -268,9 +268,11 @@ impl Plan {
     /// directory, because runs with the same drill and seed may be concurrent.
     fn start_history(&self) -> Result<History> {
         let executable = std::env::current_exe()?;
-        let (name, seed) = (self.drill.to_string(), self.seed);
+        let name = self.drill.to_string();
+        let seed = self.seed;
         let dir = executable.parent().context("the executable has no parent directory")?;
         let mut dir = dir.join("drills").join(format!("{name}-seed-{seed}"));
+
         let dir = loop {
             match fs::lock_dir(&dir) {
                 Err(LockError::Held { .. }) => dir.as_mut_os_string().push("-more"),
@@ -286,9 +288,9 @@ impl Plan {
         match (self.rounds, self.seconds) {
             _ if done == 0 => true,
             (Some(rounds), None) => done < rounds,
-            (rounds, given) => {
+            (rounds, seconds) => {
                 done < rounds.unwrap_or(usize::MAX)
-                    && elapsed < Duration::from_secs(given.unwrap_or(default_seconds))
+                    && elapsed < Duration::from_secs(seconds.unwrap_or(default_seconds))
             }
         }
     }

@@ -53,13 +53,15 @@ pub async fn rows(cluster: &Cluster, line: &str) -> Result<Vec<Value>> {
 
 /// Waits until all standbys of a primary follow it, and have every write that it has acknowledged by now.
 pub async fn await_standbys(primary: &Cluster) -> Result<()> {
-    let (admin, now) = (primary.client().await?.admin(), wall_ms());
+    let admin = primary.client().await?.admin();
+    let now = wall_ms();
     until_ok("the standbys have caught up", WAIT_TIMEOUT, async || {
         let status = admin.show_replication().await?;
         ensure!(
             status.clusters.iter().any(|row| row.is_self && row.is_primary),
             "the cluster is not the primary"
         );
+
         for standby in status.standbys() {
             let lagging = standby.tables.iter().find(|table| table.complete_until <= now);
             ensure!(

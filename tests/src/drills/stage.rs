@@ -87,6 +87,7 @@ impl Stage {
             .transpose()?;
         let cluster = Cluster::start(&Setup { old_tablet: old, ..config.setup.clone() }).await?;
         let client = cluster.client().await?;
+
         let replicas = u32::try_from(config.setup.tablets.min(3))?;
         for (key, value) in config.settings {
             client.admin().conf_set(key, value).await?;
@@ -98,6 +99,7 @@ impl Stage {
         }
         let tables: Vec<String> = definitions.into_iter().map(|table| table.name).collect();
         await_fully_replicated(&client, RECOVERY_TIMEOUT).await?;
+
         let second_client = cluster.client_of(1, Duration::from_secs(30)).await?;
         let clients: &[&Client] =
             if config.two_groups { &[&client, &second_client] } else { &[&client] };
@@ -105,21 +107,14 @@ impl Stage {
         let parties = LoadOptions { short, ..config.parties };
         let load = Load::start(&history, clients, &tables, parties).await?;
         load.await_acked(500).await?;
+
+        // The drill's clock starts only now that the load is running.
         let random = StdRng::seed_from_u64(plan.seed);
-        let began = Instant::now();
+        let started = Instant::now();
         let probe_file = cluster.root().join("stall-probe");
-        let machine =
+        let stall_probe =
             plan.enforce_time_limits.then(|| StallProbe::start(&probe_file)).transpose()?;
-        Ok(Self {
-            cluster,
-            client,
-            history,
-            load,
-            random,
-            tables,
-            started: began,
-            stall_probe: machine,
-        })
+        Ok(Self { cluster, client, history, load, random, tables, started, stall_probe })
     }
 
     /// Returns how long the load has been running.
@@ -140,14 +135,15 @@ impl Stage {
         let mut led: Vec<(usize, BTreeSet<TablePartition>)> = Vec::new();
         for (table, name) in self.tables.iter().enumerate() {
             for (endpoint, pids) in leaders(&self.client, name).await? {
-                let at = self.cluster.find(&endpoint).context("unknown tablet endpoint")?;
+                let index = self.cluster.find(&endpoint).context("unknown tablet endpoint")?;
                 let partitions = pids.into_iter().map(|pid| (table, pid));
-                match led.iter_mut().find(|(server, _)| *server == at) {
-                    Some((_, known)) => known.extend(partitions),
-                    None => led.push((at, partitions.collect())),
+                match led.iter_mut().find(|(server, _)| *server == index) {
+                    Some((_, led_partitions)) => led_partitions.extend(partitions),
+                    None => led.push((index, partitions.collect())),
                 }
             }
         }
+
         led.into_iter()
             .max_by_key(|(_, partitions)| partitions.len())
             .context("no tablet leads a partition")
@@ -187,6 +183,7 @@ impl Stage {
                 );
                 tokio::time::sleep(Duration::from_millis(2)).await;
             };
+
             gaps.add(
                 gap,
                 format!("partition {} of '{}', {cause}", partition.1, self.tables[partition.0]),
@@ -214,18 +211,18 @@ impl Stage {
             Ok(()) => await_fully_replicated(&self.client, RECOVERY_TIMEOUT).await,
             Err(e) => Err(e),
         };
-        println!(
-            "healed: {}",
-            match &recovery {
-                Ok(_) =>
-                    format!("every partition is fully replicated after {:.3?}", healed.elapsed()),
-                Err(e) => format!("{e:#}"),
-            }
-        );
+        match &recovery {
+            Ok(_) => println!(
+                "healed: every partition is fully replicated after {:.3?}",
+                healed.elapsed()
+            ),
+            Err(e) => println!("healed: {e:#}"),
+        }
+
         if recovery.is_ok() {
             self.load.await_total(MIN_ACKED_WRITES).await?;
         }
-        let stall = self.stall_probe.take().map(|machine| machine.longest_since(self.started));
+        let stall = self.stall_probe.take().map(|probe| probe.longest_since(self.started));
         let (tally, elapsed) = self.load.finish().await;
         let healed = Promise::new(
             format!("fully replicated within {RECOVERY_TIMEOUT:?} after the last fault"),
@@ -234,17 +231,16 @@ impl Stage {
         println!("{} rows acknowledged in {elapsed:.1?}", tally.count);
         print_errors("write", &tally.write_errors);
         print_errors("read", &tally.read_errors);
+
         if recovery.is_ok() {
             // When the cluster has recovered, every replica has the last acknowledged writes.
             await_fully_replicated(&self.client, RECOVERY_TIMEOUT).await?;
             read_back(&self.client, &self.tables, &tally, &self.history).await?;
         }
         self.history.finish()?;
-        let mut outcome = Outcome::Pass;
-        for report in check::all(&StoredHistory::read(self.history.path())?) {
-            println!("{report}");
-            outcome = outcome.max(report.outcome);
-        }
+        let mut outcome = check_history(&self.history)?;
+
+        // The stall probe runs only if time limits are enforced.
         if let Some(stall) = stall {
             println!("baseline: {stall}");
         }
@@ -255,11 +251,15 @@ impl Stage {
                 outcome = Outcome::Fail;
             }
         }
+
         let panics = self.cluster.panics();
-        panics.iter().for_each(|panic| println!("  {panic}"));
+        for panic in &panics {
+            println!("  {panic}");
+        }
         if !panics.is_empty() {
             outcome = Outcome::Fail;
         }
+
         println!("the history is kept in {}", self.history.path().display());
         if outcome == Outcome::Fail {
             println!(
@@ -269,6 +269,16 @@ impl Stage {
         }
         Ok(outcome)
     }
+}
+
+/// Runs the checkers on a finished history, prints their reports, and returns the worst outcome.
+fn check_history(history: &History) -> Result<Outcome> {
+    let mut outcome = Outcome::Pass;
+    for report in check::all(&StoredHistory::read(history.path())?) {
+        println!("{report}");
+        outcome = outcome.max(report.outcome);
+    }
+    Ok(outcome)
 }
 
 fn print_errors(operation: &str, errors: &std::collections::BTreeMap<String, usize>) {

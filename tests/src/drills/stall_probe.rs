@@ -49,6 +49,7 @@ impl StallProbe {
         let statistics = disk_statistics_path(path);
         let delays = Arc::new(Mutex::new(Vec::new()));
         let weak = Arc::downgrade(&delays);
+
         std::thread::Builder::new().name("machine".into()).spawn(move || {
             let read_statistics = || statistics.as_deref().and_then(transferred_bytes);
             let mut bytes_before = None;
@@ -57,6 +58,7 @@ impl StallProbe {
                 if iteration % ITERATIONS_PER_READING == 0 {
                     bytes_before = read_statistics();
                 }
+
                 let bytes_since = || read_statistics()?.checked_sub(bytes_before?);
                 match measure_delay(&file, bytes_since) {
                     Ok(delay) => delays.lock().push((Instant::now(), delay)),

@@ -21,12 +21,18 @@ pub fn conclude_all<const N: usize>(
     let mut promises = scenario.unwrap_or_else(|e| vec![Promise::new(format!("{e:#}"), false)]);
     promises
         .extend(clusters.iter().flat_map(Cluster::panics).map(|panic| Promise::new(panic, false)));
-    promises.iter().for_each(|promise| println!("{promise}"));
+    for promise in &promises {
+        println!("{promise}");
+    }
+
     if !promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         // Dropping one cluster would change the state that the others report.
-        clusters.iter().for_each(Cluster::check_recovery);
+        for cluster in &clusters {
+            cluster.check_recovery();
+        }
         return Outcome::Pass;
     }
+
     for cluster in clusters {
         println!("the servers' directories and output are in {}", cluster.keep().display());
     }

@@ -40,8 +40,8 @@ impl FaultyDisk {
 
     /// Delays a sync for as long as the drill requires.
     fn stall(&self) {
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_millis(self.faults().stall_ms) {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_millis(self.faults().stall_ms) {
             std::thread::sleep(STALL_POLL_INTERVAL);
         }
     }
@@ -64,18 +64,20 @@ impl Hook for FaultyDisk {
 
     fn sync(
         &self,
-        of: Synced,
+        target: Synced,
         _: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
+        // A sync covers only the changes that precede its start.
         let started = self.undo.as_ref().map(|undo| undo.lock().next_record_number());
         self.stall();
         if self.faults().sync_fails {
             return Err(Errno::IO.into());
         }
+
         run()?;
         if let (Some(undo), Some(started)) = (&self.undo, started) {
-            undo.lock().synced(&of, started)?;
+            undo.lock().synced(&target, started)?;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 //! passes the path of a control file in the server's environment, and the server polls that file for the faults to
 //! inject.
 //!
-//! `plan` defines the faults, `inside` applies them in the server, `disk` is the faulty disk, `points` kills a process
-//! at a failpoint, and `undo` reverts unsynced changes to simulate power loss.
+//! [`plan`] defines the faults, [`server`] applies them in the server, [`disk`] is the faulty disk, [`points`] kills a
+//! process at a failpoint, and [`undo`] reverts unsynced changes to simulate power loss.
 
 mod disk;
 mod plan;

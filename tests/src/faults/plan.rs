@@ -64,12 +64,14 @@ pub fn undo_dir(control: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the file cannot be written, or if the server does not confirm the request.
-pub async fn request_faults(control: &Path, ordered: FaultRequest, is_running: bool) -> Result<()> {
-    let diverged = control.with_extension("next");
-    fs::write(&diverged, serde_json::to_vec(&ordered)?)?;
-    fs::rename(&diverged, control).context("cannot replace the fault control file")?;
+pub async fn request_faults(control: &Path, request: FaultRequest, is_running: bool) -> Result<()> {
+    // The rename keeps the server from reading a partial request.
+    let temporary = control.with_extension("next");
+    fs::write(&temporary, serde_json::to_vec(&request)?)?;
+    fs::rename(&temporary, control).context("cannot replace the fault control file")?;
+
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    let number = ordered.number.to_string();
+    let number = request.number.to_string();
     while is_running && fs::read_to_string(seen_file(control)).unwrap_or_default() != number {
         ensure!(tokio::time::Instant::now() < deadline, "the server did not confirm its faults");
         tokio::time::sleep(Duration::from_millis(2)).await;

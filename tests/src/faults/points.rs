@@ -20,16 +20,15 @@ pub const ENVIRONMENT: &str = "STELA_DRILL_POINTS";
 /// requires that the process has no other disk hook.
 pub(super) fn install_handler(disk: bool) {
     let Ok(dir) = std::env::var(ENVIRONMENT) else { return };
-    let places = Arc::new(Failpoints { dir: dir.into(), passed: Mutex::default() });
+    let failpoints = Arc::new(Failpoints { dir: dir.into(), passed: Mutex::default() });
     if disk {
-        let (handles, ours) = (AtomicU64::new(1), Mutex::default());
         fs::install_hook(Arc::new(SnapshotHook {
-            failpoints: places.clone(),
-            handles,
-            snapshot_handles: ours,
+            failpoints: failpoints.clone(),
+            handles: AtomicU64::new(1),
+            snapshot_handles: Mutex::default(),
         }));
     }
-    failpoint::install(move |name| places.pass(name));
+    failpoint::install(move |name| failpoints.pass(name));
 }
 
 struct Failpoints {
@@ -43,6 +42,7 @@ impl Failpoints {
             // The record lets the drill enumerate the failpoints, so one per name is enough.
             let _ = fs::append_line(self.dir.join("passed"), name);
         }
+
         // Only one process can remove the file, so only one is killed.
         if fs::remove_file(self.dir.join(name)).is_ok() {
             let _ = kill_process(getpid(), Signal::KILL);
@@ -91,11 +91,11 @@ impl Hook for SnapshotHook {
 
     fn sync(
         &self,
-        of: Synced,
+        target: Synced,
         _: SyncReason,
         run: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        if matches!(of, Synced::File(handle) if self.snapshot_handles.lock().remove(&handle)) {
+        if matches!(target, Synced::File(handle) if self.snapshot_handles.lock().remove(&handle)) {
             self.failpoints.pass("raft.snapshot.sync");
         }
         run()
@@ -104,8 +104,8 @@ impl Hook for SnapshotHook {
 
 /// The failpoints that were passed so far.
 pub fn passed(dir: &Path) -> BTreeSet<String> {
-    let noted = fs::read_to_string(dir.join("passed")).unwrap_or_default();
-    noted.lines().map(str::to_owned).collect()
+    let text = fs::read_to_string(dir.join("passed")).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
 }
 
 /// Arms a failpoint, so that the next process to reach it is killed.

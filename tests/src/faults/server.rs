@@ -27,15 +27,18 @@ pub fn start_injection() -> Result<()> {
     let control = std::env::var_os(ENVIRONMENT).map(PathBuf::from);
     points::install_handler(control.is_none());
     let Some(control) = control else { return Ok(()) };
+
     let undo = undo_dir(&control);
     let disk = Arc::new(FaultyDisk::new(fs::exists(&undo).then_some(undo.as_path()))?);
     ensure!(fs::install_hook(disk.clone()), "this process has a disk hook already");
-    let mut watch = ControlFileWatcher { control, disk, applied: FaultRequest::default() };
-    watch.apply_changes()?;
+
+    // Faults that were requested while the server was down apply before it starts.
+    let mut watcher = ControlFileWatcher { control, disk, applied: FaultRequest::default() };
+    watcher.apply_changes()?;
     std::thread::Builder::new().name("faults".into()).spawn(move || {
         loop {
             std::thread::sleep(POLL_INTERVAL);
-            if let Err(e) = watch.apply_changes() {
+            if let Err(e) = watcher.apply_changes() {
                 eprintln!("cannot read the fault control file: {e:#}");
             }
         }
@@ -51,19 +54,21 @@ struct ControlFileWatcher {
 
 impl ControlFileWatcher {
     fn apply_changes(&mut self) -> Result<()> {
-        let Some(ordered) = read(&self.control)? else { return Ok(()) };
-        if ordered.number == self.applied.number {
+        let Some(request) = read(&self.control)? else { return Ok(()) };
+        if request.number == self.applied.number {
             return Ok(());
         }
-        let faults = ordered.faults;
+
+        let faults = request.faults;
         if faults.clock != self.applied.faults.clock {
             let Clock { offset_ms, rate_ppm, strobe_ms } = faults.clock;
             let strobe_period = if strobe_ms == 0 { Duration::ZERO } else { STROBE_PERIOD };
             clock::skew(Skew { offset_ms, rate_ppm, strobe_ms, strobe_period });
         }
         self.disk.set(faults.disk);
-        self.applied = ordered;
-        fs::write(seen_file(&self.control), ordered.number.to_string())?;
+
+        self.applied = request;
+        fs::write(seen_file(&self.control), request.number.to_string())?;
         Ok(())
     }
 }

@@ -74,20 +74,20 @@ impl UndoLog {
             Op::Write { handle, at, bytes, .. } => self.write(*handle, *at, bytes.len())?,
             Op::SetLen { handle, len } => self.length(*handle, *len)?,
             Op::Rename { from, to } => {
-                let diverged = fs::exists(to).then(|| self.preserve_file(to)).transpose()?;
-                let (from, to) = (from.clone(), to.clone());
-                self.append_record(&UndoRecord::Rename { from, to, aside: diverged }, &[])?;
+                let aside = fs::exists(to).then(|| self.preserve_file(to)).transpose()?;
+                let record = UndoRecord::Rename { from: from.clone(), to: to.clone(), aside };
+                self.append_record(&record, &[])?;
             }
             Op::Remove { path } if fs::exists(path) => {
-                let diverged = self.preserve_file(path)?;
-                self.append_record(
-                    &UndoRecord::Remove { path: path.clone(), aside: diverged },
-                    &[],
-                )?;
+                let aside = self.preserve_file(path)?;
+                self.append_record(&UndoRecord::Remove { path: path.clone(), aside }, &[])?;
             }
             _ => {}
         }
+
         run()?;
+
+        // Later writes need the open file, to save the bytes that they overwrite.
         if let Op::Create { handle, path } | Op::Open { handle, path } = op {
             let file = fs::open_read(path)?;
             let inode = file.metadata()?.ino();
@@ -102,8 +102,8 @@ impl UndoLog {
     }
 
     /// Records that a sync has completed. `before` is the next record number at the time the sync started.
-    pub fn synced(&mut self, of: &Synced, before: u64) -> io::Result<()> {
-        match of {
+    pub fn synced(&mut self, target: &Synced, before: u64) -> io::Result<()> {
+        match target {
             Synced::File(handle) => match self.files.get(handle) {
                 Some((_, inode)) => {
                     self.append_record(&UndoRecord::Synced { inode: *inode, before }, &[])
@@ -119,8 +119,8 @@ impl UndoLog {
     fn write(&mut self, handle: Handle, at: u64, len: usize) -> io::Result<()> {
         let Some((file, inode)) = self.files.get(&handle) else { return Ok(()) };
         let length = file.metadata()?.len();
-        let there = length.saturating_sub(at).min(len as u64);
-        let old = read_at(file, at, there)?;
+        let overwritten = length.saturating_sub(at).min(len as u64);
+        let old = read_at(file, at, overwritten)?;
         self.append_record(&UndoRecord::Write { inode: *inode, at, old: old.len(), length }, &old)
     }
 
@@ -133,16 +133,16 @@ impl UndoLog {
 
     /// Hard-links a file into the undo directory, so that it survives its removal.
     fn preserve_file(&self, path: &Path) -> io::Result<PathBuf> {
-        let diverged = self.dir.join(self.count.to_string());
-        std::fs::hard_link(path, &diverged)?;
-        Ok(diverged)
+        let aside = self.dir.join(self.count.to_string());
+        std::fs::hard_link(path, &aside)?;
+        Ok(aside)
     }
 
     /// Appends a record with a single write, so that a kill leaves all of it or nothing. If nothing is left, the
     /// operation has not run either.
-    fn append_record(&mut self, note: &UndoRecord, bytes: &[u8]) -> io::Result<()> {
+    fn append_record(&mut self, record: &UndoRecord, bytes: &[u8]) -> io::Result<()> {
         self.count += 1;
-        let mut text = serde_json::to_vec(note)?;
+        let mut text = serde_json::to_vec(record)?;
         text.push(b'\n');
         text.extend_from_slice(bytes);
         self.notes.write_all(&text)
@@ -170,13 +170,16 @@ pub enum Cut {
 /// # Errors
 /// Fails if a change cannot be undone, in which case the drill has no verdict.
 pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
-    let notes = read_undo_log(&undo.join(UNDO_LOG_FILE))?;
+    let records = read_undo_log(&undo.join(UNDO_LOG_FILE))?;
     let mut inodes = HashMap::new();
     find_inodes(dir, &mut inodes)?;
     find_inodes(undo, &mut inodes)?;
-    let (mut files, mut dirs) = (HashMap::new(), HashMap::new());
-    for (note, _) in &notes {
-        match note {
+
+    // A change is durable if a sync of its file or directory started after it, and completed.
+    let mut files = HashMap::new();
+    let mut dirs = HashMap::new();
+    for (record, _) in &records {
+        match record {
             UndoRecord::Synced { inode, before } => {
                 let upto: &mut u64 = files.entry(*inode).or_default();
                 *upto = (*upto).max(*before);
@@ -188,9 +191,10 @@ pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Resu
             _ => {}
         }
     }
+
     let in_dir = |path: &Path| dirs.get(path.parent().unwrap_or(path)).copied().unwrap_or(0);
-    let durable = |number: usize, note: &UndoRecord| {
-        let before = match note {
+    let is_durable = |number: usize, record: &UndoRecord| {
+        let before = match record {
             UndoRecord::Write { inode, .. } | UndoRecord::Length { inode, .. } => {
                 files.get(inode).copied().unwrap_or(0)
             }
@@ -200,22 +204,27 @@ pub fn power_cut(dir: &Path, undo: &Path, cut: Cut, random: &mut StdRng) -> Resu
         };
         (number as u64) < before
     };
-    let open = notes.iter().enumerate().filter(|(number, (note, _))| !durable(*number, note));
-    let mut open: Vec<&(UndoRecord, Vec<u8>)> = open.map(|(_, note)| note).collect();
-    let all = open.len();
-    open.retain(|_| cut == Cut::Drop || random.random_bool(0.5));
+
+    let unsynced =
+        records.iter().enumerate().filter(|(number, (record, _))| !is_durable(*number, record));
+    let mut unsynced: Vec<&(UndoRecord, Vec<u8>)> = unsynced.map(|(_, record)| record).collect();
+    let unsynced_count = unsynced.len();
+    unsynced.retain(|_| cut == Cut::Drop || random.random_bool(0.5));
+
     // Data first, because the files can only be found while the names are unchanged.
-    let bytes =
-        |note: &UndoRecord| matches!(note, UndoRecord::Write { .. } | UndoRecord::Length { .. });
-    for (note, old) in open.iter().rev().filter(|(note, _)| bytes(note)) {
-        note.undo(old, &inodes)?;
+    let changes_data = |record: &UndoRecord| {
+        matches!(record, UndoRecord::Write { .. } | UndoRecord::Length { .. })
+    };
+    for (record, old) in unsynced.iter().rev().filter(|(record, _)| changes_data(record)) {
+        record.undo(old, &inodes)?;
     }
-    for (note, old) in open.iter().rev().filter(|(note, _)| !bytes(note)) {
-        note.undo(old, &inodes)?;
+    for (record, old) in unsynced.iter().rev().filter(|(record, _)| !changes_data(record)) {
+        record.undo(old, &inodes)?;
     }
+
     fs::remove_dir_all(undo)?;
     fs::create_dir_all(&fs::Disk::real(), undo)?;
-    Ok((open.len(), all))
+    Ok((unsynced.len(), unsynced_count))
 }
 
 impl UndoRecord {
@@ -239,19 +248,17 @@ impl UndoRecord {
                 file.write_at(old, kept)?;
             }
             Self::Create { path } => drop(fs::remove_file(path)),
-            Self::Rename { from, to, aside: diverged } => {
+            Self::Rename { from, to, aside } => {
                 // If only some changes are undone, a later rename may have moved the file elsewhere.
                 if fs::exists(to) && !fs::exists(from) {
                     fs::rename(to, from)?;
                 }
-                if let Some(diverged) = diverged {
+                if let Some(aside) = aside {
                     drop(fs::remove_file(to));
-                    std::fs::hard_link(diverged, to)?;
+                    std::fs::hard_link(aside, to)?;
                 }
             }
-            Self::Remove { path, aside: diverged } if !fs::exists(path) => {
-                std::fs::hard_link(diverged, path)?
-            }
+            Self::Remove { path, aside } if !fs::exists(path) => std::fs::hard_link(aside, path)?,
             Self::Remove { .. } | Self::Synced { .. } | Self::SyncedDir { .. } => {}
         }
         Ok(())
@@ -265,35 +272,37 @@ pub fn has_undo_log(undo: &Path) -> bool {
 
 /// Reads all records with their data. The last record may have been truncated by a kill.
 fn read_undo_log(path: &Path) -> Result<Vec<(UndoRecord, Vec<u8>)>> {
-    let mut all = Vec::new();
-    fs::open_read(path).context("cannot open the undo log")?.read_to_end(&mut all)?;
-    let (mut notes, mut rest) = (Vec::new(), all.as_slice());
+    let mut content = Vec::new();
+    fs::open_read(path).context("cannot open the undo log")?.read_to_end(&mut content)?;
+    let mut records = Vec::new();
+    let mut rest = content.as_slice();
     while let Some(end) = rest.iter().position(|b| *b == b'\n') {
-        let note: UndoRecord =
+        let record: UndoRecord =
             serde_json::from_slice(&rest[..end]).context("invalid undo record")?;
-        let (UndoRecord::Write { old, .. } | UndoRecord::Length { old, .. }) = &note else {
-            notes.push((note, Vec::new()));
+        let (UndoRecord::Write { old, .. } | UndoRecord::Length { old, .. }) = &record else {
+            records.push((record, Vec::new()));
             rest = &rest[end + 1..];
             continue;
         };
+
         let Some(bytes) = rest.get(end + 1..end + 1 + old) else {
             ensure!(rest.len() < end + 1 + old, "an undo record exceeds its file");
-            return Ok(notes);
+            return Ok(records);
         };
         let bytes = bytes.to_vec();
         rest = &rest[end + 1 + old..];
-        notes.push((note, bytes));
+        records.push((record, bytes));
     }
-    Ok(notes)
+    Ok(records)
 }
 
-fn find_inodes(dir: &Path, found: &mut HashMap<u64, PathBuf>) -> Result<()> {
+fn find_inodes(dir: &Path, inodes: &mut HashMap<u64, PathBuf>) -> Result<()> {
     for path in fs::read_dir(dir)? {
         let metadata = path.symlink_metadata()?;
         if metadata.is_dir() {
-            find_inodes(&path, found)?;
+            find_inodes(&path, inodes)?;
         } else {
-            found.insert(metadata.ino(), path);
+            inodes.insert(metadata.ino(), path);
         }
     }
     Ok(())

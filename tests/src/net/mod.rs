@@ -1,8 +1,8 @@
 //! Network fault injection on the links between the members of a cluster.
 //!
 //! Each server advertises the address of a proxy and listens on another port. The proxy identifies the connecting
-//! process (`who`) and forwards bytes according to the state of the link (`pump`): immediately, delayed, throttled,
-//! after the link heals, or never.
+//! process ([`origin`]) and forwards bytes according to the state of the link ([`pump`]): immediately, delayed,
+//! throttled, after the link heals, or never.
 //!
 //! **Invariants**
 //! * Links are directed by the flow of bytes, regardless of which end opened the connection. Held bytes are delivered
@@ -102,12 +102,14 @@ impl Net {
     /// Fails if the thread cannot be started.
     pub fn start() -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
+        let handle = runtime.handle().clone();
+        let stop = CancellationToken::new();
         let stopped = stop.clone();
         std::thread::Builder::new().name("links".into()).spawn(move || {
             runtime.block_on(stopped.cancelled());
             runtime.shutdown_background();
         })?;
+
         let shared = Shared {
             links: watch::Sender::new(Arc::default()),
             carried: Arc::default(),
@@ -131,16 +133,17 @@ impl Net {
     /// Registers a started server process. The public port opens as soon as the server listens.
     pub fn up(&self, server: usize, pid: u32) {
         self.shared.pids.lock().insert(server, pid);
-        if let Some(door) = self.shared.proxies.lock().get_mut(&server) {
-            let (public, real) = (door.public, door.real);
-            door.open = Some(self.runtime.spawn(open(self.shared.clone(), server, public, real)));
+        if let Some(proxy) = self.shared.proxies.lock().get_mut(&server) {
+            let public = proxy.public;
+            let real = proxy.real;
+            proxy.open = Some(self.runtime.spawn(open(self.shared.clone(), server, public, real)));
         }
     }
 
     /// Closes the public port of a server that is about to exit, so that new connections are refused immediately.
     pub fn down(&self, server: usize) {
         self.shared.pids.lock().remove(&server);
-        let open = self.shared.proxies.lock().get_mut(&server).and_then(|d| d.open.take());
+        let open = self.shared.proxies.lock().get_mut(&server).and_then(|proxy| proxy.open.take());
         if let Some(open) = open {
             open.abort();
             // The listener is closed when its task, on another thread, has ended.
@@ -215,6 +218,7 @@ async fn open(shared: Arc<Shared>, server: usize, public: SocketAddr, real: Sock
         }
         tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
     };
+
     // Existing connections end with the server's process, not with the public port.
     while let Ok((near, from)) = listener.accept().await {
         tokio::spawn(connect(shared.clone(), server, near, from, real));
@@ -230,16 +234,19 @@ async fn connect(
 ) {
     let party = near.local_addr().ok().and_then(|to| shared.identify_party(from, to));
     let Some(party) = party else { return reset(&near) };
-    let (from, to) = (party, Party::Server(server));
+    let from = party;
+    let to = Party::Server(server);
     let mut links = shared.links.subscribe();
+
     // A connection can only be opened if both directions are open.
-    let open = |l: &Arc<Links>| {
-        [flow(l, from, to), flow(l, to, from)].into_iter().all(|f| f != Flow::Hold)
+    let is_open = |links: &Arc<Links>| {
+        [flow(links, from, to), flow(links, to, from)].into_iter().all(|flow| flow != Flow::Hold)
     };
-    let Ok(now) = links.wait_for(open).await.map(|l| l.clone()) else { return };
-    if [flow(&now, from, to), flow(&now, to, from)].contains(&Flow::Cut) {
+    let Ok(current) = links.wait_for(is_open).await.map(|links| links.clone()) else { return };
+    if [flow(&current, from, to), flow(&current, to, from)].contains(&Flow::Cut) {
         return reset(&near);
     }
+
     match TcpStream::connect(real).await {
         Ok(far) => {
             pump::forward_connection(near, far, (from, to), links, shared.carried.clone()).await

@@ -19,6 +19,8 @@ impl Shared {
         if let Some(group) = self.sources.lock().get(&from.ip()) {
             return Some(Party::Clients(*group));
         }
+
+        // Servers share one address, so only their open file descriptors tell them apart.
         let link = format!("socket:[{}]", inode(from, to)?);
         let pids = self.pids.lock().clone();
         let owns = |pid: &u32| {
@@ -28,6 +30,7 @@ impl Shared {
             })
         };
         let server = pids.iter().find(|(_, pid)| owns(pid)).map(|(server, _)| *server);
+
         // This harness and the commands that it runs belong to the first group, unless they have a source address.
         Some(server.map_or(Party::Clients(0), Party::Server))
     }
@@ -52,6 +55,7 @@ fn inode(from: SocketAddr, to: SocketAddr) -> Option<u32> {
             cookie: [0xff; 8],
         },
     };
+
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST;
     let payload = SockDiagMessage::InetRequest(request).into();
@@ -59,13 +63,15 @@ fn inode(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
+
     let kernel = Socket::new(NETLINK_SOCK_DIAG).ok()?;
     kernel.connect(&netlink_sys::SocketAddr::new(0, 0)).ok()?;
     kernel.send(&bytes, 0).ok()?;
-    let (answer, _) = kernel.recv_from_full().ok()?;
-    match NetlinkMessage::<SockDiagMessage>::deserialize(&answer).ok()?.payload {
-        NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => {
-            Some(found.header.inode).filter(|inode| *inode != 0)
+
+    let (reply, _) = kernel.recv_from_full().ok()?;
+    match NetlinkMessage::<SockDiagMessage>::deserialize(&reply).ok()?.payload {
+        NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(socket)) => {
+            Some(socket.header.inode).filter(|inode| *inode != 0)
         }
         _ => None,
     }

@@ -40,6 +40,7 @@ impl DirectedLink {
     fn enqueue(&self, bytes: usize) -> Instant {
         let now = Instant::now();
         let Flow::Bottleneck(rate) = self.current_flow() else { return now };
+
         let mut traffic = self.carried.lock();
         let busy_until = &mut traffic.entry((self.from, self.to)).or_default().busy_until;
         let starts_at = busy_until.map_or(now, |until| until.max(now));
@@ -48,9 +49,10 @@ impl DirectedLink {
 
     /// Waits until bytes may pass.
     async fn wait_until_open(&mut self) -> Result<(), Cut> {
-        let (from, to) = (self.from, self.to);
-        let open = self.links.wait_for(|l| flow(l, from, to) != Flow::Hold).await;
-        match open.map(|l| flow(&l, from, to)) {
+        let from = self.from;
+        let to = self.to;
+        let open = self.links.wait_for(|links| flow(links, from, to) != Flow::Hold).await;
+        match open.map(|links| flow(&links, from, to)) {
             Ok(Flow::Cut) | Err(_) => Err(Cut),
             Ok(_) => Ok(()),
         }
@@ -58,8 +60,9 @@ impl DirectedLink {
 
     /// Returns when the link is cut.
     async fn wait_until_cut(mut self) {
-        let (from, to) = (self.from, self.to);
-        let _ = self.links.wait_for(|l| flow(l, from, to) == Flow::Cut).await;
+        let from = self.from;
+        let to = self.to;
+        let _ = self.links.wait_for(|links| flow(links, from, to) == Flow::Cut).await;
     }
 }
 
@@ -71,9 +74,13 @@ pub(super) async fn forward_connection(
     links: watch::Receiver<Arc<Links>>,
     carried: Arc<Traffic>,
 ) {
-    let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    let way = |from, to| DirectedLink { from, to, links: links.clone(), carried: carried.clone() };
-    let (up, down) = (way(from, to), way(to, from));
+    let _ = near.set_nodelay(true);
+    let _ = far.set_nodelay(true);
+
+    let directed =
+        |from, to| DirectedLink { from, to, links: links.clone(), carried: carried.clone() };
+    let up = directed(from, to);
+    let down = directed(to, from);
     let (near_in, near_out) = near.into_split();
     let (far_in, far_out) = far.into_split();
     tokio::join!(
@@ -83,9 +90,14 @@ pub(super) async fn forward_connection(
 }
 
 /// Forwards one direction until its reader ends.
-async fn forward_direction(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: DirectedLink) {
-    let (send, mut late) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS_IN_FLIGHT);
-    let mut reading = way.clone();
+async fn forward_direction(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    mut direction: DirectedLink,
+) {
+    // Reading continues while earlier chunks are delayed, so that latency does not add up chunk by chunk.
+    let (sender, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS_IN_FLIGHT);
+    let mut reading = direction.clone();
     let read = async move {
         let mut chunk = vec![0; MAX_CHUNK_BYTES];
         loop {
@@ -97,37 +109,46 @@ async fn forward_direction(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut 
                 () = reading.clone().wait_until_cut() => return,
             };
             let Ok(length @ 1..) = read else { return };
-            if send.send((reading.enqueue(length), chunk[..length].to_vec())).await.is_err() {
+            if sender.send((reading.enqueue(length), chunk[..length].to_vec())).await.is_err() {
                 return;
             }
         }
     };
+
     let write = async move {
         loop {
             let next = tokio::select! {
-                next = late.recv() => next,
-                () = way.clone().wait_until_cut() => return reset(to.as_ref()),
+                next = in_flight.recv() => next,
+                () = direction.clone().wait_until_cut() => return reset(to.as_ref()),
             };
-            let Some((at, chunk)) = next else { break };
-            if at.saturating_duration_since(Instant::now()) > TIMER_RESOLUTION {
-                tokio::time::sleep_until((at - TIMER_RESOLUTION).into()).await;
+            let Some((departure, chunk)) = next else { break };
+
+            if departure.saturating_duration_since(Instant::now()) > TIMER_RESOLUTION {
+                tokio::time::sleep_until((departure - TIMER_RESOLUTION).into()).await;
             }
-            if let Flow::Late(by) = way.current_flow() {
-                tokio::time::sleep_until((at + by).into()).await;
+            if let Flow::Late(delay) = direction.current_flow() {
+                tokio::time::sleep_until((departure + delay).into()).await;
             }
-            if let Flow::Slow(rate) = way.current_flow() {
+            if let Flow::Slow(rate) = direction.current_flow() {
                 tokio::time::sleep(Duration::from_secs(chunk.len() as u64) / rate).await;
             }
-            if way.wait_until_open().await.is_err() || to.write_all(&chunk).await.is_err() {
+
+            if direction.wait_until_open().await.is_err() || to.write_all(&chunk).await.is_err() {
                 return reset(to.as_ref());
             }
-            way.carried.lock().entry((way.from, way.to)).or_default().delivered_bytes +=
-                chunk.len() as u64;
+            direction
+                .carried
+                .lock()
+                .entry((direction.from, direction.to))
+                .or_default()
+                .delivered_bytes += chunk.len() as u64;
         }
+
         // The end of the stream is subject to the link, like any byte.
-        if way.wait_until_open().await.is_ok() {
+        if direction.wait_until_open().await.is_ok() {
             let _ = to.shutdown().await;
         }
     };
+
     tokio::join!(read, write);
 }

@@ -1,9 +1,9 @@
 //! Checks in every drill that the clusters report their health truthfully.
 //!
-//! A drill fails if a nameserver reports a healthy cluster while writes fail for 10 s (`outages`), or if one still
-//! reports a bad state at the end (`probe`). Every [`Cluster`](crate::cluster::Cluster) registers an [`Audit`], writers
-//! pass their requests through [`observe`], and [`enforce`] adds the result to the verdict. The registry is global,
-//! because a process runs one drill.
+//! A drill fails if a nameserver reports a healthy cluster while writes fail for 10 s ([`outages`]), or if one still
+//! reports a bad state at the end ([`probe`]). Every [`Cluster`](crate::cluster::Cluster) registers an [`Audit`],
+//! writers pass their requests through [`observe`], and [`enforce`] adds the result to the verdict. The registry is
+//! global, because a process runs one drill.
 //!
 //! **Invariants**
 //! * No request is sent while writes succeed, until the drill is done with the cluster.
@@ -70,8 +70,8 @@ impl Audit {
     }
 
     /// Records how to query the nameserver with this server index, which has just been started.
-    pub fn set_nameserver(&self, at: usize, probe: Probe) {
-        self.state.lock().nameservers.insert(at, probe);
+    pub fn set_nameserver(&self, index: usize, probe: Probe) {
+        self.state.lock().nameservers.insert(index, probe);
     }
 
     /// Attributes the writes that are routed to this tablet to the cluster.
@@ -108,7 +108,7 @@ impl Audit {
 
         // A destructor cannot await, and the drill's thread cannot enter a second runtime.
         let started = Instant::now();
-        let probes = self.probes(|at| running.contains(&at));
+        let probes = self.probes(|index| running.contains(&index));
         let checker = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.map_err(|error| error.to_string())?.block_on(await_recovery(&probes, timeout))
@@ -134,10 +134,10 @@ impl Audit {
         !std::mem::replace(&mut self.state.lock().is_concluded, true)
     }
 
-    fn probes(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<Probe> {
+    fn probes(&self, is_selected: impl Fn(usize) -> bool) -> Vec<Probe> {
         let state = self.state.lock();
-        let wanted = state.nameservers.iter().filter(|(at, _)| is_wanted(**at));
-        wanted.map(|(_, probe)| probe.clone()).collect()
+        let selected = state.nameservers.iter().filter(|(index, _)| is_selected(**index));
+        selected.map(|(_, probe)| probe.clone()).collect()
     }
 
     /// Compares the nameservers' reports with the current outages, if there are any.

@@ -14,6 +14,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn run_job(client: &Client, kind: &str, endpoints: &[String]) -> Result<()> {
     let admin = client.admin();
     let id = admin.start_job(kind, endpoints, false).await?.job;
+
     let started = Instant::now();
     loop {
         let jobs = admin.show_jobs(id).await?.jobs;
@@ -22,6 +23,7 @@ pub async fn run_job(client: &Client, kind: &str, endpoints: &[String]) -> Resul
             ensure!(job.status == "kDone", "{kind} did not succeed: {job:?}");
             return Ok(());
         }
+
         if started.elapsed() > JOB_TIMEOUT {
             admin.cancel_job(id).await?;
             bail!("{kind} timed out: {job:?}");

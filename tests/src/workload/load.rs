@@ -92,9 +92,11 @@ impl Load {
         tables: &[impl AsRef<str>],
         options: LoadOptions,
     ) -> Result<Self> {
-        let (tally, stop) = (Arc::new(Mutex::new(Tally::default())), CancellationToken::new());
+        let tally = Arc::new(Mutex::new(Tally::default()));
+        let stop = CancellationToken::new();
         let mut tasks = tokio::task::JoinSet::new();
         let deadline = Instant::now() + options.max_duration;
+
         let mut opened = Vec::new();
         for client in clients {
             let mut handles = Vec::new();
@@ -103,6 +105,7 @@ impl Load {
             }
             opened.push(((*client).clone(), handles));
         }
+
         let new_worker = |(client, tables): &(Client, Vec<Arc<TableHandle>>), number| Worker {
             client: client.clone(),
             tables: tables.clone(),
@@ -115,6 +118,7 @@ impl Load {
             stop: stop.clone(),
             deadline,
         };
+
         // Each client gets the same number of writers, on any table.
         for (number, connection) in (0..options.writers).zip(opened.iter().cycle()) {
             tasks.spawn(new_worker(connection, number).write(tables.len(), clients.len()));
@@ -122,6 +126,7 @@ impl Load {
         for (number, connection) in (0..options.readers).zip(opened.iter().cycle()) {
             tasks.spawn(new_worker(connection, number).read(options.writers + number));
         }
+
         Ok(Self { tally, stop, tasks, started: Instant::now(), short: options.short })
     }
 
@@ -148,17 +153,20 @@ impl Load {
 
     /// Waits until `total` writes are acknowledged, as long as the writers keep making progress.
     async fn await_count(&self, total: usize) -> Result<()> {
-        let (mut acked, mut last_progress) = (self.tally.lock().count, Instant::now());
+        let mut acked = self.tally.lock().count;
+        let mut last_progress = Instant::now();
         while acked < total {
             ensure!(
                 last_progress.elapsed() < PROGRESS_TIMEOUT,
                 "no write was acknowledged for {PROGRESS_TIMEOUT:?}; errors: {:?}",
                 self.tally.lock().write_errors
             );
+
             tokio::time::sleep(Duration::from_millis(2)).await;
             let count = self.tally.lock().count;
             if count > acked {
-                (acked, last_progress) = (count, Instant::now());
+                acked = count;
+                last_progress = Instant::now();
             }
         }
         Ok(())
@@ -184,11 +192,13 @@ impl Worker {
         let table_index = rank % tables;
         let table = &self.tables[table_index];
         let own_pid = u32::try_from(rank / tables).unwrap_or(0) % table.schema().partition_num;
+
         let keys: Vec<String> = (0..)
             .map(|n| key_of(table_index, *number, n))
             .filter(|key| !self.pinned || table.partition_of(key.as_bytes()) == own_pid)
             .take(KEYS_PER_WRITER)
             .collect();
+
         for (ts, key) in (1u64..).zip(keys.iter().cycle().skip(1).cloned()) {
             if self.short {
                 tokio::time::sleep(SHORT_DRILL_PAUSE).await;
@@ -202,15 +212,18 @@ impl Worker {
             let padded = format!("{value:.<width$}", width = self.min_value_bytes);
             let row = table.plain(key.clone(), padded, ts);
             self.tally.lock().keys.insert(key.clone(), table_index);
+
+            // The history omits the padding, which reads strip again.
             let put = Op::Put { table: table.name().into(), key, ts, value };
             let call = history.invoke(*number, put);
             let sent = Instant::now();
             let outcome = observe(table, Some(pid), client.put(table, vec![row])).await;
             let latency = sent.elapsed();
+
             let mut tally = self.tally.lock();
             match outcome {
                 Ok(stored) => {
-                    let epoch = stored.parts.first().map(|p| p.epoch);
+                    let epoch = stored.parts.first().map(|part| part.epoch);
                     history.ok(call, Answer { pid: Some(pid), epoch, ..Answer::default() });
                     let now = Instant::now();
                     tally.ack_times.entry((table_index, pid)).or_default().push(now);
@@ -237,16 +250,22 @@ impl Worker {
             let Some((key, table_index)) = pick_random_key(&self.tally.lock().keys) else {
                 continue;
             };
+
             let table = &self.tables[table_index];
-            let (name, limit) = (table.name().to_owned(), ROWS_PER_READ as usize);
+            let name = table.name().to_owned();
+            let limit = ROWS_PER_READ as usize;
             let scan = Op::Scan { table: name, key: key.clone(), limit, at: None };
             let call = history.invoke(process, scan);
             let range = Range { limit: ROWS_PER_READ, ..Range::default() };
-            let found = client.scan(table, 0, key.as_bytes(), range, ReadFrom::Leader).await;
-            match found {
-                Ok(found) => {
-                    let rows =
-                        found.rows.iter().map(|(ts, value)| (*ts, unpadded_value(value))).collect();
+            let scanned = client.scan(table, 0, key.as_bytes(), range, ReadFrom::Leader).await;
+
+            match scanned {
+                Ok(scanned) => {
+                    let rows = scanned
+                        .rows
+                        .iter()
+                        .map(|(ts, value)| (*ts, unpadded_value(value)))
+                        .collect();
                     history.ok(call, Answer { rows: Some(rows), ..Answer::default() });
                 }
                 Err(e) => {
@@ -266,6 +285,6 @@ pub(super) fn unpadded_value(value: &[u8]) -> String {
 
 /// Picks a random key, and returns it with the index of its table.
 fn pick_random_key(keys: &BTreeMap<String, usize>) -> Option<(String, usize)> {
-    let at = rand::rng().random_range(0..keys.len().max(1));
-    keys.iter().nth(at).map(|(key, table)| (key.clone(), *table))
+    let index = rand::rng().random_range(0..keys.len().max(1));
+    keys.iter().nth(index).map(|(key, table)| (key.clone(), *table))
 }

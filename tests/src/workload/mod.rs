@@ -3,12 +3,12 @@
 //! Every row is written exactly once, so its key and timestamp identify it. All requests and responses are recorded in
 //! a [`History`](crate::history::History), which the checkers verify.
 //!
-//! * `load` runs the writers and readers.
-//! * `tally` has the statistics that a drill inspects while they run.
-//! * `back` reads all rows back.
-//! * `whole` waits until every partition has a leader and is fully replicated.
-//! * `tables` creates the workload's tables, and `bulk` fills other tables.
-//! * `jobs` runs operator jobs.
+//! * [`load`] runs the writers and readers.
+//! * [`tally`] has the statistics that a drill inspects while they run.
+//! * [`mod@read_back`] reads all rows back.
+//! * [`replication`] waits until every partition is fully replicated, and [`level`] until a format level is active.
+//! * [`tables`] creates the workload's tables, and [`bulk`] fills other tables.
+//! * [`jobs`] runs operator jobs.
 
 mod bulk;
 mod jobs;

@@ -27,22 +27,27 @@ pub async fn read_back(
     tally: &Tally,
     history: &History,
 ) -> Result<()> {
-    for (at, table) in tables.iter().map(AsRef::as_ref).enumerate() {
+    for (table_index, table) in tables.iter().map(AsRef::as_ref).enumerate() {
         let handle = client.table(DB, table).await?;
         let rows = client.admin().show_table(DB, table, false).await?;
         let table_row = rows.tables.first().context("the nameserver does not list the table")?;
+
         let mut applied_partitions = BTreeSet::new();
-        for key in tally.keys.iter().filter(|(_, table)| **table == at).map(|(key, _)| key) {
+        for key in tally.keys.iter().filter(|(_, table)| **table == table_index).map(|(key, _)| key)
+        {
             let pid = route::partition_of(key.as_bytes(), handle.schema().partition_num).0;
-            let partition = table_row.partitions.iter().find(|p| p.pid == pid);
+            let partition = table_row.partitions.iter().find(|partition| partition.pid == pid);
             let replicas =
                 &partition.context("the nameserver does not list the partition")?.replicas;
+
+            // Writes have stopped, so one wait for each partition is enough.
             if applied_partitions.insert(pid) {
                 for replica in replicas {
                     await_applied(client, &handle, key.as_bytes(), &replica.endpoint).await?;
                 }
             }
-            let endpoints = replicas.iter().map(|r| Some(r.endpoint.clone()));
+
+            let endpoints = replicas.iter().map(|replica| Some(replica.endpoint.clone()));
             for at in std::iter::once(None).chain(endpoints) {
                 let context = || format!("key {key} at {at:?}");
                 let table = handle.name().to_owned();
@@ -69,14 +74,17 @@ pub(crate) async fn await_applied(
     key: &[u8],
     endpoint: &str,
 ) -> Result<()> {
-    let (range, started) = (Range { limit: 1, ..Range::default() }, Instant::now());
+    let range = Range { limit: 1, ..Range::default() };
+    let started = Instant::now();
     let committed = client.scan(table, 0, key, range, ReadFrom::Leader).await?.commit;
+
     loop {
         let scanned = client.scan_at(endpoint, table, 0, key, range).await;
         let applied = scanned.with_context(|| format!("the replica at {endpoint}"))?.commit;
         if applied >= committed {
             return Ok(());
         }
+
         ensure!(
             started.elapsed() < APPLY_TIMEOUT,
             "{endpoint} has applied only {applied} of {committed} entries of table {}",
@@ -86,24 +94,26 @@ pub(crate) async fn await_applied(
     }
 }
 
-/// Returns all rows of a key, newest first, from the replica `at`, or from the leader if `at` is `None`.
+/// Returns all rows of a key, newest first, from the replica `replica`, or from the leader if `replica` is `None`.
 async fn scan(
     client: &Client,
     table: &TableHandle,
     key: &[u8],
-    at: Option<&str>,
+    replica: Option<&str>,
 ) -> Result<Vec<(u64, String)>> {
     let mut rows = Vec::new();
     let mut range = Range::default();
     loop {
-        let found = match at {
+        let page = match replica {
             None => client.scan(table, 0, key, range, ReadFrom::Leader).await?,
             Some(endpoint) => client.scan_at(endpoint, table, 0, key, range).await?,
         };
-        let finished = found.finished;
-        for (ts, value) in found.rows {
+        let finished = page.finished;
+        for (ts, value) in page.rows {
             rows.push((ts, unpadded_value(&value)));
         }
+
+        // Timestamps are unique within a key, so the next page starts just below the last row.
         match rows.last() {
             Some((ts, _)) if !finished && *ts > 1 => range.st = ts - 1,
             _ => return Ok(rows),

@@ -35,6 +35,7 @@ pub async fn await_fully_replicated(client: &Client, timeout: Duration) -> Resul
             },
             Err(e) => e.to_string(),
         };
+
         if started.elapsed() > timeout {
             bail!("not fully replicated after {timeout:?}: {last_problem}");
         }
@@ -47,8 +48,8 @@ type CommitOffsets = BTreeMap<(u32, u32), u64>;
 
 fn partitions(reply: &ShowTableReply) -> impl Iterator<Item = ((u32, u32), &PartitionRow)> {
     reply.tables.iter().flat_map(|table| {
-        let tid = table.table.as_ref().map_or(0, |t| t.tid);
-        table.partitions.iter().map(move |p| ((tid, p.pid), p))
+        let tid = table.table.as_ref().map_or(0, |table| table.tid);
+        table.partitions.iter().map(move |partition| ((tid, partition.pid), partition))
     })
 }
 
@@ -57,12 +58,22 @@ fn partitions(reply: &ShowTableReply) -> impl Iterator<Item = ((u32, u32), &Part
 fn commits_if_in_sync(reply: &ShowTableReply) -> Result<CommitOffsets, String> {
     let mut commits = CommitOffsets::new();
     for (key, partition) in partitions(reply) {
-        let leader = partition.replicas.iter().find(|r| r.leader && r.alive && r.in_sync);
+        let leader = partition
+            .replicas
+            .iter()
+            .find(|replica| replica.leader && replica.alive && replica.in_sync);
         let Some(leader) = leader.filter(|_| partition.serving) else {
             return Err(format!("partition {key:?} has no serving leader"));
         };
-        if let Some(r) = partition.replicas.iter().find(|r| !r.in_sync || !r.alive || !r.known) {
-            return Err(format!("partition {key:?}: {} is not in sync: {r:?}", r.endpoint));
+        if let Some(replica) = partition
+            .replicas
+            .iter()
+            .find(|replica| !replica.in_sync || !replica.alive || !replica.known)
+        {
+            return Err(format!(
+                "partition {key:?}: {} is not in sync: {replica:?}",
+                replica.endpoint
+            ));
         }
         commits.insert(key, leader.commit);
     }
@@ -73,7 +84,7 @@ fn commits_if_in_sync(reply: &ShowTableReply) -> Result<CommitOffsets, String> {
 fn find_lagging_replica(reply: &ShowTableReply, target: &CommitOffsets) -> Option<String> {
     partitions(reply).find_map(|(key, partition)| {
         let target = target.get(&key).copied().unwrap_or_default();
-        let r = partition.replicas.iter().find(|r| r.commit < target)?;
-        Some(format!("partition {key:?}: {} has {} of {target}", r.endpoint, r.commit))
+        let replica = partition.replicas.iter().find(|replica| replica.commit < target)?;
+        Some(format!("partition {key:?}: {} has {} of {target}", replica.endpoint, replica.commit))
     })
 }

@@ -29,9 +29,11 @@ pub async fn busiest_leader(client: &Client, table: &str) -> Result<(String, BTr
 pub async fn leaders(client: &Client, table: &str) -> Result<BTreeMap<String, BTreeSet<u32>>> {
     let reply = client.admin().show_table(DB, table, false).await?;
     let mut by_leader: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
-    for partition in reply.tables.iter().flat_map(|t| &t.partitions) {
-        if let Some(r) = partition.replicas.iter().find(|r| r.leader && r.alive) {
-            by_leader.entry(r.endpoint.clone()).or_default().insert(partition.pid);
+    for partition in reply.tables.iter().flat_map(|row| &row.partitions) {
+        if let Some(replica) =
+            partition.replicas.iter().find(|replica| replica.leader && replica.alive)
+        {
+            by_leader.entry(replica.endpoint.clone()).or_default().insert(partition.pid);
         }
     }
     Ok(by_leader)

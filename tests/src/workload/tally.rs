@@ -32,18 +32,19 @@ pub(super) fn key_of(table: usize, writer: u64, n: u64) -> String {
 }
 
 impl Tally {
-    /// Returns the longest gap between two acknowledgements of a partition around a fault at time `at`, or `None` if
+    /// Returns the longest gap between two acknowledgements of a partition around a fault at time `fault_time`, or `None` if
     /// writes have not resumed yet. A margin is needed because an acknowledgement that arrives shortly after the fault
     /// may have been sent before it.
     #[must_use]
-    pub fn gap(&self, partition: TablePartition, at: Instant) -> Option<Duration> {
+    pub fn gap(&self, partition: TablePartition, fault_time: Instant) -> Option<Duration> {
         let times = self.ack_times.get(&partition)?;
-        let after = times.partition_point(|t| *t <= at + FAULT_MARGIN);
-        let before =
-            times.partition_point(|t| at.duration_since(*t) > FAULT_MARGIN).saturating_sub(1);
+        let after = times.partition_point(|time| *time <= fault_time + FAULT_MARGIN);
+        let before = times
+            .partition_point(|time| fault_time.duration_since(*time) > FAULT_MARGIN)
+            .saturating_sub(1);
         times.get(after)?;
-        let longest = times[before..=after].windows(2).map(|w| w[1] - w[0]).max();
-        longest.or_else(|| Some(times[after].duration_since(at)))
+        let longest = times[before..=after].windows(2).map(|pair| pair[1] - pair[0]).max();
+        longest.or_else(|| Some(times[after].duration_since(fault_time)))
     }
 
     /// Returns the highest latency, including the client's retries, of the writes that were acknowledged after `from`.
@@ -71,7 +72,8 @@ impl Tally {
         to: Instant,
     ) -> Duration {
         let times = self.ack_times.get(&partition).into_iter().flat_map(|times| times.windows(2));
-        let pauses = times.filter(|w| w[1] > from && w[0] < to).map(|w| w[1] - w[0]);
+        let pauses =
+            times.filter(|pair| pair[1] > from && pair[0] < to).map(|pair| pair[1] - pair[0]);
         pauses.max().unwrap_or_default()
     }
 }
