@@ -4,6 +4,11 @@
 //! run this binary as `stela`, and each one writes its output to a file next to its data directory. If a drill injects
 //! network faults, each server advertises the address of a proxy ([`Net`]). Dropping the cluster kills its remaining
 //! processes by their ids, after it has checked that they report a recovered cluster ([`crate::truthfulness`]).
+//!
+//! [`setup`] configures a cluster, and [`control`] starts, stops and disturbs its servers.
+
+mod control;
+mod setup;
 
 use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,21 +18,19 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use rand::rngs::StdRng;
-use rustix::process::Signal;
+use anyhow::{Context, Result};
 use stela::process::Process;
 pub use stela::process::Role;
 use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_proto::tablet::tablet_client::TabletClient;
-use stela_test_support::Poller;
-use stela_test_support::process::{hide_user_cluster, server_args};
+use stela_test_support::process::hide_user_cluster;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faults::{self, Cut, FaultRequest, Faults};
+pub use self::setup::{ExtraSettings, Setup};
+use crate::faults;
 use crate::net::Net;
-use crate::truthfulness::{Audit, Probe, RECOVERY_REPORT_TIMEOUT};
+use crate::truthfulness::{Audit, RECOVERY_REPORT_TIMEOUT};
 use crate::workload::await_supported_level;
 
 /// The difference between the port of a server behind a proxy and the port of the proxy.
@@ -73,80 +76,6 @@ pub struct Server {
     process: Process,
     /// Whether the server has left the cluster and must not be restarted.
     retired: bool,
-}
-
-/// Additional settings of a server.
-#[derive(Clone, Default, Debug)]
-pub struct ExtraSettings {
-    /// Flags in the form `--name=value`.
-    pub flags: Vec<String>,
-    /// Names and values of environment variables.
-    pub environment: Vec<(String, String)>,
-}
-
-/// The configuration of a cluster.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    /// The number of nameservers.
-    pub nameservers: usize,
-    /// The number of tablets.
-    pub tablets: usize,
-    /// The zones over which the servers of each role are distributed in turn. If it is empty, no server has a zone.
-    pub zones: &'static [&'static str],
-    /// The address of all servers, or `None` for a random one on loopback.
-    pub address: Option<Ipv4Addr>,
-    /// Puts a proxy in front of every server, so that links can fail.
-    pub links: bool,
-    /// The binary that all servers run initially, or `None` for this binary.
-    pub program: Option<PathBuf>,
-    /// An older binary for the first tablet.
-    pub old_tablet: Option<PathBuf>,
-    /// Enables fault injection inside the servers.
-    pub faults: bool,
-    /// Enables fault injection and simulated power loss, for which every server records its unsynced changes.
-    pub power: bool,
-    /// Additional settings of every nameserver.
-    pub nameserver: ExtraSettings,
-    /// Additional settings of every tablet.
-    pub tablet: ExtraSettings,
-}
-
-impl Setup {
-    /// Lengthens the timeouts that detect failures, so that a busy machine causes no election or failover. Use it in
-    /// drills that are not about timing. A killed server is still detected quickly, by its closed port.
-    #[must_use]
-    pub fn with_generous_timeouts(mut self) -> Self {
-        let nameserver = ["--nameserver_round_trip_ms=200", "--tablet_heartbeat_timeout=5000"];
-        self.nameserver.flags.extend(nameserver.map(String::from));
-        self.tablet.flags.push("--replica_lag_ms=5000".into());
-        self.tolerating_stragglers()
-    }
-
-    /// Keeps followers in sync that a busy machine delays briefly. Use it in drills that expect exact leaders or
-    /// operations.
-    #[must_use]
-    pub fn tolerating_stragglers(mut self) -> Self {
-        self.tablet.flags.push("--slow_follower_ms=2500".into());
-        self
-    }
-}
-
-impl Default for Setup {
-    fn default() -> Self {
-        Self {
-            nameservers: 3,
-            tablets: 3,
-            zones: &[],
-            address: None,
-            links: false,
-            program: None,
-            old_tablet: None,
-            faults: false,
-            power: false,
-            nameserver: ExtraSettings::default(),
-            tablet: ExtraSettings::default(),
-        }
-    }
 }
 
 /// The servers of one cluster.
@@ -409,228 +338,6 @@ impl Cluster {
             self.servers.iter().filter(|server| server.role == Role::Nameserver && !server.retired);
         self.nameservers =
             present.map(|server| server.endpoint.clone()).collect::<Vec<_>>().join(",");
-    }
-
-    /// Starts a server that is down.
-    ///
-    /// # Errors
-    /// Fails if the server is already running or cannot be started.
-    pub fn launch(&mut self, index: usize) -> Result<()> {
-        let nameservers = self.nameservers.clone();
-        let has_undo_log = self.can_lose_power(index);
-        let server = &mut self.servers[index];
-        ensure!(server.pid().is_none(), "{} runs already", server.endpoint);
-
-        if has_undo_log {
-            // Without a power cut, everything that the previous process wrote is kept, so its undo log is obsolete.
-            let undo = faults::undo_dir(&server.control);
-            fs::remove_dir_all(&undo)?;
-            fs::create_dir_all(&fs::Disk::real(), &undo)?;
-        }
-
-        let mut command = match &server.program {
-            Some(program) => isolated_command(program),
-            None => stela()?,
-        };
-        command
-            .args(server_args(server.role.word(), &server.endpoint, &nameservers, &server.dir))
-            .args(server.zone.map(|zone| format!("--zone={zone}")))
-            .args(&server.extra.flags)
-            .envs(server.extra.environment.iter().map(|(name, value)| (name, value)));
-        if self.faults {
-            command.env(faults::ENVIRONMENT, &server.control);
-        }
-
-        // The audit needs to know every server, to check what the cluster reports about it.
-        if server.role == Role::Nameserver {
-            let probe = Probe {
-                address: server.listen.clone(),
-                flags: server.extra.flags.clone(),
-                may_be_released: server.program.is_some(),
-            };
-            self.audit.set_nameserver(index, probe);
-        } else {
-            self.audit.add_tablet(&server.endpoint);
-        }
-
-        if server.listen != server.endpoint {
-            command.arg(format!("--listen={}", server.listen));
-        }
-        server.process.launch(command)?;
-        if let Some((net, pid)) = self.net.as_ref().zip(server.pid()) {
-            net.up(index, pid);
-        }
-        Ok(())
-    }
-
-    /// Starts every server that is down, in the order of the list, and waits until all are ready.
-    ///
-    /// # Errors
-    /// Fails if a server does not become ready.
-    pub async fn launch_all(&mut self) -> Result<()> {
-        let present: Vec<usize> =
-            (0..self.servers.len()).filter(|index| !self.servers[*index].retired).collect();
-        for index in present.iter().copied() {
-            if !self.is_up(index) {
-                self.launch(index)?;
-            }
-        }
-
-        // Servers wait for each other, so all of them are started before any is awaited.
-        for index in present {
-            if let Err(e) = self.await_ready(index).await {
-                // The server may be waiting for another one, so the state of all servers is reported.
-                let state = |server: &mut Server| {
-                    format!(
-                        "{}: {:?}\n{}",
-                        server.endpoint,
-                        server.process.exit_status(),
-                        server.tail()
-                    )
-                };
-                let others = self.servers.iter_mut().map(state);
-                bail!("{e:#}\n{}", others.collect::<Vec<_>>().join("\n"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Waits until a server that was started reports that it is ready.
-    ///
-    /// # Errors
-    /// Fails if the server exits, or is not ready within a minute.
-    pub async fn await_ready(&mut self, index: usize) -> Result<()> {
-        let server = &mut self.servers[index];
-        let endpoint = server.endpoint.clone();
-        server.process.ready(Duration::from_secs(60)).await.context(endpoint)
-    }
-
-    /// Sends SIGKILL.
-    ///
-    /// # Errors
-    /// Fails if the server is not running.
-    pub fn kill(&mut self, index: usize) -> Result<()> {
-        if let Some(net) = &self.net {
-            net.down(index);
-        }
-        let server = &mut self.servers[index];
-        server.process.kill().with_context(|| format!("{} does not run", server.endpoint))?;
-        Ok(())
-    }
-
-    /// Sends SIGTERM and waits for a clean exit.
-    ///
-    /// # Errors
-    /// Fails if the server is not running, or exits with a non-zero status.
-    pub fn stop(&mut self, index: usize) -> Result<()> {
-        self.signal(index, Signal::TERM)?;
-        if let Some(net) = &self.net {
-            net.down(index);
-        }
-
-        let server = &mut self.servers[index];
-        let child = server.process.release();
-        let mut child = child.with_context(|| format!("{} does not run", server.endpoint))?;
-        let status = child.wait()?;
-        ensure!(status.success(), "{} ended with {status}:\n{}", server.endpoint, server.tail());
-        Ok(())
-    }
-
-    /// Sends SIGSTOP. The server's connections stay open.
-    ///
-    /// # Errors
-    /// Fails if the server is not running.
-    pub fn pause(&self, index: usize) -> Result<()> {
-        self.signal(index, Signal::STOP)
-    }
-
-    /// Sends SIGCONT.
-    ///
-    /// # Errors
-    /// Fails if the server is not running.
-    pub fn resume(&self, index: usize) -> Result<()> {
-        self.signal(index, Signal::CONT)
-    }
-
-    fn signal(&self, index: usize, signal: Signal) -> Result<()> {
-        let server = &self.servers[index];
-        server.signal(signal).with_context(|| server.endpoint.clone())
-    }
-
-    /// Replaces the faults that are injected into a server. If the server is down, they apply from its next start.
-    ///
-    /// # Errors
-    /// Fails if the server does not confirm the faults, or if fault injection is disabled.
-    pub async fn inject_faults(&mut self, index: usize, faults: Faults) -> Result<()> {
-        ensure!(self.faults, "this cluster has no faults");
-        self.fault_sequence += 1;
-        let request = FaultRequest { number: self.fault_sequence, faults };
-        faults::request_faults(&self.servers[index].control, request, self.is_up(index)).await
-    }
-
-    /// Simulates a power loss on the machine of a killed server by undoing all or some of its unsynced changes. Returns
-    /// the number of undone operations and the number of operations that were not durable.
-    ///
-    /// # Errors
-    /// Fails if the server is running, or if the cluster was set up without power loss.
-    pub fn power_cut(&self, index: usize, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
-        let server = &self.servers[index];
-        ensure!(server.pid().is_none(), "{} runs", server.endpoint);
-        faults::power_cut(&server.dir, &faults::undo_dir(&server.control), cut, random)
-    }
-
-    /// Waits for a running server to exit on its own. Returns `false` if it is still running after `limit`.
-    ///
-    /// # Errors
-    /// Fails if the server is not running.
-    pub async fn await_exit(&mut self, index: usize, limit: Duration) -> Result<bool> {
-        let poller = Poller::start(limit, Duration::from_millis(2));
-        let server = &mut self.servers[index];
-        ensure!(server.pid().is_some(), "{} does not run", server.endpoint);
-
-        while server.process.exit_status().is_none() {
-            if !poller.next_attempt_async().await {
-                return Ok(false);
-            }
-        }
-
-        server.process.release();
-        if let Some(net) = &self.net {
-            net.down(index);
-        }
-        Ok(true)
-    }
-
-    /// Returns whether the server was started and has not been seen to exit.
-    #[must_use]
-    pub fn is_up(&self, index: usize) -> bool {
-        self.servers[index].pid().is_some()
-    }
-
-    /// Removes the directory of a server that is down.
-    ///
-    /// # Errors
-    /// Fails if the server is running, or if the directory cannot be removed.
-    pub fn wipe(&self, index: usize) -> Result<()> {
-        let server = &self.servers[index];
-        ensure!(server.pid().is_none(), "{} runs", server.endpoint);
-        Ok(fs::remove_dir_all(&server.dir)?)
-    }
-
-    /// Restores all links, resumes paused servers and restarts stopped ones.
-    ///
-    /// # Errors
-    /// Fails if a server does not become ready.
-    pub async fn heal(&mut self) -> Result<()> {
-        if let Some(net) = &self.net {
-            net.heal();
-        }
-        for index in 0..self.servers.len() {
-            if self.is_up(index) {
-                self.resume(index)?;
-            }
-        }
-        self.launch_all().await
     }
 
     /// Returns the index of the server with this endpoint.
