@@ -1,13 +1,4 @@
-//! Emulates OpenMLDB's operations tool call by call. The drill runs the same commands (with identical arguments,
-//! including spaces), parses their tables by column position, waits on the last row of `showopstatus`, and sends the
-//! same POST requests.
-//!
-//! All seven operations of the tool run against three nameservers and four tablets: `recoverdata` with every partition
-//! in need of repair, `scaleout` onto an empty tablet, `scalein`, `pre-upgrade` and `post-upgrade` around a restart,
-//! `showopstatus` and `showtablestatus`.
-//!
-//! Pass: every operation succeeds, every replica is alive, every acknowledged row is readable, and `auto_failover` has
-//! its original value.
+//! The calls that OpenMLDB's operations tool makes for each of its operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -16,114 +7,13 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use stela_client::{Client, ReadFrom};
 
-use crate::cluster::{Cluster, Role, Setup, stela};
-use crate::drills::{Outcome, Plan};
-use crate::workload::{DB, create_table};
+use super::WAIT_TIMEOUT;
+use crate::cluster::{Cluster, stela};
+use crate::workload::DB;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const ROWS: usize = 200;
 /// OpenMLDB's internal databases, which the tool adds to those that `showdb` lists.
 const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
-
-pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let setup = Setup { tablets: 4, ..Setup::default() }.tolerating_stragglers();
-    let mut cluster = Cluster::start(&setup).await?;
-    let client = cluster.client().await?;
-
-    // Keep the last tablet down while the tables are created, so that it starts out empty.
-    let last = *cluster.servers_with_role(Role::Tablet).last().context("no tablet")?;
-    cluster.kill(last)?;
-    await_offline(&client, &cluster.servers[last].endpoint).await?;
-    create_table(&client, "t", 4, 3).await?;
-    create_table(&client, "one", 2, 1).await?;
-    cluster.launch(last)?;
-    cluster.await_ready(last).await?;
-    let rows = write_rows(&client).await?;
-
-    // With `auto_failover` off, restarted replicas are not recovered automatically, so `recoverdata` has to repair
-    // them.
-    client.admin().conf_set("auto_failover", "false").await?;
-    for server in cluster.servers_with_role(Role::Tablet) {
-        cluster.kill(server)?;
-    }
-    cluster.launch_all().await?;
-    let tool = Tool::connect(&cluster)?;
-    run_operation(&tool, "recoverdata", Tool::recover_data).await?;
-    let repaired = tool.posts.get() > 0;
-    await_replicas_alive(&client).await?;
-    client.admin().conf_set("auto_failover", "true").await?;
-
-    run_operation(&tool, "scaleout", Tool::scale_out).await?;
-    let counts = replica_counts(&client).await?;
-    ensure!(counts.len() == 4, "after scaleout the replicas are {counts:?}");
-    println!("replicas after scaleout: {:?}", counts.values().collect::<Vec<_>>());
-
-    let leaving = cluster.servers[last].endpoint.clone();
-    run_operation(&tool, "scalein", async |tool| tool.scale_in(&leaving).await).await?;
-    let counts = replica_counts(&client).await?;
-    ensure!(!counts.contains_key(&leaving), "after scalein the replicas are {counts:?}");
-
-    upgrade_first_tablet(&mut cluster, &client, &tool).await?;
-
-    for server in cluster.servers_with_role(Role::Nameserver) {
-        tool.await_same_reply_as_leader(&cluster.servers[server].endpoint).await?;
-    }
-    println!("showopstatus: {} rows", tool.show_op_status()?);
-    println!("showtablestatus: {} tables", tool.show_table_status()?);
-
-    await_replicas_alive(&client).await?;
-    verify_rows(&client, &rows).await?;
-    let auto_failover = client.admin().conf_get("auto_failover").await?.rows;
-    ensure!(
-        auto_failover.iter().all(|row| row.value == "true"),
-        "auto_failover is left as {auto_failover:?}"
-    );
-    ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
-    println!("{} rows acknowledged and read back", rows.len());
-    println!("{} commands and {} posts", tool.commands.get(), tool.posts.get());
-    Ok(if repaired { Outcome::Pass } else { Outcome::Unknown })
-}
-
-/// Restarts the first tablet between `pre-upgrade` and `post-upgrade`.
-async fn upgrade_first_tablet(cluster: &mut Cluster, client: &Client, tool: &Tool) -> Result<()> {
-    let first = *cluster.servers_with_role(Role::Tablet).first().context("no tablet")?;
-    let endpoint = cluster.servers[first].endpoint.clone();
-    let mut moved = Vec::new();
-    run_operation(tool, "pre-upgrade", async |tool| {
-        moved = tool.pre_upgrade(&endpoint).await?;
-        Ok(())
-    })
-    .await?;
-    ensure!(!moved.is_empty(), "there was nothing to move");
-
-    cluster.stop(first)?;
-    cluster.launch(first)?;
-    cluster.await_ready(first).await?;
-    await_replicas_alive(client).await?;
-    run_operation(tool, "post-upgrade", async |tool| tool.post_upgrade(&endpoint, &moved).await)
-        .await
-}
-
-/// Runs an operation as the tool does: disables `auto_failover`, and enables it again afterwards if it was on.
-async fn run_operation(
-    tool: &Tool,
-    name: &str,
-    operation: impl AsyncFnOnce(&Tool) -> Result<()>,
-) -> Result<()> {
-    let started = Instant::now();
-    let was_on = tool.ns("confget auto_failover", None)?.contains("true");
-    if was_on {
-        tool.ns("confset auto_failover false", None)?;
-    }
-    operation(tool).await.with_context(|| name.to_owned())?;
-    if was_on {
-        tool.ns("confset auto_failover true", None)?;
-    }
-    println!("{name}: done in {:.1?}", started.elapsed());
-    Ok(())
-}
 
 /// A row of `showtable`, parsed by column position.
 #[derive(Clone, Debug)]
@@ -137,7 +27,7 @@ struct Row {
 }
 
 /// A leadership that `pre-upgrade` moved.
-struct MovedLeader {
+pub(super) struct MovedLeader {
     db: String,
     name: String,
     pid: String,
@@ -145,15 +35,15 @@ struct MovedLeader {
     extra: Option<String>,
 }
 
-struct Tool {
+pub(super) struct Tool {
     zk: String,
     leader: String,
-    commands: std::cell::Cell<usize>,
-    posts: std::cell::Cell<usize>,
+    pub(super) commands: std::cell::Cell<usize>,
+    pub(super) posts: std::cell::Cell<usize>,
 }
 
 impl Tool {
-    fn connect(cluster: &Cluster) -> Result<Self> {
+    pub(super) fn connect(cluster: &Cluster) -> Result<Self> {
         let mut this = Self {
             zk: cluster.nameservers().to_owned(),
             leader: String::new(),
@@ -194,7 +84,7 @@ impl Tool {
         self.run_via_zk("ns_client", cmd)
     }
 
-    fn ns(&self, cmd: &str, db: Option<&str>) -> Result<String> {
+    pub(super) fn ns(&self, cmd: &str, db: Option<&str>) -> Result<String> {
         let mut args = vec![
             format!("--endpoint={}", self.leader),
             "--role=ns_client".into(),
@@ -332,7 +222,7 @@ impl Tool {
         self.run_and_wait(&cmd, "migrate ok", db, name, pid).await
     }
 
-    async fn recover_data(&self) -> Result<()> {
+    pub(super) async fn recover_data(&self) -> Result<()> {
         for db in self.all_databases()? {
             let names: Vec<String> = self.tables(&db, "")?.into_keys().collect();
             for name in names {
@@ -426,7 +316,7 @@ impl Tool {
         Ok(())
     }
 
-    async fn scale_out(&self) -> Result<()> {
+    pub(super) async fn scale_out(&self) -> Result<()> {
         for db in self.databases()? {
             loop {
                 let endpoints = self.healthy_tablets()?;
@@ -465,7 +355,7 @@ impl Tool {
         Ok(())
     }
 
-    async fn scale_in(&self, leaving: &str) -> Result<()> {
+    pub(super) async fn scale_in(&self, leaving: &str) -> Result<()> {
         let remaining: Vec<String> =
             self.healthy_tablets()?.into_iter().filter(|endpoint| endpoint != leaving).collect();
         for db in self.databases()? {
@@ -497,7 +387,7 @@ impl Tool {
         Ok(())
     }
 
-    async fn pre_upgrade(&self, endpoint: &str) -> Result<Vec<MovedLeader>> {
+    pub(super) async fn pre_upgrade(&self, endpoint: &str) -> Result<Vec<MovedLeader>> {
         let mut moved = Vec::new();
         for db in self.databases()? {
             for (name, rows) in self.tables(&db, "")? {
@@ -537,7 +427,7 @@ impl Tool {
         Ok(moved)
     }
 
-    async fn post_upgrade(&self, endpoint: &str, moved: &[MovedLeader]) -> Result<()> {
+    pub(super) async fn post_upgrade(&self, endpoint: &str, moved: &[MovedLeader]) -> Result<()> {
         let started = Instant::now();
         for db in self.all_databases()? {
             let is_pending = |row: &Vec<String>| ["kInited", "kDoing"].contains(&row[4].as_str());
@@ -569,7 +459,7 @@ impl Tool {
         Ok(())
     }
 
-    fn show_op_status(&self) -> Result<usize> {
+    pub(super) fn show_op_status(&self) -> Result<usize> {
         let mut count = 0;
         for db in self.all_databases()? {
             for row in parse_table(&self.ns("showopstatus   ", Some(&db))?) {
@@ -585,7 +475,7 @@ impl Tool {
         Ok(count)
     }
 
-    fn show_table_status(&self) -> Result<usize> {
+    pub(super) fn show_table_status(&self) -> Result<usize> {
         let text = self.run_via_zk("sql_client", "--cmd=show table status like '%';")?;
         ensure!(!text.contains("failed"), "{text}");
         let rows = parse_table(&text);
@@ -602,7 +492,7 @@ impl Tool {
 
     /// Checks that a nameserver returns the same `ShowTable` reply as the leader. The tool itself only queries the
     /// leader.
-    async fn await_same_reply_as_leader(&self, nameserver: &str) -> Result<()> {
+    pub(super) async fn await_same_reply_as_leader(&self, nameserver: &str) -> Result<()> {
         let started = Instant::now();
         let body = serde_json::json!({"db": DB, "name": "t"}).to_string();
         loop {
@@ -651,67 +541,4 @@ fn parse_table(text: &str) -> Vec<Vec<String>> {
         }
     }
     rows
-}
-
-async fn write_rows(client: &Client) -> Result<Vec<(&'static str, String)>> {
-    let mut rows = Vec::new();
-    for name in ["t", "one"] {
-        let handle = client.table(DB, name).await?;
-        for n in 0..ROWS / 2 {
-            let key = format!("{name}-{n}");
-            let row = handle.plain(key.clone(), key.clone(), 1);
-            client.put(&handle, vec![row]).await.map_err(|e| anyhow::anyhow!("{e:?}"))?;
-            rows.push((name, key));
-        }
-    }
-    Ok(rows)
-}
-
-async fn verify_rows(client: &Client, rows: &[(&str, String)]) -> Result<()> {
-    for (name, key) in rows {
-        let handle = client.table(DB, name).await?;
-        let index = handle.first_index();
-        let stored = client.get(&handle, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
-        ensure!(stored.is_some_and(|(_, value)| value == *key), "row {key} is lost");
-    }
-    Ok(())
-}
-
-/// Returns the number of replicas on each tablet.
-async fn replica_counts(client: &Client) -> Result<BTreeMap<String, usize>> {
-    let mut counts = BTreeMap::new();
-    let tables = client.admin().show_table(DB, "", false).await?.tables;
-    for replica in
-        tables.iter().flat_map(|table| &table.partitions).flat_map(|partition| &partition.replicas)
-    {
-        *counts.entry(replica.endpoint.clone()).or_default() += 1;
-    }
-    Ok(counts)
-}
-
-async fn await_replicas_alive(client: &Client) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let tables = client.admin().show_table(DB, "", false).await?.tables;
-        let is_healthy = |partition: &stela_proto::nameserver::PartitionRow| {
-            partition.serving && partition.replicas.iter().all(|replica| replica.alive)
-        };
-        if tables.iter().flat_map(|table| &table.partitions).all(is_healthy) {
-            return Ok(());
-        }
-        ensure!(started.elapsed() < WAIT_TIMEOUT, "not fully replicated: {tables:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-async fn await_offline(client: &Client, endpoint: &str) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let tablets = client.admin().show_tablet().await?.tablets;
-        if tablets.iter().any(|tablet| tablet.endpoint == endpoint && !tablet.healthy) {
-            return Ok(());
-        }
-        ensure!(started.elapsed() < WAIT_TIMEOUT, "{endpoint} is not reported as offline");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
