@@ -3,6 +3,7 @@
 
 use std::io::{self, BufWriter, Write};
 
+use flate2::write::GzEncoder;
 use stela_common::spreadsheet;
 use stela_types::row::Value;
 use stela_types::schema::ColumnType;
@@ -131,9 +132,55 @@ impl<W: Write> RowWriter for Csv<W> {
     }
 }
 
+/// Writes CSV that is compressed with gzip.
+pub(super) struct GzipCsv<W: Write>(pub(super) Csv<GzEncoder<W>>);
+
+impl<W: Write> RowWriter for GzipCsv<W> {
+    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
+        self.0.write_row(row)
+    }
+
+    fn finish(mut self: Box<Self>) -> io::Result<()> {
+        self.0.out.flush()?;
+        // Dropping the encoder would also write the gzip trailer, but would ignore errors.
+        self.0.out.get_mut().try_finish()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A writer that fails like a full disk.
+    struct SmallDisk {
+        free_bytes: usize,
+    }
+
+    impl Write for SmallDisk {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.free_bytes =
+                self.free_bytes.checked_sub(bytes.len()).ok_or(io::ErrorKind::StorageFull)?;
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn gzip_fails_unless_every_byte_is_written() {
+        fn export(out: impl Write) -> io::Result<()> {
+            let encoder = GzEncoder::new(out, flate2::Compression::fast());
+            Box::new(GzipCsv(Csv::new(encoder, &[], vec![], false)?)).finish()
+        }
+
+        let mut complete = Vec::new();
+        export(&mut complete).unwrap();
+        for free_bytes in 0..complete.len() {
+            assert!(export(SmallDisk { free_bytes }).is_err(), "{free_bytes} bytes are free");
+        }
+    }
 
     #[test]
     fn special_characters_are_quoted() {

@@ -10,7 +10,7 @@
 mod csv;
 mod parquet;
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use stela_types::code::Code;
 use stela_types::row::{self, Value};
 use stela_types::schema::{ColumnType, Table};
 
-use self::csv::Csv;
+use self::csv::{Csv, GzipCsv};
 use self::parquet::Parquet;
 use crate::import::time::{column_name, format_exact};
 use stela_terminal::print::Cell;
@@ -381,11 +381,12 @@ impl Target {
             return Ok(Box::new(Parquet::new(file, columns)?));
         }
 
-        let out: Box<dyn Write> = match name.ends_with(".gz") {
-            true => Box::new(GzEncoder::new(file, flate2::Compression::fast())),
-            false => Box::new(file),
-        };
-        Ok(Box::new(Csv::new(out, columns, keys, for_spreadsheet)?.with_null(null)))
+        if name.ends_with(".gz") {
+            let encoder = GzEncoder::new(file, flate2::Compression::fast());
+            let csv = Csv::new(encoder, columns, keys, for_spreadsheet)?.with_null(null);
+            return Ok(Box::new(GzipCsv(csv)));
+        }
+        Ok(Box::new(Csv::new(file, columns, keys, for_spreadsheet)?.with_null(null)))
     }
 
     /// Syncs the complete file and renames it to its final name. Returns its size, or `None` for standard output.
