@@ -52,6 +52,8 @@ pub(super) struct Mapping {
     /// The index of the time source that supplies the row's timestamp, as opposed to a column value. It is out of range
     /// if the file has none.
     row_time_index: usize,
+    /// Whether the timestamp of some row appears to name its own time zone.
+    has_zone_in_values: bool,
     /// The names of the columns for which the current time stands in.
     pub(super) stamped_columns: Vec<String>,
     numbers: NumberFormat,
@@ -157,6 +159,7 @@ impl Mapping {
             layout,
             time_sources,
             row_time_index,
+            has_zone_in_values: false,
             stamped_columns,
             numbers: options.numbers.clone(),
             non_numeric_value: None,
@@ -238,6 +241,10 @@ impl Mapping {
             source.observe(record);
         }
         self.observe_numbers(record);
+
+        if self.row_time_text(record).is_some_and(|text| super::time::zones::may_name_zone(&text)) {
+            self.has_zone_in_values = true;
+        }
     }
 
     /// Tracks whether every separator is followed by a space. Quoted and empty fields give no evidence.
@@ -357,6 +364,13 @@ impl Mapping {
         hash.finish()
     }
 
+    /// Whether a flag, the header or a value gives the row's timestamp a time zone. Call it after the formats are
+    /// [resolved](Self::resolve_time_formats).
+    pub(super) fn row_time_has_zone(&self) -> bool {
+        let source = self.time_sources.get(self.row_time_index);
+        self.has_zone_in_values || source.is_some_and(|source| source.parser.has_zone())
+    }
+
     /// Records the time of a row, so that local times repeated by a DST change can be resolved. Call it after the
     /// formats are [resolved](Self::resolve_time_formats).
     pub(super) fn track_repeated_time(&mut self, record: &Record) {
@@ -411,7 +425,12 @@ impl Mapping {
     }
 
     /// Returns the timestamp of a row, which must be present and not before 1970.
-    fn row_time(&self, source_index: usize, record: &Record, now: u64) -> Result<u64, InvalidRow> {
+    pub(super) fn row_time(
+        &self,
+        source_index: usize,
+        record: &Record,
+        now: u64,
+    ) -> Result<u64, InvalidRow> {
         let ms = self.time_ms(source_index, record, now)?.ok_or(TimeError::Empty)?;
         u64::try_from(ms).map_err(|_| {
             let text = self.time_sources[source_index].text(record).unwrap_or_default();

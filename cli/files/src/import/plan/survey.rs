@@ -140,7 +140,7 @@ impl Plan {
         self.notes.extend(notes.map_err(|e| anyhow!("{}: {e}", self.name))?);
 
         // Finding repeated local times takes a second scan, because times can be parsed only now.
-        if flags.zone.is_some() && self.input.is_file() {
+        if self.mapping.row_time_has_zone() && self.input.is_file() {
             let mut source = self.scan_records()?;
             let mut record = Record::default();
             while let Some((_, validity)) = source.next(&mut record)? {

@@ -311,3 +311,21 @@ fn comments_that_resemble_rows_are_reported() {
     assert!(plan(text, &flags).unwrap().notes[0].contains("--skip 0"));
     assert_eq!(rows(text, &Flags { skip: Some(0), ..flags }), ["1 #rust|1|x", "2 c|2|y"]);
 }
+
+#[test]
+fn repeated_local_times_are_resolved_in_a_zone_that_the_file_names() {
+    for (column, time) in
+        [("time (Europe/Vienna)", "2024-10-27 02:30"), ("time", "2024-10-27 02:30 Europe/Vienna")]
+    {
+        let text = format!("key,{column},value\na,{time},x\na,{time},y\n");
+        let mapping_options = wanted("key", column, "value");
+        let mut plan = plan(text, &Flags { mapping_options, ..flags() }).unwrap();
+
+        let mut source = plan.open_records().unwrap();
+        let mut record = Record::default();
+        for expected in [1_729_989_000_000, 1_729_992_600_000] {
+            assert!(source.next(&mut record).unwrap().is_some());
+            assert_eq!(plan.mapping.row_time(0, &record, 0).unwrap(), expected, "{column}");
+        }
+    }
+}

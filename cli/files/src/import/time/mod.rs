@@ -76,6 +76,11 @@ impl TimeParser {
         Self { zone, ..self }
     }
 
+    /// Whether a zone is set for times without one.
+    pub(super) fn has_zone(&self) -> bool {
+        self.zone.is_some()
+    }
+
     /// Sets the epoch of numeric times.
     pub(super) fn with_epoch(self, start: Option<i64>) -> Self {
         Self { start, ..self }

@@ -138,6 +138,13 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
 const RFC_5322_ZONES: [(&str, i64); 6] =
     [("EST", -5), ("EDT", -4), ("MST", -7), ("MDT", -6), ("PST", -8), ("PDT", -7)];
 
+/// Whether `text` has a slash between two letters, as an IANA zone name does.
+pub(in crate::import) fn may_name_zone(text: &str) -> bool {
+    text.as_bytes().windows(3).any(|bytes| {
+        matches!(bytes, [before, b'/', after] if before.is_ascii_alphabetic() && after.is_ascii_alphabetic())
+    })
+}
+
 /// Resolves a local time that is followed by an IANA zone name or an abbreviation. `zone` is the file's zone, if known.
 /// Returns `None` if the name is unknown or ambiguous.
 pub(super) fn resolve_named(name: &str, local: i64, zone: Option<Tz>) -> Option<ResolvedTime> {
