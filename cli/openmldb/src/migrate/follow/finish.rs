@@ -9,7 +9,7 @@ use super::super::checkpoints::MigrationState;
 use super::super::compare::{self, Tally};
 use super::super::import::TableImport;
 use super::counts;
-use super::round::FollowSession;
+use super::round::{FollowSession, partial_unless_failed};
 use super::target::FollowedTable;
 use super::verify::expected_tally;
 
@@ -94,13 +94,13 @@ impl FollowSession<'_> {
 
         let state = match refused {
             0 if may_be_truncated => {
-                self.status = self.status.max(super::super::EXIT_PARTIAL);
+                self.status = partial_unless_failed(self.status);
                 "but OpenMLDB may have truncated some of them (compare with SELECT COUNT(*) there)"
                     .into()
             }
             0 => "complete".into(),
             _ => {
-                self.status = self.status.max(super::super::EXIT_PARTIAL);
+                self.status = partial_unless_failed(self.status);
                 format!("but {refused} changes were left out")
             }
         };

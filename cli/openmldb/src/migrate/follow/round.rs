@@ -149,9 +149,7 @@ impl FollowSession<'_> {
 
     fn report_dropped(&mut self, table: &str) {
         self.report_once(format!("{table}: it was dropped in OpenMLDB, and stays here"));
-        if self.status == 0 {
-            self.status = EXIT_PARTIAL;
-        }
+        self.status = partial_unless_failed(self.status);
     }
 
     /// Returns the selected tables of OpenMLDB, and allows their tablets to connect.
@@ -491,5 +489,23 @@ impl FollowSession<'_> {
                 target.name()
             ));
         }
+    }
+}
+
+/// Returns the exit status after a partial result. An earlier failure takes precedence, although its number is lower.
+pub(super) fn partial_unless_failed(status: u8) -> u8 {
+    if status == 0 { EXIT_PARTIAL } else { status }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partial_result_does_not_hide_a_failure() {
+        assert_eq!(
+            [0, 1, EXIT_PARTIAL].map(partial_unless_failed),
+            [EXIT_PARTIAL, 1, EXIT_PARTIAL]
+        );
     }
 }
