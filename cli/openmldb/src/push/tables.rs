@@ -191,7 +191,11 @@ impl TableInfo {
     /// Converts the message to a table definition without replicas.
     #[must_use]
     pub fn table(&self) -> Table {
-        let columns = self.columns.iter().chain(&self.added_columns).map(ColumnInfo::column);
+        // Added columns are null in earlier rows, whatever their declaration says.
+        let added_columns =
+            self.added_columns.iter().map(|added| Column { not_null: false, ..added.column() });
+        let columns = self.columns.iter().map(ColumnInfo::column).chain(added_columns);
+
         let versions = self.versions.iter();
         let versions = versions.filter_map(|version| {
             Some(SchemaVersion {

@@ -42,13 +42,14 @@ fn table_info_converts_to_the_same_definition_as_table_files() {
     let column = |name: &str, kind| ColumnInfo { name: name.into(), kind, ..ColumnInfo::default() };
     let mut info = TableInfo {
         columns: vec![column("k", Some(14))],
-        added_columns: vec![column("n", Some(4))],
+        added_columns: vec![ColumnInfo { not_null: true, ..column("n", Some(4)) }],
         indexes: vec![IndexInfo::default()],
         ..TableInfo::default()
     };
     let table = info.table();
     assert_eq!((table.first_columns, &table.columns[1].kind), (1, &DataType::BigInt));
     assert_eq!(table.unsupported, None);
+    assert!(!table.columns[1].not_null, "earlier rows have no value in an added column");
     info.added_columns[0].kind = Some(15);
     assert!(info.table().unsupported.unwrap().contains("column `n`"));
     assert!(info.is_user_table());
