@@ -326,8 +326,8 @@ impl MirrorPlan {
     }
 }
 
-/// Returns the definition with which this cluster creates a copy of another cluster's table. The indexes that were added
-/// after `filled_version` are unreadable at first.
+/// Returns the definition with which this cluster creates a copy of another cluster's table. The indexes that were
+/// added after `filled_version` are unreadable at first.
 #[must_use]
 pub fn new_copy(state: &State, source: &Table, filled_version: u32) -> Table {
     let tablets = state.tablets.values().filter(|tablet| !tablet.leaving).count();
@@ -381,8 +381,8 @@ fn extends(source: &Table, local: &Table) -> bool {
         && source.indexes.iter().zip(&local.indexes).all(is_same_index)
 }
 
-/// Returns the primary's definition with the standby's own IDs, replica count and zones. An added index stays unreadable
-/// until the standby has received its backfill.
+/// Returns the primary's definition with the standby's own IDs, replica count and zones. An added index stays
+/// unreadable until the standby has received its backfill.
 fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
     let mut indexes = source.indexes.clone();
     for (position, index) in indexes.iter_mut().enumerate() {

@@ -63,7 +63,8 @@ pub struct Observed {
     pub loads_are_stale: bool,
     /// The partitions that a tablet has shed because of its load, and does not get back while it stays busy.
     pub shed: BTreeSet<(PartitionKey, TabletId)>,
-    /// Whether a healthy tablet has not sent a heartbeat to this controller yet, so that sizes and free space are unknown.
+    /// Whether a healthy tablet has not sent a heartbeat to this controller yet, so that sizes and free space are
+    /// unknown.
     pub awaits_reports: bool,
     /// The partitions whose automatic move an operator has recently canceled.
     pub paused: BTreeSet<PartitionKey>,

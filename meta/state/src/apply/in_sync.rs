@@ -222,8 +222,8 @@ impl Step<'_> {
         ))
     }
 
-    /// Returns whether the tablet restarted or came back online moments ago, while it had this partition. Its lag is then no
-    /// evidence that the leader is isolated. Lower levels do not make this exception.
+    /// Returns whether the tablet restarted or came back online moments ago, while it had this partition. Its lag is
+    /// then no evidence that the leader is isolated. Lower levels do not make this exception.
     fn has_just_returned(&self, key: PartitionKey, id: TabletId) -> bool {
         let created = self.state.tables.get(&key.tid).map_or(0, |table| table.created_index);
         self.state.level >= Level(4)

@@ -325,7 +325,8 @@ impl Step<'_> {
             self.changed.insert(Key::Partition(op.key));
         }
 
-        // Once the source of a migration is removed, the new replica has taken its place. Lower levels remove it anyway.
+        // Once the source of a migration is removed, the new replica has taken its place. Lower levels remove it
+        // anyway.
         let has_replaced_source = self.state.level >= Level(4)
             && op.kind == OpKind::Migrate
             && op.task == Task::DropTable.word();

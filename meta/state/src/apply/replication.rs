@@ -277,8 +277,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Gives the replicated partitions the failover count of a generation, so that a watch or a read token from before a
-    /// failover is not applied to other entries at the same offsets (R35).
+    /// Gives the replicated partitions the failover count of a generation, so that a watch or a read token from before
+    /// a failover is not applied to other entries at the same offsets (R35).
     pub(super) fn count_failovers(&mut self, generation: Generation) {
         let failovers = generation.lineage.failovers;
         let version = self.version();

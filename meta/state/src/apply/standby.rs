@@ -118,9 +118,9 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Lets the leader of `epoch` remove committed entries (X7). As after an unclean election, it is then the only member
-    /// of the in-sync set, and its followers may truncate such entries. One epoch is skipped, so that the leader can
-    /// assign it to the entries of the primary's snapshot.
+    /// Lets the leader of `epoch` remove committed entries (X7). As after an unclean election, it is then the only
+    /// member of the in-sync set, and its followers may truncate such entries. One epoch is skipped, so that the leader
+    /// can assign it to the entries of the primary's snapshot.
     pub(super) fn reset_partition(
         &mut self,
         key: PartitionKey,

@@ -231,8 +231,8 @@ impl Layout<'_> {
         zoned.next().is_some_and(|first| zoned.any(|other| other != first))
     }
 
-    /// Returns whether the replica on `from` can move now. A leader must first hand over, and does so voluntarily only if
-    /// the next leader is no worse.
+    /// Returns whether the replica on `from` can move now. A leader must first hand over, and does so voluntarily only
+    /// if the next leader is no worse.
     pub(super) fn can_release(
         &self,
         index: PartitionIndex,

@@ -81,8 +81,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns whether the operation is the last of the three steps that move a leader's replica, and the first one, which
-    /// copies it, has not succeeded.
+    /// Returns whether the operation is the last of the three steps that move a leader's replica, and the first one,
+    /// which copies it, has not succeeded.
     fn removes_replica_that_was_not_copied(&self, id: OpId, op: &Op) -> bool {
         let is_failed_copy = |first: &Op| {
             (first.key, first.kind) == (op.key, OpKind::AddReplica)

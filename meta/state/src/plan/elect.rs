@@ -149,7 +149,8 @@ impl Pass<'_> {
     }
 
     /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation. If
-    /// the current batch marks it offline, returns the maximum, so that no existing report or operation counts as later.
+    /// the current batch marks it offline, returns the maximum, so that no existing report or operation counts as
+    /// later.
     pub(super) fn gone_since(&self, partition: &Partition) -> Version {
         if self.state.is_leader_running(partition) && !self.healthy.contains(&partition.leader) {
             return Version(u64::MAX);
@@ -347,8 +348,8 @@ impl Pass<'_> {
     }
 
     /// Returns whether a follower must not depose a working leader that tried to remove it from the in-sync set (R20b).
-    /// A slow or full disk, or a shutdown, explains why the follower lags, so the leader is not isolated and its retry is
-    /// accepted.
+    /// A slow or full disk, or a shutdown, explains why the follower lags, so the leader is not isolated and its retry
+    /// is accepted.
     fn should_defer_to_leader(
         &self,
         key: PartitionKey,

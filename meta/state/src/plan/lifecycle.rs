@@ -1,8 +1,8 @@
 //! Determines what a starting or stopping tablet has to wait for, so that a rolling restart keeps partitions available.
 //!
 //! **Invariants**
-//! * A tablet waits only for what other, running tablets can do. A cold start therefore cannot deadlock, and neither can
-//!   stopping all tablets concurrently.
+//! * A tablet waits only for what other, running tablets can do. A cold start therefore cannot deadlock, and neither
+//!   can stopping all tablets concurrently.
 //! * With `auto_failover` off, no replica rejoins and no leader moves automatically (R21), so a tablet never waits.
 
 use std::collections::BTreeMap;
@@ -82,8 +82,8 @@ impl Pass<'_> {
         })
     }
 
-    /// Returns whether a replica is not in sync yet, and another replica can bring it up to date. A member of the in-sync
-    /// set counts only once a leader has reached it since its tablet started.
+    /// Returns whether a replica is not in sync yet, and another replica can bring it up to date. A member of the
+    /// in-sync set counts only once a leader has reached it since its tablet started.
     fn is_about_to_join(&self, key: PartitionKey, partition: &Partition, tablet: TabletId) -> bool {
         let report = self.report(key, tablet);
         // A leader of an idle partition stays unproven, because its commit offset does not advance.

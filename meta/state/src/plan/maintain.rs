@@ -1,5 +1,5 @@
-//! Automatic maintenance: decides when the [placement policy](crate::placement) moves replicas and leaders, and how many
-//! at a time.
+//! Automatic maintenance: decides when the [placement policy](crate::placement) moves replicas and leaders, and how
+//! many at a time.
 //!
 //! **Invariants**
 //! * Maintenance runs only with `auto_failover` on, and skips partitions that have other operations.

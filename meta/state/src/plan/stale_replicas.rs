@@ -1,9 +1,9 @@
 //! Detects replicas that lack entries known to be committed (R14). This happens when a tablet restarts from a disk
 //! snapshot taken shortly before it stopped. A snapshot older than about a second is already detected at registration.
 //!
-//! Invariants: only a replica that had followed no leader when it last reported is checked. It may have caught up since,
-//! so when the leader's tablet fails, only reports that were sent after the failure can mark a replica as untrusted.
-//! Entries that an unclean election has discarded are ignored.
+//! Invariants: only a replica that had followed no leader when it last reported is checked. It may have caught up
+//! since, so when the leader's tablet fails, only reports that were sent after the failure can mark a replica as
+//! untrusted. Entries that an unclean election has discarded are ignored.
 
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;

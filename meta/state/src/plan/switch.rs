@@ -19,8 +19,8 @@ pub struct Drain {
     pub epoch: Epoch,
 }
 
-/// Returns the leaders to drain now: those that are stopping or have a planned switch, and whose successor is ready. Like
-/// commands, drains are level-triggered, so repeating one is harmless.
+/// Returns the leaders to drain now: those that are stopping or have a planned switch, and whose successor is ready.
+/// Like commands, drains are level-triggered, so repeating one is harmless.
 #[must_use]
 pub fn drains(state: &State, observed: &Observed) -> Vec<Drain> {
     let pass = Pass::new(state, observed);

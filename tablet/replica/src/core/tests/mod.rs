@@ -77,7 +77,8 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
     }
 }
 
-/// A decision in epoch 2 that names this tablet as the leader. Tablets 1 and 2 share a zone, and tablet 3 is in another.
+/// A decision in epoch 2 that names this tablet as the leader. Tablets 1 and 2 share a zone, and tablet 3 is in
+/// another.
 fn zoned_view(version: u64, in_sync: &[u32]) -> View {
     View { zones: vec![1, 1, 3], ..view(version, 2, ME, in_sync) }
 }
