@@ -16,8 +16,6 @@ use crate::snapshot::{IndexRuns, Layer, RunFile};
 use crate::store::Store;
 use crate::store::key_count::count_new_keys;
 
-pub use crate::merge::{merge_runs, rows_removed_during_merge};
-
 /// Writes one run, whose content `fill` produces, and opens it.
 pub type CreateRun<'a> =
     dyn FnMut(&mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<RunFile> + 'a;

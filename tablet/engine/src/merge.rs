@@ -83,7 +83,7 @@ impl<'a> Splice<'a> {
 ///
 /// # Errors
 /// Fails if a run is corrupt.
-pub fn rows_removed_during_merge(
+pub(crate) fn rows_removed_during_merge(
     inputs: &[Layer],
     current: &[Layer],
 ) -> Result<Arc<DeadRows>, ReadError> {

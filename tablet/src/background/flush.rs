@@ -4,9 +4,8 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use stela_common::fs::SyncReason;
-use stela_engine::rows::key_rows::MAX_RUNS;
-use stela_engine::snapshot::{Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest};
+use stela_engine::snapshot::manifest::{self, MAX_RUNS};
+use stela_engine::snapshot::{Header, IndexRuns, RunFile, Snapshot, files, new_run_id};
 use stela_engine::store::Store;
 
 use super::snapshot::SnapshotError;
@@ -23,7 +22,7 @@ impl Maintenance {
     /// write them all at once. Slices include rows that later entries delete, so they need more disk space.
     pub(crate) fn flush_slice_bytes(&self, store: &Store, free_bytes: u64) -> Option<u64> {
         let fits =
-            max_flush_bytes(store) < free_bytes.saturating_sub(self.node.config.disk_reserve);
+            store.max_flush_bytes() < free_bytes.saturating_sub(self.node.config.disk_reserve);
         fits.then(|| {
             self.node.config.runs.flush_slice_bytes.max(store.memtable_bytes() / MAX_SLICES)
         })
@@ -85,12 +84,7 @@ impl Maintenance {
         on_write: &dyn Fn(usize) -> io::Result<()>,
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<RunFile> {
-        let disk = self.node.files.disk();
-        let mut sink = RunSink::create(disk, path, on_write)?;
-        fill(&mut sink)?;
-        sink.finish()?;
-        let run = RunFile::open(disk, path, id)?;
-        run.file().read_back(disk)?;
+        let run = RunFile::write(self.node.files.disk(), path, id, on_write, fill)?;
         self.budget.lock().spend(run.file().bytes());
         Ok(run)
     }
@@ -105,21 +99,8 @@ impl Maintenance {
         if runs.iter().any(|runs| runs.layers().len() > MAX_RUNS) {
             return Err(SnapshotError::Aborted("an index has too many runs, because merges fail"));
         }
-        let disk = self.node.files.disk();
-        disk.sync_dir(&self.node.files.snapshots_of(header.key), SyncReason::Replace)?;
-        manifest::write(disk, &files::temp_path_for(path), header.clone(), &runs)?;
-        Ok(Snapshot::new(self.verify_and_publish(header, path)?, runs))
+
+        let file = manifest::stage(self.node.files.disk(), path, header, &runs)?;
+        Ok(Snapshot::new(self.publish(file, path)?, runs))
     }
-}
-
-/// Returns the approximate size of the runs that a flush of a store writes if its rows cannot be compressed.
-pub(crate) fn max_flush_bytes(store: &Store) -> u64 {
-    let unflushed =
-        if store.has_full_snapshot() { store.disk() } else { store.bytes_since_snapshot() };
-    unflushed.saturating_mul(store.table().indexes.len() as u64)
-}
-
-/// Returns a random ID. Wire messages use 0 to mean "no run".
-pub(crate) fn new_run_id() -> u64 {
-    rand::random::<u64>().max(1)
 }

@@ -18,13 +18,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_common::fs;
-use stela_engine::flush::{merge_runs, rows_removed_during_merge};
-use stela_engine::snapshot::{Header, IndexRuns, Layer, RunFile, Snapshot, files};
+use stela_engine::merge::{Splice, merge_runs};
+use stela_engine::snapshot::{Header, Layer, Snapshot, files, new_run_id};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
 
-use super::flush::new_run_id;
 use super::snapshot::{SnapshotError, SnapshotKind};
 use crate::background::Maintenance;
 use crate::node::transfer::ByteRateLimiter;
@@ -285,24 +284,12 @@ impl Maintenance {
     ) -> Result<Snapshot, SnapshotError> {
         let obsolete = || SnapshotError::Aborted("the runs were replaced during the merge");
         let active = active.filter(|_| rebuilt == plan.rebuilt).ok_or_else(obsolete)?;
-        let mut runs = active.runs().to_vec();
-        let index = runs.get_mut(plan.index).ok_or_else(obsolete)?;
-        let mut layers = index.layers().to_vec();
-        let are_inputs = |current: &[Layer]| {
-            current.iter().zip(&plan.inputs).all(|(a, b)| a.file.id() == b.file.id())
-        };
-        let start = layers.windows(plan.inputs.len()).position(are_inputs).ok_or_else(obsolete)?;
-        let replaced = start..start + plan.inputs.len();
-        let dead = rows_removed_during_merge(&plan.inputs, &layers[replaced.clone()]);
-        let dead = dead.map_err(io::Error::from)?;
+        let splice = Splice::plan(active.runs(), plan.index, &plan.inputs)?.ok_or_else(obsolete)?;
 
-        let (disk, dir) = (self.node.files.disk(), self.node.files.snapshots_of(plan.key));
-        let run_path = files::run(&dir, *id);
-        created.push(run_path.clone());
-        disk.rename(&files::merge_output(&dir, *id), &run_path)?;
-        let output = Layer { file: Arc::new(RunFile::open(disk, &run_path, *id)?), dead };
-        layers.splice(replaced, (output.live_rows() > 0).then_some(output));
-        *index = IndexRuns::new(layers, index.keys);
+        let dir = self.node.files.snapshots_of(plan.key);
+        created.push(files::run(&dir, *id));
+        let runs = splice.apply(self.node.files.disk(), &dir, *id)?;
+
         let header = header.with_state_of(active.header());
         self.write_manifest(&header, runs, path)
     }

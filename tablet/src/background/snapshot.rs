@@ -540,28 +540,23 @@ impl Maintenance {
             .map_err(|error| if space_left() == 0 { does_not_fit() } else { error })?;
         drop(store);
         writer.finish(header.clone())?;
-        Ok(Snapshot::new(self.verify_and_publish(&header, path)?, Vec::new()))
+
+        let file = SnapshotFile::open_staged(self.node.files.disk(), path, &header)?;
+        Ok(Snapshot::new(self.publish(file, path)?, Vec::new()))
     }
 
-    /// Reads a snapshot file back from its temporary path, and renames it to `path`.
-    pub(crate) fn verify_and_publish(
+    /// Activates a staged snapshot file by renaming it to `path`.
+    pub(crate) fn publish(
         &self,
-        header: &Header,
+        mut file: SnapshotFile,
         path: &Path,
     ) -> Result<SnapshotFile, SnapshotError> {
-        let (disk, temp_path) = (self.node.files.disk(), files::temp_path_for(path));
-        let mut file = SnapshotFile::open(disk, &temp_path)?;
-        file.read_back(disk)?;
-        let found = file.header();
-        if (found.id, found.offset, &found.dedup) != (header.id, header.offset, &header.dedup) {
-            return Err(file.invalid("its header is not the one that was written").into());
-        }
         // After a power loss, new entries must not be appended before the replay position.
-        self.await_synced(header.replay_from)?;
+        self.await_synced(file.header().replay_from)?;
         self.check_not_stopping()?;
+
         self.budget.lock().spend(file.bytes());
-        files::publish(disk, &temp_path, path)?;
-        file.set_path(path.to_owned());
+        file.publish(self.node.files.disk(), path)?;
         Ok(file)
     }
 

@@ -16,7 +16,6 @@ use stela_runs::MAX_DEAD_SHARE;
 use stela_types::ids::PartitionKey;
 
 use super::backlog::Backlog;
-use super::flush::max_flush_bytes;
 use crate::background::Maintenance;
 use crate::node::workers::Priority;
 use crate::replica::LocalReplica;
@@ -151,7 +150,7 @@ impl Maintenance {
         let mut flushes = Vec::new();
         for shard in self.node.shards() {
             let replicas = shard.partitions.iter().filter(|(_, p)| may_flush(p));
-            flushes.extend(replicas.map(|(key, p)| (max_flush_bytes(&p.store), *key)));
+            flushes.extend(replicas.map(|(key, replica)| (replica.store.max_flush_bytes(), *key)));
         }
         choose_early_flushes(flushes, self.flush_space_left())
     }

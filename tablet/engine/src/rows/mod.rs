@@ -6,6 +6,6 @@
 //! * [`error`] distinguishes corrupt data from data that is not in memory yet.
 
 pub mod error;
-pub mod key_rows;
+pub(crate) mod key_rows;
 pub(crate) mod run_writer;
 pub mod values;

@@ -24,7 +24,6 @@ use crate::snapshot::Layer;
 pub(crate) use self::cursor::{Span, SpanLimit};
 pub(crate) use self::removal::{Removal, position_in_list};
 pub(crate) use self::walk::KeyWalk;
-pub use crate::snapshot::manifest::MAX_RUNS;
 
 /// The flag of a [`RowPointer`] whose position is `IN_RUN + run * MAX_ROWS + row`.
 const IN_RUN: u64 = 1 << 61;
