@@ -9,6 +9,7 @@ use crate::admission::Admission;
 use crate::admission::backpressure::PERIOD_MS;
 use crate::background::Maintenance;
 use crate::node::Node;
+use crate::replica::LocalReplica;
 
 const MAX_PAUSE_MS: u64 = 18;
 
@@ -39,37 +40,47 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn measure(node: &Node) -> Self {
-        let (mut backlog, mut replicas) = (Self::default(), 0);
+        let mut backlog = Self::default();
+        let mut replicas = 0;
         for shard in node.shards() {
             replicas += shard.partitions.len() as u64;
-            for p in shard.partitions.values() {
-                if p.is_behind() || p.is_waiting_for_disk() {
-                    backlog.unapplied_entries =
-                        backlog.unapplied_entries.max(p.unapplied_entries());
-                }
-                if !(p.may_snapshot() && node.uses_runs(p)) || p.snapshots.has_failed {
-                    continue;
-                }
-                if p.store.has_full_snapshot() {
-                    backlog.is_converting = true;
-                    continue;
-                }
-                let runs = p.store.runs().iter().map(|runs| runs.layers().len()).max();
-                let excess = runs.unwrap_or(0).saturating_sub(node.config.runs.max_runs);
-                if !p.snapshots.has_merge_failed {
-                    backlog.excess_runs = backlog.excess_runs.max(excess as u64);
-                }
-                if p.has_entries_to_flush() {
-                    backlog.memtable_bytes += p.store.flushable_bytes();
-                }
+            for replica in shard.partitions.values() {
+                backlog.add_replica(node, replica);
             }
         }
+
         let limit = node.config.runs.memtable_bytes.max(replicas * MEMTABLE_BYTES_PER_REPLICA);
         backlog.memtable_limit = match node.config.max_memory {
             0 => limit,
             max_memory => limit.min(max_memory / 4),
         };
         backlog
+    }
+
+    fn add_replica(&mut self, node: &Node, replica: &LocalReplica) {
+        if replica.is_behind() || replica.is_waiting_for_disk() {
+            self.unapplied_entries = self.unapplied_entries.max(replica.unapplied_entries());
+        }
+
+        // Slower writes would not help a replica that cannot be flushed.
+        let can_flush =
+            replica.may_snapshot() && node.uses_runs(replica) && !replica.snapshots.has_failed;
+        if !can_flush {
+            return;
+        }
+        if replica.store.has_full_snapshot() {
+            self.is_converting = true;
+            return;
+        }
+
+        let runs = replica.store.runs().iter().map(|runs| runs.layers().len()).max();
+        let excess = runs.unwrap_or(0).saturating_sub(node.config.runs.max_runs);
+        if !replica.snapshots.has_merge_failed {
+            self.excess_runs = self.excess_runs.max(excess as u64);
+        }
+        if replica.has_entries_to_flush() {
+            self.memtable_bytes += replica.store.flushable_bytes();
+        }
     }
 
     /// Returns whether flushes are needed to free memory. A full snapshot keeps all of its rows indexed in memory.
@@ -81,10 +92,13 @@ impl Backlog {
         if self.unapplied_entries >= UNAPPLIED_ENTRIES.end {
             return PERIOD_MS;
         }
+
+        // Each kind of backlog asks for a pause that grows linearly over its range, and the longest one applies.
         let ramp = |value: u64, range: Range<u64>| {
             let excess = value.clamp(range.start, range.end) - range.start;
             excess.saturating_mul(MAX_PAUSE_MS) / (range.end - range.start).max(1)
         };
+
         let limit = self.memtable_limit;
         let memtables = limit.saturating_add(limit / 2)..limit.saturating_mul(5) / 2;
         let for_memtables = match self.is_converting || memtables.is_empty() {
@@ -101,6 +115,7 @@ pub(crate) fn update(maintenance: &Maintenance, admission: &Admission) {
     let node = &maintenance.node;
     let backlog = Backlog::measure(node);
     admission.backpressure.set_pause(backlog.pause_ms());
+
     maintenance.snapshot_demand.set_memory_short(backlog.is_memory_short());
     if backlog.memtable_bytes > backlog.memtable_limit {
         maintenance.flush_needed.notify_one();

@@ -48,8 +48,10 @@ mod tests {
     #[test]
     fn the_share_of_snapshots_does_not_grow_with_the_data() {
         const STEP: u64 = 1 << 20;
-        let (mut end, mut written) = (Position(0), 0);
+        let mut end = Position(0);
+        let mut written = 0;
         let mut budget = SnapshotBudget::new(end, 64 * STEP);
+
         for size in 1..10_000 {
             end.0 += STEP;
             while budget.allows(end) {
@@ -58,6 +60,7 @@ mod tests {
                 budget.spend(bytes);
                 written += bytes;
             }
+
             let allowed = SNAPSHOT_BYTES_PER_LOG_BYTE * end.0 + 64 * STEP + size * STEP / 24;
             assert!(
                 written <= allowed && written + size * STEP >= SNAPSHOT_BYTES_PER_LOG_BYTE * end.0,

@@ -1,6 +1,6 @@
 //! Removes expired rows identically on every replica.
 //!
-//! From format level 5, the leader logs `rules` for entire indexes, and each replica frees their rows on its own.
+//! From format level 5, the leader logs [rules](expiry_rules) for entire indexes, and each replica frees their rows.
 //!
 //! Below that level, the leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
 //! [`entry`](stela_engine::entry)). Every replica removes the rows when it applies the entry. Either way, neither clock
@@ -38,9 +38,9 @@ enum ExpiryMode {
     Local,
 }
 
-fn expiry_mode(node: &Node, p: &LocalReplica) -> ExpiryMode {
+fn expiry_mode(node: &Node, replica: &LocalReplica) -> ExpiryMode {
     let may_log = node.level() >= LOGGED_EXPIRY_LEVEL && node.config.data_format != Format::Plain;
-    if may_log || p.store.has_runs() { ExpiryMode::Leader } else { ExpiryMode::Local }
+    if may_log || replica.store.has_runs() { ExpiryMode::Leader } else { ExpiryMode::Local }
 }
 
 /// Periodically scans for expired rows until the node stops.
@@ -51,21 +51,24 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
         }
-        let mut took = Duration::ZERO;
+
+        let mut scan_time = Duration::ZERO;
         for key in node.keys() {
             if node.level() >= EXPIRY_RULES_LEVEL {
-                took += expiry_rules::sweep(&node, key).await;
+                scan_time += expiry_rules::sweep(&node, key).await;
                 continue;
             }
-            let mut from = Some(ExpiryCursor::default());
-            while let Some(at) = from {
+
+            let mut next_cursor = Some(ExpiryCursor::default());
+            while let Some(cursor) = next_cursor {
                 let began = Instant::now();
-                from = scan_step(&node, key, at).await;
-                took += began.elapsed();
+                next_cursor = scan_step(&node, key, cursor).await;
+                scan_time += began.elapsed();
                 tokio::task::yield_now().await;
             }
         }
-        pause = node.config.sweep.max(took * SCAN_PAUSE_FACTOR);
+
+        pause = node.config.sweep.max(scan_time * SCAN_PAUSE_FACTOR);
     }
 }
 
@@ -74,28 +77,33 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
 pub(crate) async fn scan_step(
     node: &Arc<Node>,
     key: PartitionKey,
-    at: ExpiryCursor,
+    cursor: ExpiryCursor,
 ) -> Option<ExpiryCursor> {
     let now = node.time.now();
     let scan = node.with_shard(key, |context| {
         // A standby receives the primary's expiry entries.
-        let p = context
+        let replica = context
             .shard
             .partitions
             .get_mut(&key)
-            .filter(|p| !node.cluster.sites.is_standby_of(p))?;
+            .filter(|replica| !node.cluster.sites.is_standby_of(replica))?;
+
         // Do not start a new scan until the expiry entries of the previous scan have been applied.
-        if expiry_mode(node, p) == ExpiryMode::Leader
-            && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied_own_entries(p)))
-        {
+        let leader_may_scan = || {
+            replica.core.serving()
+                && (cursor != ExpiryCursor::default() || has_applied_own_entries(replica))
+        };
+        if expiry_mode(node, replica) == ExpiryMode::Leader && !leader_may_scan() {
             return None;
         }
-        let step = p.store.find_expired(at, now);
+
+        let step = replica.store.find_expired(cursor, now);
         if let ExpiryStep::Scanned(range, _) = &step {
-            remove(node, p, key, &mut context.work, range.as_slice(), now);
+            remove(node, replica, key, &mut context.work, range.as_slice(), now);
         }
         Some(step)
     });
+
     match scan? {
         ExpiryStep::Scanned(_, next) => next,
         ExpiryStep::Deferred(scan) => scan_runs(node, key, scan, now).await,
@@ -110,22 +118,27 @@ async fn scan_runs(
     scan: RunExpiryScan,
     now: u64,
 ) -> Option<ExpiryCursor> {
-    let rebuilt = node.shard(key).partitions.get(&key)?.rebuild_count;
+    let rebuild_count = node.shard(key).partitions.get(&key)?.rebuild_count;
     let (range, next) = match tokio::task::spawn_blocking(move || scan.run()).await.ok()? {
-        Ok(found) => found,
+        Ok(outcome) => outcome,
         Err(error) => {
-            node.quarantine_unless_rebuilt(key, rebuilt, error.to_string());
+            node.quarantine_unless_rebuilt(key, rebuild_count, error.to_string());
             return None;
         }
     };
     let Some(range) = range else { return Some(next) };
+
     node.with_shard(key, |context| {
-        let p = context.shard.partitions.get_mut(&key)?;
+        let replica = context.shard.partitions.get_mut(&key)?;
         // The TTL may have been raised or disabled during the step.
-        let index = p.store.table().indexes.get(usize::from(range.index))?;
-        let is_current = p.store.expires() && index.retention() == range.ttl;
-        is_current.then(|| remove(node, p, key, &mut context.work, &[range], now))
+        let index = replica.store.table().indexes.get(usize::from(range.index))?;
+        if !replica.store.expires() || index.retention() != range.ttl {
+            return None;
+        }
+        remove(node, replica, key, &mut context.work, &[range], now);
+        Some(())
     })?;
+
     let deadline = Instant::now() + APPLY_WAIT_TIMEOUT;
     while !has_applied_own_entries(node.shard(key).partitions.get(&key)?) {
         if Instant::now() >= deadline || node.stop.is_cancelled() {
@@ -139,28 +152,30 @@ async fn scan_runs(
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
 pub fn remove_surplus(context: &mut ShardContext<'_>) {
     let ShardContext { node, shard, work } = context;
-    for (key, p) in &mut shard.partitions {
-        let parts = p.store.take_overfull_keys();
-        if parts.is_empty() {
+    for (key, replica) in &mut shard.partitions {
+        let ranges = replica.store.take_overfull_keys();
+        if ranges.is_empty() {
             continue;
         }
+
         if node.level() >= EXPIRY_RULES_LEVEL {
-            expiry_rules::trim_overfull_keys(node, p, *key, work, &parts);
+            expiry_rules::trim_overfull_keys(node, replica, *key, work, &ranges);
         } else {
-            remove(node, p, *key, work, &parts, node.time.now());
+            remove(node, replica, *key, work, &ranges, node.time.now());
         }
     }
 }
 
+/// Removes the expired rows in `ranges`, either directly or through a log entry.
 fn remove(
     node: &Node,
-    p: &mut LocalReplica,
+    replica: &mut LocalReplica,
     key: PartitionKey,
     work: &mut PendingWork<LocalReplica>,
-    parts: &[ExpiryRange],
+    ranges: &[ExpiryRange],
     now: u64,
 ) {
-    if parts.is_empty() || p.health.is_suspended() {
+    if ranges.is_empty() || replica.health.is_suspended() {
         return;
     }
     // The level may have risen during a scan. Entries for ranges must not follow rules, whose rows only some replicas
@@ -168,12 +183,19 @@ fn remove(
     if node.level() >= EXPIRY_RULES_LEVEL {
         return;
     }
-    match expiry_mode(node, p) {
-        ExpiryMode::Local => parts.iter().for_each(|part| p.store.expire(part, now)),
-        ExpiryMode::Leader if p.core.serving() => {
+
+    match expiry_mode(node, replica) {
+        ExpiryMode::Local => {
+            for range in ranges {
+                replica.store.expire(range, now);
+            }
+        }
+        ExpiryMode::Leader if replica.core.serving() => {
             let mut writer = Writer::expiry(now);
-            parts.iter().for_each(|part| writer.expiry_range(part));
-            write_internal_entry(node, p, key, work, writer.finish());
+            for range in ranges {
+                writer.expiry_range(range);
+            }
+            write_internal_entry(node, replica, key, work, writer.finish());
         }
         ExpiryMode::Leader => {}
     }

@@ -38,19 +38,22 @@ impl Maintenance {
         created: &mut Vec<PathBuf>,
         must_stop: MustStop<'_>,
     ) -> io::Result<Vec<IndexRuns>> {
+        // The count begins at the interval, so that the first write is checked too.
         let check = self.write_check(|| self.flush_space_left());
-        let unchecked = Cell::new(CHECK_INTERVAL_BYTES);
+        let unchecked_bytes = Cell::new(CHECK_INTERVAL_BYTES);
         let on_write = |bytes: usize| {
             if must_stop() {
                 return Err(io::Error::other("the flush has stopped to change its priority"));
             }
-            unchecked.set(unchecked.get() + bytes);
-            if unchecked.get() < CHECK_INTERVAL_BYTES {
+
+            unchecked_bytes.set(unchecked_bytes.get() + bytes);
+            if unchecked_bytes.get() < CHECK_INTERVAL_BYTES {
                 return Ok(());
             }
-            unchecked.set(0);
+            unchecked_bytes.set(0);
             check()
         };
+
         store.flush(&self.node.log, max_merged_bytes, &mut |fill| {
             let id = new_run_id();
             let path = files::run(dir, id);

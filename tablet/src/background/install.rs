@@ -46,8 +46,8 @@ struct SuspensionGuard<'a> {
 impl Drop for SuspensionGuard<'_> {
     fn drop(&mut self) {
         let mut shard = self.node.shard(self.key);
-        if let Some(p) = shard.partitions.get_mut(&self.key) {
-            p.health.end_suspension();
+        if let Some(replica) = shard.partitions.get_mut(&self.key) {
+            replica.health.end_suspension();
         }
     }
 }
@@ -71,14 +71,18 @@ impl MovedRuns<'_> {
     ) -> io::Result<()> {
         let Some(manifest) = &header.manifest else { return Ok(()) };
         for run in manifest.runs() {
-            let (from, to) =
-                (files::run_of_partition(incoming, key, run.id), files::run(dir, run.id));
+            let from = files::run_of_partition(incoming, key, run.id);
+            let to = files::run(dir, run.id);
             self.disk.open_write(&from)?.sync(SyncReason::Replace)?;
+
             // The active snapshot may have the same run, and then still needs it after a failure.
             let is_new = !fs::exists(&to);
             self.disk.rename(&from, &to)?;
-            self.paths.extend(is_new.then_some((from, to)));
+            if is_new {
+                self.paths.push((from, to));
+            }
         }
+
         self.disk.sync_dir(dir, SyncReason::Replace)
     }
 }
@@ -86,7 +90,9 @@ impl MovedRuns<'_> {
 impl Drop for MovedRuns<'_> {
     fn drop(&mut self) {
         // Best effort: a run that stays is removed when the next snapshot becomes active.
-        self.paths.iter().for_each(|(previous, current)| _ = self.disk.rename(current, previous));
+        for (previous, current) in &self.paths {
+            let _ = self.disk.rename(current, previous);
+        }
     }
 }
 
@@ -136,13 +142,15 @@ impl Maintenance {
         let install = move |maintenance: &Self| {
             maintenance.install(key, &file, common, may_replace, read_back)
         };
-        let done = self.with_snapshot_lock(install).await;
-        done.inspect_err(
-            |e| tracing::warn!(%key, error = %e, "cannot install the leader's snapshot"),
-        )
-        .map_err(Into::into)
+        let installed = self.with_snapshot_lock(install).await;
+        installed
+            .inspect_err(
+                |error| tracing::warn!(%key, %error, "cannot install the leader's snapshot"),
+            )
+            .map_err(Into::into)
     }
 
+    /// Performs the steps that the module lists. The caller holds the snapshot lock.
     fn install(
         &self,
         key: PartitionKey,
@@ -154,59 +162,90 @@ impl Maintenance {
         let disk = self.node.files.disk();
         let mut snapshot = SnapshotFile::open(disk, file)?;
         let table = self.validate_snapshot(key, &snapshot)?;
-        let (dir, incoming) = (self.node.files.snapshots_of(key), self.node.files.incoming_dir());
+        let dir = self.node.files.snapshots_of(key);
+        let incoming = self.node.files.incoming_dir();
+
         // A run that cannot be opened must not replace an active run with the same ID.
         snapshot.open_runs(disk, |id| files::run_of_partition(&incoming, key, id))?;
+
         fs::create_dir_all(disk, &dir)?;
         let path = files::installed(&dir, snapshot.header().id);
         disk.open_write(file)?.sync(SyncReason::Replace)?;
         if read_back {
             snapshot.read_back(disk).inspect_err(|_| _ = fs::remove(disk, file))?;
         }
+
+        // The runs get their final names before the snapshot that lists them.
         let mut moved = MovedRuns { disk, paths: Vec::new() };
         moved.move_in(key, snapshot.header(), &incoming, &dir)?;
         let runs = snapshot.open_runs(disk, |id| files::run(&dir, id))?;
         files::publish(disk, file, &path)?;
         snapshot.set_path(path.clone());
+
         let snapshot = Arc::new(Snapshot::new(snapshot, runs));
-        let mut store = Store::load(table, snapshot.clone()).inspect_err(|_| {
+        let store = Store::load(table, snapshot.clone()).inspect_err(|_| {
             // Best effort: the file is inactive, and is removed when the next snapshot becomes active.
             let _ = fs::remove(disk, &path);
         })?;
 
+        // The old replica remains the valid one until the `Installed` record is durable.
         let _suspended = SuspensionGuard { node: &self.node, key };
-        let noted =
+        let recorded =
             self.suspend(key, snapshot.header(), common, may_replace).and_then(|leader_log| {
-                let own_runs = moved.paths.iter().map(|(_, current)| current.clone()).collect();
-                self.save_divergent_data(key, &PeerLog { own_runs, ..leader_log })?;
-                // Without hard links, saving moves the runs that both snapshots have.
-                if !snapshot.files().all(|file| fs::exists(file.path())) {
-                    return Err(SnapshotError::Aborted("one of its runs was moved to lost+found"));
-                }
+                self.save_replaced_data(key, &snapshot, leader_log, &moved)?;
                 self.append_installed_record(key, &snapshot)
             });
-        let (at, end) = noted.inspect_err(|_| {
+        let (record_start, record_end) = recorded.inspect_err(|_| {
             // Best effort, as above; it can still be installed later.
             let _ = files::publish(disk, &path, file);
         })?;
         moved.paths.clear();
-        self.await_synced(end)?;
-        let before = {
-            let mut shard = self.node.shard(key);
-            let Some(p) = shard.partitions.get_mut(&key) else {
-                return Err(Refusal::from(Code::TableNotFound).into());
-            };
-            store.set_table(p.store.table().clone());
-            let before = p.replace_with_snapshot(store, &snapshot, at);
-            shard.mark_report_changed(key);
-            before
-        };
-        drop(before);
-        self.node.signals.report.notify_one();
+        self.await_synced(record_end)?;
+
+        self.replace_replica(key, store, &snapshot, record_start)?;
         let offset = snapshot.header().offset;
         tracing::info!(%key, %offset, "a leader's snapshot is installed");
         self.node.remove_obsolete_snapshots(key);
         Ok(offset)
+    }
+
+    /// Saves the data that the leader lacks, and checks that the new snapshot is still complete afterwards.
+    fn save_replaced_data(
+        &self,
+        key: PartitionKey,
+        snapshot: &Snapshot,
+        leader_log: PeerLog,
+        moved: &MovedRuns<'_>,
+    ) -> Result<(), SnapshotError> {
+        let own_runs = moved.paths.iter().map(|(_, current)| current.clone()).collect();
+        self.save_divergent_data(key, &PeerLog { own_runs, ..leader_log })?;
+
+        // Without hard links, saving moves the runs that both snapshots have.
+        if !snapshot.files().all(|file| fs::exists(file.path())) {
+            return Err(SnapshotError::Aborted("one of its runs was moved to lost+found"));
+        }
+        Ok(())
+    }
+
+    /// Restarts the replica from a snapshot, whose `Installed` record is at `record_start`.
+    fn replace_replica(
+        &self,
+        key: PartitionKey,
+        mut store: Store,
+        snapshot: &Arc<Snapshot>,
+        record_start: Position,
+    ) -> Result<(), Refusal> {
+        let mut shard = self.node.shard(key);
+        let replica = shard.partitions.get_mut(&key).ok_or(Code::TableNotFound)?;
+        store.set_table(replica.store.table().clone());
+        let replaced = replica.replace_with_snapshot(store, snapshot, record_start);
+        shard.mark_report_changed(key);
+
+        // The old state is freed without the lock.
+        drop(shard);
+        drop(replaced);
+        self.node.signals.report.notify_one();
+        Ok(())
     }
 
     /// Waits until the replica may be replaced, and suspends it. Returns what the leader is known to have.
@@ -217,19 +256,20 @@ impl Maintenance {
         common: Option<Offset>,
         may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<PeerLog, SnapshotError> {
-        let until = Millis::now().plus(ACCEPT_TIMEOUT);
+        let deadline = Millis::now().plus(ACCEPT_TIMEOUT);
         loop {
             let leader_log = self.node.with_shard(key, |context| {
                 let replica = context.shard.partitions.get(&key);
-                let p = replica.ok_or(Refusal::from(Code::TableNotFound))?;
-                if p.core.leads() && !p.health.is_suspended() {
+                let replica = replica.ok_or(Refusal::from(Code::TableNotFound))?;
+                if replica.core.leads() && !replica.health.is_suspended() {
                     return Err(Refusal::from(Code::TableIsLeader));
                 }
-                if !may_replace(p) {
+                if !may_replace(replica) {
                     return Ok(None);
                 }
-                let common = common.unwrap_or_else(|| p.applied.min(p.core.commit()));
-                let leader_log = match p.health.is_intact() {
+
+                let common = common.unwrap_or_else(|| replica.applied.min(replica.core.commit()));
+                let leader_log = match replica.health.is_intact() {
                     true => PeerLog { common, ..PeerLog::default() },
                     // A corrupt replica does not know which of its entries are readable.
                     false => PeerLog {
@@ -245,7 +285,8 @@ impl Maintenance {
             if let Some(leader_log) = leader_log {
                 return Ok(leader_log);
             }
-            if Millis::now() > until || self.node.stop.is_cancelled() {
+
+            if Millis::now() > deadline || self.node.stop.is_cancelled() {
                 return Err(SnapshotError::Aborted("the replica is not expecting a snapshot"));
             }
             std::thread::sleep(ACCEPT_POLL_INTERVAL);
@@ -259,14 +300,18 @@ impl Maintenance {
         snapshot: &SnapshotFile,
     ) -> Result<Arc<Table>, SnapshotError> {
         let shard = self.node.shard(key);
-        let p = shard.partitions.get(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-        let (header, table) = (snapshot.header(), p.store.table());
+        let replica = shard.partitions.get(&key).ok_or(Refusal::from(Code::TableNotFound))?;
+        let header = snapshot.header();
+        let table = replica.store.table();
+
         if header.key != key {
             return Err(snapshot.invalid(&format!("it is of partition {}", header.key)).into());
         }
         if header.created_index != table.created_index {
             return Err(snapshot.invalid("it is of another creation of the table").into());
         }
+
+        // The leader may have learned of a format level or an index before this tablet.
         if snapshot.is_manifest() && self.node.level() < RUNS_LEVEL {
             return Err(SnapshotError::Aborted(
                 "it needs format level 4, which is not active here",
@@ -280,6 +325,7 @@ impl Maintenance {
         if header.index_count() > table.indexes.len() {
             return Err(SnapshotError::Aborted("this replica does not know yet of an index in it"));
         }
+
         if let Some(reason) = &header.corruption {
             return Err(snapshot.invalid(&format!("its copy was corrupt: {reason}")).into());
         }
@@ -301,17 +347,19 @@ impl Maintenance {
             commit_lag: 0,
             body: &[&header.id.to_le_bytes()],
         };
+
         // Every record of a partition is appended under its shard's lock.
         let shard = self.node.shard(key);
         if !shard.partitions.contains_key(&key) {
             return Err(Refusal::from(Code::TableNotFound).into());
         }
-        let appended = self.node.log.append(&[record]).map_err(|e| match e {
-            AppendError::Io(e) => SnapshotError::Disk(e),
-            e => SnapshotError::Unreadable(e.to_string()),
+        let appended = self.node.log.append(&[record]).map_err(|error| match error {
+            AppendError::Io(error) => SnapshotError::Disk(error),
+            error => SnapshotError::Unreadable(error.to_string()),
         })?;
-        let at = appended.positions.first().copied().unwrap_or_default();
-        Ok((at, appended.end))
+
+        let start = appended.positions.first().copied().unwrap_or_default();
+        Ok((start, appended.end))
     }
 
     /// Blocks until the log is synced up to `end`.
@@ -320,6 +368,7 @@ impl Maintenance {
         if *synced.borrow() >= end {
             return Ok(());
         }
+
         self.node.log.request_sync();
         let runtime = tokio::runtime::Handle::current();
         match runtime.block_on(synced.wait_for(|to| *to >= end)) {

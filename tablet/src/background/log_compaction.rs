@@ -18,13 +18,14 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A task that runs once a day, in a certain hour.
 struct DailySchedule {
     hour: u32,
-    /// The day of the last run.
-    last_run: Option<chrono::NaiveDate>,
+    /// The day on which the task last ran.
+    last_day: Option<chrono::NaiveDate>,
 }
 
 impl DailySchedule {
-    fn claim_run(&mut self, now: chrono::NaiveDateTime) -> bool {
-        now.hour() == self.hour && self.last_run.replace(now.date()) != Some(now.date())
+    /// Returns whether the task is due, in which case it counts as done for the day.
+    fn claim(&mut self, now: chrono::NaiveDateTime) -> bool {
+        now.hour() == self.hour && self.last_day.replace(now.date()) != Some(now.date())
     }
 }
 
@@ -51,32 +52,37 @@ impl SnapshotProgress {
 /// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
 pub async fn run_log_compaction(maintenance: Arc<Maintenance>) {
     let node = &maintenance.node;
-    let mut tried: BTreeMap<PartitionKey, (SnapshotProgress, Millis)> = BTreeMap::new();
-    let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_run: None };
+    let mut attempts: BTreeMap<PartitionKey, (SnapshotProgress, Millis)> = BTreeMap::new();
+    let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_day: None };
+
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
             () = maintenance.flush_needed.notified() => {}
         }
-        if daily.claim_run(stela_query::zones::local_now().naive_local()) {
+
+        if daily.claim(stela_query::zones::local_now().naive_local()) {
             maintenance.snapshot_all().await;
         }
+
+        // A partition whose snapshot has not changed since the last attempt waits for the retry delay.
         let mut may_try = |key: PartitionKey| {
             let progress = node.shard(key).partitions.get(&key).map(SnapshotProgress::of);
             let progress = progress.unwrap_or_default();
             let now = Millis::now();
-            let is_repetition = |(before, at): &(SnapshotProgress, Millis)| {
-                *before == progress && now.since(*at) <= SNAPSHOT_RETRY_DELAY
+            let is_repetition = |(previous, attempted_at): &(SnapshotProgress, Millis)| {
+                *previous == progress && now.since(*attempted_at) <= SNAPSHOT_RETRY_DELAY
             };
-            if tried.get(&key).is_some_and(is_repetition) {
+            if attempts.get(&key).is_some_and(is_repetition) {
                 return false;
             }
-            tried.insert(key, (progress, now));
+            attempts.insert(key, (progress, now));
             true
         };
         maintenance.compact_log(&mut may_try).await;
-        tried.retain(|key, _| {
+
+        attempts.retain(|key, _| {
             let shard = node.shard(*key);
             shard.partitions.contains_key(key) || shard.orphans.contains_key(key)
         });
@@ -91,14 +97,14 @@ mod tests {
 
     #[test]
     fn daily_schedule_fires_once_per_day_in_its_hour() {
-        let mut daily = DailySchedule { hour: 23, last_run: None };
+        let mut daily = DailySchedule { hour: 23, last_day: None };
         let at = |day, hour, minute| {
             NaiveDate::from_ymd_opt(2026, 3, day).unwrap().and_hms_opt(hour, minute, 0).unwrap()
         };
         let times = [(1, 22, 59), (1, 23, 0), (1, 23, 1), (2, 0, 0), (2, 23, 59), (3, 23, 0)];
-        let due = times.map(|(day, hour, minute)| daily.claim_run(at(day, hour, minute)));
+        let due = times.map(|(day, hour, minute)| daily.claim(at(day, hour, minute)));
         assert_eq!(due, [false, true, false, false, true, true]);
-        let mut never = DailySchedule { hour: 24, last_run: None };
-        assert!((0..24).all(|hour| !never.claim_run(at(1, hour, 0))));
+        let mut never = DailySchedule { hour: 24, last_day: None };
+        assert!((0..24).all(|hour| !never.claim(at(1, hour, 0))));
     }
 }

@@ -19,6 +19,7 @@ use stela_types::schema::Table;
 
 use crate::background::Maintenance;
 use crate::directory::lost_found::{ORIGIN_LEVEL, Origin, SavedName};
+use crate::replica::LocalReplica;
 
 /// Approximate size of one file of saved records.
 pub(crate) const SAVED_FILE_BYTES: usize = 16 << 20;
@@ -53,12 +54,21 @@ struct IntactReplica {
 }
 
 impl IntactReplica {
+    fn of(replica: &LocalReplica) -> Self {
+        Self {
+            last: replica.last(),
+            epochs: replica.entries.epochs.clone(),
+            offset_index: replica.entries.offset_index.clone(),
+            snapshot: replica.store.snapshot().cloned(),
+        }
+    }
+
     /// Returns whether the snapshot shows that no entry up to `common` has rows. An offset of 0 proves nothing, because
     /// it also stands for an unknown point of divergence.
     fn has_only_markers_up_to(&self, common: Offset, table: &Table) -> bool {
-        let Some((snapshot, stream)) = self.snapshot.as_ref().zip(table.stream) else {
-            return false;
-        };
+        let Some(snapshot) = &self.snapshot else { return false };
+        let Some(stream) = table.stream else { return false };
+
         let markers =
             snapshot.header().markers.of(stream).partition_point(|(offset, _)| *offset <= common);
         markers > 0 && markers as u64 == common.0
@@ -85,29 +95,29 @@ impl Maintenance {
         peer: &PeerLog,
     ) -> io::Result<Offset> {
         let _pin = self.pin(self.node.log.start());
-        let (last, intact, origin) = {
-            let shard = self.node.shard(key);
-            let p = shard.partitions.get(&key);
-            if let Some(loading) = p.and_then(|p| p.loading()) {
-                return Err(io::Error::other(loading.refusal().text));
-            }
-            let intact = p.filter(|p| p.health.is_intact()).map(|p| IntactReplica {
-                last: p.last(),
-                epochs: p.entries.epochs.clone(),
-                offset_index: p.entries.offset_index.clone(),
-                snapshot: p.store.snapshot().cloned(),
-            });
-            (shard.last(key).unwrap_or_default(), intact, p.and_then(|p| self.node.origin_of(p)))
+
+        let shard = self.node.shard(key);
+        let replica = shard.partitions.get(&key);
+        if let Some(loading) = replica.and_then(|replica| replica.loading()) {
+            return Err(io::Error::other(loading.refusal().text));
+        }
+        let intact = replica.filter(|replica| replica.health.is_intact()).map(IntactReplica::of);
+        let last = shard.last(key).unwrap_or_default();
+        let origin = replica.and_then(|replica| self.node.origin_of(replica));
+        drop(shard);
+
+        let Some(intact) = intact else {
+            self.save_corrupt_replica(key, peer, origin.as_ref())?;
+            return Ok(last);
         };
-        match intact {
-            Some(copy) => match self.save_entries(key, &copy, peer, origin.clone()) {
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    tracing::error!(%key, %error, "cannot read the replica being discarded; saving all of its remaining data");
-                    self.save_corrupt_replica(key, peer, origin.as_ref())?;
-                }
-                saved => saved?,
-            },
-            None => self.save_corrupt_replica(key, peer, origin.as_ref())?,
+
+        // Reading the entries may reveal corruption that nobody has noticed yet.
+        match self.save_entries(key, &intact, peer, origin.clone()) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::error!(%key, %error, "cannot read the replica being discarded; saving all of its remaining data");
+                self.save_corrupt_replica(key, peer, origin.as_ref())?;
+            }
+            saved => saved?,
         }
         Ok(last)
     }
@@ -116,26 +126,27 @@ impl Maintenance {
     fn save_entries(
         &self,
         key: PartitionKey,
-        copy: &IntactReplica,
+        replica: &IntactReplica,
         peer: &PeerLog,
         mut origin: Option<Origin>,
     ) -> io::Result<()> {
-        let common = copy.epochs.common_point(copy.last, &peer.epochs, peer.last);
+        let common = replica.epochs.common_point(replica.last, &peer.epochs, peer.last);
         let common = common.max(peer.common);
         let first = common.next();
-        if first > copy.last {
+        if first > replica.last {
             return Ok(());
         }
 
         if let Some(origin) = &mut origin {
-            self.node.record_divergence(origin, key, &copy.offset_index, common);
-            origin.shares_no_rows = copy.has_only_markers_up_to(common, &origin.table);
+            self.node.record_divergence(origin, key, &replica.offset_index, common);
+            origin.shares_no_rows = replica.has_only_markers_up_to(common, &origin.table);
         }
         let origin = origin.as_ref();
 
-        let readable = copy.offset_index.first().unwrap_or(copy.last.next());
-        let mut next = first.max(readable);
-        if let Some(snapshot) = copy.snapshot.as_ref().filter(|_| readable > first) {
+        // Divergent entries that the log no longer has exist only in the snapshot.
+        let first_in_log = replica.offset_index.first().unwrap_or(replica.last.next());
+        let mut next = first.max(first_in_log);
+        if let Some(snapshot) = replica.snapshot.as_ref().filter(|_| first_in_log > first) {
             self.save_snapshot_files(key, snapshot.files().map(|file| file.path()), origin)?;
             // Each row is saved once, unless the tablet may return to a version that reads only the records.
             if self.node.level() >= ORIGIN_LEVEL {
@@ -143,21 +154,29 @@ impl Maintenance {
             }
         }
 
-        while next <= copy.last {
-            let corrupt = |e| io::Error::new(io::ErrorKind::InvalidData, e);
-            let found = read_entries(
+        while next <= replica.last {
+            let corrupt = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+            let records = read_entries(
                 &self.node.log,
-                &copy.offset_index,
+                &replica.offset_index,
                 key,
                 next,
-                copy.last,
+                replica.last,
                 SAVED_FILE_BYTES,
             );
-            let found = found.map_err(corrupt)?;
-            let Some(end) = found.last() else { break };
-            let raw: Vec<u8> = found.iter().flat_map(|r| r.raw().iter().copied()).collect();
-            self.save_records(key, end.epoch(), (next, end.offset()), &raw, origin)?;
-            next = end.offset().next();
+            let records = records.map_err(corrupt)?;
+            let Some(last_record) = records.last() else { break };
+
+            let raw: Vec<u8> =
+                records.iter().flat_map(|record| record.raw().iter().copied()).collect();
+            self.save_records(
+                key,
+                last_record.epoch(),
+                (next, last_record.offset()),
+                &raw,
+                origin,
+            )?;
+            next = last_record.offset().next();
         }
         Ok(())
     }
@@ -172,19 +191,21 @@ impl Maintenance {
         self.save_matching_entries(key, self.node.log.start(), origin, |offset, epoch| {
             !peer.has(offset, epoch)
         })?;
-        let (mut unknown, runs) = files::list_except(&self.node.files.snapshots_of(key), None)?;
-        unknown.retain(|path| {
-            let unfinished = path.extension().is_some_and(|extension| extension == "tmp");
+
+        let (mut snapshots, runs) = files::list_except(&self.node.files.snapshots_of(key), None)?;
+        snapshots.retain(|path| {
+            let is_unfinished = path.extension().is_some_and(|extension| extension == "tmp");
             // An unreadable snapshot may hold entries that exist nowhere else.
-            let known = SnapshotFile::open(self.node.files.disk(), path)
-                .is_ok_and(|s| peer.has(s.header().offset, s.header().last_epoch));
-            !unfinished && !known
+            let peer_has_it = SnapshotFile::open(self.node.files.disk(), path)
+                .is_ok_and(|file| peer.has(file.header().offset, file.header().last_epoch));
+            !is_unfinished && !peer_has_it
         });
-        if unknown.is_empty() {
+        if snapshots.is_empty() {
             return Ok(());
         }
+
         let runs = runs.iter().filter(|run| !peer.own_runs.contains(run));
-        self.save_snapshot_files(key, runs.chain(&unknown).map(PathBuf::as_path), origin)
+        self.save_snapshot_files(key, runs.chain(&snapshots).map(PathBuf::as_path), origin)
     }
 
     /// Copies the entries of a partition that match `should_save` from the log to `lost+found`, and syncs them.
@@ -199,22 +220,25 @@ impl Maintenance {
         let mut batch: Option<RecordBatch> = None;
         loop {
             let record = walk.next();
-            let full = batch.as_ref().is_some_and(|g| g.raw.len() >= SAVED_FILE_BYTES);
-            if let Some(g) = batch.take_if(|_| record.is_none() || full) {
-                self.save_records(key, g.epoch, (g.first, g.last), &g.raw, origin)?;
+            let is_full = batch.as_ref().is_some_and(|batch| batch.raw.len() >= SAVED_FILE_BYTES);
+            if let Some(batch) = batch.take_if(|_| record.is_none() || is_full) {
+                self.save_records(key, batch.epoch, (batch.first, batch.last), &batch.raw, origin)?;
             }
+
             let Some(record) = record else { return Ok(()) };
-            if (record.partition, record.kind) == (key, Kind::Entry)
+            if record.partition == key
+                && record.kind == Kind::Entry
                 && should_save(record.offset, record.epoch)
             {
-                let g = batch.get_or_insert_with(|| RecordBatch {
+                let batch = batch.get_or_insert_with(|| RecordBatch {
                     first: record.offset,
                     last: record.offset,
                     epoch: record.epoch,
                     raw: Vec::new(),
                 });
-                (g.last, g.epoch) = (record.offset, record.epoch);
-                g.raw.extend_from_slice(record.raw);
+                batch.last = record.offset;
+                batch.epoch = record.epoch;
+                batch.raw.extend_from_slice(record.raw);
             }
         }
     }
@@ -234,6 +258,7 @@ impl Maintenance {
                 "lost+found has no space for entries that only this copy has: free disk space";
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
+
         let path = self.node.files.save_tail(key, epoch, first, last, raw, origin)?;
         tracing::warn!(%key, %first, %last, file = %path.display(), "entries were saved in lost+found");
         Ok(())
@@ -262,15 +287,17 @@ impl Maintenance {
         path: &Path,
         origin: Option<&Origin>,
     ) -> io::Result<()> {
-        let (disk, dir) = (self.node.files.disk(), self.node.files.lost_and_found());
+        let disk = self.node.files.disk();
+        let dir = self.node.files.lost_and_found();
         let name = format!("{key}_{}", path.file_name().unwrap_or_default().to_string_lossy());
-        let kept = dir.join(&name);
+        let saved_path = dir.join(&name);
+
         fs::create_dir_all(disk, &dir)?;
         if let Some((name, origin)) = SavedName::parse(&name).zip(origin) {
             self.node.files.set_origin(&name, origin)?;
         }
 
-        match disk.link(path, &kept) {
+        match disk.link(path, &saved_path) {
             // An earlier attempt created the link; snapshot names are never reused.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             // Some file systems have no hard links. After a rename, a crash before the replica is deleted leaves it
@@ -281,12 +308,13 @@ impl Maintenance {
                     io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied
                 ) =>
             {
-                disk.rename(path, &kept)?;
+                disk.rename(path, &saved_path)?;
             }
             linked => linked?,
         }
+
         disk.sync_dir(&dir, SyncReason::Replace)?;
-        tracing::warn!(%key, file = %kept.display(), "a snapshot with entries that the leader does not have was saved in lost+found");
+        tracing::warn!(%key, file = %saved_path.display(), "a snapshot with entries that the leader does not have was saved in lost+found");
         Ok(())
     }
 }

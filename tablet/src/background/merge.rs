@@ -109,7 +109,7 @@ pub(crate) struct MergePlan {
     index: usize,
     inputs: Vec<Layer>,
     table: Arc<Table>,
-    rebuilt: u64,
+    rebuild_count: u64,
     /// Whether the index has too many runs, in which case the merge does not pause for writes or backups.
     pub(crate) is_required: bool,
 }
@@ -123,7 +123,9 @@ impl MergePlan {
 impl Drop for MergePlan {
     fn drop(&mut self) {
         let mut busy = self.merges.inputs.lock();
-        self.inputs.iter().for_each(|layer| _ = busy.remove(&(self.key, layer.file.id())));
+        for id in self.input_ids() {
+            busy.remove(&(self.key, id));
+        }
         self.merges.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -144,8 +146,9 @@ impl Maintenance {
         runs: Range<usize>,
     ) -> Option<MergePlan> {
         let shard = self.node.shard(key);
-        let p = shard.partitions.get(&key)?;
-        let inputs = p.store.snapshot()?.runs().get(index)?.layers().get(runs)?.to_vec();
+        let replica = shard.partitions.get(&key)?;
+        let inputs = replica.store.snapshot()?.runs().get(index)?.layers().get(runs)?.to_vec();
+
         let mut busy = self.merges.inputs.lock();
         let ids = || inputs.iter().map(|layer| (key, layer.file.id()));
         if inputs.is_empty() || ids().any(|id| busy.contains(&id)) {
@@ -153,9 +156,16 @@ impl Maintenance {
         }
         busy.extend(ids());
         self.merges.running.fetch_add(1, Ordering::Relaxed);
-        let (merges, table) = (self.merges.clone(), p.store.table().clone());
-        let rebuilt = p.rebuild_count;
-        Some(MergePlan { merges, key, index, inputs, table, rebuilt, is_required: false })
+
+        Some(MergePlan {
+            merges: self.merges.clone(),
+            key,
+            index,
+            inputs,
+            table: replica.store.table().clone(),
+            rebuild_count: replica.rebuild_count,
+            is_required: false,
+        })
     }
 
     /// Performs a merge. A replica whose runs turn out to be corrupt is quarantined.
@@ -163,38 +173,27 @@ impl Maintenance {
     /// # Errors
     /// Fails on an I/O error, or if the replica has changed so that the output is obsolete. The inputs then stay active.
     pub(crate) async fn merge(self: &Arc<Self>, plan: MergePlan) -> Result<(), SnapshotError> {
-        let (key, rebuilt, plan) = (plan.key, plan.rebuilt, Arc::new(plan));
-        let (id, began) = (new_run_id(), Instant::now());
+        let key = plan.key;
+        let plan = Arc::new(plan);
+        let id = new_run_id();
+        let began = Instant::now();
         let path = files::merge_output(&self.node.files.snapshots_of(key), id);
-        let merged = async {
-            let (maintenance, inputs, to) = (self.clone(), plan.clone(), path.clone());
-            let write = move || maintenance.write_merged_run(&inputs, &to, id);
-            let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
-            if !plan.is_required {
-                self.await_long_entry(key).await?;
-            }
 
-            let priority = if plan.is_required { Priority::Normal } else { Priority::Low };
-            let plan = plan.clone();
-            let install = move |maintenance: &Self| {
-                maintenance.install_merge(MergeOutput { plan: &plan, id }, priority)
-            };
-            self.with_snapshot_lock_at(priority, install).await?;
-            Ok(bytes)
-        };
-        let merged = merged.await;
-        if let Some(p) = self.node.shard(key).partitions.get_mut(&key) {
-            p.snapshots.has_merge_failed = matches!(merged, Err(SnapshotError::Disk(_)));
+        let merged = self.write_and_install_merge(&plan, path.clone(), id).await;
+        if let Some(replica) = self.node.shard(key).partitions.get_mut(&key) {
+            replica.snapshots.has_merge_failed = matches!(merged, Err(SnapshotError::Disk(_)));
         }
+
         match merged {
             Ok(bytes) => {
                 self.merges.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-                let (runs, ms) = (plan.inputs.len(), began.elapsed().as_millis());
+                let runs = plan.inputs.len();
+                let ms = began.elapsed().as_millis();
                 tracing::info!(%key, index = plan.index, runs, bytes, ms, "merged runs");
                 Ok(())
             }
             Err(error) => {
-                self.quarantine_if_unreadable(key, rebuilt, &error);
+                self.quarantine_if_unreadable(key, plan.rebuild_count, &error);
                 let disk = self.node.files.disk().clone();
                 // Best effort: the next start removes the file too.
                 let _ = tokio::task::spawn_blocking(move || disk.remove_file(&path)).await;
@@ -203,10 +202,39 @@ impl Maintenance {
         }
     }
 
+    /// Writes the output of a merge to `path` and activates it. Returns its size.
+    async fn write_and_install_merge(
+        self: &Arc<Self>,
+        plan: &Arc<MergePlan>,
+        path: PathBuf,
+        id: u64,
+    ) -> Result<u64, SnapshotError> {
+        let write = {
+            let maintenance = self.clone();
+            let plan = plan.clone();
+            move || maintenance.write_merged_run(&plan, &path, id)
+        };
+        let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
+        if !plan.is_required {
+            self.await_long_entry(plan.key).await?;
+        }
+
+        // Only the installation excludes flushes.
+        let priority = if plan.is_required { Priority::Normal } else { Priority::Low };
+        let plan = plan.clone();
+        let install = move |maintenance: &Self| {
+            maintenance.install_merge(MergeOutput { plan: &plan, id }, priority)
+        };
+        self.with_snapshot_lock_at(priority, install).await?;
+        Ok(bytes)
+    }
+
     /// Waits until the replica is not in the middle of a long entry, which installing a merge would apply a second time.
     async fn await_long_entry(&self, key: PartitionKey) -> Result<(), SnapshotError> {
         // A corrupt replica never finishes its entry.
-        let is_applying = |p: &LocalReplica| p.may_snapshot() && p.store.is_applying_long_entry();
+        let is_applying = |replica: &LocalReplica| {
+            replica.may_snapshot() && replica.store.is_applying_long_entry()
+        };
         while self.node.shard(key).partitions.get(&key).is_some_and(is_applying) {
             self.check_not_stopping()?;
             tokio::time::sleep(LONG_ENTRY_POLL_INTERVAL).await;
@@ -223,8 +251,9 @@ impl Maintenance {
         let key = output.plan.key;
 
         // Every merge would replay a long entry that has changed the runs. A flush replays it once and for all.
-        let needs_flush =
-            |p: &LocalReplica| p.store.has_applied_long_entry() && p.store.has_changed_runs();
+        let needs_flush = |replica: &LocalReplica| {
+            replica.store.has_applied_long_entry() && replica.store.has_changed_runs()
+        };
         let is_flushed_first = self.node.shard(key).partitions.get(&key).is_some_and(needs_flush);
         if is_flushed_first {
             let flushed = self.snapshot(key, &SnapshotKind::Committed(priority));
@@ -239,38 +268,51 @@ impl Maintenance {
     /// Writes the output of a merge, within the budgets for CPU time and disk bandwidth. Returns its size.
     fn write_merged_run(&self, plan: &MergePlan, path: &Path, id: u64) -> io::Result<u64> {
         let check = self.write_check(self.snapshot_space_left());
-        let (slice_start, slice_bytes) = (Cell::new(Instant::now()), Cell::new(0));
+        let slice_start = Cell::new(Instant::now());
+        let slice_bytes = Cell::new(0);
         let on_write = |bytes: usize| {
             slice_bytes.set(slice_bytes.get() + bytes);
             let worked = slice_start.get().elapsed();
             if worked < WORK_SLICE {
                 return Ok(());
             }
+
+            // Every merge obeys the rate limit, and an optional one also yields to writes and backups.
             let mut pause = self.merges.rate_limit.reserve_now(slice_bytes.take());
             if !plan.is_required {
-                let has_writes = self
-                    .node
-                    .resources
-                    .recent_writes
-                    .are_expected(self.node.log.end(), Instant::now());
+                let recent_writes = &self.node.resources.recent_writes;
+                let has_writes = recent_writes.are_expected(self.node.log.end(), Instant::now());
                 pause = pause.max(self.merges.optional_pause(worked, has_writes));
             }
-            loop {
-                check()?;
-                if !self.node.shard(plan.key).partitions.contains_key(&plan.key) {
-                    return Err(io::Error::other(Refusal::from(Code::TableNotFound)));
-                }
-                if pause.is_zero() {
-                    slice_start.set(Instant::now());
-                    return Ok(());
-                }
-                std::thread::sleep(pause.min(MAX_PAUSE));
-                pause = pause.saturating_sub(MAX_PAUSE);
-            }
+            self.pause_merge(plan.key, pause, &check)?;
+            slice_start.set(Instant::now());
+            Ok(())
         };
+
         check()?;
         let mut fill = |sink: &mut dyn io::Write| merge_runs(sink, &plan.table, &plan.inputs);
         Ok(self.write_run(path, id, &on_write, &mut fill)?.file().bytes())
+    }
+
+    /// Sleeps for `pause`. Fails early if `check` does, or if the replica is removed.
+    fn pause_merge(
+        &self,
+        key: PartitionKey,
+        mut pause: Duration,
+        check: &impl Fn() -> io::Result<()>,
+    ) -> io::Result<()> {
+        loop {
+            check()?;
+            if !self.node.shard(key).partitions.contains_key(&key) {
+                return Err(io::Error::other(Refusal::from(Code::TableNotFound)));
+            }
+            if pause.is_zero() {
+                return Ok(());
+            }
+
+            std::thread::sleep(pause.min(MAX_PAUSE));
+            pause = pause.saturating_sub(MAX_PAUSE);
+        }
     }
 
     /// Gives the output of a merge its final name, which is added to `created`, and writes the manifest that follows
@@ -278,12 +320,14 @@ impl Maintenance {
     pub(crate) fn write_merged_manifest(
         &self,
         MergeOutput { plan, id }: &MergeOutput<'_>,
-        (active, rebuilt): (Option<&Snapshot>, u64),
-        (header, path): (&Header, &Path),
+        active: Option<&Snapshot>,
+        rebuild_count: u64,
+        header: &Header,
+        path: &Path,
         created: &mut Vec<PathBuf>,
     ) -> Result<Snapshot, SnapshotError> {
         let obsolete = || SnapshotError::Aborted("the runs were replaced during the merge");
-        let active = active.filter(|_| rebuilt == plan.rebuilt).ok_or_else(obsolete)?;
+        let active = active.filter(|_| rebuild_count == plan.rebuild_count).ok_or_else(obsolete)?;
         let splice = Splice::plan(active.runs(), plan.index, &plan.inputs)?.ok_or_else(obsolete)?;
 
         let dir = self.node.files.snapshots_of(plan.key);
@@ -297,8 +341,10 @@ impl Maintenance {
     /// Removes the outputs of merges that a crash has interrupted. No merge may be running.
     pub(crate) fn remove_unfinished_merges(&self) -> io::Result<()> {
         let paths = files::list(&self.node.files.snapshots())?.into_values().flatten();
-        let mut unfinished = paths.filter(|path| files::is_merge_output(path));
-        unfinished.try_for_each(|path| fs::remove(self.node.files.disk(), &path))
+        for path in paths.filter(|path| files::is_merge_output(path)) {
+            fs::remove(self.node.files.disk(), &path)?;
+        }
+        Ok(())
     }
 }
 

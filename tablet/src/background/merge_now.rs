@@ -162,6 +162,8 @@ impl Maintenance {
                 return Ok(plan.map_or(NextMerge::Blocked, NextMerge::Ready));
             }
         }
+
+        // Any run that still has dead rows was passed over for lack of space.
         if indexes.iter().flatten().any(|run| !run.is_busy && run.dead_share > 0.0) {
             let text =
                 "a run with removed rows is too large to rewrite: free more disk space first";

@@ -4,6 +4,7 @@
 //! let new runs accumulate.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use stela_engine::snapshot::Layer;
 use stela_runs::{MergeRules, RunStats, choose_merge};
 use stela_types::ids::PartitionKey;
 
-use super::merge::MergePlan;
+use super::merge::{MergePlan, Merges};
 use super::snapshot::SnapshotError;
 use crate::background::Maintenance;
 use crate::replica::LocalReplica;
@@ -33,6 +34,17 @@ const MAX_TABLET_RUNS: usize = 20_000;
 /// The delay before a partition is merged again after an I/O error.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// A merge that the policy has chosen for one index.
+struct Candidate {
+    key: PartitionKey,
+    index: usize,
+    /// The number of runs that the index has.
+    run_count: usize,
+    /// The positions of the inputs among these runs.
+    inputs: Range<usize>,
+    is_required: bool,
+}
+
 /// Runs the merges of one lane until the node stops.
 pub(crate) async fn run(maintenance: Arc<Maintenance>, lane: Lane) {
     let node = &maintenance.node;
@@ -42,7 +54,8 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>, lane: Lane) {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(node.config.snapshots.check_interval) => {}
         }
-        failed.retain(|_, at| Millis::now().since(*at) < RETRY_DELAY);
+
+        failed.retain(|_, failed_at| Millis::now().since(*failed_at) < RETRY_DELAY);
         while let Some((key, plan)) = next_merge(&maintenance, lane, &failed) {
             match maintenance.merge(plan).await {
                 Ok(()) => {}
@@ -66,16 +79,42 @@ pub(crate) fn next_merge(
     lane: Lane,
     failed: &BTreeMap<PartitionKey, Millis>,
 ) -> Option<(PartitionKey, MergePlan)> {
+    let rules = lane_rules(maintenance, lane)?;
+    let now = maintenance.node.time.now();
+
+    let mut candidates = Vec::new();
+    for shard in maintenance.node.shards() {
+        for (key, replica) in &shard.partitions {
+            if replica.may_snapshot()
+                && !replica.snapshots.is_running()
+                && !failed.contains_key(key)
+            {
+                add_candidates(&maintenance.merges, *key, replica, &rules, now, &mut candidates);
+            }
+        }
+    }
+
+    let chosen = candidates.into_iter().max_by_key(|candidate| candidate.run_count)?;
+    let mut plan = maintenance.plan_merge(chosen.key, chosen.index, chosen.inputs)?;
+    plan.is_required = chosen.is_required;
+    Some((chosen.key, plan))
+}
+
+/// Returns the rules that all indexes share in a lane, or `None` if the tablet has no runs.
+fn lane_rules(maintenance: &Maintenance, lane: Lane) -> Option<MergeRules> {
     let node = &maintenance.node;
+
+    // The indexes share the tablet's target for the number of runs evenly.
     let mut indexes = 0;
     for shard in node.shards() {
-        let runs = shard.partitions.values().flat_map(|p| p.store.runs());
+        let runs = shard.partitions.values().flat_map(|replica| replica.store.runs());
         indexes += runs.filter(|runs| !runs.is_empty()).count();
     }
     let max_runs = MAX_TABLET_RUNS.checked_div(indexes)?.max(2).min(node.config.runs.max_runs);
+
     // The inputs stay on disk until the output is complete, and the other lane needs space too.
     let spare_bytes = maintenance.snapshot_space_left()();
-    let rules = MergeRules {
+    Some(MergeRules {
         max_runs,
         spare_bytes,
         max_bytes: lane.max_bytes.min(spare_bytes / 2),
@@ -83,52 +122,63 @@ pub(crate) fn next_merge(
         has_budget: maintenance.has_write_budget(),
         is_idle: false,
         retained_times: None,
-    };
-    let (now, mut candidates) = (node.time.now(), Vec::new());
-    for shard in node.shards() {
-        for (key, p) in &shard.partitions {
-            let is_available = p.may_snapshot() && !p.snapshots.is_running();
-            let Some(active) = p.store.snapshot().filter(|_| is_available) else { continue };
-            for (index, runs) in active.runs().iter().enumerate() {
-                if runs.is_empty() || failed.contains_key(key) {
-                    continue;
-                }
-                let stats = |layer: &Layer| RunStats {
-                    bytes: layer.file.file().bytes(),
-                    dead_share: dead_share(p, index, layer),
-                    times: layer.run().times(),
-                    is_busy: maintenance.merges.is_reading(*key, layer.file.id()),
-                };
-                let stats: Vec<RunStats> = runs.layers().iter().map(stats).collect();
-                let rules = MergeRules {
-                    is_idle: p.applied == p.store.base(),
-                    retained_times: retained_times(p, index, now),
-                    ..rules.clone()
-                };
-                let merge = choose_merge(&stats, &rules)
-                    .filter(|merge| merge.is_required || !p.store.is_applying_long_entry());
-                candidates.extend(merge.map(|merge| (stats.len(), *key, index, merge)));
-            }
+    })
+}
+
+/// Adds a candidate for each index of a replica that needs a merge.
+fn add_candidates(
+    merges: &Merges,
+    key: PartitionKey,
+    replica: &LocalReplica,
+    rules: &MergeRules,
+    now: u64,
+    candidates: &mut Vec<Candidate>,
+) {
+    let Some(active) = replica.store.snapshot() else { return };
+    for (index, runs) in active.runs().iter().enumerate() {
+        if runs.is_empty() {
+            continue;
+        }
+
+        let stats = |layer: &Layer| RunStats {
+            bytes: layer.file.file().bytes(),
+            dead_share: dead_share(replica, index, layer),
+            times: layer.run().times(),
+            is_busy: merges.is_reading(key, layer.file.id()),
+        };
+        let stats: Vec<RunStats> = runs.layers().iter().map(stats).collect();
+        let rules = MergeRules {
+            is_idle: replica.applied == replica.store.base(),
+            retained_times: retained_times(replica, index, now),
+            ..rules.clone()
+        };
+        let Some(merge) = choose_merge(&stats, &rules) else { continue };
+
+        // Installing a merge would apply a long entry a second time.
+        if merge.is_required || !replica.store.is_applying_long_entry() {
+            candidates.push(Candidate {
+                key,
+                index,
+                run_count: stats.len(),
+                inputs: merge.runs,
+                is_required: merge.is_required,
+            });
         }
     }
-    let (_, key, index, merge) = candidates.into_iter().max_by_key(|(runs, ..)| *runs)?;
-    let mut plan = maintenance.plan_merge(key, index, merge.runs)?;
-    plan.is_required = merge.is_required;
-    Some((key, plan))
 }
 
 /// Estimates the dead share of a run. The share of its rows is too low if the dead ones are the largest.
-fn dead_share(p: &LocalReplica, index: usize, layer: &Layer) -> f64 {
-    if layer.dead.is_empty() || p.store.expires_by_age(index) {
+fn dead_share(replica: &LocalReplica, index: usize, layer: &Layer) -> f64 {
+    if layer.dead.is_empty() || replica.store.expires_by_age(index) {
         return layer.dead_share();
     }
-    layer.dead_share().max(p.store.dead_byte_share(index))
+    layer.dead_share().max(replica.store.dead_byte_share(index))
 }
 
 /// Returns the range of times that an index retains at the wall-clock time `now`, if its rows expire by age.
-fn retained_times(p: &LocalReplica, index: usize, now: u64) -> Option<std::ops::Range<u64>> {
-    let retention = p.store.table().indexes.get(index)?.retention();
-    let cutoff = retention.cutoff(now).filter(|_| p.store.expires_by_age(index))?;
+fn retained_times(replica: &LocalReplica, index: usize, now: u64) -> Option<Range<u64>> {
+    let retention = replica.store.table().indexes.get(index)?.retention();
+    let cutoff = retention.cutoff(now).filter(|_| replica.store.expires_by_age(index))?;
     // The current time is the cutoff of the moment at which a row written now expires.
     let current = retention.cutoff(now.saturating_add(retention.ttl.abs.saturating_mul(60_000)))?;
     Some(cutoff..current)

@@ -1,29 +1,39 @@
 //! The work that no request waits for: flushes, merges, log retention, expiry and scrubbing.
+//!
+//! * **Snapshots**: [`Maintenance`] changes the files of replicas. Its task, [`log_compaction`], makes each
+//!   [`snapshot`] that [`snapshot_policy`] finds due, at the CPU priority that [`snapshot_priority`] sets. [`flush`]
+//!   writes the runs, and [`prune`] deletes obsolete ones if a flush may not fit. [`retain`] then trims the log.
+//! * **Merges**: [`merge_scheduler`] starts each [`merge`] within the write [`budget`], and [`merge_now`] does so at an
+//!   operator's request. [`backlog`] slows writes while flushes or merges fall behind.
+//! * **Entire replicas**: [`load`] builds their stores after a start. [`install`] replaces one with a snapshot, after
+//!   [`lost_found`] has saved the data that only this replica has.
+//! * **Scans**: [`expiry`] removes expired rows, [`scrub`] finds corruption, and [`size_sampling`] corrects estimates.
+//! * **Monitoring**: [`tick`] drives the replication cores, and measures [`utilization`] and [`sync_latency`].
+//!   [`resource_limits`] enforces the limits on memory and disk space.
 
-pub mod backlog;
-pub(crate) mod budget;
-pub mod expiry;
-pub(crate) mod flush;
-pub(crate) mod install;
+pub(crate) mod backlog;
+mod budget;
+pub(crate) mod expiry;
+mod flush;
+mod install;
 mod load;
-pub mod log_compaction;
+pub(crate) mod log_compaction;
 pub(crate) mod lost_found;
 mod maintenance;
-pub(crate) mod merge;
-pub(crate) mod merge_now;
+mod merge;
+mod merge_now;
 pub(crate) mod merge_scheduler;
-pub(crate) mod prune;
-pub mod resource_limits;
+mod prune;
+pub(crate) mod resource_limits;
 pub(crate) mod retain;
-pub mod scrub;
+pub(crate) mod scrub;
 pub(crate) mod size_sampling;
 pub(crate) mod snapshot;
-pub(crate) mod snapshot_policy;
-pub(crate) mod snapshot_priority;
-pub(crate) mod sync_latency;
-pub mod tick;
+mod snapshot_policy;
+mod snapshot_priority;
+mod sync_latency;
+pub(crate) mod tick;
 mod utilization;
 
-pub(crate) use self::utilization::Utilization;
-
 pub(crate) use self::maintenance::Maintenance;
+pub(crate) use self::utilization::Utilization;

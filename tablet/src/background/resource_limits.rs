@@ -39,8 +39,8 @@ pub fn default_max_memory() -> u64 {
 fn available_memory() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let total = read(Path::new("/proc/meminfo")).and_then(|info| parse_mem_total(&info));
-    let own = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let limits = limit_files(&own).into_iter().filter_map(|path| parse_limit(&read(&path)?));
+    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let limits = limit_files(&cgroups).into_iter().filter_map(|path| parse_limit(&read(&path)?));
     limits.chain(total).min().unwrap_or(u64::MAX)
 }
 
@@ -53,22 +53,25 @@ fn parse_mem_total(info: &str) -> Option<u64> {
 
 /// Returns the files that may hold a memory limit, given the content of `/proc/self/cgroup`: those of the process's
 /// cgroups and all their ancestors. In a container, some do not exist, and the root has the container's limit.
-fn limit_files(own: &str) -> Vec<PathBuf> {
+fn limit_files(cgroups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for line in own.lines() {
+    for line in cgroups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
-        let (tops, file): (&[&str], _) = match controllers {
+        let Some(controllers) = fields.next() else { continue };
+        let Some(group) = fields.next() else { continue };
+
+        let (roots, file): (&[&str], _) = match controllers {
             // This is cgroup v2, mounted alone or alongside v1.
             "" => (&["/sys/fs/cgroup", "/sys/fs/cgroup/unified"], "memory.max"),
-            _ if controllers.split(',').any(|one| one == "memory") => {
+            _ if controllers.split(',').any(|controller| controller == "memory") => {
                 (&["/sys/fs/cgroup/memory"], "memory.limit_in_bytes")
             }
             _ => continue,
         };
-        for top in tops {
+
+        for root in roots {
             let groups = Path::new(group.trim_start_matches('/')).ancestors();
-            files.extend(groups.map(|group| Path::new(top).join(group).join(file)));
+            files.extend(groups.map(|group| Path::new(root).join(group).join(file)));
         }
     }
     files
@@ -113,17 +116,18 @@ impl ResourceMonitor {
         let Usage { indexes, files, by_table, is_loading } = Usage::measure(node);
         let rejected = self.memory.update(&by_table, index_memory_limit(node), is_loading);
         *node.resources.out_of_memory.write() = rejected;
-        let measured = fs::free_bytes(node.files.log_dir()).ok();
-        let free = measured.map_or(u64::MAX, |space| space.available);
+
+        let disk_space = fs::free_bytes(node.files.log_dir()).ok();
+        let free = disk_space.map_or(u64::MAX, |space| space.available);
         enforce_disk_reserve(node, free);
         enforce_memory_limit(node, indexes);
-        node.resources
-            .near_resource_limit
-            .store(is_near_limit(node, indexes, free), Ordering::Relaxed);
-        node.resources
-            .exceeds_page_cache
-            .store(indexes + files > self.available / 2, Ordering::Relaxed);
-        *node.resources.usage.lock() = measured.map(|space| Resources {
+
+        let resources = &node.resources;
+        resources.near_resource_limit.store(is_near_limit(node, indexes, free), Ordering::Relaxed);
+        resources.exceeds_page_cache.store(indexes + files > self.available / 2, Ordering::Relaxed);
+
+        // Heartbeats report these measurements to the nameserver.
+        *resources.usage.lock() = disk_space.map(|space| Resources {
             memory_limit: match node.config.max_memory {
                 0 => self.available,
                 limit => limit,
@@ -137,12 +141,16 @@ impl ResourceMonitor {
 }
 
 fn enforce_disk_reserve(node: &Node, free: u64) {
-    let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
+    let reserve = node.config.disk_reserve;
+
     // Flushes and merges need the reserve in order to free space. The log can do without a prepared segment.
     if free < reserve / 2 && node.log.release_spare() {
         tracing::info!(free, reserve, "deleted a spare segment of the log to free disk space");
     }
-    match (node.resources.disk_low.swap(short, Ordering::Relaxed), short) {
+
+    let is_low = free < reserve;
+    let was_low = node.resources.disk_low.swap(is_low, Ordering::Relaxed);
+    match (was_low, is_low) {
         (false, true) => tracing::warn!(
             free,
             reserve,
@@ -157,8 +165,10 @@ fn enforce_disk_reserve(node: &Node, free: u64) {
 
 fn enforce_memory_limit(node: &Node, indexes: u64) {
     let limit = index_memory_limit(node);
-    let full = indexes > limit;
-    match (node.resources.memory_full.swap(full, Ordering::Relaxed), full) {
+    let is_full = indexes > limit;
+    let was_full = node.resources.memory_full.swap(is_full, Ordering::Relaxed);
+
+    match (was_full, is_full) {
         (false, true) => {
             tracing::warn!(indexes, limit, "index memory exceeds --max_memory_mb; rejecting writes")
         }
@@ -192,12 +202,12 @@ impl Usage {
     fn measure(node: &Node) -> Self {
         let mut usage = Self::default();
         for shard in node.shards() {
-            for (key, p) in &shard.partitions {
-                let memory = p.store.memory();
+            for (key, replica) in &shard.partitions {
+                let memory = replica.store.memory();
                 usage.indexes += memory;
-                usage.files += p.store.disk();
+                usage.files += replica.store.disk();
                 *usage.by_table.entry(key.tid).or_default() += memory;
-                usage.is_loading |= p.loading().is_some();
+                usage.is_loading |= replica.loading().is_some();
             }
         }
         usage
@@ -206,7 +216,8 @@ impl Usage {
 
 /// Returns whether the given index memory or free disk space is close to its limit.
 fn is_near_limit(node: &Node, indexes: u64, free: u64) -> bool {
-    let (reserve, limit) = (node.config.disk_reserve, index_memory_limit(node));
+    let reserve = node.config.disk_reserve;
+    let limit = index_memory_limit(node);
     free < reserve.saturating_add(reserve / 4) || indexes > limit - limit / 10
 }
 
@@ -222,9 +233,11 @@ pub fn check_capacity(node: &Node, memory: u64, disk: u64) -> Result<(), Refusal
     {
         return Ok(());
     }
-    let at = &node.config.endpoint;
-    let text =
-        format!("tablet {at} has no capacity for {memory} bytes in memory and {disk} on disk");
+
+    let endpoint = &node.config.endpoint;
+    let text = format!(
+        "tablet {endpoint} has no capacity for {memory} bytes in memory and {disk} on disk"
+    );
     Err(Refusal::new(Code::DiskFull, text))
 }
 

@@ -1,10 +1,10 @@
 //! Log retention: decides how much of the log is kept (R29).
 //!
 //! The log is kept from the lowest position still needed by a replica (the entries after its snapshot), by a follower
-//! that is catching up, by a standby cluster, or by a transfer. Followers count only while the log is within its size limit; a follower that
-//! lags further gets a snapshot. If the log is too long, the partition that needs its oldest part is snapshotted,
-//! however small it is; a full snapshot waits for the [budget](super::budget). If that is impossible, its records are moved to
-//! separate files.
+//! that is catching up, by a standby cluster, or by a transfer. Followers count only while the log is within its size
+//! limit; a follower that lags further gets a snapshot. If the log is too long, the partition that needs its oldest
+//! part is snapshotted, however small it is; a full snapshot waits for the [budget](super::budget). If that is
+//! impossible, its records are moved to separate files.
 //!
 //! While disk space is low, the budget is ignored and only the needed part of the log is kept.
 
@@ -36,38 +36,47 @@ impl Maintenance {
     ) {
         self.prune_runs().await;
         self.make_due_snapshots(may_try).await;
-        let mut pinning: Vec<_> = self
-            .node
-            .shards()
-            .flat_map(|shard| shard.needed_log_positions().collect::<Vec<_>>())
-            .collect();
-        pinning.sort_by_key(|(_, at)| *at);
+
+        // The replicas that retain the oldest log release it one by one, until it is short enough.
+        let mut pinning = Vec::new();
+        for shard in self.node.shards() {
+            pinning.extend(shard.needed_log_positions());
+        }
+        pinning.sort_by_key(|(_, position)| *position);
         let mut pinning = pinning.into_iter();
+
         loop {
             let maintenance = self.clone();
-            let given = tokio::task::spawn_blocking(move || maintenance.trim_log()).await;
-            if let Ok(Err(error)) = given {
+            let trimmed = tokio::task::spawn_blocking(move || maintenance.trim_log()).await;
+            if let Ok(Err(error)) = trimmed {
                 tracing::warn!(%error, "cannot trim the log");
                 return;
             }
-            // Entries in the last segment do not make the log longer.
-            let last = self.node.log.end().0 / self.segment_length();
-            // While standbys retain the log, a snapshot would not shorten it, so only old entries force one.
-            let target_start = self
-                .retained_for_standbys()
-                .map(|_| self.node.log.end().0.saturating_sub(self.log_keep()));
-            let next = pinning.next().filter(|(_, at)| {
-                at.0 / self.segment_length() < last && target_start.is_none_or(|start| at.0 < start)
-            });
-            let Some((key, _)) = next
-                .filter(|(key, _)| self.is_log_over_limit() && self.budget_allows_snapshot(*key))
-            else {
+
+            let Some((key, position)) = pinning.next() else { return };
+            let should_unpin = self.is_worth_unpinning(position)
+                && self.is_log_over_limit()
+                && self.budget_allows_snapshot(key);
+            if !should_unpin {
                 return;
-            };
+            }
             if may_try(key) {
                 self.unpin_log(key).await;
             }
         }
+    }
+
+    /// Returns whether the log at `position` is old enough to force a snapshot of the replica that needs it.
+    fn is_worth_unpinning(&self, position: Position) -> bool {
+        // Entries in the last segment do not make the log longer.
+        let last_segment = self.node.log.end().0 / self.segment_length();
+
+        // While standbys retain the log, a snapshot would not shorten it, so only old entries force one.
+        let target_start = self
+            .retained_for_standbys()
+            .map(|_| self.node.log.end().0.saturating_sub(self.log_keep()));
+        position.0 / self.segment_length() < last_segment
+            && target_start.is_none_or(|start| position.0 < start)
     }
 
     /// Frees the log that a replica retains, by snapshotting it or, if it is corrupt or orphaned, by moving its records
@@ -76,8 +85,8 @@ impl Maintenance {
         let free = self.node.free_disk_bytes();
         let may_fit = {
             let shard = self.node.shard(key);
-            let intact = shard.partitions.get(&key).filter(|p| p.health.is_intact());
-            intact.map(|p| p.snapshots.may_fit(free, p.store.records()))
+            let intact = shard.partitions.get(&key).filter(|replica| replica.health.is_intact());
+            intact.map(|replica| replica.snapshots.may_fit(free, replica.store.records()))
         };
         if let Some(may_fit) = may_fit {
             if may_fit {
@@ -86,6 +95,7 @@ impl Maintenance {
             }
             return;
         }
+
         let moved = self
             .with_snapshot_lock(move |maintenance| maintenance.evacuate_corrupt_replica(key))
             .await;
@@ -97,23 +107,21 @@ impl Maintenance {
     /// Moves the records of a corrupt replica out of the log. Readable data goes into a snapshot that is marked as
     /// corrupt, and the remaining records are copied unchanged to `lost+found`.
     fn evacuate_corrupt_replica(&self, key: PartitionKey) -> Result<(), SnapshotError> {
-        let here = self.node.shard(key).partitions.contains_key(&key);
-        let base = if here { self.snapshot(key, &SnapshotKind::Salvage)? } else { Offset(0) };
-        let Some(from) =
-            self.node.shard(key).needed_log_positions().find(|(k, _)| *k == key).map(|(_, at)| at)
-        else {
-            return Ok(());
+        let is_hosted = self.node.shard(key).partitions.contains_key(&key);
+        let base = if is_hosted { self.snapshot(key, &SnapshotKind::Salvage)? } else { Offset(0) };
+
+        let needed = self.node.shard(key).needed_log_positions().find(|(other, _)| *other == key);
+        let Some((_, from)) = needed else { return Ok(()) };
+        let origin = {
+            let shard = self.node.shard(key);
+            shard.partitions.get(&key).and_then(|replica| self.node.origin_of(replica))
         };
-        let origin = self
-            .node
-            .shard(key)
-            .partitions
-            .get(&key)
-            .and_then(|replica| self.node.origin_of(replica));
         self.save_matching_entries(key, from, origin.as_ref(), |offset, _| offset > base)?;
+
+        // Nothing of the replica exists only in the log any more.
         let mut shard = self.node.shard(key);
-        if let Some(p) = shard.partitions.get_mut(&key) {
-            p.entries.released = true;
+        if let Some(replica) = shard.partitions.get_mut(&key) {
+            replica.entries.released = true;
         }
         if let Some(loaded) = shard.orphans.get_mut(&key) {
             loaded.release();
@@ -134,19 +142,15 @@ impl Maintenance {
 
     /// Returns the position from which the log is kept for standby clusters, within their limit.
     fn retained_for_standbys(&self) -> Option<Position> {
-        let needed = self
-            .node
-            .cluster
-            .sites
-            .needed_log_position()
-            .filter(|_| !self.node.resources.is_disk_low())?;
+        let needed = self.node.cluster.sites.needed_log_position()?;
+        if self.node.resources.is_disk_low() {
+            return None;
+        }
+
         // The log takes at most half of the space that is left for it, so that a dead standby never fills the disk.
         let free = self.node.free_disk_bytes().saturating_sub(self.node.config.disk_reserve);
-        let limit = self
-            .node
-            .config
-            .standby_log_keep
-            .min(free.saturating_add(self.node.log.size().bytes) / 2);
+        let log_space = free.saturating_add(self.node.log.size().bytes);
+        let limit = self.node.config.standby_log_keep.min(log_space / 2);
         Some(needed.max(Position(self.node.log.end().0.saturating_sub(limit))))
     }
 
@@ -158,8 +162,12 @@ impl Maintenance {
     /// Returns whether a replica may get an optional snapshot now. A flush needs no budget, because it writes only the
     /// changes.
     pub(crate) fn budget_allows_snapshot(&self, key: PartitionKey) -> bool {
-        let is_flush =
-            self.node.shard(key).partitions.get(&key).is_some_and(|p| self.node.uses_runs(p));
+        let is_flush = self
+            .node
+            .shard(key)
+            .partitions
+            .get(&key)
+            .is_some_and(|replica| self.node.uses_runs(replica));
         is_flush || self.has_write_budget()
     }
 
@@ -170,43 +178,46 @@ impl Maintenance {
 
     /// Deletes the log segments that are no longer needed.
     fn trim_log(&self) -> io::Result<()> {
-        let long = self.is_log_over_limit();
+        let is_over_limit = self.is_log_over_limit();
         // Hold the lock until the deletion is done, so that a caller that pins a position can tell from the log's start
         // whether it was too late.
         let pins = self.pins.lock();
+
         // Concurrent appends land after these positions, so they are safe.
         let recent = Position(self.node.log.end().0.saturating_sub(self.log_keep() / 4));
         let mut oldest_needed =
             pins.values().copied().chain(self.retained_for_standbys()).fold(recent, Ord::min);
         for shard in self.node.shards() {
-            let needed = shard.needed_log_positions().map(|(_, at)| at);
-            let followers = shard.shipped_from().filter(|_| !long);
+            let needed = shard.needed_log_positions().map(|(_, position)| position);
+            let followers = shard.shipped_from().filter(|_| !is_over_limit);
             oldest_needed = needed.chain(followers).fold(oldest_needed, Ord::min);
         }
+
+        // Only entire segments can be deleted.
         let length = self.segment_length();
-        let upto = Position(oldest_needed.0 / length * length);
-        if upto <= self.node.log.start() {
+        let new_start = Position(oldest_needed.0 / length * length);
+        if new_start <= self.node.log.start() {
             return Ok(());
         }
-        // Done before the deletion, so that deleted entries are not looked up.
+
+        // The replicas forget the entries first, so that deleted entries are not looked up.
         for mut shard in self.node.shards() {
-            shard.partitions.values_mut().for_each(|p| p.trim(upto));
+            for replica in shard.partitions.values_mut() {
+                replica.trim(new_start);
+            }
         }
         self.notify_log_floors();
-        self.node.log.purge(upto)
+        self.node.log.purge(new_start)
     }
 
     /// Tells the cores where their logs now start, so that followers that need deleted entries rejoin (R29).
     fn notify_log_floors(&self) {
         self.node.with_each_shard(|context| {
-            let floors: Vec<_> = context
-                .shard
-                .partitions
-                .iter()
-                .map(|(k, p)| (*k, p.entries.last_trimmed()))
-                .collect();
-            for (key, below) in floors {
-                step(context, key, Input::Floor(below), &[]);
+            let replicas = context.shard.partitions.iter();
+            let floors: Vec<_> =
+                replicas.map(|(key, replica)| (*key, replica.entries.last_trimmed())).collect();
+            for (key, floor) in floors {
+                step(context, key, Input::Floor(floor), &[]);
             }
         });
     }

@@ -7,7 +7,6 @@ use stela_engine::store::size::RowSample;
 use stela_types::ids::PartitionKey;
 
 use crate::node::Node;
-use crate::replica::LocalReplica;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between two rounds is at least this multiple of a round's duration, which bounds its CPU and disk time.
@@ -21,43 +20,54 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
         }
+
         let keys = replicas_to_sample(&node);
-        let mut took = Duration::ZERO;
+        let mut round_time = Duration::ZERO;
         if !keys.is_empty() {
             let node = node.clone();
             let round = tokio::task::spawn_blocking(move || {
                 let started = Instant::now();
-                let keys = keys.into_iter().take_while(|_| !node.stop.is_cancelled());
-                keys.for_each(|key| sample_replica(&node, key));
+                for key in keys.into_iter().take_while(|_| !node.stop.is_cancelled()) {
+                    sample_replica(&node, key);
+                }
                 started.elapsed()
             });
-            took = round.await.unwrap_or_default();
+            round_time = round.await.unwrap_or_default();
         }
-        pause = SAMPLE_INTERVAL.max(took * PAUSE_FACTOR);
+        pause = SAMPLE_INTERVAL.max(round_time * PAUSE_FACTOR);
     }
 }
 
 fn replicas_to_sample(node: &Node) -> Vec<PartitionKey> {
     let mut keys = Vec::new();
     for shard in node.shards() {
-        let unchecked = shard
-            .partitions
-            .iter()
-            .filter(|(_, p)| p.store.needs_size_sample() || p.store.needs_key_sample());
+        let unchecked = shard.partitions.iter().filter(|(_, replica)| {
+            replica.store.needs_size_sample() || replica.store.needs_key_sample()
+        });
         keys.extend(unchecked.map(|(key, _)| *key));
     }
     keys
 }
 
 fn sample_replica(node: &Node, key: PartitionKey) {
-    let sample = |p: &mut LocalReplica| (p.store.sample_rows(&node.log), p.store.sample_keys());
-    let Some((rows, keys)) = node.shard(key).partitions.get_mut(&key).map(sample) else { return };
+    let mut shard = node.shard(key);
+    let Some(replica) = shard.partitions.get_mut(&key) else { return };
+    let rows = replica.store.sample_rows(&node.log);
+    let keys = replica.store.sample_keys();
+    drop(shard);
+
+    // Measuring may wait for the disk, so the shard is not locked meanwhile.
     let sizes: Vec<_> = rows.into_iter().map(RowSample::measure).collect();
     let overlap = keys.map(|keys| keys.measure());
+
     let mut shard = node.shard(key);
-    if let Some(p) = shard.partitions.get_mut(&key) {
-        sizes.iter().for_each(|sizes| p.store.correct_size(sizes));
-        overlap.into_iter().for_each(|overlap| p.store.set_key_overlap(overlap));
+    if let Some(replica) = shard.partitions.get_mut(&key) {
+        for sample in &sizes {
+            replica.store.correct_size(sample);
+        }
+        if let Some(overlap) = overlap {
+            replica.store.set_key_overlap(overlap);
+        }
         shard.mark_report_changed(key);
     }
 }

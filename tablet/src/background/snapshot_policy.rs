@@ -1,8 +1,8 @@
 //! Decides which replicas need a snapshot, apart from those that [retain too much log](super::retain).
 //!
 //! A replica needs a flush if its log has grown enough, if it has one of the largest memtables while they exceed their
-//! limit, or if a flush would free disk space or expired rows. A full snapshot from before format level 4 is converted by a flush too.
-//! As the disk fills, flushes begin earlier, so that the rows which remain to be flushed always fit.
+//! limit, or if a flush would free disk space or expired rows. A full snapshot from before format level 4 is converted
+//! by a flush too. As the disk fills, flushes begin earlier, so that the rows which remain to be flushed always fit.
 //! While a replica applies a long entry, only the limit on the memtables causes a flush.
 //!
 //! These snapshots begin at a [low priority](super::snapshot_priority).
@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_engine::snapshot::{IndexRuns, Layer};
+use stela_engine::snapshot::IndexRuns;
 use stela_runs::MAX_DEAD_SHARE;
 use stela_types::ids::PartitionKey;
 
@@ -34,6 +34,26 @@ struct DueSnapshots {
     deferrable: Vec<PartitionKey>,
 }
 
+impl DueSnapshots {
+    fn make_urgent(&mut self, key: PartitionKey) {
+        self.deferrable.retain(|other| *other != key);
+        self.urgent.push(key);
+    }
+}
+
+/// The replicas that may get a snapshot, by reason.
+#[derive(Default)]
+struct Candidates {
+    /// The replicas whose log has grown enough, with their growth.
+    grown: Vec<(Reverse<u64>, PartitionKey)>,
+    /// The memory that flushing these replicas frees.
+    grown_memtable_bytes: u64,
+    /// The other replicas whose flush would free memory, with the amount.
+    memtables: Vec<(Reverse<u64>, PartitionKey)>,
+    /// See [`DueSnapshots::deferrable`].
+    deferrable: Vec<PartitionKey>,
+}
+
 impl Maintenance {
     /// Makes the snapshots that are due. `may_try` decides whether a partition is attempted.
     pub(crate) async fn make_due_snapshots(
@@ -47,9 +67,10 @@ impl Maintenance {
                 let _ = self.make_snapshot_at(key, Priority::Low).await;
             }
         }
-        let until = Instant::now() + CONVERSION_TIME_SLICE;
+
+        let deadline = Instant::now() + CONVERSION_TIME_SLICE;
         for key in deferrable {
-            if Instant::now() < until && may_try(key) {
+            if Instant::now() < deadline && may_try(key) {
                 let _ = self.make_snapshot_at(key, Priority::Low).await;
             }
         }
@@ -58,14 +79,18 @@ impl Maintenance {
     /// Snapshots every replica that has changed since its last snapshot, most changed first, as far as the budget
     /// allows.
     pub(crate) async fn snapshot_all(self: &Arc<Self>) {
-        let changed = |p: &LocalReplica| p.may_snapshot() && p.applied > p.store.base();
+        let changed = |replica: &LocalReplica| {
+            replica.may_snapshot() && replica.applied > replica.store.base()
+        };
         let mut keys = Vec::new();
         for shard in self.node.shards() {
-            let changed = shard.partitions.iter().filter(|(_, p)| changed(p));
-            let share =
-                |p: &LocalReplica| p.store.bytes_since_snapshot() * 1000 / p.store.disk().max(1);
-            keys.extend(changed.map(|(key, p)| (share(p), *key)));
+            let changed = shard.partitions.iter().filter(|(_, replica)| changed(replica));
+            let share = |replica: &LocalReplica| {
+                replica.store.bytes_since_snapshot() * 1000 / replica.store.disk().max(1)
+            };
+            keys.extend(changed.map(|(key, replica)| (share(replica), *key)));
         }
+
         keys.sort_unstable_by(|a, b| b.cmp(a));
         for (_, key) in keys {
             if self.budget_allows_snapshot(key) {
@@ -76,80 +101,107 @@ impl Maintenance {
     }
 
     fn due_snapshots(&self) -> DueSnapshots {
-        let policy = self.node.config.snapshots;
-        let (may_rewrite, free) = (self.has_write_budget(), self.node.free_disk_bytes());
+        let may_rewrite = self.has_write_budget();
+        let free = self.node.free_disk_bytes();
         let backlog = Backlog::measure(&self.node);
         self.snapshot_demand.set_memory_short(backlog.is_memory_short());
-        let Backlog { mut memtable_bytes, memtable_limit, .. } = backlog;
-        let (mut due, mut grown, mut memtables) = (DueSnapshots::default(), Vec::new(), Vec::new());
+
+        let mut candidates = Candidates::default();
         for shard in self.node.shards() {
-            for (key, p) in &shard.partitions {
-                if !p.may_snapshot() || !p.snapshots.may_fit(free, p.store.records()) {
-                    continue;
-                }
-                let (uses_runs, growth) = (self.node.uses_runs(p), p.store.bytes_since_snapshot());
-                let entries = p.applied.0.saturating_sub(p.store.base().0);
-                let is_worth_rewriting =
-                    || may_rewrite && growth > p.store.snapshot().map_or(0, |s| s.bytes());
-                let is_converted = uses_runs && !p.store.has_full_snapshot();
-                if is_converted && !p.has_entries_to_flush() {
-                    if p.applied == p.store.base() && self.needs_trimming(*key, p) {
-                        due.deferrable.push(*key);
-                    }
-                    continue;
-                }
-                let is_postponed = p.store.is_applying_long_entry();
-                let has_grown = (policy.entry_threshold != 0 && entries >= policy.entry_threshold)
-                    || (growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting()));
-                if has_grown && !is_postponed {
-                    grown.push((Reverse(growth), *key));
-                    if is_converted {
-                        memtable_bytes = memtable_bytes.saturating_sub(p.store.flushable_bytes());
-                    }
-                } else if uses_runs {
-                    let frees_space =
-                        || self.flush_frees_space(*key, p) || self.needs_trimming(*key, p);
-                    if !is_postponed && (!is_converted || frees_space()) {
-                        due.deferrable.push(*key);
-                    }
-                    if is_converted && !p.snapshots.has_failed {
-                        memtables.push((Reverse(p.store.flushable_bytes()), *key));
-                    }
+            for (key, replica) in &shard.partitions {
+                if replica.may_snapshot()
+                    && replica.snapshots.may_fit(free, replica.store.records())
+                {
+                    self.classify_replica(*key, replica, may_rewrite, &mut candidates);
                 }
             }
         }
+
+        let Candidates { mut grown, grown_memtable_bytes, mut memtables, deferrable } = candidates;
         grown.sort_unstable();
-        due.urgent.extend(grown.into_iter().map(|(_, key)| key));
+        let urgent = grown.into_iter().map(|(_, key)| key).collect();
+        let mut due = DueSnapshots { urgent, deferrable };
+
+        // If these flushes do not free enough memory, the largest of the other memtables follow.
+        let mut memtable_bytes = backlog.memtable_bytes.saturating_sub(grown_memtable_bytes);
         memtables.sort_unstable();
         for (Reverse(bytes), key) in memtables {
-            if memtable_bytes <= memtable_limit {
+            if memtable_bytes <= backlog.memtable_limit {
                 break;
             }
             memtable_bytes = memtable_bytes.saturating_sub(bytes);
-            due.deferrable.retain(|other| *other != key);
-            due.urgent.push(key);
+            due.make_urgent(key);
         }
+
         for key in self.early_flushes() {
             if !due.urgent.contains(&key) {
-                due.deferrable.retain(|other| *other != key);
-                due.urgent.push(key);
+                due.make_urgent(key);
             }
         }
         due
     }
 
+    /// Adds a replica to the candidates for each reason that applies. `may_rewrite` is whether the budget allows a
+    /// full snapshot.
+    fn classify_replica(
+        &self,
+        key: PartitionKey,
+        replica: &LocalReplica,
+        may_rewrite: bool,
+        candidates: &mut Candidates,
+    ) {
+        let store = &replica.store;
+        let uses_runs = self.node.uses_runs(replica);
+        let is_converted = uses_runs && !store.has_full_snapshot();
+
+        // Without new entries, a flush can only trim the runs.
+        if is_converted && !replica.has_entries_to_flush() {
+            if replica.applied == store.base() && self.needs_trimming(key, replica) {
+                candidates.deferrable.push(key);
+            }
+            return;
+        }
+
+        // A full snapshot rewrites all rows, so the log must first outgrow the previous one.
+        let policy = self.node.config.snapshots;
+        let growth = store.bytes_since_snapshot();
+        let entries = replica.applied.0.saturating_sub(store.base().0);
+        let is_worth_rewriting =
+            || may_rewrite && growth > store.snapshot().map_or(0, |snapshot| snapshot.bytes());
+        let has_grown = (policy.entry_threshold != 0 && entries >= policy.entry_threshold)
+            || (growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting()));
+
+        let is_postponed = store.is_applying_long_entry();
+        if has_grown && !is_postponed {
+            candidates.grown.push((Reverse(growth), key));
+            if is_converted {
+                candidates.grown_memtable_bytes += store.flushable_bytes();
+            }
+        } else if uses_runs {
+            let frees_space =
+                || self.flush_frees_space(key, replica) || self.needs_trimming(key, replica);
+            if !is_postponed && (!is_converted || frees_space()) {
+                candidates.deferrable.push(key);
+            }
+            if is_converted && !replica.snapshots.has_failed {
+                candidates.memtables.push((Reverse(store.flushable_bytes()), key));
+            }
+        }
+    }
+
     /// Returns the replicas that must be flushed now, because the disk might soon be too full for that.
     fn early_flushes(&self) -> Vec<PartitionKey> {
-        let may_flush = |p: &LocalReplica| {
-            p.may_snapshot()
-                && self.node.uses_runs(p)
-                && !p.store.has_full_snapshot()
-                && p.has_entries_to_flush()
-                && !p.store.is_applying_long_entry()
+        let may_flush = |replica: &LocalReplica| {
+            replica.may_snapshot()
+                && self.node.uses_runs(replica)
+                && !replica.store.has_full_snapshot()
+                && replica.has_entries_to_flush()
+                && !replica.store.is_applying_long_entry()
         };
+
         let mut flushes = Vec::new();
         for shard in self.node.shards() {
-            let replicas = shard.partitions.iter().filter(|(_, p)| may_flush(p));
+            let replicas = shard.partitions.iter().filter(|(_, replica)| may_flush(replica));
             flushes.extend(replicas.map(|(key, replica)| (replica.store.max_flush_bytes(), *key)));
         }
         choose_early_flushes(flushes, self.flush_space_left())
@@ -157,44 +209,59 @@ impl Maintenance {
 
     /// Returns whether a flush should look for expired rows in the runs. Small runs wait for the next flush while their
     /// index has recent rows, because a short TTL would otherwise cause a constant stream of tiny flushes.
-    fn needs_trimming(&self, key: PartitionKey, p: &LocalReplica) -> bool {
+    fn needs_trimming(&self, key: PartitionKey, replica: &LocalReplica) -> bool {
         let is_worthwhile = |index: usize| {
-            let layers = p.store.runs()[index].layers();
+            let layers = replica.store.runs()[index].layers();
             let bytes: u64 = layers.iter().map(|layer| layer.file.file().bytes()).sum();
-            bytes > self.node.config.runs.flush_merge_bytes || !p.store.has_unflushed_rows(index)
+            bytes > self.node.config.runs.flush_merge_bytes
+                || !replica.store.has_unflushed_rows(index)
         };
-        let mut indexes = 0..p.store.runs().len();
-        indexes.any(|index| p.store.needs_trimming(index) && is_worthwhile(index))
+
+        let mut indexes = 0..replica.store.runs().len();
+        indexes.any(|index| replica.store.needs_trimming(index) && is_worthwhile(index))
             && !self.merges.is_merging(key)
     }
 
     /// Returns whether a flush would let a run be deleted or rewritten. A removal takes effect on disk only once a
     /// manifest records it.
-    fn flush_frees_space(&self, key: PartitionKey, p: &LocalReplica) -> bool {
-        let Some(active) = p.store.snapshot().filter(|_| p.store.has_changed_runs()) else {
+    fn flush_frees_space(&self, key: PartitionKey, replica: &LocalReplica) -> bool {
+        let Some(active) = replica.store.snapshot().filter(|_| replica.store.has_changed_runs())
+        else {
             return false;
         };
-        let is_large =
-            |layer: &Layer| layer.file.file().bytes() > self.node.config.runs.flush_merge_bytes;
-        let frees_space = |(index, (current, saved)): (usize, (&IndexRuns, &IndexRuns))| {
-            let has_dead_bytes =
-                !p.store.expires_by_age(index) && p.store.dead_byte_share(index) >= MAX_DEAD_SHARE;
-            let is_purged = current.is_empty() && !saved.is_empty();
-            let mut layers = current.layers().iter().zip(saved.layers());
-            is_purged
-                || layers.any(|(current, saved)| {
-                    let has_become_garbage = current.dead_share() >= MAX_DEAD_SHARE
-                        && saved.dead_share() < MAX_DEAD_SHARE;
-                    is_large(current)
-                        && (current.live_rows() == 0
-                            || has_become_garbage
-                            || (has_dead_bytes
-                                && saved.dead.is_empty()
-                                && !current.dead.is_empty()))
-                })
-        };
-        !self.merges.is_merging(key)
-            && p.store.runs().iter().zip(active.runs()).enumerate().any(frees_space)
+        if self.merges.is_merging(key) {
+            return false;
+        }
+
+        let mut indexes = replica.store.runs().iter().zip(active.runs()).enumerate();
+        indexes.any(|(index, (current, saved))| {
+            self.has_reclaimable_run(replica, index, current, saved)
+        })
+    }
+
+    /// Returns whether the removals between the `saved` and the `current` runs of an index are worth a flush.
+    fn has_reclaimable_run(
+        &self,
+        replica: &LocalReplica,
+        index: usize,
+        current: &IndexRuns,
+        saved: &IndexRuns,
+    ) -> bool {
+        if current.is_empty() && !saved.is_empty() {
+            return true;
+        }
+
+        // A few dead rows can hold many bytes, but a merge considers only runs whose manifest records dead rows.
+        let has_dead_bytes = !replica.store.expires_by_age(index)
+            && replica.store.dead_byte_share(index) >= MAX_DEAD_SHARE;
+        current.layers().iter().zip(saved.layers()).any(|(current, saved)| {
+            let is_large = current.file.file().bytes() > self.node.config.runs.flush_merge_bytes;
+            let has_become_garbage =
+                current.dead_share() >= MAX_DEAD_SHARE && saved.dead_share() < MAX_DEAD_SHARE;
+            let has_first_dead_bytes =
+                has_dead_bytes && saved.dead.is_empty() && !current.dead.is_empty();
+            is_large && (current.live_rows() == 0 || has_become_garbage || has_first_dead_bytes)
+        })
     }
 }
 

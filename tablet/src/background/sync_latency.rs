@@ -26,17 +26,19 @@ pub(crate) struct SyncLatency {
 impl SyncLatency {
     /// Accounts for the syncs that have finished since the previous call.
     pub(crate) fn sample(&mut self, syncs: Histogram, now: Millis, timing: &Timing) {
-        let before = std::mem::replace(&mut self.syncs, syncs);
-        let count = u32::try_from(self.syncs.count() - before.count()).unwrap_or(u32::MAX);
-        let Some(sample) = (self.syncs.sum() - before.sum()).checked_div(count) else {
+        let previous_syncs = std::mem::replace(&mut self.syncs, syncs);
+        let count = u32::try_from(self.syncs.count() - previous_syncs.count()).unwrap_or(u32::MAX);
+        let Some(sample) = (self.syncs.sum() - previous_syncs.sum()).checked_div(count) else {
             if now.since(self.last_sync) >= IDLE_TIMEOUT {
                 *self = Self { syncs: std::mem::take(&mut self.syncs), ..Self::default() };
             }
             return;
         };
+
         let previous = self.average.unwrap_or(sample);
         let average = (previous * (SMOOTHING_DIVISOR - 1) + sample) / SMOOTHING_DIVISOR;
-        (self.average, self.last_sync) = (Some(average), now);
+        self.average = Some(average);
+        self.last_sync = now;
 
         let limit = timing.slow_follower;
         if limit.is_zero() || average <= limit {

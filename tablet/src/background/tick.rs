@@ -21,10 +21,30 @@ use crate::write;
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often all replicas are checked.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The window over which CPU load is measured.
-const LOAD_WINDOW: Duration = Duration::from_secs(10);
+/// The interval over which CPU load is measured.
+const LOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before a purge that failed with a disk error is retried.
 const PURGE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Measures the CPU load of the process.
+struct CpuMeter {
+    /// The CPU time that the process had used at the last measurement.
+    cpu_time: Duration,
+    measured_at: Millis,
+}
+
+impl CpuMeter {
+    /// Returns the load of `threads` threads since the last measurement, in percent.
+    fn measure(&mut self, now: Millis, threads: u32) -> u32 {
+        let cpu_time = process_time();
+        let used = cpu_time.saturating_sub(self.cpu_time);
+        let capacity = now.since(self.measured_at) * threads;
+        *self = Self { cpu_time, measured_at: now };
+
+        let percent = 100.0 * used.as_secs_f64() / capacity.as_secs_f64();
+        percent.min(100.0) as u32
+    }
+}
 
 /// Ticks until the node stops.
 pub async fn tick(
@@ -35,110 +55,135 @@ pub async fn tick(
     let node = &maintenance.node;
     let mut timer = tokio::time::interval(TICK_INTERVAL);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut purged, mut last_check) = (Millis::default(), Millis::default());
-    let mut slow = BTreeMap::new();
+
+    let mut last_purge = Millis::default();
+    let mut last_check = Millis::default();
+    let mut slow_followers = BTreeMap::new();
     let mut checked_end = node.log.end();
-    let (mut used, mut measured) = (process_time(), Millis::now());
+    let mut cpu = CpuMeter { cpu_time: process_time(), measured_at: Millis::now() };
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
             due = timer.tick() => utilization.delays.lock().add(due.elapsed()),
         }
         let now = Millis::now();
-        let retry_purges = now.since(purged) > PURGE_RETRY_DELAY;
-        if retry_purges {
-            purged = now;
-        }
-        if now.since(measured) >= LOAD_WINDOW {
-            let (time, capacity) =
-                (process_time(), now.since(measured) * node.config.threads as u32);
-            let load = 100.0 * time.saturating_sub(used).as_secs_f64() / capacity.as_secs_f64();
+
+        if now.since(cpu.measured_at) >= LOAD_INTERVAL {
             // Add 1, because 0 means that the load has not been measured.
-            utilization.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
-            (used, measured) = (time, now);
+            let load = cpu.measure(now, node.config.threads as u32) + 1;
+            utilization.load.store(load, Ordering::Relaxed);
             measure_partition_load(node, &utilization);
         }
+
         let check_replicas = now.since(last_check) >= REPLICA_CHECK_INTERVAL;
         if check_replicas {
             last_check = now;
             utilization.sync_latency.lock().sample(node.log.sync_times(), now, &node.config.timing);
+
+            // An idle tablet without backpressure need not measure its backlog.
             let end = node.log.end();
-            if std::mem::replace(&mut checked_end, end) != end
-                || admission.backpressure.share() > 0.0
-            {
+            let has_appended = std::mem::replace(&mut checked_end, end) != end;
+            if has_appended || admission.backpressure.share() > 0.0 {
                 backlog::update(&maintenance, &admission);
             }
         } else if admission.backpressure.has_stopped_writes() {
             // A stop also delays the read permits that this tablet grants, so it must end as soon as possible.
             backlog::update(&maintenance, &admission);
         }
-        let mut slow_now = BTreeMap::new();
-        node.with_each_shard(|context| {
-            slow_now.extend(context.shard.paces.slow(now, &node.config.timing));
-            context.shard.stragglers.set_level(node.level());
-            step::tick(context, TICK_INTERVAL);
-            if check_replicas {
-                resume_expired(context);
-                expiry::remove_surplus(context);
-            }
-            if retry_purges {
-                retry_pending_purges(context);
-                write::clear_dropped_indexes(context);
-            }
-        });
-        log_slow_followers(node, &mut slow, slow_now);
+
+        let retry_purges = now.since(last_purge) > PURGE_RETRY_DELAY;
+        if retry_purges {
+            last_purge = now;
+        }
+
+        let slow_now = tick_shards(node, now, check_replicas, retry_purges);
+        log_slow_followers(node, &mut slow_followers, slow_now);
         report_if_idle(node);
     }
 }
 
+/// Ticks the cores of every shard. Returns the followers that delay writes, each with its delay.
+fn tick_shards(
+    node: &Arc<Node>,
+    now: Millis,
+    check_replicas: bool,
+    retry_purges: bool,
+) -> BTreeMap<TabletId, Duration> {
+    let mut slow_followers = BTreeMap::new();
+    node.with_each_shard(|context| {
+        slow_followers.extend(context.shard.paces.slow(now, &node.config.timing));
+        context.shard.stragglers.set_level(node.level());
+        step::tick(context, TICK_INTERVAL);
+
+        if check_replicas {
+            resume_expired(context);
+            expiry::remove_surplus(context);
+        }
+        if retry_purges {
+            retry_pending_purges(context);
+            write::clear_dropped_indexes(context);
+        }
+    });
+    slow_followers
+}
+
 /// Finds the leaders that have done the most work since the previous call.
 fn measure_partition_load(node: &Node, utilization: &Utilization) {
-    let mut led = Vec::new();
+    let mut leaders = Vec::new();
     for shard in node.shards() {
-        for (key, p) in &shard.partitions {
-            let work = p.work.take();
-            if p.core.leads() {
-                led.push((*key, work));
+        for (key, replica) in &shard.partitions {
+            let work = replica.work.take();
+            if replica.core.leads() {
+                leaders.push((*key, work));
             }
         }
     }
-    *utilization.busiest.lock() = partition_load::busiest(led);
+    *utilization.busiest.lock() = partition_load::busiest(leaders);
 }
 
 /// Logs the followers that have started or stopped delaying writes.
 fn log_slow_followers(
     node: &Node,
-    known: &mut BTreeMap<TabletId, Duration>,
-    now: BTreeMap<TabletId, Duration>,
+    logged: &mut BTreeMap<TabletId, Duration>,
+    current: BTreeMap<TabletId, Duration>,
 ) {
-    if known.keys().eq(now.keys()) {
+    if logged.keys().eq(current.keys()) {
         return;
     }
+
     let endpoint = |tablet| {
-        node.cluster.addresses.read().get(tablet).map(|a| a.endpoint.clone()).unwrap_or_default()
+        node.cluster
+            .addresses
+            .read()
+            .get(tablet)
+            .map(|address| address.endpoint.clone())
+            .unwrap_or_default()
     };
-    for (tablet, waits) in now.iter().filter(|(tablet, _)| !known.contains_key(tablet)) {
+
+    for (tablet, delay) in current.iter().filter(|(tablet, _)| !logged.contains_key(tablet)) {
         tracing::warn!(
             follower = endpoint(tablet),
-            ms = waits.as_millis(),
+            ms = delay.as_millis(),
             "writes wait for the disk of a follower: if that lasts, it leaves the in-sync sets that have a majority without it"
         );
     }
-    for tablet in known.keys().filter(|tablet| !now.contains_key(tablet)) {
+    for tablet in logged.keys().filter(|tablet| !current.contains_key(tablet)) {
         tracing::info!(follower = endpoint(tablet), "the follower no longer delays writes");
     }
-    *known = now;
+    *logged = current;
 }
 
 /// Triggers an immediate report if changes are pending and nothing has changed for a tick. Otherwise they go with the
 /// next heartbeat: a busy tablet's statistics are stale on arrival anyway, but the final values should arrive promptly.
 fn report_if_idle(node: &Arc<Node>) {
-    let (mut quiet, mut has_unreported) = (true, false);
+    let mut is_quiet = true;
+    let mut has_unreported = false;
     for mut shard in node.shards() {
-        quiet &= !std::mem::take(&mut shard.changed);
+        is_quiet &= !std::mem::take(&mut shard.changed);
         has_unreported |= !shard.unreported.is_empty();
     }
-    if quiet && has_unreported {
+
+    if is_quiet && has_unreported {
         node.signals.report.notify_one();
     }
 }

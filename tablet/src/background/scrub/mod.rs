@@ -2,7 +2,8 @@
 //!
 //! A pass reads the log, then each replica's runs, snapshot and entries, and finally the other files. It reads 1 MiB at a
 //! time, with pauses that spread the remaining data over the rest of the configured period. From format level 5, the
-//! tablet saves its `ScrubPass`, and continues it after a restart.
+//! tablet saves its [`ScrubPass`], and continues it after a restart. [`pass`] estimates the remaining work, and
+//! [`verify`] does the reading.
 //!
 //! **Invariants**
 //! * The log and the snapshots are read from disk, because the page cache may still hold data that the disk has lost. A
@@ -42,7 +43,7 @@ pub async fn scrub(node: Arc<Node>) {
         });
         let pause: Duration;
         (scrubber, pause) = match step.await {
-            Ok(done) => done,
+            Ok(outcome) => outcome,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => return,
         };
@@ -90,16 +91,16 @@ impl Scrubber {
         if !verify::next_step(node, &mut self.pass) {
             return LOADING_POLL_INTERVAL;
         }
-        let took = began.elapsed();
+        let step_time = began.elapsed();
 
         // The data may have grown or shrunk since the steps were counted.
         self.remaining_steps = self.remaining_steps.saturating_sub(1);
-        let is_review_due = self.reviewed_at.is_none_or(|at| at.elapsed() >= REVIEW_INTERVAL);
+        let is_review_due = self.reviewed_at.is_none_or(|time| time.elapsed() >= REVIEW_INTERVAL);
         if is_review_due || self.remaining_steps == 0 || self.pass.is_finished() {
             self.review(node);
         }
 
-        pause(self.pass.time_left(node), self.remaining_steps, took)
+        pause(self.pass.time_left(node), self.remaining_steps, step_time)
     }
 
     fn review(&mut self, node: &Node) {

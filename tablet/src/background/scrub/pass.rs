@@ -45,6 +45,7 @@ impl ScrubPass {
     pub(super) fn remaining_steps(&self, node: &Node) -> u64 {
         let steps_for = |bytes: u64| bytes / STEP_BYTES as u64 + 1;
 
+        // The state files take one step.
         let mut steps = 1;
         let (first_key, first_id, first_chunk) = match self.next {
             Cursor::Log { next, end } => {
@@ -58,6 +59,7 @@ impl ScrubPass {
             Cursor::Finished => return 0,
         };
 
+        // The pass visits files in the order of their partitions and IDs.
         for shard in node.shards() {
             for (key, replica) in shard.partitions.range(first_key..) {
                 for (id, file) in files_of(replica) {

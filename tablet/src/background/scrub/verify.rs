@@ -46,8 +46,9 @@ fn verify_log(node: &Node, pass: &mut ScrubPass, next: Position, end: Position) 
     if next >= end {
         return first_replica;
     }
-    let read = match node.log.verify(next, STEP_BYTES as u64) {
-        Ok(Some(read)) => read,
+
+    let verified = match node.log.verify(next, STEP_BYTES as u64) {
+        Ok(Some(verified)) => verified,
         Ok(None) => return first_replica,
         Err(error) => {
             tracing::warn!(%error, "the scrub cannot read the log");
@@ -55,16 +56,16 @@ fn verify_log(node: &Node, pass: &mut ScrubPass, next: Position, end: Position) 
         }
     };
 
-    pass.bytes += read.bytes;
-    for (at, key) in read.lost {
+    pass.bytes += verified.bytes;
+    for (position, key) in verified.lost {
         pass.corrupt += 1;
-        let reason = format!("the disk has lost the record at {at} of the log");
+        let reason = format!("the disk has lost the record at {position} of the log");
         // Records before the replica's replay position are never read again.
         quarantine_if_affected(node, key, &reason, |replica| {
-            replica.needs_log_from().is_some_and(|from| from <= at)
+            replica.needs_log_from().is_some_and(|from| from <= position)
         });
     }
-    Cursor::Log { next: read.next, end }
+    Cursor::Log { next: verified.next, end }
 }
 
 /// Returns the cursor at the start of the first replica with at least the key `from`.
@@ -88,6 +89,7 @@ fn verify_file(
         return Cursor::after_replica(key);
     };
     let entries = Cursor::Entries { key, next: replica.store.base().next(), last: replica.applied };
+
     let later_files = files_of(replica).filter(|(file_id, _)| *file_id >= id);
     let Some((file_id, file)) = later_files.min_by_key(|(file_id, _)| *file_id) else {
         return entries;
@@ -148,11 +150,12 @@ fn verify_entries(
     if next > last {
         return Cursor::after_replica(key);
     }
-    let positions = replica.entries.offset_index.clone();
+
+    let offset_index = replica.entries.offset_index.clone();
     let rebuild_count = replica.rebuild_count;
     drop(shard);
 
-    match read_entries(node, &positions, key, next, last) {
+    match read_entries(node, &offset_index, key, next, last) {
         Ok(Some((verified, bytes))) => {
             pass.bytes += bytes;
             Cursor::Entries { key, next: verified.next(), last }
@@ -173,17 +176,17 @@ fn verify_entries(
 /// these entries are gone. An error has the offset of the corrupt entry.
 fn read_entries(
     node: &Node,
-    positions: &OffsetIndex,
+    offset_index: &OffsetIndex,
     key: PartitionKey,
     from: Offset,
     to: Offset,
 ) -> Result<Option<(Offset, u64)>, (Offset, String)> {
-    let records = match offset_index::read_entries(&node.log, positions, key, from, to, STEP_BYTES)
-    {
-        Ok(records) => records,
-        Err(LookupError::Gone(_)) => return Ok(None),
-        Err(error) => return Err((from, error.to_string())),
-    };
+    let records =
+        match offset_index::read_entries(&node.log, offset_index, key, from, to, STEP_BYTES) {
+            Ok(records) => records,
+            Err(LookupError::Gone(_)) => return Ok(None),
+            Err(error) => return Err((from, error.to_string())),
+        };
 
     let mut last = from;
     let mut bytes = 0;
