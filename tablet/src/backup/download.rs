@@ -35,23 +35,28 @@ pub(super) struct SnapshotDownload {
 
 impl SnapshotDownload {
     /// Downloads the snapshot `chunk` with its runs, and transforms its header with `header`. The size of each run is
-    /// added to `done`.
+    /// added to `bytes_read`.
     pub(super) async fn fetch(
         node: &Node,
         key: PartitionKey,
         location: &BackupLocation,
         chunk: &BackupChunk,
         header: impl FnOnce(Header) -> Header + Send + 'static,
-        done: &AtomicU64,
+        bytes_read: &AtomicU64,
     ) -> Result<Self, Error> {
-        let (disk, dir) = (node.files.disk(), node.files.incoming_dir());
+        let disk = node.files.disk();
+        let dir = node.files.incoming_dir();
         let random_path =
             |suffix: &str| dir.join(format!("{key}_{:016x}{suffix}", rand::random::<u64>()));
         let suffix = if chunk.runs.is_empty() { DOWNLOAD_SUFFIX } else { MANIFEST_SUFFIX };
         let mut download =
             Self { disk: disk.clone(), snapshot: random_path(suffix), runs: Vec::new() };
+
+        // The manifest comes first, so that it identifies the runs after a crash.
         let write_snapshot = {
-            let (disk, dir, path) = (disk.clone(), dir.clone(), download.snapshot.clone());
+            let disk = disk.clone();
+            let dir = dir.clone();
+            let path = download.snapshot.clone();
             let body = chunk.body;
             move |from: &mut dyn Read| {
                 fs::create_dir_all(&disk, &dir)?;
@@ -65,14 +70,18 @@ impl SnapshotDownload {
         for run in &chunk.runs {
             let missing_id = || Error::Corrupt(format!("the run {} has no ID", run.path));
             final_paths.push(files::run_of_partition(&dir, key, run.run.ok_or_else(missing_id)?));
-            let (disk, path) = (disk.clone(), random_path(DOWNLOAD_SUFFIX));
+
+            let disk = disk.clone();
+            let path = random_path(DOWNLOAD_SUFFIX);
             download.runs.push(path.clone());
             chunk::read(location, run, move |from| write_run(&disk, &path, from)).await?;
-            done.fetch_add(run.content, Ordering::Relaxed);
+            bytes_read.fetch_add(run.content, Ordering::Relaxed);
         }
+
         for (path, final_path) in download.runs.iter_mut().zip(final_paths) {
-            disk.rename(path, &final_path)
-                .map_err(|e| Error::Rejected(format!("cannot rename {}: {e}", path.display())))?;
+            disk.rename(path, &final_path).map_err(|error| {
+                Error::Rejected(format!("cannot rename {}: {error}", path.display()))
+            })?;
             *path = final_path;
         }
         Ok(download)
@@ -101,7 +110,8 @@ pub(crate) fn download_path(node: &Node, key: PartitionKey, id: u64) -> PathBuf 
 /// Copies a run to a new file. The installation syncs it.
 fn write_run(disk: &Disk, path: &Path, from: &mut dyn Read) -> io::Result<()> {
     let file = disk.create_new(path)?;
-    let (mut block, mut position) = (Vec::new(), 0);
+    let mut block = Vec::new();
+    let mut position = 0;
     while (&mut *from).take(WRITE_BLOCK_BYTES).read_to_end(&mut block)? > 0 {
         file.write_paced(&block, position)?;
         position += block.len() as u64;
@@ -112,8 +122,10 @@ fn write_run(disk: &Disk, path: &Path, from: &mut dyn Read) -> io::Result<()> {
 
 /// Removes the files of restores that were interrupted by a shutdown or crash.
 pub(crate) fn remove_restore_leftovers(node: &Node) -> io::Result<()> {
-    let (disk, dir) = (node.files.disk(), node.files.incoming_dir());
+    let disk = node.files.disk();
+    let dir = node.files.incoming_dir();
     let paths = if fs::exists(&dir) { fs::read_dir(&dir)? } else { Vec::new() };
+
     for path in paths {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         // A manifest that cannot be opened was not downloaded completely, so it has no runs yet.
@@ -123,8 +135,11 @@ pub(crate) fn remove_restore_leftovers(node: &Node) -> io::Result<()> {
             let header = file.header();
             let runs = header.manifest.iter().flat_map(|manifest| manifest.runs());
             let runs = runs.map(|run| files::run_of_partition(&dir, header.key, run.id));
-            runs.filter(|run| fs::exists(run)).try_for_each(|run| fs::remove(disk, run))?;
+            for run in runs.filter(|run| fs::exists(run)) {
+                fs::remove(disk, run)?;
+            }
         }
+
         if name.ends_with(DOWNLOAD_SUFFIX) {
             fs::remove(disk, &path)?;
         }

@@ -1,9 +1,9 @@
 //! Writes partitions to a backup location, and restores replicas from it.
 //!
-//! `save` backs up the leader's snapshot and log. `restore` fills an empty replica of a table that is being restored,
-//! and `download` fetches the snapshot for it.
+//! [`mod@save`] backs up the leader's snapshot and log. [`mod@restore`] fills an empty replica of a table that is being
+//! restored: [`download`] fetches the snapshot for it, and [`append`] adds the later entries to its log.
 
-pub(crate) mod append;
+mod append;
 mod download;
 mod restore;
 mod save;
@@ -42,7 +42,7 @@ fn unreadable_error(reason: impl std::fmt::Display) -> Refusal {
 fn open_location(location: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
     let settings = Settings(location.settings.into_iter().collect());
     let opened = BackupLocation::open(&location.url, settings.or_environment(&location.url));
-    Ok(opened.map_err(|e| backup_failed(&e))?.with_known_reachable(location.answered))
+    Ok(opened.map_err(|error| backup_failed(&error))?.with_known_reachable(location.answered))
 }
 
 /// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.
@@ -56,23 +56,25 @@ where
     R: Send + 'static,
     W: Future<Output = Result<R, Refusal>> + Send + 'static,
 {
-    let (send, receive) = mpsc::channel(4);
-    let done = Arc::new(AtomicU64::new(0));
-    let work = work(done.clone());
+    let (sender, receiver) = mpsc::channel(4);
+    let bytes_read = Arc::new(AtomicU64::new(0));
+    let work = work(bytes_read.clone());
+
     tokio::spawn(async move {
         let mut work = std::pin::pin!(work);
         let reply = loop {
             tokio::select! {
-                () = send.closed() => return,
+                () = sender.closed() => return,
                 () = stop.cancelled() => break failed(&Code::NotServing.into()),
-                ended = &mut work => break ended.unwrap_or_else(|refusal| failed(&refusal)),
+                outcome = &mut work => break outcome.unwrap_or_else(|refusal| failed(&refusal)),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     // A slow client skips a progress report.
-                    let _ = send.try_send(Ok(progress(done.load(Ordering::Relaxed))));
+                    let _ = sender.try_send(Ok(progress(bytes_read.load(Ordering::Relaxed))));
                 }
             }
         };
-        let _ = send.send(Ok(reply)).await;
+        let _ = sender.send(Ok(reply)).await;
     });
-    ReceiverStream::new(receive).boxed()
+
+    ReceiverStream::new(receiver).boxed()
 }

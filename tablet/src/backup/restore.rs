@@ -68,33 +68,41 @@ async fn restore(
     let key = PartitionKey::new(request.tid, request.pid);
     let location = open_location(request.place.unwrap_or_default())?;
     let chunks = request.pieces.into_iter().map(BackupChunk::from);
-    let (rows, logs): (Vec<BackupChunk>, Vec<BackupChunk>) = chunks.partition(|chunk| chunk.rows);
+    let (snapshots, logs): (Vec<BackupChunk>, Vec<BackupChunk>) =
+        chunks.partition(|chunk| chunk.rows);
+
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
-        let chunks = rows.iter().flat_map(BackupChunk::with_runs).chain(&logs);
+        let chunks = snapshots.iter().flat_map(BackupChunk::with_runs).chain(&logs);
         let bytes = chunks.map(|chunk| chunk.content).fold(0, u64::saturating_add);
         resource_limits::check_capacity(node, request.memory, bytes.saturating_mul(2))?;
     }
-    for chunk in rows {
+
+    // Chunks that an earlier attempt has restored are skipped.
+    for chunk in snapshots {
         if chunk.last > restorable_last_offset(node, key, request.created_index)?.0 {
             install(&maintenance, key, request.created_index, &location, &chunk, &done).await?;
         }
         done.fetch_add(chunk.content, Ordering::Relaxed);
     }
+
+    // The restore may be cancelled at any time, so the table is checked between the steps.
     restorable_last_offset(node, key, request.created_index)?;
-    let filling = LogRestore::begin(node, key, is_awaiting_restore)?;
+    let log_restore = LogRestore::begin(node, key, is_awaiting_restore)?;
     for chunk in logs {
         if chunk.last > restorable_last_offset(node, key, request.created_index)?.0 {
-            append_log_chunk(node, &filling, &location, &chunk, request.until, done.clone())
+            append_log_chunk(node, &log_restore, &location, &chunk, request.until, done.clone())
                 .await?;
         }
     }
-    filling.finish().await?;
+
+    log_restore.finish().await?;
     restorable_last_offset(node, key, request.created_index)?;
     if request.rehearsal {
         read_back(node, key).await?;
     }
-    let rows = node.shard(key).partitions.get(&key).map_or(0, |p| p.store.records());
+
+    let rows = node.shard(key).partitions.get(&key).map_or(0, |replica| replica.store.records());
     let member = Member {
         tablet: node.tablet().0,
         incarnation: node.cluster.incarnation.0,
@@ -116,14 +124,15 @@ async fn read_back(node: &Arc<Node>, key: PartitionKey) -> Result<(), Refusal> {
         loop {
             let (view, viewed_snapshot) = {
                 let shard = node.shard(key);
-                let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
-                let Some(index) = p.store.table().first_index() else { return Ok(()) };
+                let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+                let Some(index) = replica.store.table().first_index() else { return Ok(()) };
                 let index = u32::try_from(index).unwrap_or(u32::MAX);
-                let pages = PageRequest { cursor: &cursor, ..PageRequest::default() };
-                (p.store.view_page(index, pages, 0)?, snapshot_id(p))
+                let request = PageRequest { cursor: &cursor, ..PageRequest::default() };
+                (replica.store.view_page(index, request, 0)?, snapshot_id(replica))
             };
-            let found = view.find(&node.log).map_err(unreadable_error);
-            let page = found.and_then(|found| found.read().map_err(unreadable_error));
+
+            let located = view.find(&node.log).map_err(unreadable_error);
+            let page = located.and_then(|located| located.read().map_err(unreadable_error));
             let is_stale =
                 || node.shard(key).partitions.get(&key).map(snapshot_id) != Some(viewed_snapshot);
             // After a snapshot, the log of the view may have been deleted.
@@ -136,11 +145,11 @@ async fn read_back(node: &Arc<Node>, key: PartitionKey) -> Result<(), Refusal> {
             }
         }
     });
-    read.await.unwrap_or_else(|e| Err(unreadable_error(e)))
+    read.await.unwrap_or_else(|error| Err(unreadable_error(error)))
 }
 
-fn snapshot_id(p: &LocalReplica) -> Option<u64> {
-    p.store.snapshot().map(|snapshot| snapshot.header().id)
+fn snapshot_id(replica: &LocalReplica) -> Option<u64> {
+    replica.store.snapshot().map(|snapshot| snapshot.header().id)
 }
 
 /// Returns the last offset of the replica, or an error if the replica is not being restored.
@@ -150,17 +159,17 @@ fn restorable_last_offset(
     created_index: u64,
 ) -> Result<Offset, Refusal> {
     let shard = node.shard(key);
-    let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
-    let table = p.store.table();
-    if table.created_index != created_index || !is_awaiting_restore(p) {
+    let replica = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+    let table = replica.store.table();
+    if table.created_index != created_index || !is_awaiting_restore(replica) {
         let text = "this table is not being restored: nothing was changed";
         return Err(Refusal::new(Code::InvalidParameter, text));
     }
-    Ok(p.last())
+    Ok(replica.last())
 }
 
-fn is_awaiting_restore(p: &LocalReplica) -> bool {
-    matches!(p.store.table().hidden, Some(Hidden::Restoring(_))) && !p.core.leads()
+fn is_awaiting_restore(replica: &LocalReplica) -> bool {
+    matches!(replica.store.table().hidden, Some(Hidden::Restoring(_))) && !replica.core.leads()
 }
 
 /// Fails unless the format level that some data of the backup needs is active.
@@ -189,6 +198,7 @@ async fn install(
     if !chunk.runs.is_empty() {
         require_level(node, RUNS_LEVEL)?;
     }
+
     let header = move |old: Header| Header {
         id: rand::random(),
         key,
@@ -204,8 +214,9 @@ async fn install(
             .map(|manifest| Manifest { skipped_puts: SkippedPuts::after(old.offset), ..manifest }),
         ..old
     };
+
     let download = SnapshotDownload::fetch(node, key, location, chunk, header, done).await;
-    let download = download.map_err(|e| backup_failed(&e))?;
+    let download = download.map_err(|error| backup_failed(&error))?;
     maintenance
         .install_restored(key, download.path().to_owned(), is_awaiting_restore)
         .await
@@ -215,32 +226,30 @@ async fn install(
 /// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).
 async fn append_log_chunk(
     node: &Node,
-    filling: &Arc<LogRestore>,
+    log_restore: &Arc<LogRestore>,
     location: &BackupLocation,
     chunk: &BackupChunk,
     until: u64,
     done: Arc<AtomicU64>,
 ) -> Result<(), Refusal> {
-    let to = filling.clone();
+    let log_restore = log_restore.clone();
     let accepts_rules = require_level(node, EXPIRY_RULES_LEVEL);
     let appended = chunk::read(location, chunk, move |from| {
         let mut batch: Vec<(Offset, Bytes)> = Vec::new();
         let mut bytes = 0;
         let append = |batch: &mut Vec<(Offset, Bytes)>| {
-            let appended = to.append(RESTORE_EPOCH, &std::mem::take(batch));
+            let appended = log_restore.append(RESTORE_EPOCH, &std::mem::take(batch));
             appended.map_err(|refusal| io::Error::other(Error::Rejected(refusal.text)))
         };
+
         while let Some(raw) = read_raw_record(from)? {
-            let corrupt = || {
-                io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the backup contains a corrupt log record",
-                )
+            let record = match log::parse(&raw).next() {
+                Some(Ok(record)) if record.kind == Kind::Entry => record,
+                _ => {
+                    let text = "the backup contains a corrupt log record";
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                }
             };
-            let Some(Ok(record)) = log::parse(&raw).next() else { return Err(corrupt()) };
-            if record.kind != Kind::Entry {
-                return Err(corrupt());
-            }
             if until != 0 && accepted_at(record.body) > until {
                 break;
             }
@@ -249,6 +258,8 @@ async fn append_log_chunk(
             {
                 return Err(io::Error::other(Error::Rejected(too_low.text.clone())));
             }
+
+            // The request IDs belong to sessions with the original table, so they are not restored.
             bytes += raw.len();
             batch.push((record.offset, without_request_id(record.body)));
             if bytes >= APPEND_BATCH_BYTES {
@@ -259,7 +270,7 @@ async fn append_log_chunk(
         }
         append(&mut batch)
     });
-    appended.await.map_err(|e| backup_failed(&e))
+    appended.await.map_err(|error| backup_failed(&error))
 }
 
 fn has_expiry_rules(body: &[u8]) -> bool {
@@ -268,24 +279,27 @@ fn has_expiry_rules(body: &[u8]) -> bool {
 
 /// Reads the next raw record. Returns `None` at the end of the input.
 fn read_raw_record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
-    let mut head = [0; 4];
-    let mut read = 0;
-    while read < head.len() {
-        match from.read(&mut head[read..])? {
-            0 if read == 0 => return Ok(None),
+    // A record begins with its length, which includes this prefix. The input may end only before a record.
+    let mut prefix = [0; 4];
+    let mut filled = 0;
+    while filled < prefix.len() {
+        match from.read(&mut prefix[filled..])? {
+            0 if filled == 0 => return Ok(None),
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            more => read += more,
+            count => filled += count,
         }
     }
-    let len = u32::from_le_bytes(head) as usize;
-    if !(head.len()..=MAX_RECORD_BYTES).contains(&len) {
+
+    let len = u32::from_le_bytes(prefix) as usize;
+    if !(prefix.len()..=MAX_RECORD_BYTES).contains(&len) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "a log record in the backup has an invalid length",
         ));
     }
+
     let mut raw = vec![0; len];
-    raw[..4].copy_from_slice(&head);
+    raw[..4].copy_from_slice(&prefix);
     from.read_exact(&mut raw[4..])?;
     Ok(Some(raw))
 }

@@ -34,6 +34,7 @@ use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
 use crate::node::transfer::ByteRateLimiter;
+use crate::replica::LocalReplica;
 
 /// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.
 const READ_BATCH_BYTES: usize = 1 << 20;
@@ -67,6 +68,30 @@ struct BackupPlan {
     _pin: Option<Pin>,
 }
 
+impl BackupPlan {
+    /// Chooses the data for a backup up to the entry `to`, without pinning the log.
+    fn new(replica: &LocalReplica, request: &pb::BackupRequest, to: Offset, uncleans: u64) -> Self {
+        // The previous backup can be continued if it ends in this log's history, and the next entry still exists.
+        let after = Offset(request.after);
+        let has_same_history = after == Offset(0)
+            || (after <= to
+                && request.after_uncleans == uncleans
+                && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch));
+        let is_incremental = has_same_history && after.next() >= replica.entries.floor();
+
+        let snapshot =
+            replica.store.snapshot().filter(|_| request.whole || !is_incremental).cloned();
+        let (after, starts_over) = match &snapshot {
+            // Also back up the log between the previous backup and the snapshot.
+            Some(_) if is_incremental && request.log => (after, false),
+            Some(snapshot) => (snapshot.header().offset, true),
+            None if is_incremental => (after, false),
+            None => (Offset(0), true),
+        };
+        Self { snapshot, after, starts_over, _pin: None }
+    }
+}
+
 /// A running backup of one partition.
 struct PartitionBackupTask {
     node: Arc<Node>,
@@ -74,7 +99,7 @@ struct PartitionBackupTask {
     key: PartitionKey,
     location: BackupLocation,
     folder: String,
-    pace: ByteRateLimiter,
+    rate_limit: ByteRateLimiter,
     done: Arc<AtomicU64>,
 }
 
@@ -88,69 +113,86 @@ async fn save(
     let target = request.target.unwrap_or_default();
     let key = PartitionKey::new(target.tid, target.pid);
     let requested = request.place.clone().unwrap_or_default();
-    let (folder, secret) = (requested.folder.clone(), requested.secret.clone());
+    let folder = requested.folder.clone();
+    let secret = requested.secret.clone();
     let location = open_location(requested)?;
-    // The secret proves that the caller can read the location, and that both sides see the same location.
-    match BackupLease::read(&location, &folder).await.map_err(|e| backup_failed(&e))? {
-        Some(started) if started.secret == secret && !secret.is_empty() => {}
-        _ => {
-            let text = format!(
-                "{} is not the same location at {} as where the backup was started: mount the same directory at every server",
-                location.url(),
-                node.config.endpoint
-            );
-            return Err(Refusal::new(Code::BackupFailed, text));
-        }
-    }
+    check_lease(node, &location, &folder, &secret).await?;
+
+    // A position that is read after the backup's end time covers every write acknowledged until then.
     await_time(node, request.until).await?;
     let ReadPosition { offset: to, unclean_elections: uncleans } = read_position.await?;
-    let saving = PartitionBackupTask {
+    let task = PartitionBackupTask {
         node: node.clone(),
         maintenance,
         key,
         location,
         folder,
-        pace: ByteRateLimiter::new(request.bytes_s),
+        rate_limit: ByteRateLimiter::new(request.bytes_s),
         done,
     };
-    let plan = saving.plan(&request, to, uncleans)?;
+    let plan = task.plan(&request, to, uncleans)?;
+
     // An older caller would drop the runs from the reply, and complete a backup that has no rows.
-    if !request.accepts_runs && saving.node.level() >= RUNS_LEVEL {
+    if !request.accepts_runs && task.node.level() >= RUNS_LEVEL {
         let text = format!(
             "this version of stela cannot back up a cluster at format level {}: use the version that the servers run",
-            saving.node.level()
+            task.node.level()
         );
         return Err(Refusal::new(Code::BackupFailed, text));
     }
 
     // A backup without a rate limit competes with merges for the disk.
-    let _priority = (request.bytes_s == 0).then(|| saving.maintenance.merges.yield_to_backup());
+    let _priority = (request.bytes_s == 0).then(|| task.maintenance.merges.yield_to_backup());
     let mut chunks = Vec::new();
     if let Some(snapshot) = &plan.snapshot {
-        chunks.push(saving.write_snapshot_chunk(snapshot, &request.stored_runs).await?);
+        chunks.push(task.write_snapshot_chunk(snapshot, &request.stored_runs).await?);
     }
-    let mut last = chunks.iter().map(|p| Offset(p.last)).fold(plan.after, Offset::max);
+
+    let mut last = chunks.iter().map(|chunk| Offset(chunk.last)).fold(plan.after, Offset::max);
     let mut next = plan.after.next();
-    while let Some(log) = saving.write_log_chunk(next, to, request.until).await? {
-        (last, next) = (last.max(Offset(log.last)), Offset(log.last).next());
+    while let Some(log) = task.write_log_chunk(next, to, request.until).await? {
+        last = last.max(Offset(log.last));
+        next = Offset(log.last).next();
         chunks.push(log);
     }
+
     Ok(pb::BackupReply {
         status: wire::ok(),
-        done: saving.done.load(Ordering::Relaxed),
+        done: task.done.load(Ordering::Relaxed),
         finished: true,
         pieces: chunks.iter().map(Into::into).collect(),
         anew: plan.starts_over,
         last: last.0,
-        last_epoch: saving.epoch_at(last)?.0,
+        last_epoch: task.epoch_at(last)?.0,
         uncleans,
-        time: saving.node.time.now(),
-        rows: saving.rows_at(last),
-        memory: saving.memory(),
+        time: task.node.time.now(),
+        rows: task.rows_at(last),
+        memory: task.memory(),
     })
 }
 
-/// Waits until the cluster time has passed `until`, so that entries admitted later are outside the backup.
+/// Checks the secret of the backup's lease. It proves that the caller can read the location, and that both sides see
+/// the same location.
+async fn check_lease(
+    node: &Node,
+    location: &BackupLocation,
+    folder: &str,
+    secret: &str,
+) -> Result<(), Refusal> {
+    let lease = BackupLease::read(location, folder).await.map_err(|error| backup_failed(&error))?;
+    if lease.is_some_and(|lease| lease.secret == secret) && !secret.is_empty() {
+        return Ok(());
+    }
+
+    let text = format!(
+        "{} is not the same location at {} as where the backup was started: mount the same directory at every server",
+        location.url(),
+        node.config.endpoint
+    );
+    Err(Refusal::new(Code::BackupFailed, text))
+}
+
+/// Waits until the cluster time has passed `until`, so that entries accepted later are outside the backup.
 async fn await_time(node: &Node, until: u64) -> Result<(), Refusal> {
     let deadline = Instant::now() + MAX_CLOCK_LAG;
     while node.time.now() <= until {
@@ -165,6 +207,7 @@ async fn await_time(node: &Node, until: u64) -> Result<(), Refusal> {
 }
 
 impl PartitionBackupTask {
+    /// Plans the backup, and pins the log that it needs.
     fn plan(
         &self,
         request: &pb::BackupRequest,
@@ -172,31 +215,17 @@ impl PartitionBackupTask {
         uncleans: u64,
     ) -> Result<BackupPlan, Refusal> {
         loop {
-            let (plan, first) = {
-                let shard = self.node.shard(self.key);
-                let p = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
-                let after = Offset(request.after);
-                let same = after == Offset(0)
-                    || (after <= to
-                        && request.after_uncleans == uncleans
-                        && p.entries.epochs.epoch_at(after) == Epoch(request.after_epoch));
-                let is_incremental = same && after.next() >= p.entries.floor();
-                let snapshot =
-                    p.store.snapshot().filter(|_| request.whole || !is_incremental).cloned();
-                let base = snapshot.as_ref().map(|s| s.header().offset);
-                let (after, anew) = match base {
-                    // Also back up the log between the previous backup and the snapshot.
-                    Some(_) if is_incremental && request.log => (after, false),
-                    Some(base) => (base, true),
-                    None if is_incremental => (after, false),
-                    None => (Offset(0), true),
-                };
-                let first = (after < to)
-                    .then(|| p.entries.position_of(&self.node.log, self.key, after.next()));
-                let first = first.transpose().map_err(unreadable_error)?;
-                (BackupPlan { snapshot, after, starts_over: anew, _pin: None }, first)
-            };
-            let Some(first) = first else { return Ok(plan) };
+            let shard = self.node.shard(self.key);
+            let replica = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
+            let plan = BackupPlan::new(replica, request, to, uncleans);
+            if plan.after >= to {
+                return Ok(plan);
+            }
+            let first = replica.entries.position_of(&self.node.log, self.key, plan.after.next());
+            let first = first.map_err(unreadable_error)?;
+            drop(shard);
+
+            // The log may have been trimmed since the shard was unlocked, which requires a new plan.
             let pin = self.maintenance.pin(first);
             if self.node.log.start() <= first {
                 return Ok(BackupPlan { _pin: Some(pin), ..plan });
@@ -206,20 +235,20 @@ impl PartitionBackupTask {
 
     fn epoch_at(&self, offset: Offset) -> Result<Epoch, Refusal> {
         let shard = self.node.shard(self.key);
-        let p = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
-        Ok(p.entries.epochs.epoch_at(offset))
+        let replica = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
+        Ok(replica.entries.epochs.epoch_at(offset))
     }
 
     /// Returns the row count as of offset `last`, or `None` if the replica has applied a different offset.
     fn rows_at(&self, last: Offset) -> Option<u64> {
         let shard = self.node.shard(self.key);
-        let p = shard.partitions.get(&self.key).filter(|p| p.applied == last)?;
-        Some(p.store.records())
+        let replica = shard.partitions.get(&self.key).filter(|replica| replica.applied == last)?;
+        Some(replica.store.records())
     }
 
     fn memory(&self) -> u64 {
         let shard = self.node.shard(self.key);
-        shard.partitions.get(&self.key).map_or(0, |p| p.store.memory())
+        shard.partitions.get(&self.key).map_or(0, |replica| replica.store.memory())
     }
 
     /// Starts a chunk of about `expected` bytes. The name is random, so it cannot collide with an abandoned attempt
@@ -236,21 +265,24 @@ impl PartitionBackupTask {
             self.key,
             rand::random::<u32>()
         );
-        ChunkWriter::create(&self.location, path, expected).await.map_err(|e| backup_failed(&e))
+        ChunkWriter::create(&self.location, path, expected)
+            .await
+            .map_err(|error| backup_failed(&error))
     }
 
     async fn record_and_throttle(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
-        self.pace.take(usize::try_from(bytes).unwrap_or(usize::MAX)).await;
+        self.rate_limit.take(usize::try_from(bytes).unwrap_or(usize::MAX)).await;
     }
 
     /// Returns an upper bound on the timestamps of all entries. Entries of a dropped table predate the drop.
     fn max_entry_time(&self) -> u64 {
         let now = self.node.time.now();
         let shard = self.node.shard(self.key);
-        let hidden = shard.partitions.get(&self.key).and_then(|p| p.store.table().hidden);
+        let hidden =
+            shard.partitions.get(&self.key).and_then(|replica| replica.store.table().hidden);
         match hidden {
-            Some(Hidden::Dropped(at)) => now.min(at.saturating_sub(1)),
+            Some(Hidden::Dropped(dropped_at)) => now.min(dropped_at.saturating_sub(1)),
             _ => now,
         }
     }
@@ -263,11 +295,13 @@ impl PartitionBackupTask {
     ) -> Result<BackupChunk, Refusal> {
         let last = snapshot.header().offset;
         let until = self.max_entry_time();
+
         let files: Vec<&Arc<RunFile>> = snapshot.run_files().collect();
         let mut runs = Vec::new();
         for run in files {
             runs.push(self.write_run_chunk(run, stored_runs).await?);
         }
+
         let chunk = self.write_file(snapshot.file(), &last.to_string(), "snapshot").await?;
         let body = snapshot.body_end();
         Ok(BackupChunk { rows: true, last: last.0, until, body, runs, ..chunk })
@@ -279,10 +313,14 @@ impl PartitionBackupTask {
         run: &RunFile,
         stored_runs: &[pb::BackupPiece],
     ) -> Result<BackupChunk, Refusal> {
-        let (id, bytes) = (run.id(), run.file().bytes());
-        if let Some(stored) = stored_runs.iter().find(|p| p.run == Some(id) && p.content == bytes) {
+        let id = run.id();
+        let bytes = run.file().bytes();
+        if let Some(stored) =
+            stored_runs.iter().find(|chunk| chunk.run == Some(id) && chunk.content == bytes)
+        {
             return Ok(stored.clone().into());
         }
+
         let chunk = self.write_file(run.file(), &format!("{id:016x}"), "run").await?;
         Ok(BackupChunk { run: Some(id), ..chunk })
     }
@@ -295,11 +333,13 @@ impl PartitionBackupTask {
         kind: &str,
     ) -> Result<BackupChunk, Refusal> {
         let mut writer = self.start_chunk(label, kind, file.bytes()).await?;
+
         let chunks = file.chunks();
         let step = CHUNKS_PER_READ * 4;
         for from in (0..chunks).step_by(step) {
-            let (file, to) = (file.clone(), chunks.min(from + step));
-            let before = writer.uncompressed_len();
+            let file = file.clone();
+            let to = chunks.min(from + step);
+            let previous_len = writer.uncompressed_len();
             writer
                 .write(move |out| {
                     out.extend_from_slice(file.verified(from..to)?);
@@ -307,12 +347,12 @@ impl PartitionBackupTask {
                 })
                 .await
                 .map_err(save_error)?;
-            self.record_and_throttle(writer.uncompressed_len() - before).await;
+            self.record_and_throttle(writer.uncompressed_len() - previous_len).await;
         }
         writer.finish().await.map_err(save_error)
     }
 
-    /// Writes the entries in `from..=to` that were admitted by `until`, or as many as fit into one chunk. Returns
+    /// Writes the entries in `from..=to` that were accepted by `until`, or as many as fit into one chunk. Returns
     /// `None` if there are none.
     async fn write_log_chunk(
         &self,
@@ -322,36 +362,51 @@ impl PartitionBackupTask {
     ) -> Result<Option<BackupChunk>, Refusal> {
         let entries = {
             let shard = self.node.shard(self.key);
-            let p = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
-            let (node, places) = (self.node.clone(), p.entries.offset_index.clone());
-            Arc::new(CommittedEntryReader { node, key: self.key, offset_index: places, to, until })
+            let replica = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
+            Arc::new(CommittedEntryReader {
+                node: self.node.clone(),
+                key: self.key,
+                offset_index: replica.entries.offset_index.clone(),
+                to,
+                until,
+            })
         };
+
+        // The first entry is read ahead, so that no empty chunk is created.
         let reader = entries.clone();
         let first = tokio::task::spawn_blocking(move || reader.read(from, 0)).await;
-        let first = first.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(unreadable_error)?;
+        let first =
+            first.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(unreadable_error)?;
         let Some(first) = first.first() else { return Ok(None) };
         let mut chunk = BackupChunk {
             first: from.0,
             since: accepted_at(first.body()),
             ..BackupChunk::default()
         };
+
         let mut writer = self.start_chunk(&to.to_string(), "log", MAX_LOG_CHUNK_BYTES).await?;
         let mut next = from;
         while next <= to && writer.uncompressed_len() < MAX_LOG_CHUNK_BYTES {
             let entries = entries.clone();
             let write = move |out: &mut Vec<u8>| {
                 let batch = entries.read(next, READ_BATCH_BYTES)?;
-                batch.iter().for_each(|record| out.extend_from_slice(record.raw()));
+                for record in &batch {
+                    out.extend_from_slice(record.raw());
+                }
                 let newest = batch.iter().map(|record| accepted_at(record.body())).max();
                 Ok(batch.last().map(|last| (last.offset(), newest.unwrap_or_default())))
             };
-            let before = writer.uncompressed_len();
+
+            let previous_len = writer.uncompressed_len();
             let Some((last, newest)) = writer.write(write).await.map_err(save_error)? else {
                 break;
             };
-            (chunk.last, chunk.until, next) = (last.0, chunk.until.max(newest), last.next());
-            self.record_and_throttle(writer.uncompressed_len() - before).await;
+            chunk.last = last.0;
+            chunk.until = chunk.until.max(newest);
+            next = last.next();
+            self.record_and_throttle(writer.uncompressed_len() - previous_len).await;
         }
+
         let written = writer.finish().await.map_err(save_error)?;
         let BackupChunk { first, last, since, until, .. } = chunk;
         Ok(Some(BackupChunk { first, last, since, until, ..written }))
@@ -372,7 +427,7 @@ struct CommittedEntryReader {
     key: PartitionKey,
     offset_index: OffsetIndex,
     to: Offset,
-    /// Entries admitted after this timestamp are skipped; 0 disables the limit.
+    /// Entries accepted after this timestamp are skipped; 0 disables the limit.
     until: u64,
 }
 
@@ -383,6 +438,7 @@ impl CommittedEntryReader {
         if from > self.to {
             return Ok(Vec::new());
         }
+
         let log = &self.node.log;
         let read =
             offset_index::read_entries(log, &self.offset_index, self.key, from, self.to, bytes);
@@ -393,8 +449,10 @@ impl CommittedEntryReader {
                 return Err(io::Error::other(text));
             }
         }
-        let late = |record: &RecordRef| self.until != 0 && accepted_at(record.body()) > self.until;
-        records.truncate(records.iter().position(late).unwrap_or(records.len()));
+
+        let is_too_new =
+            |record: &RecordRef| self.until != 0 && accepted_at(record.body()) > self.until;
+        records.truncate(records.iter().position(is_too_new).unwrap_or(records.len()));
         Ok(records)
     }
 }
