@@ -75,7 +75,12 @@ impl FuzzHarness {
         let raw = self.path("2_9.snap");
         fs::write(&raw, input).expect("files can be written");
         let _ = Snapshot::open(&Disk::real(), &raw);
-        let Some((repair, [keys, rows], mut header, body)) = split_input(input) else { return };
+
+        // Consistent bounds let the input reach the code after the checks of the header.
+        let Some(SnapshotInput { repair, keys, rows, mut header, body }) = split_input(input)
+        else {
+            return;
+        };
         let end = (PREAMBLE_BYTES + body.len()) as u64;
         if let Some(header) = header.as_object_mut().filter(|_| repair & 1 == 1) {
             let values = header.get("values_end").and_then(Value::as_u64).unwrap_or_default();
@@ -84,25 +89,24 @@ impl FuzzHarness {
             let section = serde_json::json!({"from": from, "to": end, "keys": keys, "rows": rows});
             header.insert("indexes".into(), [section].into_iter().collect());
         }
-        let magic = *b"STELASNP";
+
         let version = u32::from(repair >> 1 & 3);
-        let writer = checksummed_file::Writer::create(&Disk::real(), &path, magic, version);
-        let mut writer = writer.expect("files can be written");
-        writer.extend(body);
-        writer.finish(&header).expect("files can be written");
+        write_snapshot_file(&path, version, &header, body);
 
         let Ok(snapshot) = Snapshot::open(&Disk::real(), &path) else { return };
         snapshot.read_back(&Disk::real()).expect("it is as it was written");
-        let all = snapshot.verified(0..snapshot.chunks()).expect("it is as it was written");
+        let content = snapshot.verified(0..snapshot.chunks()).expect("it is as it was written");
         let copy = self.path("3_9.snap");
         let copied =
-            write::copy(&Disk::real(), &copy, snapshot.body_end(), &mut &*all, |header| header);
+            write::copy(&Disk::real(), &copy, snapshot.body_end(), &mut &*content, |header| header);
         if (1..=3).contains(&version) {
             copied.expect("a snapshot can be copied");
             let copy = Snapshot::open(&Disk::real(), &copy).expect("a copy is a snapshot");
             assert_eq!(copy.header(), snapshot.header());
         }
-        let (header, format) = (snapshot.header().clone(), snapshot.format());
+
+        let header = snapshot.header().clone();
+        let format = snapshot.format();
         let _ = Dedup::from(&header.dedup);
         let Ok(store) = Store::load(self.table.clone(), Arc::new(snapshot)) else { return };
         let format = if format == 1 { Format::Plain } else { Format::Summed };
@@ -118,20 +122,23 @@ impl FuzzHarness {
     /// # Panics
     /// Panics if an accepted manifest has unreadable rows, or does not survive a round trip.
     pub fn manifest(&self, input: &[u8]) {
-        let Some((repair, _, mut header, body)) = split_input(input) else { return };
+        let Some(SnapshotInput { repair, mut header, body, .. }) = split_input(input) else {
+            return;
+        };
         let runs = self.flush(&self.sample_store(), 1);
         if repair & 1 == 1 {
             let mut set = |pointer: &str, value: u64| {
-                header.pointer_mut(pointer).into_iter().for_each(|field| *field = value.into());
+                if let Some(field) = header.pointer_mut(pointer) {
+                    *field = value.into();
+                }
             };
             set("/values_end", (PREAMBLE_BYTES + body.len()) as u64);
             set("/manifest/indexes/0/runs/0/bytes", runs[0].layers()[0].file.file().bytes());
         }
+
         let path = self.path("5_9.snap");
-        let writer = checksummed_file::Writer::create(&Disk::real(), &path, *b"STELASNP", 3);
-        let mut writer = writer.expect("files can be written");
-        writer.extend(body);
-        writer.finish(&header).expect("files can be written");
+        write_snapshot_file(&path, 3, &header, body);
+
         if let Ok(snapshot) = Snapshot::open(&Disk::real(), &path).map(Arc::new)
             && let Ok(store) = Store::load(self.table.clone(), snapshot.clone())
         {
@@ -149,41 +156,23 @@ impl FuzzHarness {
     /// # Panics
     /// Panics if the entry does not survive re-encoding, or the store differs from its snapshot.
     pub fn entry(&self, body: &[u8]) {
-        let (_, _) = (entry::accepted_at(body), entry::without_request_id(body));
+        let _ = entry::accepted_at(body);
+        let _ = entry::without_request_id(body);
         let Ok(entry) = Entry::parse(body) else { return };
-        let again = reencode(&entry, body);
-        let read = Entry::parse(&again).expect("what was written is an entry");
-        // Expiry entries are written by the leader and belong to no session.
-        if matches!(entry.content(), Content::Rows(_) | Content::Deletes(_)) {
-            assert_eq!((read.session(), read.seq()), (entry.session(), entry.seq()));
-        }
-        match (entry.content(), read.content()) {
-            (Content::Rows(a), Content::Rows(b)) => {
-                assert_eq!(a.when(), b.when());
-                let row = |row: entry::Row<'_>| {
-                    let dimensions: Vec<_> =
-                        row.dimensions.map(|d| (d.index, d.ts, d.key.to_vec())).collect();
-                    (dimensions, row.value.to_vec(), row.ttl, row.checksummed)
-                };
-                assert!(a.map(row).eq(b.map(row)));
-            }
-            (Content::Deletes(a), Content::Deletes(b)) => assert!(a.eq(b)),
-            (Content::Expiry(a), Content::Expiry(b)) => assert!(a.eq(b)),
-            (Content::ExpiryRules(a), Content::ExpiryRules(b)) => {
-                assert_eq!(a.by_index(), b.by_index());
-            }
-            (Content::Marker(a), Content::Marker(b)) => assert_eq!(a, b),
-            _ => panic!("it is of another kind"),
-        }
+
+        let encoded = reencode(&entry, body);
+        let decoded = Entry::parse(&encoded).expect("what was written is an entry");
+        assert_same_entry(&entry, &decoded);
 
         let mut store = Store::new(self.table.clone());
         // Apply the entry twice, so that the second time runs against the state left by the first.
         for _ in 0..2 {
-            let at = self.append(&again);
-            let (known, applied) =
-                (store.knows_indexes_of(&read), store.apply(&self.log, at, &again));
-            assert!(applied.is_ok_and(|applied| known || applied == Applied::NotYet));
+            let position = self.append(&encoded);
+            let knows_indexes = store.knows_indexes_of(&decoded);
+            let applied = store.apply(&self.log, position, &encoded);
+            assert!(applied.is_ok_and(|applied| knows_indexes || applied == Applied::NotYet));
         }
+
         let header = Header {
             id: 1,
             key: KEY,
@@ -209,6 +198,7 @@ impl FuzzHarness {
             writer.dimension(0, ts, key);
             writer.value(b"v");
         }
+
         let body = writer.finish();
         store.apply(&self.log, self.append(&body), &body).expect("it is an entry");
         store
@@ -218,18 +208,21 @@ impl FuzzHarness {
     pub fn cursor(&self, input: &[u8]) {
         let Some((flags, cursor)) = input.split_first() else { return };
         let store = self.sample_store();
-        let (mut cursor, mut rows) = (cursor.to_vec(), 0);
+
+        let mut cursor = cursor.to_vec();
+        let mut rows = 0;
         loop {
-            let pages = PageRequest {
+            let page_request = PageRequest {
                 limit: usize::from(flags >> 4),
                 cursor: &cursor,
                 skip_key: flags & 1 != 0,
                 distinct: flags & 2 != 0,
                 newest: flags & 4 != 0,
             };
-            let Ok(view) = store.view_page(0, pages, 0) else { return };
+            let Ok(view) = store.view_page(0, page_request, 0) else { return };
             let page = view.find(&self.log).and_then(FoundPage::read);
             let page = page.expect("the values are in the log");
+
             rows += page.rows.len();
             assert!(rows <= 5, "no row comes twice");
             let Some(next) = page.next else { return };
@@ -240,9 +233,11 @@ impl FuzzHarness {
     /// Checks a request to write or to delete, and applies its entry.
     ///
     /// # Panics
-    /// A request is admitted whose entry cannot be applied.
+    /// Panics if a request is accepted whose entry cannot be applied.
     pub fn request(&self, input: &[u8]) {
         let Some((flags, input)) = input.split_first() else { return };
+
+        // The flags choose the table, the format and the level.
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
         let mut table = Table::clone(&self.table);
         if flags & 1 != 0 {
@@ -259,20 +254,23 @@ impl FuzzHarness {
         let format = if flags & 4 != 0 { Format::Plain } else { Format::Summed };
         let level = if flags & 8 != 0 { Level::FIRST } else { Level::KNOWN };
         let mut store = Store::new(Arc::new(table));
+
+        // The rest of the input is tried both as a put and as a delete.
         let expected = (flags & 16 != 0).then_some(Expected::Nothing);
         let put = pb::PutRequest::decode(input).map(|request| {
             (request.rows.len(), store.encode_put(&request, expected.as_ref(), format, 9, level))
         });
         let delete = pb::DeleteRequest::decode(input)
             .map(|request| (0, store.encode_delete(&request, format, 9, level)));
+
         for (rows, body) in [put, delete].into_iter().flatten() {
             let Ok(body) = body else { continue };
             let entry = Entry::parse(&body).expect("an admitted request is an entry");
             if let Content::Rows(stored) = entry.content() {
                 assert!(stored.count() <= rows, "no row is added");
             }
-            let at = self.append(&body);
-            let applied = store.apply(&self.log, at, &body).expect("an admitted request");
+            let position = self.append(&body);
+            let applied = store.apply(&self.log, position, &body).expect("an admitted request");
             assert_ne!(applied, Applied::NotYet);
         }
         let _ = self.log.purge(self.log.end());
@@ -288,6 +286,8 @@ impl FuzzHarness {
             fs::write(self.dir.join(name), input).expect("files can be written");
         }
         let _ = (files.fences(), files.identity(), files.tables());
+
+        // Storing the parsed input gives it a valid checksum.
         if let Ok(fences) = serde_json::from_slice::<Fences>(input) {
             files.set_fences(&fences).expect("files can be written");
             assert_eq!(files.fences().expect("it was written"), fences);
@@ -297,6 +297,7 @@ impl FuzzHarness {
             files.create(&identity).expect("files can be written");
             assert_eq!(files.identity().expect("it was written"), Some(identity));
         }
+
         let Ok(text) = std::str::from_utf8(input) else { return };
         if let Some(name) = TailFileName::parse(text) {
             assert_eq!(name.to_string(), text);
@@ -315,23 +316,27 @@ impl FuzzHarness {
             last: Offset(3),
             suffix: 0,
         };
+
         let mut records = Vec::new();
         // Each entry is prefixed with its length.
-        let (mut rest, mut offset) = (input, 0);
-        while let Some((len, behind)) = rest.split_first() {
-            let (body, behind) = behind.split_at(behind.len().min((*len).into()));
-            (rest, offset) = (behind, offset + 1);
+        let mut rest = input;
+        let mut offset = 0;
+        while let Some((len, after_len)) = rest.split_first() {
+            let (body, after_body) = after_len.split_at(after_len.len().min((*len).into()));
+            rest = after_body;
+            offset += 1;
             let Ok(appended) = self.log.append(&[record(offset, &[body])]) else { return };
             let Ok(record) = self.log.read(appended.positions[0]) else { return };
             records.extend_from_slice(record.raw());
         }
         let _ = self.log.purge(self.log.end());
+
         for bytes in [input, &records] {
             fs::write(self.dir.join(name.to_string()), bytes).expect("files can be written");
             let tail = TailFile::open(&Disk::real(), &self.dir, name).expect("it was written");
-            let (count, ended) = tail.count(None);
-            assert_eq!((count, &ended), (tail.count(None).0, &tail.count(None).1));
-            assert!(!matches!(ended, TailReadOutcome::More(_)), "all of it is read");
+            let (count, outcome) = tail.count(None);
+            assert_eq!((count, &outcome), (tail.count(None).0, &tail.count(None).1));
+            assert!(!matches!(outcome, TailReadOutcome::More(_)), "all of it is read");
         }
     }
 
@@ -344,24 +349,27 @@ impl FuzzHarness {
     fn assert_snapshot_round_trip(&self, store: &Store, format: Format, header: Header) {
         let Some(rows) = self.rows(store) else { return };
         let path = self.path("4_9.snap");
-        let mut to =
+        let mut writer =
             write::Writer::create(&Disk::real(), &path, format).expect("files can be written");
-        store.save(&self.log, &mut to, &|| true).expect("all values can be read");
-        to.finish(header).expect("files can be written");
+        store.save(&self.log, &mut writer, &|| true).expect("all values can be read");
+        writer.finish(header).expect("files can be written");
+
         let snapshot = Snapshot::open(&Disk::real(), &path).expect("it is a snapshot");
-        let again = Store::load(self.table.clone(), Arc::new(snapshot)).expect("it is in order");
-        assert_eq!(self.rows(&again), Some(rows), "the snapshot has the same rows");
+        let reloaded = Store::load(self.table.clone(), Arc::new(snapshot)).expect("it is in order");
+        assert_eq!(self.rows(&reloaded), Some(rows), "the snapshot has the same rows");
     }
 
     /// Flushes a store to runs, whose IDs start at `first_id`.
     fn flush(&self, store: &Store, first_id: u64) -> Vec<IndexRuns> {
         let mut next_id = first_id;
         let runs = store.flush(&self.log, 0, &mut |fill| {
-            let (id, path) = (next_id, files::run(&self.dir, next_id));
+            let id = next_id;
+            let path = files::run(&self.dir, id);
             next_id += 1;
             if fs::exists(&path) {
                 fs::remove_file(&path)?;
             }
+
             let mut sink = RunSink::create(&Disk::real(), &path, &|_| Ok(()))?;
             fill(&mut sink)?;
             sink.finish()?;
@@ -376,31 +384,34 @@ impl FuzzHarness {
         let path = self.path("6_9.snap");
         manifest::write(&Disk::real(), &path, header, &self.flush(store, 2))
             .expect("files can be written");
+
         let snapshot = Snapshot::open(&Disk::real(), &path).expect("it is a manifest");
-        let again = Store::load(self.table.clone(), Arc::new(snapshot)).expect("it is in order");
-        assert_eq!(self.rows(&again), Some(rows), "the runs have the same rows");
+        let reloaded = Store::load(self.table.clone(), Arc::new(snapshot)).expect("it is in order");
+        assert_eq!(self.rows(&reloaded), Some(rows), "the runs have the same rows");
     }
 
     /// Returns the rows of every index, or `None` if some cannot be read.
     fn rows(&self, store: &Store) -> Option<Vec<Rows>> {
-        let mut all = Vec::new();
+        let mut indexes = Vec::new();
         for index in 0..self.table.indexes.len() {
-            let (mut rows, mut cursor) = (Rows::new(), bytes::Bytes::new());
+            let mut rows = Rows::new();
+            let mut cursor = bytes::Bytes::new();
             loop {
-                let pages = PageRequest { cursor: &cursor, ..PageRequest::default() };
+                let page_request = PageRequest { cursor: &cursor, ..PageRequest::default() };
                 let index = u32::try_from(index).ok()?;
-                let view = store.view_page(index, pages, 0).expect("the index exists");
+                let view = store.view_page(index, page_request, 0).expect("the index exists");
                 let page = view.find(&self.log).and_then(FoundPage::read).ok()?;
                 rows.extend(page.rows.into_iter().map(|row| (row.key, row.ts, row.value)));
                 let Some(next) = page.next else { break };
                 assert_ne!(next, cursor, "each page goes on");
                 cursor = next;
             }
+
             // Formats differ in the order of their keys.
             rows.sort_by(|a, b| a.0.cmp(&b.0));
-            all.push(rows);
+            indexes.push(rows);
         }
-        Some(all)
+        Some(indexes)
     }
 }
 
@@ -415,24 +426,73 @@ fn record<'a>(offset: u64, body: &'a [&'a [u8]]) -> NewRecord<'a> {
     }
 }
 
-/// Splits fuzz input into repair flags, key and row counts, header and body.
-fn split_input(input: &[u8]) -> Option<(u8, [u8; 2], Value, &[u8])> {
+/// The parts of the input for a snapshot or a manifest.
+struct SnapshotInput<'a> {
+    /// Bit 0 makes the header consistent with the body, and the next two bits are the format version.
+    repair: u8,
+    keys: u8,
+    rows: u8,
+    header: Value,
+    body: &'a [u8],
+}
+
+fn split_input(input: &[u8]) -> Option<SnapshotInput<'_>> {
     let ([repair, keys, rows, low, high], rest) = input.split_first_chunk()?;
     let (header, body) = rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?;
-    Some((*repair, [*keys, *rows], serde_json::from_slice(header).ok()?, body))
+    let header = serde_json::from_slice(header).ok()?;
+    Some(SnapshotInput { repair: *repair, keys: *keys, rows: *rows, header, body })
+}
+
+/// Writes a snapshot file with valid checksums around arbitrary content.
+fn write_snapshot_file(path: &Path, version: u32, header: &Value, body: &[u8]) {
+    let writer = checksummed_file::Writer::create(&Disk::real(), path, *b"STELASNP", version);
+    let mut writer = writer.expect("files can be written");
+    writer.extend(body);
+    writer.finish(header).expect("files can be written");
+}
+
+fn assert_same_entry(entry: &Entry<'_>, decoded: &Entry<'_>) {
+    // Expiry entries are written by the leader and belong to no session.
+    if matches!(entry.content(), Content::Rows(_) | Content::Deletes(_)) {
+        assert_eq!((decoded.session(), decoded.seq()), (entry.session(), entry.seq()));
+    }
+
+    match (entry.content(), decoded.content()) {
+        (Content::Rows(a), Content::Rows(b)) => {
+            assert_eq!(a.when(), b.when());
+            let row = |row: entry::Row<'_>| {
+                let dimensions: Vec<_> = row
+                    .dimensions
+                    .map(|dimension| (dimension.index, dimension.ts, dimension.key.to_vec()))
+                    .collect();
+                (dimensions, row.value.to_vec(), row.ttl, row.checksummed)
+            };
+            assert!(a.map(row).eq(b.map(row)));
+        }
+        (Content::Deletes(a), Content::Deletes(b)) => assert!(a.eq(b)),
+        (Content::Expiry(a), Content::Expiry(b)) => assert!(a.eq(b)),
+        (Content::ExpiryRules(a), Content::ExpiryRules(b)) => {
+            assert_eq!(a.by_index(), b.by_index());
+        }
+        (Content::Marker(a), Content::Marker(b)) => assert_eq!(a, b),
+        _ => panic!("it is of another kind"),
+    }
 }
 
 /// Re-encodes a parsed entry.
 fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
-    let (session, seq) = (entry.session(), entry.seq());
+    let session = entry.session();
+    let seq = entry.seq();
     let now = entry::accepted_at(body);
-    let mut to = match entry.content() {
+
+    // The writer must produce the same kind of entry, which is the first byte of the body.
+    let mut writer = match entry.content() {
         Content::Rows(mut rows) => match rows.when() {
-            when if rows.terms().is_some() => {
+            condition if rows.terms().is_some() => {
                 let ttls: Vec<_> = rows.terms().into_iter().flat_map(ReplaceTerms::ttls).collect();
                 match rows.merge_terms() {
                     Some(terms) => Writer::merging(session, seq, 0, now, &terms, ttls.into_iter()),
-                    None => Writer::replacing(session, seq, 0, now, &when, ttls.into_iter()),
+                    None => Writer::replacing(session, seq, 0, now, &condition, ttls.into_iter()),
                 }
             }
             PutCondition::Absent(now) => Writer::put_if_absent(session, seq, 0, now),
@@ -454,25 +514,39 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::ExpiryRules(rules) => return Writer::expiry_rules(now, &rules.by_index()),
         Content::Marker(marker) => Writer::marker(now, &marker),
     };
+
+    write_content(entry, &mut writer);
+    writer.finish()
+}
+
+/// Adds the rows, deletions or ranges of an entry to `writer`.
+fn write_content(entry: &Entry<'_>, writer: &mut Writer) {
     match entry.content() {
         Content::Rows(rows) => {
             for row in rows {
                 let count = row.dimensions.count();
-                to.row(u16::try_from(count).unwrap_or(u16::MAX), &row.ttl.unwrap_or_default());
-                for d in row.dimensions {
-                    to.dimension(u16::try_from(d.index).unwrap_or(u16::MAX), d.ts, d.key);
+                writer.row(u16::try_from(count).unwrap_or(u16::MAX), &row.ttl.unwrap_or_default());
+                for dimension in row.dimensions {
+                    writer.dimension(
+                        u16::try_from(dimension.index).unwrap_or(u16::MAX),
+                        dimension.ts,
+                        dimension.key,
+                    );
                 }
-                to.value(row.value);
+                writer.value(row.value);
             }
         }
         Content::Deletes(deletes) => {
             for delete in deletes {
                 let index = u16::try_from(delete.index).unwrap_or(u16::MAX);
-                to.deletion(index, delete.which, &delete.ttl);
+                writer.deletion(index, delete.which, &delete.ttl);
             }
         }
-        Content::Expiry(expiry) => expiry.for_each(|part| to.expiry_range(&part)),
+        Content::Expiry(ranges) => {
+            for range in ranges {
+                writer.expiry_range(&range);
+            }
+        }
         Content::ExpiryRules(_) | Content::Marker(_) => {}
     }
-    to.finish()
 }

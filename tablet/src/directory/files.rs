@@ -7,9 +7,9 @@
 //! scrub           the position of the scrub, from format level 5            replaced
 //! ballast         space for these files on a full disk                      see `ballast`
 //! incoming/       partial snapshots received from other tablets             see `rebuild`
-//! lost+found/     saved rows: see [`lost`](super::lost_found)                     deleted by operators only
+//! lost+found/     saved rows; see `lost_found`                              deleted by operators only
 //! set-aside/      used instead if `lost+found` belongs to the file system
-//! snapshots/      see [`files`](stela_engine::snapshot::files)
+//! snapshots/      see `stela_engine::snapshot::files`
 //! log/            the segment log
 //! ```
 //!
@@ -131,8 +131,8 @@ impl Files {
     /// system's own `lost+found`, and uses `set-aside` instead.
     #[must_use]
     pub fn lost_and_found(&self) -> PathBuf {
-        let other = self.dir.join("set-aside");
-        if fs::exists(&other) { other } else { self.dir.join(fs::LOST_AND_FOUND) }
+        let fallback = self.dir.join("set-aside");
+        if fs::exists(&fallback) { fallback } else { self.dir.join(fs::LOST_AND_FOUND) }
     }
 
     /// Returns a path that shows that the directory is used by something else, or `None` if a tablet can take it over.
@@ -140,15 +140,18 @@ impl Files {
     /// # Errors
     /// The directory cannot be read.
     pub fn find_foreign_entry(&self) -> io::Result<Option<PathBuf>> {
-        let found = match fs::read_dir(&self.dir) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            found => found?,
+        let paths = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            paths => paths?,
         };
+
         // The last three exist if a tablet was interrupted before it wrote its identity.
-        let ours = ["LOCK", fs::LOST_AND_FOUND, "set-aside", "tables", "TABLET.tmp"];
-        let known = |path: &PathBuf| path.file_name().is_some_and(|n| ours.iter().any(|o| n == *o));
+        let own_names = ["LOCK", fs::LOST_AND_FOUND, "set-aside", "tables", "TABLET.tmp"];
+        let is_own = |path: &PathBuf| {
+            path.file_name().is_some_and(|name| own_names.iter().any(|own| name == *own))
+        };
         let table = fs::read_dir(self.dir.join("tables")).unwrap_or_default().into_iter().next();
-        Ok(found.into_iter().find(|path| !known(path)).or(table))
+        Ok(paths.into_iter().find(|path| !is_own(path)).or(table))
     }
 
     /// The directory of all snapshots.
@@ -201,11 +204,12 @@ impl Files {
     }
 
     fn change_identity(&self, change: impl FnOnce(&mut Identity)) -> io::Result<()> {
-        let _alone = self.identity.lock();
-        let before = self.identity()?.ok_or(io::ErrorKind::NotFound)?;
-        let mut identity = before.clone();
+        let _lock = self.identity.lock();
+        let stored = self.identity()?.ok_or(io::ErrorKind::NotFound)?;
+        let mut identity = stored.clone();
         change(&mut identity);
-        if identity == before {
+
+        if identity == stored {
             return Ok(());
         }
         self.store(&self.dir.join("TABLET"), &identity)
@@ -251,10 +255,10 @@ impl Files {
     pub fn tables(&self) -> io::Result<BTreeMap<TableId, HostedTable>> {
         let mut tables = BTreeMap::new();
         for path in fs::read_dir(self.dir.join("tables"))? {
-            let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let Ok(tid) = name.parse() else { continue };
-            if let Some(held) = self.load::<HostedTable>(&path)? {
-                tables.insert(TableId(tid), held);
+            if let Some(hosted) = self.load::<HostedTable>(&path)? {
+                tables.insert(TableId(tid), hosted);
             }
         }
         Ok(tables)
@@ -264,8 +268,8 @@ impl Files {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn set_table(&self, held: &HostedTable) -> io::Result<()> {
-        self.store(&self.dir.join("tables").join(held.table.tid.to_string()), held)
+    pub fn set_table(&self, hosted: &HostedTable) -> io::Result<()> {
+        self.store(&self.dir.join("tables").join(hosted.table.tid.to_string()), hosted)
     }
 
     /// Removes the file of a dropped table.
@@ -274,7 +278,7 @@ impl Files {
     /// Fails on an I/O error.
     pub fn remove_table(&self, tid: TableId) -> io::Result<()> {
         match fs::remove(&self.disk, self.dir.join("tables").join(tid.to_string())) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         }
     }
@@ -304,14 +308,15 @@ impl Files {
     ) -> io::Result<PathBuf> {
         let dir = self.lost_and_found();
         fs::create_dir_all(&self.disk, &dir)?;
+
         // An interrupted attempt may already have saved identical content.
-        let free = |name: &TailFileName| match fs::read(dir.join(name.to_string())) {
-            Ok(there) => there == raw,
-            Err(e) => e.kind() == io::ErrorKind::NotFound,
+        let is_usable = |name: &TailFileName| match fs::read(dir.join(name.to_string())) {
+            Ok(content) => content == raw,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let name = (0..u32::MAX)
-            .map(|again| TailFileName { key, epoch, first: from, last: to, suffix: again })
-            .find(free)
+            .map(|suffix| TailFileName { key, epoch, first: from, last: to, suffix })
+            .find(is_usable)
             .ok_or_else(|| io::Error::other("lost+found has too many files of this name"))?;
 
         if let Some(origin) = origin {
@@ -356,7 +361,7 @@ impl Files {
     /// Lists all saved tails, snapshots and runs.
     pub(crate) fn saved_names(&self) -> io::Result<BTreeSet<SavedName>> {
         let paths = match fs::read_dir(self.lost_and_found()) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
             paths => paths?,
         };
         let name = |path: PathBuf| SavedName::parse(path.file_name()?.to_str()?);
@@ -383,9 +388,12 @@ impl Files {
     fn load<T: for<'a> Deserialize<'a>>(&self, path: &Path) -> io::Result<Option<T>> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(io::Error::new(e.kind(), format!("{}: {e}", path.display()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+            }
         };
+
         parse(&bytes).map(Some).map_err(|reason| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -403,9 +411,9 @@ impl Files {
 /// Returns the content of a JSON file, with its checksum.
 fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut object = serde_json::to_value(value).map_err(io::Error::other)?;
-    let sum = sum(&object).map_err(io::Error::other)?;
+    let checksum = checksum(&object).map_err(io::Error::other)?;
     if let Some(fields) = object.as_object_mut() {
-        fields.insert(CHECKSUM_FIELD.into(), sum.into());
+        fields.insert(CHECKSUM_FIELD.into(), checksum.into());
     }
     serde_json::to_vec_pretty(&object).map_err(io::Error::other)
 }
@@ -413,7 +421,7 @@ fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
 /// The JSON field that holds the checksum of all other fields.
 const CHECKSUM_FIELD: &str = "crc32c";
 
-fn sum(object: &serde_json::Value) -> serde_json::Result<String> {
+fn checksum(object: &serde_json::Value) -> serde_json::Result<String> {
     Ok(format!("{:08x}", crc32c::crc32c(&serde_json::to_vec(object)?)))
 }
 
@@ -433,7 +441,7 @@ fn parse<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, ParseError> {
     let mut object: serde_json::Value = serde_json::from_slice(bytes)?;
     let stored = object.as_object_mut().and_then(|fields| fields.remove(CHECKSUM_FIELD));
     let stored = stored.ok_or(ParseError::MissingChecksum)?;
-    if stored.as_str() != Some(&sum(&object)?) {
+    if stored.as_str() != Some(&checksum(&object)?) {
         return Err(ParseError::ChecksumMismatch);
     }
     Ok(serde_json::from_value(object)?)
@@ -443,8 +451,8 @@ fn parse<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, ParseError> {
 mod tests {
     use super::*;
 
-    /// Regression test from drill `stall`: two streams raised the format level concurrently, and one of them was
-    /// closed.
+    /// Regression test from drill `write-stalls`: two streams raised the format level concurrently, and one of them
+    /// was closed.
     #[test]
     fn concurrent_identity_changes_all_succeed() {
         let dir = tempfile::tempdir().unwrap();
@@ -456,6 +464,7 @@ mod tests {
             dir_uuid: "u".into(),
         };
         files.create(&identity).unwrap();
+
         std::thread::scope(|scope| {
             for n in 1..=8 {
                 let files = &files;
@@ -467,9 +476,10 @@ mod tests {
                 });
             }
         });
-        let found = files.identity().unwrap().unwrap();
-        assert_eq!((found.format, found.dir_uuid.as_str()), (10, "u"));
-        assert_ne!(found.endpoint, "a:0");
+
+        let stored = files.identity().unwrap().unwrap();
+        assert_eq!((stored.format, stored.dir_uuid.as_str()), (10, "u"));
+        assert_ne!(stored.endpoint, "a:0");
     }
 
     fn fences() -> Fences {
@@ -484,6 +494,7 @@ mod tests {
         let files = Files::new(Disk::real(), dir.path().to_owned());
         files.set_fences(&fences()).unwrap();
         assert_eq!(files.fences().unwrap(), fences());
+
         let path = dir.path().join("fences");
         let good = fs::read(&path).unwrap();
         for bit in 0..good.len() * 8 {
@@ -493,6 +504,7 @@ mod tests {
             let read = files.fences().map_err(|e| e.to_string());
             assert!(read.as_ref().is_err_and(|e| e.contains("corrupt")), "bit {bit}: {read:?}");
         }
+
         fs::write(&path, serde_json::to_vec(&fences()).unwrap()).unwrap();
         assert!(files.fences().unwrap_err().to_string().contains("no checksum"));
     }

@@ -13,7 +13,7 @@ use stela_common::log::{self, Position};
 use stela_engine::snapshot::{RunFile, Snapshot, SnapshotFile, files as snapshots};
 use stela_types::ids::{Offset, PartitionKey};
 
-use super::files::Files;
+use super::files::{Files, Identity};
 use super::lost_found::TailReadOutcome;
 
 /// A file or directory that was found.
@@ -57,17 +57,18 @@ pub fn inspect(dir: &Path) -> io::Result<Vec<Item>> {
 /// # Errors
 /// See [`inspect`].
 pub fn inspect_on(disk: Disk, dir: &Path) -> io::Result<Vec<Item>> {
-    let none = |what: &str| {
-        let text = format!("{} {what}: name the --db_root_path of a tablet", dir.display());
+    let not_a_tablet = |problem: &str| {
+        let text = format!("{} {problem}: name the --db_root_path of a tablet", dir.display());
         io::Error::new(io::ErrorKind::NotFound, text)
     };
     fs::check_accessible(dir).map_err(io::Error::other)?;
     if !dir.is_dir() {
-        return Err(none("is not a directory"));
+        return Err(not_a_tablet("is not a directory"));
     }
     if !fs::exists(dir.join("TABLET")) && !fs::exists(dir.join("log")) {
-        return Err(none("has no tablet in it"));
+        return Err(not_a_tablet("has no tablet in it"));
     }
+
     let _lock = fs::lock_dir(dir).map_err(io::Error::other)?;
     drop_from_cache(&disk, dir);
     let files = Files::new(disk.clone(), dir.to_owned());
@@ -80,6 +81,7 @@ pub fn inspect_on(disk: Disk, dir: &Path) -> io::Result<Vec<Item>> {
         first_offsets: BTreeMap::new(),
         partitions_in_log: BTreeSet::new(),
     };
+
     inspector.inspect_state_files();
     inspector.inspect_log();
     inspector.inspect_snapshots()?;
@@ -92,16 +94,16 @@ fn drop_from_cache(disk: &Disk, dir: &Path) {
     for path in fs::read_dir(dir).unwrap_or_default() {
         if path.is_dir() {
             drop_from_cache(disk, &path);
-        } else if path.is_file() {
-            let dropped = disk.open(&path).and_then(|file| file.drop_from_cache());
-            _ = dropped
-                .inspect_err(|error| tracing::debug!(%error, path = %path.display(), "fadvise"));
+        } else if path.is_file()
+            && let Err(error) = disk.open(&path).and_then(|file| file.drop_from_cache())
+        {
+            tracing::debug!(%error, path = %path.display(), "fadvise");
         }
     }
 }
 
 fn length(path: &Path) -> u64 {
-    path.metadata().map_or(0, |m| m.len())
+    path.metadata().map_or(0, |metadata| metadata.len())
 }
 
 impl Inspector {
@@ -116,23 +118,27 @@ impl Inspector {
     fn inspect_state_files(&mut self) {
         let identity = self.files.identity().and_then(|identity| {
             let identity = identity.ok_or_else(|| io::Error::other("it is missing"))?;
-            let (cluster, endpoint) = (identity.cluster, identity.endpoint);
-            Ok(format!("cluster {cluster}, endpoint {endpoint}, format {}", identity.format))
+            let Identity { cluster, endpoint, format, .. } = identity;
+            Ok(format!("cluster {cluster}, endpoint {endpoint}, format {format}"))
         });
         self.add("identity", self.dir.join("TABLET"), identity);
-        let fences = self.files.fences().map(|f| {
-            let stop = if f.unclean { "not stopped cleanly" } else { "stopped cleanly, or runs" };
-            format!("{} runs known, orders up to {}, {stop}", f.starts.len(), f.decision)
+
+        let fences = self.files.fences().map(|fences| {
+            let stop =
+                if fences.unclean { "not stopped cleanly" } else { "stopped cleanly, or runs" };
+            format!("{} runs known, orders up to {}, {stop}", fences.starts.len(), fences.decision)
         });
         self.add("fences", self.dir.join("fences"), fences);
+
         let tables = self.dir.join("tables");
         match self.files.tables() {
             Err(error) => self.add("table", tables, Err(error)),
-            Ok(held) => {
-                for (tid, held) in held {
-                    let pids: Vec<String> = held.pids.iter().map(ToString::to_string).collect();
-                    let (db, name) = (&held.table.db, &held.table.name);
-                    let detail = format!("{db}.{name}, partitions {}", pids.join(","));
+            Ok(hosted_tables) => {
+                for (tid, hosted) in hosted_tables {
+                    let pids: Vec<String> = hosted.pids.iter().map(ToString::to_string).collect();
+                    let table = &hosted.table;
+                    let detail =
+                        format!("{}.{}, partitions {}", table.db, table.name, pids.join(","));
                     self.add("table", tables.join(tid.to_string()), Ok(detail));
                 }
             }
@@ -141,23 +147,27 @@ impl Inspector {
 
     fn inspect_log(&mut self) {
         let dir = self.files.log_dir();
-        let found = match log::inspect(&self.disk, &dir) {
-            Ok(found) => found,
+        let report = match log::inspect(&self.disk, &dir) {
+            Ok(report) => report,
             Err(error) => return self.add("log", dir, Err(io::Error::other(error.to_string()))),
         };
-        self.log_start = found.start;
-        self.first_offsets = found.begins;
-        let entries = found.ends.iter().filter(|(_, end)| end.offset > Offset(0));
+
+        // The snapshots are later checked against what the log still has.
+        self.log_start = report.start;
+        self.first_offsets = report.begins;
+        let entries = report.ends.iter().filter(|(_, end)| end.offset > Offset(0));
         self.partitions_in_log = entries.map(|(key, _)| *key).collect();
-        let torn = found.torn.map_or(String::new(), |torn| {
+
+        let torn = report.torn.map_or(String::new(), |torn| {
             format!(", a tail of {} bytes that was never synced", torn.bytes)
         });
-        let stop = if found.clean { "stopped cleanly" } else { "not stopped cleanly" };
-        let count = found.ends.len();
+        let stop = if report.clean { "stopped cleanly" } else { "not stopped cleanly" };
+        let count = report.ends.len();
         let detail =
-            format!("from {} to {}, {count} partitions, {stop}{torn}", found.start, found.end);
+            format!("from {} to {}, {count} partitions, {stop}{torn}", report.start, report.end);
         self.add("log", dir.clone(), Ok(detail));
-        for (path, used) in found.segments {
+
+        for (path, used) in report.segments {
             self.items.push(Item {
                 kind: "segment",
                 path,
@@ -166,29 +176,32 @@ impl Inspector {
                 damage: None,
             });
         }
-        for damage in found.corruption {
-            let suspects: Vec<String> = damage.suspects.iter().map(ToString::to_string).collect();
+
+        for corruption in report.corruption {
+            let suspects: Vec<String> =
+                corruption.suspects.iter().map(ToString::to_string).collect();
             let suspects = match suspects.is_empty() {
                 true => "every partition is intact without them".to_owned(),
                 false => format!("partitions that may lack something: {}", suspects.join(" ")),
             };
-            let text =
-                format!("{} bytes at {}: {}; {suspects}", damage.bytes, damage.at, damage.reason);
-            self.add("log", damage.path, Err(io::Error::other(text)));
+            let text = format!(
+                "{} bytes at {}: {}; {suspects}",
+                corruption.bytes, corruption.at, corruption.reason
+            );
+            self.add("log", corruption.path, Err(io::Error::other(text)));
         }
     }
 
     /// Returns the paths of the runs that the manifests among `paths` list.
     fn listed_runs(&self, paths: &[PathBuf]) -> BTreeSet<PathBuf> {
         let mut listed = BTreeSet::new();
-        for path in paths
-            .iter()
-            .filter(|path| !snapshots::is_run(path) && !snapshots::is_merge_output(path))
-        {
-            let (Ok(file), Some(dir)) = (SnapshotFile::open(&self.disk, path), path.parent())
-            else {
+        for path in paths {
+            if snapshots::is_run(path) || snapshots::is_merge_output(path) {
                 continue;
-            };
+            }
+            let Ok(file) = SnapshotFile::open(&self.disk, path) else { continue };
+            let Some(dir) = path.parent() else { continue };
+
             let runs = file.header().manifest.iter().flat_map(|manifest| manifest.runs());
             listed.extend(runs.map(|run| snapshots::run(dir, run.id)));
         }
@@ -197,44 +210,11 @@ impl Inspector {
 
     fn inspect_snapshots(&mut self) -> io::Result<()> {
         for (key, paths) in snapshots::list(&self.files.snapshots())? {
-            let mut newest = None;
-            let listed_runs = self.listed_runs(&paths);
-            for path in paths {
-                if path.extension().is_some_and(|e| e == "tmp") || snapshots::is_merge_output(&path)
-                {
-                    self.add("part", path, Ok("in the making".into()));
-                    continue;
-                }
-                if snapshots::is_run(&path) {
-                    match describe_run(&self.disk, &path) {
-                        Err(_) if !listed_runs.contains(&path) => {
-                            self.add("part", path, Ok("of a flush that was interrupted".into()));
-                        }
-                        outcome => self.add("run", path, outcome),
-                    }
-                    continue;
-                }
-                let outcome = Snapshot::open(&self.disk, &path);
-                if let Ok(snapshot) = &outcome {
-                    self.partitions_in_log.remove(&key);
-                    newest =
-                        newest.max(Some((snapshot.header().replay_from, snapshot.header().offset)));
-                }
-                self.add("snapshot", path, outcome.and_then(|s| describe_snapshot(&s, key)));
-            }
-            // A partition that was idle after its snapshot does not need the log that has been trimmed since.
-            let has_gap = |offset: Offset| {
-                self.first_offsets.get(&key).is_some_and(|first| *first > offset.next())
-            };
-            if let Some((from, _)) =
-                newest.filter(|(from, offset)| *from < self.log_start && has_gap(*offset))
-            {
-                let start = self.log_start;
-                let text =
-                    format!("partition {key} needs the log from {from}, which begins at {start}");
-                self.add("log", self.files.log_dir(), Err(io::Error::other(text)));
+            if let Some((replay_from, offset)) = self.inspect_partition_files(key, paths) {
+                self.check_log_follows_snapshot(key, replay_from, offset);
             }
         }
+
         // A partition without a snapshot needs its entire log.
         for key in std::mem::take(&mut self.partitions_in_log) {
             let text = match self.first_offsets.get(&key) {
@@ -249,21 +229,75 @@ impl Inspector {
         Ok(())
     }
 
+    /// Inspects the snapshots and runs of a partition. Returns the replay position and the offset of its newest
+    /// readable snapshot.
+    fn inspect_partition_files(
+        &mut self,
+        key: PartitionKey,
+        paths: Vec<PathBuf>,
+    ) -> Option<(Position, Offset)> {
+        let mut newest = None;
+        let listed_runs = self.listed_runs(&paths);
+        for path in paths {
+            let is_temporary = path.extension().is_some_and(|extension| extension == "tmp");
+            if is_temporary || snapshots::is_merge_output(&path) {
+                self.add("part", path, Ok("in the making".into()));
+                continue;
+            }
+
+            // An unreadable run is corrupt only if a manifest lists it.
+            if snapshots::is_run(&path) {
+                match describe_run(&self.disk, &path) {
+                    Err(_) if !listed_runs.contains(&path) => {
+                        self.add("part", path, Ok("of a flush that was interrupted".into()));
+                    }
+                    outcome => self.add("run", path, outcome),
+                }
+                continue;
+            }
+
+            let outcome = Snapshot::open(&self.disk, &path);
+            if let Ok(snapshot) = &outcome {
+                self.partitions_in_log.remove(&key);
+                let header = snapshot.header();
+                newest = newest.max(Some((header.replay_from, header.offset)));
+            }
+            self.add(
+                "snapshot",
+                path,
+                outcome.and_then(|snapshot| describe_snapshot(&snapshot, key)),
+            );
+        }
+        newest
+    }
+
+    /// Reports a gap between the snapshot at `offset`, which is replayed from `from`, and the partition's log.
+    fn check_log_follows_snapshot(&mut self, key: PartitionKey, from: Position, offset: Offset) {
+        // A partition that was idle after its snapshot does not need the log that has been trimmed since.
+        let has_gap = self.first_offsets.get(&key).is_some_and(|first| *first > offset.next());
+        let start = self.log_start;
+        if from < start && has_gap {
+            let text =
+                format!("partition {key} needs the log from {from}, which begins at {start}");
+            self.add("log", self.files.log_dir(), Err(io::Error::other(text)));
+        }
+    }
+
     fn inspect_tails_and_incoming(&mut self) -> io::Result<()> {
         for name in self.files.tails()? {
             let path = self.files.lost_and_found().join(name.to_string());
             let outcome = self.files.tail(name).and_then(|tail| {
-                let (count, ended) = tail.count(None);
-                let (entries, rows) = (count.entries, count.rows);
-                match ended {
+                let (count, outcome) = tail.count(None);
+                match outcome {
                     TailReadOutcome::Whole | TailReadOutcome::More(_) => {
-                        Ok(format!("{entries} entries, {rows} rows"))
+                        Ok(format!("{} entries, {} rows", count.entries, count.rows))
                     }
                     TailReadOutcome::Damaged(reason) => Err(io::Error::other(reason)),
                 }
             });
             self.add("tail", path, outcome);
         }
+
         let incoming = self.files.incoming_dir();
         if fs::exists(&incoming) {
             for path in fs::read_dir(&incoming)? {
@@ -277,7 +311,9 @@ impl Inspector {
 fn describe_run(disk: &Disk, path: &Path) -> io::Result<String> {
     let file = RunFile::open(disk, path, 0)?;
     file.file().verify()?;
-    let (run, times) = (file.run(), file.run().times());
+
+    let run = file.run();
+    let times = run.times();
     Ok(format!(
         "{} rows, {} keys, times from {} to {}",
         run.rows(),
@@ -292,8 +328,10 @@ fn describe_snapshot(snapshot: &Snapshot, key: PartitionKey) -> io::Result<Strin
     if header.key != key {
         return Err(io::Error::other(format!("it is of partition {}", header.key)));
     }
+
     let rows: u64 = header.indexes.iter().map(|index| index.rows).sum();
     let rows = rows + snapshot.runs().iter().map(|runs| runs.rows()).sum::<u64>();
-    let (offset, from) = (header.offset, header.replay_from);
+    let offset = header.offset;
+    let from = header.replay_from;
     Ok(format!("partition {key}, up to offset {offset}, {rows} index entries, log from {from}"))
 }

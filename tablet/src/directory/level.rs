@@ -63,6 +63,7 @@ impl DirectoryLevel {
         if level > Level::KNOWN {
             return Err(RaiseError::Unknown(level));
         }
+
         files.raise(level).map_err(|source| RaiseError::Disk { level, source })?;
         self.0.fetch_max(level.0, Ordering::AcqRel);
         tracing::info!(%level, "the format level is raised");

@@ -19,7 +19,7 @@ pub(crate) fn list(
     is_selected: impl Fn(PartitionKey) -> bool,
 ) -> io::Result<BTreeSet<SavedName>> {
     let mut names = {
-        let _complete = files.lock_saved_runs();
+        let _lock = files.lock_saved_runs();
         files.saved_names()?
     };
     names.retain(|name| is_selected(name.key()));
@@ -47,7 +47,7 @@ pub(crate) fn remove(files: &Files, name: &SavedName) -> io::Result<()> {
         return files.remove_saved(name);
     }
 
-    let _complete = files.lock_saved_runs();
+    let _lock = files.lock_saved_runs();
     let names = files.saved_names()?;
     for other in names.iter().filter(|other| other.key() == name.key() && *other != name) {
         match runs_of(files, other) {
@@ -65,7 +65,10 @@ pub(crate) fn remove(files: &Files, name: &SavedName) -> io::Result<()> {
     // In this order, a crash cannot leave a manifest without its runs.
     files.remove_saved(name)?;
     unused_runs.retain(|run| fs::exists(files.saved_path(run)));
-    unused_runs.iter().try_for_each(|run| files.remove_saved(run))
+    for run in &unused_runs {
+        files.remove_saved(run)?;
+    }
+    Ok(())
 }
 
 fn is_run(name: &SavedName) -> bool {

@@ -1,8 +1,8 @@
-//! Reads the data that replicas have saved for operators in `lost+found`, before they truncated it (R4) or were replaced.
-//! Stela never deletes or restores these files automatically.
+//! Reads the data that replicas have saved for operators in `lost+found`, before they truncated it (R4) or were
+//! replaced. Stela never deletes or restores these files automatically.
 //!
-//! `name` defines the file names, and `directory` lists and removes the files. `tail` reads log entries. `snapshot` reads
-//! snapshots, and `runs` merges their runs. `origin` records what is needed to interpret a file later.
+//! [`name`] defines the file names, and [`directory`] lists and removes the files. [`tail`] reads log entries.
+//! [`snapshot`] reads snapshots, and [`runs`] merges their runs. [`origin`] records what is needed to interpret a file.
 //!
 //! **Invariants**: a [`SavedName`] cannot refer to a file outside the directory. Files are read in pages, so their size
 //! does not matter. No input causes a panic. Reading blocks on the disk, so it must not run on a thread that serves

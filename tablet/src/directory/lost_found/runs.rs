@@ -11,7 +11,9 @@ use super::snapshot::Page;
 /// Adds rows to the page until it is full. `unread` is the number of leading rows of each run that have not been read.
 pub(super) fn read(layers: &[Layer], index: u32, unread: &mut [u64], page: &mut Page) {
     let mut cursors: Vec<_> = layers.iter().zip(unread).map(RunCursor::new).collect();
-    cursors.iter_mut().for_each(|cursor| cursor.find_next(page));
+    for cursor in &mut cursors {
+        cursor.find_next(page);
+    }
 
     // The runs are listed newest first, and among equal elements `max_by_key` returns the last.
     while !page.is_full()
@@ -57,7 +59,10 @@ impl<'a> RunCursor<'a> {
         while let Some(row) = self.unread.checked_sub(1) {
             if !self.layer.is_dead(row) {
                 match self.order_of(row) {
-                    Ok(order) => return self.next = Some(order),
+                    Ok(order) => {
+                        self.next = Some(order);
+                        return;
+                    }
                     Err(error) => self.report(&error, page),
                 }
             }

@@ -138,6 +138,7 @@ impl SavedSnapshot {
             None => self.read_runs(index, position, &mut page)?,
         };
 
+        // A page with space left has reached the end of its index.
         if page.is_full() {
             page.cursor = [vec![index.into()], position].concat();
         } else if index as usize + 1 < self.header().map_or(1, Header::index_count) {
@@ -187,6 +188,7 @@ fn read_keys(
                 return Some(vec![key_offset, rows_read]);
             }
         }
+
         key_offset = section.to - keys.unread_bytes() as u64;
         rows_read = 0;
     }

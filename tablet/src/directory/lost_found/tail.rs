@@ -42,17 +42,20 @@ impl TailFileName {
     /// separators.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (rest, again) = match text.split_once('.') {
-            Some((rest, again)) => (rest, again.parse().ok()?),
+        let (rest, suffix) = match text.split_once('.') {
+            Some((rest, suffix)) => (rest, suffix.parse().ok()?),
             None => (text, 0),
         };
+
         let mut parts = rest.split('_');
         let mut number = || parts.next()?.parse::<u32>().ok();
         let key = PartitionKey::new(number()?, number()?);
         let epoch = Epoch(parts.next()?.parse().ok()?);
         let (first, last) = parts.next()?.split_once('-')?;
-        let (first, last) = (Offset(first.parse().ok()?), Offset(last.parse().ok()?));
-        let name = Self { key, epoch, first, last, suffix: again };
+        let first = Offset(first.parse().ok()?);
+        let last = Offset(last.parse().ok()?);
+        let name = Self { key, epoch, first, last, suffix };
+
         // Accept only the canonical spelling: no signs, leading zeros or trailing text.
         (name.to_string() == text).then_some(name)
     }
@@ -110,22 +113,23 @@ impl TailFile {
         self.file.modified_ms().unwrap_or(0)
     }
 
-    /// Calls `visit` for about 1 MiB of entries, starting at byte offset `at`.
-    pub fn read(&self, at: u64, mut visit: impl FnMut(LostEntry<'_>)) -> TailReadOutcome {
+    /// Calls `visit` for about 1 MiB of entries, starting at byte offset `position`.
+    pub fn read(&self, position: u64, mut visit: impl FnMut(LostEntry<'_>)) -> TailReadOutcome {
         let mut last = None;
-        let mut found = self.read_chunk(at, READ_CHUNK_BYTES, &mut last, &mut visit);
-        if let Ok((0, Some(RecordFault::Unparsable(_)))) = found {
+        let mut chunk = self.read_chunk(position, READ_CHUNK_BYTES, &mut last, &mut visit);
+        if let Ok((0, Some(RecordFault::Unparsable(_)))) = chunk {
             // The first record is either larger than a chunk or corrupt.
-            found = self.read_chunk(at, MAX_RECORD_BYTES, &mut last, &mut visit);
+            chunk = self.read_chunk(position, MAX_RECORD_BYTES, &mut last, &mut visit);
         }
-        let (done, fault) = match found {
-            Ok(found) => found,
-            Err(e) => return TailReadOutcome::Damaged(e.to_string()),
+        let (consumed, fault) = match chunk {
+            Ok(chunk) => chunk,
+            Err(error) => return TailReadOutcome::Damaged(error.to_string()),
         };
-        let end = at + done as u64;
+
+        let end = position + consumed as u64;
         match fault {
             // The record may merely cross the end of the chunk.
-            Some(RecordFault::Unparsable(_)) if done > 0 => TailReadOutcome::More(end),
+            Some(RecordFault::Unparsable(_)) if consumed > 0 => TailReadOutcome::More(end),
             Some(RecordFault::Unparsable(reason) | RecordFault::Foreign(reason)) => {
                 TailReadOutcome::Damaged(format!("at byte {end}: {reason}"))
             }
@@ -141,60 +145,67 @@ impl TailFile {
     /// fault, if any.
     fn read_chunk(
         &self,
-        at: u64,
+        position: u64,
         max_bytes: usize,
         last: &mut Option<Offset>,
         visit: &mut impl FnMut(LostEntry<'_>),
     ) -> io::Result<(usize, Option<RecordFault>)> {
-        let left = self.len.saturating_sub(at);
-        let mut bytes = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(max_bytes)];
-        self.file.read_at(&mut bytes, at)?;
-        let mut done = 0;
+        let remaining = self.len.saturating_sub(position);
+        let mut bytes = vec![0; usize::try_from(remaining).unwrap_or(usize::MAX).min(max_bytes)];
+        self.file.read_at(&mut bytes, position)?;
+
+        let mut consumed = 0;
         for record in log::parse(&bytes) {
             let record = match record {
                 Ok(record) => record,
-                Err(e) => return Ok((done, Some(RecordFault::Unparsable(e.to_string())))),
+                Err(error) => {
+                    return Ok((consumed, Some(RecordFault::Unparsable(error.to_string()))));
+                }
             };
             if record.kind != Kind::Entry || record.partition != self.name.key {
                 let reason = "a record that does not belong there".to_owned();
-                return Ok((done, Some(RecordFault::Foreign(reason))));
+                return Ok((consumed, Some(RecordFault::Foreign(reason))));
             }
             match Entry::parse(record.body) {
                 Ok(entry) => visit((record.offset, record.epoch, entry)),
-                Err(e) => return Ok((done, Some(RecordFault::Foreign(e.to_string())))),
+                Err(error) => return Ok((consumed, Some(RecordFault::Foreign(error.to_string())))),
             }
+
             *last = Some(record.offset);
-            done += record.raw.len();
-            if done >= READ_CHUNK_BYTES {
+            consumed += record.raw.len();
+            if consumed >= READ_CHUNK_BYTES {
                 break;
             }
         }
-        Ok((done, None))
+        Ok((consumed, None))
     }
 
     /// Counts the entries, rows and deleted keys that can be read, and returns how reading ended.
     #[must_use]
     pub fn count(&self, origin: Option<&Origin>) -> (TailCounts, TailReadOutcome) {
         let mut count = TailCounts::default();
-        let mut at = 0;
+        let mut position = 0;
         loop {
-            let ended = self.read(at, |(offset, _, entry)| {
+            let outcome = self.read(position, |(offset, _, entry)| {
                 count.entries += 1;
                 match entry.content() {
                     Content::Rows(rows) => {
-                        Origin::stored_rows(origin, offset, rows)
-                            .for_each(|row| count.add_row(&row));
+                        for row in Origin::stored_rows(origin, offset, rows) {
+                            count.add_row(&row);
+                        }
                     }
                     Content::Deletes(deletes) => {
-                        count.deletes +=
-                            deletes.filter(|d| d.which != RowSelector::Nothing).count() as u64;
+                        count.deletes += deletes
+                            .filter(|delete| delete.which != RowSelector::Nothing)
+                            .count() as u64;
                     }
                     Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) => {}
                 }
             });
-            match ended {
-                TailReadOutcome::More(next) => at = next,
-                ended => return (count, ended),
+
+            match outcome {
+                TailReadOutcome::More(next) => position = next,
+                outcome => return (count, outcome),
             }
         }
     }
@@ -231,10 +242,10 @@ mod tests {
 
     use proptest::prelude::*;
     use stela_common::{fs, log};
+    use stela_engine::entry::Writer;
     use stela_types::schema::Ttl;
 
     use super::*;
-    use stela_engine::entry::Writer;
 
     const NAME: TailFileName = TailFileName {
         key: PartitionKey {
@@ -289,17 +300,19 @@ mod tests {
         /// The offsets and the lengths of values, page after page, and how reading ended.
         fn read(&self) -> (Vec<(u64, usize)>, usize, TailReadOutcome) {
             let tail = TailFile::open(&Disk::real(), self.0.path(), NAME).unwrap();
-            let (mut found, mut pages, mut at) = (Vec::new(), 0, 0);
+            let mut entries = Vec::new();
+            let mut pages = 0;
+            let mut at = 0;
             loop {
                 pages += 1;
-                let ended = tail.read(at, |(offset, _, entry)| {
+                let outcome = tail.read(at, |(offset, _, entry)| {
                     let Content::Rows(mut rows) = entry.content() else { panic!("not a put") };
-                    found.push((offset.0, rows.next().unwrap().value.len()));
+                    entries.push((offset.0, rows.next().unwrap().value.len()));
                 });
-                match ended {
+                match outcome {
                     TailReadOutcome::More(next) if next > at => at = next,
                     TailReadOutcome::More(next) => panic!("{next} is not behind {at}"),
-                    ended => return (found, pages, ended),
+                    outcome => return (entries, pages, outcome),
                 }
             }
         }
@@ -332,51 +345,65 @@ mod tests {
     #[test]
     fn pages_are_short_however_long_an_entry_is() {
         let bodies = [100, 9 << 20, 600 << 10, 600 << 10].map(|len| entry(1, &vec![7; len]));
-        let (found, pages, ended) = save(&records(1, &bodies)).read();
-        assert_eq!(found, [(11, 100), (12, 9 << 20), (13, 600 << 10), (14, 600 << 10)]);
-        assert_eq!((pages, ended), (4, TailReadOutcome::Whole));
+        let (entries, pages, outcome) = save(&records(1, &bodies)).read();
+        assert_eq!(entries, [(11, 100), (12, 9 << 20), (13, 600 << 10), (14, 600 << 10)]);
+        assert_eq!((pages, outcome), (4, TailReadOutcome::Whole));
     }
 
     #[test]
     fn returns_readable_entries_and_reports_corruption() {
         let bodies: Vec<_> = (1..=4).map(|seq| entry(seq, b"value")).collect();
         let raw = records(1, &bodies);
-        let one = raw.len() / 4;
-        let (found, _, ended) = save(&raw).read();
-        assert_eq!((found.len(), ended), (4, TailReadOutcome::Whole));
+        let record_bytes = raw.len() / 4;
+        let (entries, _, outcome) = save(&raw).read();
+        assert_eq!((entries.len(), outcome), (4, TailReadOutcome::Whole));
 
         let rotten = |at: usize| {
             let mut raw = raw.clone();
             raw[at] ^= 1;
             save(&raw).read()
         };
-        let offsets = |found: Vec<(u64, usize)>| found.into_iter().map(|f| f.0).collect::<Vec<_>>();
-        let (found, _, ended) = rotten(2 * one + 50);
-        assert_eq!(offsets(found), [11, 12]);
+        let offsets =
+            |entries: Vec<(u64, usize)>| entries.into_iter().map(|f| f.0).collect::<Vec<_>>();
+        let (entries, _, outcome) = rotten(2 * record_bytes + 50);
+        assert_eq!(offsets(entries), [11, 12]);
         assert!(
-            matches!(&ended, TailReadOutcome::Damaged(reason) if reason.contains("checksum")),
-            "{ended:?}"
+            matches!(&outcome, TailReadOutcome::Damaged(reason) if reason.contains("checksum")),
+            "{outcome:?}"
         );
         // A length that leads beyond the end of the file.
-        let (found, _, ended) = rotten(3);
-        assert!(found.is_empty() && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
+        let (entries, _, outcome) = rotten(3);
+        assert!(
+            entries.is_empty() && matches!(outcome, TailReadOutcome::Damaged(_)),
+            "{outcome:?}"
+        );
 
         // Truncate at a record boundary, and within a record.
-        let (found, _, ended) = save(&raw[..3 * one]).read();
-        assert_eq!(offsets(found), [11, 12, 13]);
-        assert_eq!(ended, TailReadOutcome::Damaged("it ends before entry 14".into()));
-        let (found, _, ended) = save(&raw[..3 * one + 9]).read();
-        assert!(found.len() == 3 && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
-        let (found, _, ended) = save(&[]).read();
-        assert!(found.is_empty() && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
+        let (entries, _, outcome) = save(&raw[..3 * record_bytes]).read();
+        assert_eq!(offsets(entries), [11, 12, 13]);
+        assert_eq!(outcome, TailReadOutcome::Damaged("it ends before entry 14".into()));
+        let (entries, _, outcome) = save(&raw[..3 * record_bytes + 9]).read();
+        assert!(
+            entries.len() == 3 && matches!(outcome, TailReadOutcome::Damaged(_)),
+            "{outcome:?}"
+        );
+        let (entries, _, outcome) = save(&[]).read();
+        assert!(
+            entries.is_empty() && matches!(outcome, TailReadOutcome::Damaged(_)),
+            "{outcome:?}"
+        );
 
         // Complete records of another partition, and records that are not entries.
         for foreign in [records(2, &bodies), records(1, &[bytes::Bytes::from_static(b"?")])] {
-            let (found, _, ended) = save(&foreign).read();
-            assert!(found.is_empty() && matches!(ended, TailReadOutcome::Damaged(_)), "{ended:?}");
+            let (entries, _, outcome) = save(&foreign).read();
+            assert!(
+                entries.is_empty() && matches!(outcome, TailReadOutcome::Damaged(_)),
+                "{outcome:?}"
+            );
         }
         // The entries of a corrupt replica may have gaps, and may have been overwritten by later ones.
-        let moved = [&raw[..2 * one], &raw[..one], &raw[3 * one..]].concat();
+        let moved =
+            [&raw[..2 * record_bytes], &raw[..record_bytes], &raw[3 * record_bytes..]].concat();
         assert_eq!(save(&moved).read().2, TailReadOutcome::Whole);
     }
 
