@@ -1,4 +1,4 @@
-//! The reasons why a tablet fails to start, stops, or loses its stream to the nameserver.
+//! The reasons why a tablet fails to start, or exits with an error.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use stela_common::{fs, log};
 use stela_types::level::Level;
 
+use crate::config::Config;
 use crate::nameserver::error::JoinError;
 
 /// An error that prevents a tablet from starting or forces it to exit. Each message gives the cause and the remedy in
@@ -72,4 +73,11 @@ pub enum StartError {
         /// The cause.
         why: String,
     },
+}
+
+impl StartError {
+    /// Creates the error for a data directory that cannot be used.
+    pub(super) fn directory(config: &Config, reason: impl std::fmt::Display) -> Self {
+        Self::Directory { dir: config.dir.clone(), why: reason.to_string() }
+    }
 }

@@ -32,17 +32,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits until a nameserver confirms the cluster name. Returns `false` if the tablet is stopped first.
-pub(crate) async fn await_cluster(
+pub(super) async fn await_cluster(
     config: &Config,
     listener: &TcpListener,
     stop: &CancellationToken,
 ) -> Result<bool, StartError> {
     let problems = CredentialProblems::default();
-    let send_request = async {
-        let mut warned = Millis::default();
+    let poll_nameservers = async {
+        let mut warned_at = Millis::default();
         while let Some(reason) = probe_and_record(config, &problems).await? {
-            if Millis::now().since(warned) > heartbeat::WARNING_INTERVAL {
-                warned = Millis::now();
+            if Millis::now().since(warned_at) > heartbeat::WARNING_INTERVAL {
+                warned_at = Millis::now();
                 let nameservers = config.nameservers.join(",");
                 let reason = problems.current(false).unwrap_or(reason);
                 tracing::warn!(nameservers, why = reason, "waits for a nameserver");
@@ -51,8 +51,9 @@ pub(crate) async fn await_cluster(
         }
         Ok(true)
     };
+
     tokio::select! {
-        confirmed = send_request => confirmed,
+        confirmed = poll_nameservers => confirmed,
         () = stop.cancelled() => Ok(false),
         Err(source) = answer_probes(config, listener, problems.clone()) => {
             Err(StartError::Listen { endpoint: config.listen().to_owned(), source })
@@ -75,6 +76,7 @@ async fn answer_probes(
             let reason = problem.as_deref().unwrap_or("this tablet waits for a nameserver");
             std::future::ready(http::readiness(Err(reason)))
         });
+
     let connections = listen::incoming(listener, config.guard.clone(), None);
     let server = Server::builder().accept_http1(true).add_routes(probes.into());
     let served = server.serve_with_incoming_shutdown(connections, std::future::pending()).await;
@@ -83,7 +85,7 @@ async fn answer_probes(
 
 /// Checks the cluster name with the nameservers. Returns `None` if one confirms it, or otherwise the reason why none
 /// answered.
-pub(crate) async fn probe_nameservers(config: &Config) -> Result<Option<String>, StartError> {
+pub(super) async fn probe_nameservers(config: &Config) -> Result<Option<String>, StartError> {
     probe_and_record(config, &CredentialProblems::default()).await
 }
 
@@ -96,25 +98,28 @@ async fn probe_and_record(
         config.nameservers.iter().map(|endpoint| fetch_cluster_name(endpoint)),
     )
     .await;
+
+    // One confirmation suffices, but any nameserver of another cluster is an error.
     let mut reason = String::new();
     let mut answered = false;
-    for (endpoint, found) in config.nameservers.iter().zip(names) {
-        let found = match found {
-            Ok(found) if found.is_empty() => {
+    for (endpoint, cluster) in config.nameservers.iter().zip(names) {
+        let cluster = match cluster {
+            Ok(cluster) if cluster.is_empty() => {
                 problems.record_success(endpoint);
                 reason = format!("{endpoint}: it has not joined a cluster yet");
                 continue;
             }
-            Ok(found) => found,
+            Ok(cluster) => cluster,
             Err(status) => {
                 problems.record_failure(endpoint, &status);
                 reason = format!("{endpoint}: {}", root_cause(&status));
                 continue;
             }
         };
-        if found != config.cluster {
+
+        if cluster != config.cluster {
             let text = format!(
-                "nameserver {endpoint} is of cluster {found}, not {}; give --cluster={found} or other --nameservers",
+                "nameserver {endpoint} is of cluster {cluster}, not {}; give --cluster={cluster} or other --nameservers",
                 config.cluster
             );
             return Err(JoinError::WrongCluster(text).into());

@@ -3,11 +3,9 @@
 //! The port, the directory, its identity and the nameservers' cluster name are checked first. Nothing on disk is
 //! changed until all checks pass.
 
-pub mod error;
-pub(crate) mod first_contact;
+pub(crate) mod error;
+mod first_contact;
 mod parts;
-
-pub(crate) use self::parts::Parts;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +22,7 @@ use stela_common::fs::{self, Disk};
 use stela_common::log::{self, Log};
 use stela_common::{discovery, listen};
 use stela_engine::recovery::loading::{PendingLoad, in_parallel};
-use stela_engine::recovery::log_scan;
+use stela_engine::recovery::log_scan::{self, RecoveredReplica};
 use stela_engine::snapshot::files::{self as snapshots, FoundSnapshots};
 use stela_rest::Gateway;
 use stela_shard::step::synced;
@@ -32,15 +30,18 @@ use stela_types::ids::PartitionKey;
 use stela_types::level::{Level, PROOFS};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use self::error::StartError;
 use self::first_contact::{await_cluster, probe_nameservers};
+pub(crate) use self::parts::Parts;
 use crate::background::resource_limits::ResourceMonitor;
-use crate::background::{expiry, log_compaction, scrub, size_sampling, tick};
+use crate::background::{expiry, log_compaction, merge_scheduler, scrub, size_sampling, tick};
 use crate::config::Config;
-use crate::directory::files::{Files, Identity};
+use crate::directory::ballast;
+use crate::directory::files::{Fences, Files, Identity};
 use crate::directory::level::DirectoryLevel;
 use crate::nameserver::error::JoinError;
 use crate::nameserver::{drops, heartbeat, leaderless, removal};
@@ -85,88 +86,48 @@ fn run_boxed(
     stop: CancellationToken,
     ready: ReadyCallback<'_>,
 ) -> Running<'_> {
-    Box::pin(run_all(disk, config, stop, ready))
+    Box::pin(run_tablet(disk, config, stop, ready))
 }
 
-async fn run_all(
+async fn run_tablet(
     disk: Disk,
     config: Config,
-    stop: CancellationToken,
+    stop_requested: CancellationToken,
     ready: ReadyCallback<'_>,
 ) -> Result<(), StartError> {
     let listen_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
     let listener = tokio::select! {
-        () = stop.cancelled() => return Ok(()),
+        () = stop_requested.cancelled() => return Ok(()),
         listener = listen::bind(config.listen()) => listener.map_err(listen_error)?,
     };
     let address = listener.local_addr().map_err(listen_error)?;
 
-    let directory = |reason: String| StartError::Directory { dir: config.dir.clone(), why: reason };
-    fs::check_accessible(&config.dir)?;
     let files = Files::new(disk.clone(), config.dir.clone());
-    let identity = files.identity().map_err(|e| directory(e.to_string()))?;
-    check_identity(&config, identity.as_ref())?;
-    let fences = files.fences().map_err(|e| directory(e.to_string()))?;
-    let security = secure::Security::process_default();
-    security.allow_plain(!fences.encrypted);
-    security.set_secret_recipients(match &identity {
-        Some(identity) if identity.format >= PROOFS.0 => SendsSecret::ToNobody,
-        _ => SendsSecret::To(config.nameservers.clone()),
-    });
-    config.guard.set_endpoint(&config.endpoint);
-    let names = config.nameservers.iter().cloned();
-    let names = names.chain([config.endpoint.clone(), config.listen().to_owned()]);
-    config.guard.browsers.set_own_addresses(&names.collect::<Vec<_>>());
-    let lock = || fs::lock_dir(&config.dir);
-    // Lock an existing directory now. A new one is locked only after a nameserver of the cluster has answered.
-    let early = if fs::exists(config.dir.join("LOCK")) { Some(lock()?) } else { None };
-    if identity.is_some() {
-        probe_nameservers(&config).await?;
-    } else if let Some(found) = files.find_foreign_entry().map_err(|e| directory(e.to_string()))? {
-        let found = found.display();
-        return Err(directory(format!(
-            "it is not empty and not a tablet's (it has {found}); give an empty one, or correct --db_root_path"
-        )));
-    } else {
-        fs::check_writable(&config.dir)?;
-        if !await_cluster(&config, &listener, &stop).await? {
-            return Ok(());
-        }
-    }
-    let _lock = match early {
-        Some(lock) => lock,
-        None => lock()?,
+    let Some(_lock) = claim_directory(&config, &files, &listener, &stop_requested).await? else {
+        return Ok(());
     };
-    fs::keep_private(&config.dir);
-    if identity.is_none() {
-        let identity = Identity {
-            format: Level::FIRST.0,
-            cluster: config.cluster.clone(),
-            endpoint: config.endpoint.clone(),
-            dir_uuid: format!("{:032x}", rand::random::<u128>()),
-        };
-        files.create(&identity).map_err(|e| directory(e.to_string()))?;
-    } else {
-        files.set_endpoint(&config.endpoint).map_err(|e| directory(e.to_string()))?;
-    }
 
-    let endpoint = config.endpoint.clone();
     // The tablet keeps working between the request to stop and the end of its handover.
-    let (stop_requested, stop) = (stop, CancellationToken::new());
+    let stop = CancellationToken::new();
     // Cancelling on return also aborts a running snapshot.
     let _stopped = stop.clone().drop_guard();
+
+    // Large replicas are loaded while the tablet already serves the others.
+    let endpoint = config.endpoint.clone();
     let (parts, pending) = open(config, disk, files, stop.clone())?;
     let loading = tokio::task::spawn_blocking({
         let maintenance = parts.maintenance.clone();
         move || maintenance.load(pending)
     });
     let outcome = serve(&parts, listener, address, ready, &stop_requested).await;
+
     stop.cancel();
     // Wait for loading to stop. A panic in that task has already exited the process.
     let _ = loading.await;
     let closing = tokio::task::spawn_blocking(move || close(&parts.node));
     let _ = closing.await;
-    outcome.map_err(|e| match e {
+
+    outcome.map_err(|error| match error {
         ServeError::Outcast(reason) => reason.into(),
         ServeError::Serve(reason) => StartError::Serve { endpoint, why: reason },
     })
@@ -174,8 +135,8 @@ async fn run_all(
 
 /// Closes the log, which marks the shutdown as clean.
 pub(crate) fn close(node: &Node) {
-    if let Err(e) = node.log.close() {
-        tracing::error!(error = %e, "the log was not closed cleanly");
+    if let Err(error) = node.log.close() {
+        tracing::error!(%error, "the log was not closed cleanly");
     }
 }
 
@@ -184,11 +145,91 @@ const ADDRESS_CHANGE_LEVEL: Level = Level(2);
 /// The first format level at which a tablet records where its log ended (R14).
 const LOG_END_FENCE_LEVEL: Level = Level(3);
 
+/// Checks, locks and initializes the directory. Returns its lock, or `None` if the tablet is stopped first.
+async fn claim_directory(
+    config: &Config,
+    files: &Files,
+    listener: &TcpListener,
+    stop: &CancellationToken,
+) -> Result<Option<fs::DirLock>, StartError> {
+    let directory_error = |error: io::Error| StartError::directory(config, error);
+    fs::check_accessible(&config.dir)?;
+    let identity = files.identity().map_err(directory_error)?;
+    check_identity(config, identity.as_ref())?;
+    let fences = files.fences().map_err(directory_error)?;
+    configure_security(config, identity.as_ref(), &fences);
+
+    // Lock an existing directory now. A new one is locked only after a nameserver of the cluster has answered.
+    let has_lock_file = fs::exists(config.dir.join("LOCK"));
+    let early_lock = if has_lock_file { Some(fs::lock_dir(&config.dir)?) } else { None };
+    if identity.is_some() {
+        probe_nameservers(config).await?;
+    } else {
+        check_unused(config, files)?;
+        fs::check_writable(&config.dir)?;
+        if !await_cluster(config, listener, stop).await? {
+            return Ok(None);
+        }
+    }
+    let lock = match early_lock {
+        Some(lock) => lock,
+        None => fs::lock_dir(&config.dir)?,
+    };
+
+    // All checks have passed, so the directory may be changed.
+    fs::keep_private(&config.dir);
+    if identity.is_none() {
+        files.create(&new_identity(config)).map_err(directory_error)?;
+    } else {
+        files.set_endpoint(&config.endpoint).map_err(directory_error)?;
+    }
+    Ok(Some(lock))
+}
+
+/// Applies what the directory records about the cluster's security, before the first connection is made.
+fn configure_security(config: &Config, identity: Option<&Identity>, fences: &Fences) {
+    let security = secure::Security::process_default();
+    security.allow_plain(!fences.encrypted);
+    security.set_secret_recipients(match identity {
+        Some(identity) if identity.format >= PROOFS.0 => SendsSecret::ToNobody,
+        _ => SendsSecret::To(config.nameservers.clone()),
+    });
+
+    config.guard.set_endpoint(&config.endpoint);
+    let mut addresses = config.nameservers.clone();
+    addresses.extend([config.endpoint.clone(), config.listen().to_owned()]);
+    config.guard.browsers.set_own_addresses(&addresses);
+}
+
+/// Checks that nothing else uses a directory that has no identity.
+fn check_unused(config: &Config, files: &Files) -> Result<(), StartError> {
+    let foreign =
+        files.find_foreign_entry().map_err(|error| StartError::directory(config, error))?;
+    let Some(path) = foreign else { return Ok(()) };
+
+    let reason = format!(
+        "it is not empty and not a tablet's (it has {}); give an empty one, or correct --db_root_path",
+        path.display()
+    );
+    Err(StartError::directory(config, reason))
+}
+
+fn new_identity(config: &Config) -> Identity {
+    Identity {
+        format: Level::FIRST.0,
+        cluster: config.cluster.clone(),
+        endpoint: config.endpoint.clone(),
+        dir_uuid: format!("{:032x}", rand::random::<u128>()),
+    }
+}
+
+/// Checks that this version can read the directory, and that it belongs to this tablet.
 fn check_identity(config: &Config, identity: Option<&Identity>) -> Result<(), StartError> {
     let Some(identity) = identity else { return Ok(()) };
     if identity.format > Level::KNOWN.0 {
         return Err(StartError::Newer { dir: config.dir.clone(), found: identity.format });
     }
+
     // Before level 2 the nameservers know a tablet by its address only.
     let may_move =
         identity.format >= ADDRESS_CHANGE_LEVEL.0 || identity.endpoint == config.endpoint;
@@ -209,63 +250,99 @@ pub(crate) fn open(
     files: Files,
     stop: CancellationToken,
 ) -> Result<(Parts, Vec<PendingLoad>), StartError> {
-    let directory =
-        |e: io::Error| StartError::Directory { dir: config.dir.clone(), why: e.to_string() };
-    let options = log::Options { segment_bytes: config.segment_bytes, ..Default::default() };
-    let (log, recovery) = Log::open(disk, &files.log_dir(), options, |e| {
-        // After a failed sync, the page cache may differ from the disk, so nothing may be acknowledged any more.
-        tracing::error!(error = %e, "a sync of the log failed; the tablet exits");
-        stela_common::logging::flush();
-        std::process::exit(74);
-    })?;
-    for damage in &recovery.corruption {
-        tracing::error!(path = %damage.path.display(), at = %damage.at, bytes = damage.bytes, reason = %damage.reason, partitions = ?damage.suspects, "the log is corrupt");
-    }
-    let found = open_snapshots(&files).map_err(directory)?;
-    let tables = files.tables().map_err(directory)?;
+    let directory_error = |error: io::Error| StartError::directory(&config, error);
+    let (log, recovery) = open_log(&config, disk, &files)?;
+
+    let snapshots = open_snapshots(&files).map_err(directory_error)?;
+    let tables = files.tables().map_err(directory_error)?;
     if let Err(error) = files.remove_index_checkpoint() {
         tracing::warn!(%error, "cannot remove the index checkpoint of an earlier version");
     }
-    let mut loaded = log_scan::replay(&log, &recovery, &found);
-    let marked = DirectoryLevel::from_files(&files).map_err(directory)?;
-    let stored = files.fences().map_err(directory)?;
-    let mut fences = stored.clone();
-    fences.unclean |= !recovery.clean;
-    if fences.log_end.is_start() && marked.level() >= LOG_END_FENCE_LEVEL {
-        fences.log_end = recovery.end;
-    }
-    if fences != stored {
-        files.set_fences(&fences).map_err(directory)?;
-    }
+    let recovered = log_scan::replay(&log, &recovery, &snapshots);
+
+    let level = DirectoryLevel::from_files(&files).map_err(directory_error)?;
+    let fences = record_start(&files, &recovery, level.level()).map_err(directory_error)?;
+
     config.guard.set_cluster_id(&fences.cluster_id);
     let control = Control::new(tables, fences);
-    let cluster = Membership::new(heartbeat::generate_incarnation(), marked);
+    let cluster = Membership::new(heartbeat::generate_incarnation(), level);
     let parts = Parts::new(Node::new(config.clone(), files, log, stop, cluster, control));
-    let node = &parts.node;
-    let here: Vec<_> = node
-        .control()
-        .tables
-        .values()
-        .map(|held| (Arc::new(held.table.clone()), held.pids.clone()))
-        .collect();
-    let mut pending = Vec::new();
-    for (table, pids) in here {
-        for key in pids.into_iter().map(|pid| PartitionKey { tid: table.tid, pid }) {
-            let found = loaded.remove(&key).unwrap_or_default();
-            pending.extend(node.add_replica(&mut node.shard(key), key, table.clone(), found));
-        }
-    }
-    let orphans = loaded.into_iter().filter(|(_, l)| !l.purged);
-    for (key, orphan) in orphans {
-        tracing::warn!(%key, "found a replica of an unknown partition; it is kept and not served");
-        node.shard(key).orphans.insert(key, orphan);
-    }
+    let pending = add_replicas(&parts.node, recovered);
+
     if let Err(error) = parts.maintenance.remove_unfinished_merges() {
         tracing::warn!(%error, "cannot remove the output of an interrupted merge");
     }
     // Intact replicas do not need the extra snapshots that a crash left behind.
-    node.keys().into_iter().for_each(|key| node.remove_obsolete_snapshots(key));
+    for key in parts.node.keys() {
+        parts.node.remove_obsolete_snapshots(key);
+    }
     Ok((parts, pending))
+}
+
+/// Opens the log, and reports its corrupt parts.
+fn open_log(
+    config: &Config,
+    disk: Disk,
+    files: &Files,
+) -> Result<(Log, log::Recovery), StartError> {
+    let options = log::Options { segment_bytes: config.segment_bytes, ..Default::default() };
+    let (log, recovery) = Log::open(disk, &files.log_dir(), options, |error| {
+        // After a failed sync, the page cache may differ from the disk, so nothing may be acknowledged any more.
+        tracing::error!(%error, "a sync of the log failed; the tablet exits");
+        stela_common::logging::flush();
+        std::process::exit(74);
+    })?;
+
+    for corruption in &recovery.corruption {
+        tracing::error!(
+            path = %corruption.path.display(),
+            at = %corruption.at,
+            bytes = corruption.bytes,
+            reason = %corruption.reason,
+            partitions = ?corruption.suspects,
+            "the log is corrupt"
+        );
+    }
+    Ok((log, recovery))
+}
+
+/// Durably records in the fences how and where the log had ended before this start (R14), and returns them.
+fn record_start(files: &Files, recovery: &log::Recovery, level: Level) -> io::Result<Fences> {
+    let stored = files.fences()?;
+    let mut fences = stored.clone();
+    fences.unclean |= !recovery.clean;
+    if fences.log_end.is_start() && level >= LOG_END_FENCE_LEVEL {
+        fences.log_end = recovery.end;
+    }
+
+    if fences != stored {
+        files.set_fences(&fences)?;
+    }
+    Ok(fences)
+}
+
+/// Adds a replica for each partition in the table records. Returns those that are still to be loaded.
+fn add_replicas(
+    node: &Arc<Node>,
+    mut recovered: BTreeMap<PartitionKey, RecoveredReplica>,
+) -> Vec<PendingLoad> {
+    let hosted_tables: Vec<_> = node.control().tables.values().cloned().collect();
+    let mut pending = Vec::new();
+    for hosted in hosted_tables {
+        let table = Arc::new(hosted.table);
+        for pid in hosted.pids {
+            let key = PartitionKey { tid: table.tid, pid };
+            let replica = recovered.remove(&key).unwrap_or_default();
+            pending.extend(node.add_replica(&mut node.shard(key), key, table.clone(), replica));
+        }
+    }
+
+    // The remaining data belongs to no table record.
+    for (key, orphan) in recovered.into_iter().filter(|(_, replica)| !replica.purged) {
+        tracing::warn!(%key, "found a replica of an unknown partition; it is kept and not served");
+        node.shard(key).orphans.insert(key, orphan);
+    }
+    pending
 }
 
 /// Opens the snapshots of all partitions and verifies every checksum.
@@ -277,11 +354,13 @@ fn open_snapshots(files: &Files) -> io::Result<BTreeMap<PartitionKey, FoundSnaps
     Ok(in_parallel(listed, open).into_iter().collect())
 }
 
+/// The reason why a tablet has stopped serving without being asked to.
 enum ServeError {
     Outcast(JoinError),
     Serve(String),
 }
 
+/// Runs the server and all tasks, until the tablet has handed over its partitions or one of them fails.
 async fn serve(
     parts: &Parts,
     listener: TcpListener,
@@ -289,79 +368,43 @@ async fn serve(
     ready: ReadyCallback<'_>,
     stop_requested: &CancellationToken,
 ) -> Result<(), ServeError> {
-    let Parts { node, admission, maintenance, utilization, streams, standby, applier } = parts;
-    let service = parts.service();
-    let mut routes = Routes::builder();
-    routes.add_service(service.tablet()).add_service(service.replication());
-    service.add_session_route(&mut routes);
-    routes.add_service(standby::source_service(standby.clone()));
-    discovery::attach(&mut routes, "stela.tablet.Tablet");
-    let own = Arc::downgrade(node);
-    let gateway = Gateway::new(move || {
-        let node = own.upgrade();
-        let cluster = node.as_ref().map(|node| node.config.cluster.clone());
-        Options { cluster, ..Options::new(node.map_or_else(Vec::new, |node| node.nameservers())) }
-    });
-    let calls = http::router(service).merge(stela_rest::router(gateway));
+    let node = &parts.node;
+    let routes = routes(parts);
     let guard = &node.config.guard;
-    let (links, opened) = mpsc::unbounded_channel();
-    stela_common::http::attach(&mut routes, calls, guard.clone());
+    let (links, opened_links) = mpsc::unbounded_channel();
     let options = listen::ServerOptions {
         idle_timeout: *guard.http_idle_timeout.read(),
         ping_timeout: Duration::from_secs(20),
         large_windows: true,
     };
     let connections = listen::incoming(listener, guard.clone(), Some(links));
-    let server = listen::serve(connections, routes.routes(), options, node.stop.cancelled());
-    let (registered, mut is_registered) = watch::channel(false);
+    let server = listen::serve(connections, routes, options, node.stop.cancelled());
 
-    let mut tasks = tokio::task::JoinSet::new();
-    for at in 0..node.shard_count() {
-        tasks.spawn(write::drain(node.clone(), admission.clone(), at));
-        tasks.spawn(forward_sync_notifications(node.clone(), at));
-        tasks.spawn(node.clone().run_deferred_work(at));
-    }
-    tasks.spawn(stream::maintain_follower_streams(streams.clone()));
-    tasks.spawn(stream::serve_links(streams.clone(), opened));
-    tasks.spawn(tick::tick(maintenance.clone(), admission.clone(), utilization.clone()));
-    tasks.spawn(drops::run(applier.clone()));
-    tasks.spawn(leaderless::run(node.clone()));
-    tasks.spawn(expiry::run_expiry_scans(node.clone()));
-    tasks.spawn(rebuild::run(maintenance.clone()));
-    tasks.spawn(removal::run(maintenance.clone()));
-    tasks.spawn(standby::run(standby.clone(), admission.clone()));
-    tasks.spawn(log_compaction::run_log_compaction(maintenance.clone()));
-    for lane in crate::background::merge_scheduler::LANES {
-        tasks.spawn(crate::background::merge_scheduler::run(maintenance.clone(), lane));
-    }
-    tasks.spawn(ResourceMonitor::start(node.clone()).run());
-    if node.config.disk_reserve > 0 {
-        tasks.spawn(crate::directory::ballast::maintain(
-            node.files.dir().to_owned(),
-            node.stop.clone(),
-        ));
-    }
-    tasks.spawn(size_sampling::run(node.clone()));
-    if !node.config.scrub.is_zero() {
-        tasks.spawn(scrub::scrub(node.clone()));
-    }
+    let mut tasks = JoinSet::new();
+    spawn_shard_tasks(parts, &mut tasks);
+    tasks.spawn(stream::maintain_follower_streams(parts.streams.clone()));
+    tasks.spawn(stream::serve_links(parts.streams.clone(), opened_links));
+    spawn_background_tasks(parts, &mut tasks);
     let mut server = std::pin::pin!(server);
+
     // Heartbeats get their own thread, so that data work cannot delay them.
+    let (registered, mut is_registered) = watch::channel(false);
     let heartbeat = on_own_thread("heartbeat", heartbeat::run(parts.heartbeats(), registered));
     let mut heartbeat = std::pin::pin!(heartbeat.fuse());
     let mut handed_over = std::pin::pin!(async {
         stop_requested.cancelled().await;
         node.cluster.lifecycle.hand_over(|| node.signals.report.notify_one()).await;
     });
+
     let mut ready = Some(ready);
-    let ended = loop {
+    let outcome = loop {
         tokio::select! {
             // Do not wait for clients to close their streams; acknowledged writes are already in the log.
             () = &mut handed_over => break Ok(()),
             () = node.stop.cancelled() => break Ok(()),
-            ended = &mut server => break ended.map_err(|e| ServeError::Serve(e.to_string())),
-            ended = &mut heartbeat => match ended {
-                Ok(ended) => break ended.map_err(ServeError::Outcast),
+            outcome = &mut server => break outcome.map_err(|error| ServeError::Serve(error.to_string())),
+            outcome = &mut heartbeat => match outcome {
+                Ok(outcome) => break outcome.map_err(ServeError::Outcast),
                 Err(reason) => break Err(ServeError::Serve(format!("heartbeats cannot be sent: {reason}"))),
             },
             Ok(()) = is_registered.changed(), if ready.is_some() => {
@@ -369,21 +412,77 @@ async fn serve(
                     ready(address);
                 }
             }
-            Some(ended) = tasks.join_next() => {
+            Some(outcome) = tasks.join_next() => {
                 if node.stop.is_cancelled() {
                     break Ok(());
                 }
                 // These tasks never exit on their own, and the tablet must not run without any of them.
-                break Err(ServeError::Serve(format!("a task of the tablet ended: {ended:?}")));
+                break Err(ServeError::Serve(format!("a task of the tablet ended: {outcome:?}")));
             }
         }
     };
+
     node.stop.cancel();
     if !heartbeat.is_terminated() {
         // Wait for the heartbeat task, which may be writing to the directory that is closed next.
         let _ = heartbeat.await;
     }
-    ended
+    outcome
+}
+
+/// Returns the gRPC services and the HTTP endpoints, which share one port.
+fn routes(parts: &Parts) -> Routes {
+    let service = parts.service();
+    let mut routes = Routes::builder();
+    routes.add_service(service.tablet()).add_service(service.replication());
+    service.add_session_route(&mut routes);
+    routes.add_service(standby::source_service(parts.standby.clone()));
+    discovery::attach(&mut routes, "stela.tablet.Tablet");
+
+    // The REST gateway is a client of the cluster, which it reaches through this tablet's nameservers.
+    let node = Arc::downgrade(&parts.node);
+    let gateway = Gateway::new(move || {
+        let node = node.upgrade();
+        let cluster = node.as_ref().map(|node| node.config.cluster.clone());
+        Options { cluster, ..Options::new(node.map_or_else(Vec::new, |node| node.nameservers())) }
+    });
+    let router = http::router(service).merge(stela_rest::router(gateway));
+    stela_common::http::attach(&mut routes, router, parts.node.config.guard.clone());
+    routes.routes()
+}
+
+fn spawn_shard_tasks(parts: &Parts, tasks: &mut JoinSet<()>) {
+    let Parts { node, admission, .. } = parts;
+    for shard_index in 0..node.shard_count() {
+        tasks.spawn(write::drain(node.clone(), admission.clone(), shard_index));
+        tasks.spawn(forward_sync_notifications(node.clone(), shard_index));
+        tasks.spawn(node.clone().run_deferred_work(shard_index));
+    }
+}
+
+fn spawn_background_tasks(parts: &Parts, tasks: &mut JoinSet<()>) {
+    let Parts { node, admission, maintenance, utilization, standby, applier, .. } = parts;
+    tasks.spawn(tick::tick(maintenance.clone(), admission.clone(), utilization.clone()));
+    tasks.spawn(drops::run(applier.clone()));
+    tasks.spawn(leaderless::run(node.clone()));
+    tasks.spawn(expiry::run_expiry_scans(node.clone()));
+    tasks.spawn(rebuild::run(maintenance.clone()));
+    tasks.spawn(removal::run(maintenance.clone()));
+    tasks.spawn(standby::run(standby.clone(), admission.clone()));
+
+    tasks.spawn(log_compaction::run_log_compaction(maintenance.clone()));
+    for lane in merge_scheduler::LANES {
+        tasks.spawn(merge_scheduler::run(maintenance.clone(), lane));
+    }
+
+    tasks.spawn(ResourceMonitor::start(node.clone()).run());
+    if node.config.disk_reserve > 0 {
+        tasks.spawn(ballast::maintain(node.files.dir().to_owned(), node.stop.clone()));
+    }
+    tasks.spawn(size_sampling::run(node.clone()));
+    if !node.config.scrub.is_zero() {
+        tasks.spawn(scrub::scrub(node.clone()));
+    }
 }
 
 /// Runs a future on a thread with a runtime of its own.
@@ -395,25 +494,25 @@ async fn on_own_thread<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (sender, ended) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new().name(name.into()).spawn(move || {
         // The receiver is gone if the tablet has exited with an error.
         let _ = sender.send(runtime.block_on(future));
         runtime.shutdown_background();
     })?;
-    ended.await.map_err(io::Error::other)
+    receiver.await.map_err(io::Error::other)
 }
 
 /// Notifies the cores of a shard about completed syncs. The sync thread does not do this itself, because it would block
 /// on the shard lock.
-pub(crate) async fn forward_sync_notifications(node: Arc<Node>, at: usize) {
-    let mut end = node.log.watch_synced();
+pub(crate) async fn forward_sync_notifications(node: Arc<Node>, shard_index: usize) {
+    let mut synced_end = node.log.watch_synced();
     loop {
-        let to = *end.borrow_and_update();
-        node.with_shard_at(at, |context| synced(context, to));
+        let position = *synced_end.borrow_and_update();
+        node.with_shard_at(shard_index, |context| synced(context, position));
         tokio::select! {
             () = node.stop.cancelled() => return,
-            changed = end.changed() => if changed.is_err() { return },
+            changed = synced_end.changed() => if changed.is_err() { return },
         }
     }
 }
