@@ -79,6 +79,7 @@ fn random_query(random: &mut StdRng) -> AggregateQuery {
         let functions = FUNCTIONS.into_iter().filter(|_| random.random_bool(0.5));
         aggregates.extend(functions.map(|function| (function, Some(column))));
     }
+
     let start = FIRST_TIMESTAMP_MS + random.random_range(0..100 * MINUTE_MS);
     AggregateQuery {
         sensor: random.random_bool(0.7).then(|| random.random_range(0..SENSORS)),
@@ -103,6 +104,8 @@ impl AggregateQuery {
                     .warmer_than
                     .is_none_or(|threshold| row.celsius.is_some_and(|celsius| celsius > threshold))
         };
+
+        // A query without buckets returns one row even if it selects nothing.
         let mut buckets: BTreeMap<u64, Vec<&Row>> = BTreeMap::new();
         let range_start = self.range.map_or(0, |(start, _)| start);
         if self.bucket_width.is_none() {
@@ -113,6 +116,7 @@ impl AggregateQuery {
                 self.bucket_width.map_or(range_start, |(_, length)| row.time / length * length);
             buckets.entry(start).or_default().push(row);
         }
+
         let answer = |(start, rows): (u64, Vec<&Row>)| {
             let mut fields = Map::new();
             for (function, column) in &self.aggregates {
@@ -142,6 +146,7 @@ impl AggregateQuery {
         if let Some(threshold) = self.warmer_than {
             query = query.filter(format!("celsius > {threshold}"));
         }
+
         for (function, column) in &self.aggregates {
             query = match column {
                 Some(column) => query.of(*function, *column),
@@ -162,6 +167,7 @@ impl AggregateQuery {
                 .iter()
                 .map(|(function, column)| format!("{function}={}", column.unwrap_or("true"))),
         );
+
         let path = format!("/dbs/{DB}/tables/{TABLE}/rows?{}", parameters.join("&"));
         let (status, answer) = http::call(endpoint, "GET", &path, "").await?;
         ensure!(status == 200, "GET {path}: {status} {answer}");
@@ -177,7 +183,8 @@ fn compute(function: Function, column: Option<&str>, rows: &[&Row]) -> Json {
     let value = |row: &&Row| if is_integer { row.door.map(|n| n as f64) } else { row.celsius };
     let values: Vec<f64> = rows.iter().filter_map(value).collect();
     let sum: f64 = values.iter().sum();
-    let found = match function {
+
+    let aggregate = match function {
         Function::Count => return json!(values.len()),
         _ if values.is_empty() => return Json::Null,
         Function::Avg => return json!(sum / values.len() as f64),
@@ -188,7 +195,7 @@ fn compute(function: Function, column: Option<&str>, rows: &[&Row]) -> Json {
         Function::Last => values[values.len() - 1],
         other => unreachable!("{other} is not used by this drill"),
     };
-    if is_integer { json!(found as i64) } else { json!(found) }
+    if is_integer { json!(aggregate as i64) } else { json!(aggregate) }
 }
 
 async fn create(client: &Client) -> Result<std::sync::Arc<TableHandle>> {
@@ -205,11 +212,42 @@ async fn create(client: &Client) -> Result<std::sync::Arc<TableHandle>> {
     Ok(client.table(DB, TABLE).await?)
 }
 
+/// Returns whether `actual` is the expected result of `query`. Prints the first difference if it is not.
+fn check_result(
+    query: &AggregateQuery,
+    expected: &[Map<String, Json>],
+    actual: &[Map<String, Json>],
+    interface: &str,
+) -> bool {
+    // If rows of several keys share a timestamp, any of them may count as the first or the last.
+    let differ = |(name, value): (&String, &Json), other: &Map<String, Json>| {
+        let is_ambiguous =
+            query.sensor.is_none() && (name.starts_with("first_") || name.starts_with("last_"));
+        !is_ambiguous && other.get(name) != Some(value)
+    };
+    let is_mismatch = actual.len() != expected.len()
+        || expected
+            .iter()
+            .zip(actual)
+            .any(|(a, b)| a.len() != b.len() || a.iter().any(|field| differ(field, b)));
+
+    if is_mismatch {
+        let sample = expected.iter().zip(actual).find(|(a, b)| a != b);
+        println!(
+            "incorrect result via {interface}: got {} rows, expected {}; first difference: {sample:#?}",
+            actual.len(),
+            expected.len()
+        );
+    }
+    !is_mismatch
+}
+
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     let table = create(&client).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
+
     let mut random = StdRng::seed_from_u64(plan.seed);
     let rows = random_rows(&mut random);
     for batch in rows.chunks(1000) {
@@ -220,47 +258,37 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         });
         table.put_all(&batch.collect::<Vec<_>>()).await?;
     }
-    let (started, mut rounds, mut queries_run) = (Instant::now(), 0, 0);
+
+    let started = Instant::now();
+    let mut rounds = 0;
+    let mut queries_run = 0;
     while plan.should_continue(rounds, started.elapsed(), DEFAULT_DURATION_SECS) {
         let tablets = cluster.servers_with_role(Role::Tablet);
         let killed = tablets[rounds % tablets.len()];
         let endpoint =
             cluster.servers[cluster.servers_with_role(Role::Nameserver)[0]].endpoint.clone();
-        for at in 0..QUERIES_PER_ROUND {
-            if at == QUERIES_PER_ROUND / 3 {
+        for query_number in 0..QUERIES_PER_ROUND {
+            if query_number == QUERIES_PER_ROUND / 3 {
                 cluster.kill(killed)?;
             }
+
             let query = random_query(&mut random);
             let expected = query.expected(&rows);
             let answers =
                 [query.run_with_client(&table).await?, query.run_over_http(&endpoint).await?];
             for (answer, interface) in answers.into_iter().zip(["a program", "HTTP"]) {
-                // If rows of several keys share a timestamp, any of them may count as the first or the last.
-                let differ = |(name, value): (&String, &Json), other: &Map<String, Json>| {
-                    let is_ambiguous = query.sensor.is_none()
-                        && (name.starts_with("first_") || name.starts_with("last_"));
-                    !is_ambiguous && other.get(name) != Some(value)
-                };
-                let is_mismatch = answer.len() != expected.len()
-                    || expected.iter().zip(&answer).any(|(want, got)| {
-                        want.len() != got.len() || want.iter().any(|f| differ(f, got))
-                    });
-                if is_mismatch {
-                    let sample = expected.iter().zip(&answer).find(|(want, got)| want != got);
-                    println!(
-                        "incorrect result via {interface}: got {} rows, expected {}; first difference: {sample:#?}",
-                        answer.len(),
-                        expected.len()
-                    );
+                if !check_result(&query, &expected, &answer, interface) {
                     return Ok(Outcome::Fail);
                 }
             }
             queries_run += 1;
         }
+
         cluster.launch(killed)?;
         await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
         rounds += 1;
     }
+
     println!("{queries_run} questions about {ROWS} rows were answered right, in two ways each");
     Ok(Outcome::Pass)
 }

@@ -27,23 +27,28 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     manual_example::main(&nameservers)
         .await
         .map_err(|e| anyhow::anyhow!("the example of docs/develop/rust.md failed: {e}"))?;
-    let client = cluster.client().await?;
-    let endpoints = cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
-    let programs = AppWorkload::start(&client, endpoints, Duration::ZERO, None).await?;
 
-    let (started, mut kills) = (Instant::now(), 0);
+    let client = cluster.client().await?;
+    let endpoints = cluster.servers.iter().map(|server| server.endpoint.clone()).collect();
+    let applications = AppWorkload::start(&client, endpoints, Duration::ZERO, None).await?;
+
+    let started = Instant::now();
+    let mut kills = 0;
     while plan.should_continue(kills, started.elapsed(), 30) {
         kills += 1;
         let (endpoint, led) = busiest_leader(&client, TABLE).await?;
-        let at = cluster.find(&endpoint).context("the leader is not a tablet of this cluster")?;
+        let leader =
+            cluster.find(&endpoint).context("the leader is not a tablet of this cluster")?;
         println!("kill {kills} of {endpoint}, which led {} partitions", led.len());
-        cluster.kill(at)?;
+
+        cluster.kill(leader)?;
         tokio::time::sleep(DOWNTIME).await;
-        cluster.launch(at)?;
-        cluster.await_ready(at).await?;
+        cluster.launch(leader)?;
+        cluster.await_ready(leader).await?;
         await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
     }
-    let mut findings = programs.finish().await?;
+
+    let mut findings = applications.finish().await?;
     findings.verdicts.push(("no server panicked", cluster.panics()));
     Ok(findings.report())
 }

@@ -34,7 +34,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { faults: true, ..Setup::default() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let expiring = put_expiring_rows(&stage).await?;
-    let (before, started) = (epochs(&stage).await?, Instant::now());
+    let initial_epochs = epochs(&stage).await?;
+    let started = Instant::now();
+
     let accurate = Clock::default();
     let clocks = [
         ("an hour ahead", Clock { offset_ms: HOUR_MS, ..accurate }),
@@ -43,29 +45,33 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ("5 % too fast", Clock { rate_ppm: 50_000, ..accurate }),
         ("5 % too slow", Clock { rate_ppm: -50_000, ..accurate }),
     ];
+
     let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 60) {
         let (name, clock) = clocks[rounds % clocks.len()];
         rounds += 1;
-        let at = if stage.random.random_bool(0.5) {
+        let target = if stage.random.random_bool(0.5) {
             stage.leading_nameserver().await?
         } else {
             stage.busiest_tablet().await?.0
         };
+
         let skewed_at = Instant::now();
-        stage.cluster.inject_faults(at, Faults { clock, ..Faults::default() }).await?;
+        stage.cluster.inject_faults(target, Faults { clock, ..Faults::default() }).await?;
         tokio::time::sleep(SKEW_DURATION).await;
         let pause = stage.load.tally.lock().longest_pause(skewed_at, Instant::now());
-        stage.cluster.inject_faults(at, Faults::default()).await?;
-        let server = &stage.cluster.servers[at];
+        stage.cluster.inject_faults(target, Faults::default()).await?;
+
+        let server = &stage.cluster.servers[target];
         println!(
             "round {rounds}: {:?} {} is {name}: longest pause {pause:.3?}",
             server.role, server.endpoint
         );
     }
+
     let pause = stage.load.tally.lock().longest_pause(started, Instant::now());
     let promises = [
-        Promise::new("no election", epochs(&stage).await? == before),
+        Promise::new("no election", epochs(&stage).await? == initial_epochs),
         Promise::new(
             "no row expires by a wrong clock",
             all_replicas_have_rows(&stage, &expiring).await?,
@@ -89,11 +95,11 @@ async fn put_expiring_rows(stage: &Stage) -> Result<Arc<TableHandle>> {
 /// Returns whether every replica has all rows of the table.
 async fn all_replicas_have_rows(stage: &Stage, table: &TableHandle) -> Result<bool> {
     for endpoint in table.replicas(0) {
-        let found = stage.client.scan_at(&endpoint, table, 0, b"k", Range::default()).await?;
-        if found.rows.len() as u64 != EXPIRING_ROWS {
+        let page = stage.client.scan_at(&endpoint, table, 0, b"k", Range::default()).await?;
+        if page.rows.len() as u64 != EXPIRING_ROWS {
             println!(
                 "{endpoint} has {} of {EXPIRING_ROWS} rows that expire later",
-                found.rows.len()
+                page.rows.len()
             );
             return Ok(false);
         }
@@ -105,8 +111,8 @@ async fn all_replicas_have_rows(stage: &Stage, table: &TableHandle) -> Result<bo
 async fn epochs(stage: &Stage) -> Result<BTreeMap<(&'static str, u32), u64>> {
     let mut epochs = BTreeMap::new();
     for table in TABLES {
-        let shown = stage.client.admin().show_table(DB, table, false).await?;
-        for partition in shown.tables.iter().flat_map(|t| &t.partitions) {
+        let listing = stage.client.admin().show_table(DB, table, false).await?;
+        for partition in listing.tables.iter().flat_map(|row| &row.partitions) {
             epochs.insert((table, partition.pid), partition.epoch);
         }
     }

@@ -61,7 +61,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let election_promise = Promise::new(description, elections <= seconds.div_ceil(60) as f64);
 
     let offline = stage.cluster.log_lines_containing("tablet is offline");
-    offline.iter().for_each(|line| println!("{line}"));
+    for line in &offline {
+        println!("{line}");
+    }
     let description =
         format!("at most {MAX_WRONG_FAILOVERS} tablet was declared offline ({})", offline.len());
     let offline_promise = Promise::new(description, offline.len() <= MAX_WRONG_FAILOVERS);

@@ -18,10 +18,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     println!("{log}");
     let files = crash::run_files(plan.seed, states)?;
     let nameserver = crash::run_nameserver(plan.seed, states, false).await?;
+
     let mut passed = log.passed();
-    for (what, report) in [("files that are replaced", files), ("a nameserver", nameserver)] {
-        println!("{what}: {} crash states, {} failed", report.states, report.failures.len());
-        report.failures.iter().take(5).for_each(|failure| println!("  {failure}"));
+    for (subject, report) in [("files that are replaced", files), ("a nameserver", nameserver)] {
+        println!("{subject}: {} crash states, {} failed", report.states, report.failures.len());
+        for failure in report.failures.iter().take(5) {
+            println!("  {failure}");
+        }
         passed &= report.failures.is_empty() && report.states > 0;
     }
     Ok(if passed { Outcome::Pass } else { Outcome::Fail })

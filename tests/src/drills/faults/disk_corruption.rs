@@ -58,57 +58,77 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         ExtraSettings { flags: vec!["--snapshot_every=500".into()], ..ExtraSettings::default() };
     let setup = Setup { tablet, ..Setup::default() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
-    let (mut recovery_times, mut rounds, mut undetected) = (Gaps::default(), 0, Vec::new());
+
+    let mut recovery_times = Gaps::default();
+    let mut rounds = 0;
+    let mut undetected = Vec::new();
     while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 60) {
         // The lengths of the two lists are coprime, so the rounds cycle through every combination.
         let target = TARGETS[rounds % TARGETS.len()];
         let corruption = CORRUPTIONS[rounds % CORRUPTIONS.len()];
         rounds += 1;
+
         stage.load.await_acked(3000).await?;
-        let at = match target {
-            Target::RaftLog => *stage
-                .cluster
-                .servers_with_role(Role::Nameserver)
-                .choose(&mut stage.random)
-                .context("no nameserver")?,
-            _ => stage.busiest_tablet().await?.0,
-        };
-        stage.cluster.kill(at)?;
-        let dir = stage.cluster.servers[at].dir.clone();
+        let server = pick_server(&mut stage, target).await?;
+        stage.cluster.kill(server)?;
+        let dir = stage.cluster.servers[server].dir.clone();
         let file = pick_file(&dir, target, &mut stage.random)?;
         let original = fs::read(&file)?;
         corrupt_file(&file, &original, target, corruption, &mut stage.random)?;
-        let what = format!("{corruption:?} in {target:?} {}", file.strip_prefix(&dir)?.display());
-        let before = stage.cluster.servers[at].printed().len();
-        stage.cluster.launch(at)?;
+        let description =
+            format!("{corruption:?} in {target:?} {}", file.strip_prefix(&dir)?.display());
+
+        // Only what the server prints after this restart counts as a detection.
+        let old_output_len = stage.cluster.servers[server].printed().len();
+        stage.cluster.launch(server)?;
         let started = Instant::now();
-        let up = stage.cluster.await_ready(at).await;
-        let output = stage.cluster.servers[at].printed().split_off(before);
+        let startup = stage.cluster.await_ready(server).await;
+        let output = stage.cluster.servers[server].printed().split_off(old_output_len);
         let phrase = CORRUPTION_PHRASES.iter().find(|phrase| output.contains(**phrase));
-        if let Err(refused) = up {
-            ensure!(stage.cluster.await_exit(at, std::time::Duration::ZERO).await?, "{refused:#}");
-            println!("round {rounds}: {what}: it refuses to start ({})", phrase.unwrap_or(&"?"));
+
+        if let Err(error) = startup {
+            ensure!(
+                stage.cluster.await_exit(server, std::time::Duration::ZERO).await?,
+                "{error:#}"
+            );
+            println!(
+                "round {rounds}: {description}: it refuses to start ({})",
+                phrase.unwrap_or(&"?")
+            );
             fs::write(&file, &original)?;
-            stage.cluster.launch(at)?;
-            stage.cluster.await_ready(at).await?;
+            stage.cluster.launch(server)?;
+            stage.cluster.await_ready(server).await?;
         } else {
             println!(
-                "round {rounds}: {what}: it starts, and reports: {}",
+                "round {rounds}: {description}: it starts, and reports: {}",
                 phrase.unwrap_or(&"nothing")
             );
         }
         if phrase.is_none() {
-            undetected.push(what);
+            undetected.push(description);
         }
+
         stage.await_fully_replicated().await?;
         recovery_times.add(started.elapsed(), format!("round {rounds}"));
     }
+
     println!("until fully replicated: {recovery_times}");
     let promises = [Promise::new(
         format!("damage is detected {rounds} times of {rounds} {undetected:?}"),
         undetected.is_empty(),
     )];
     stage.conclude(&promises).await
+}
+
+/// Picks a random nameserver if the target is its log, and otherwise the tablet that leads the most partitions.
+async fn pick_server(stage: &mut Stage, target: Target) -> Result<usize> {
+    match target {
+        Target::RaftLog => {
+            let nameservers = stage.cluster.servers_with_role(Role::Nameserver);
+            nameservers.choose(&mut stage.random).copied().context("no nameserver")
+        }
+        _ => Ok(stage.busiest_tablet().await?.0),
+    }
 }
 
 /// Picks a random non-empty file of the target kind.
@@ -124,6 +144,7 @@ fn pick_file(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf>
             files
         }
     };
+
     files.retain(|file| file.extension().is_none_or(|e| e != "tmp" && e != "merging"));
     if matches!(target, Target::TabletLog | Target::RaftLog) {
         // Skip preallocated segments, which are still empty.
@@ -140,7 +161,7 @@ fn pick_file(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf>
 
 /// Returns the length of `bytes` without trailing zeros.
 fn used_bytes(bytes: &[u8]) -> usize {
-    bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Corrupts a file. In a log, the position is chosen from the first half, which was synced long ago, because recovery
@@ -157,6 +178,7 @@ fn corrupt_file(
         Target::TabletLog | Target::RaftLog => random.random_range(0..(used / 2).max(1)),
         Target::Snapshot | Target::Fences => random.random_range(0..used),
     };
+
     match corruption {
         Corruption::BitFlip => {
             let flipped = original[position] ^ (1 << random.random_range(0..8));

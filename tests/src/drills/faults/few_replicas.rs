@@ -20,37 +20,44 @@ use crate::drills::{Outcome, Plan};
 pub(crate) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
     let setup = Setup { tablets, ..Setup::default() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
-    let (mut gaps, mut recovery_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
+    let mut gaps = Gaps::default();
+    let mut recovery_times = Gaps::default();
+    let mut rounds = 0;
     let tables = 0..TABLES.len();
     let partitions =
         tables.flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
+
     while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 30) {
         let servers = stage.cluster.servers_with_role(Role::Tablet);
-        let at = servers[rounds % servers.len()];
+        let victim = servers[rounds % servers.len()];
         rounds += 1;
         stage.load.await_acked(1000).await?;
-        let cause = format!("round {rounds}, tablet {}", stage.cluster.servers[at].endpoint);
-        let killed = Instant::now();
-        stage.cluster.kill(at)?;
-        let mut longest = Duration::ZERO;
+
+        let cause = format!("round {rounds}, tablet {}", stage.cluster.servers[victim].endpoint);
+        let killed_at = Instant::now();
+        stage.cluster.kill(victim)?;
+        let mut longest_gap = Duration::ZERO;
         if tablets > 1 {
             // Writes continue on the surviving replica while this tablet is down.
-            longest = stage.await_gaps(&partitions, killed, &cause, &mut gaps).await?;
+            longest_gap = stage.await_gaps(&partitions, killed_at, &cause, &mut gaps).await?;
             stage.load.await_acked(1000).await?;
         }
-        stage.cluster.launch(at)?;
+
+        stage.cluster.launch(victim)?;
         let started = Instant::now();
-        stage.cluster.await_ready(at).await?;
+        stage.cluster.await_ready(victim).await?;
         if tablets == 1 {
-            longest = stage.await_gaps(&partitions, killed, &cause, &mut gaps).await?;
+            longest_gap = stage.await_gaps(&partitions, killed_at, &cause, &mut gaps).await?;
         }
+
         stage.await_fully_replicated().await?;
         let recovery_time = started.elapsed();
         println!(
-            "{cause} killed: longest pause {longest:.3?}, fully replicated {recovery_time:.3?} after its start"
+            "{cause} killed: longest pause {longest_gap:.3?}, fully replicated {recovery_time:.3?} after its start"
         );
         recovery_times.add(recovery_time, cause);
     }
+
     println!("{gaps}\nuntil fully replicated: {recovery_times}");
     stage.conclude(&[]).await
 }

@@ -24,29 +24,27 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let client = stage.cluster.client_of(ISOLATED_CLIENT_GROUP, Duration::from_secs(60)).await?;
     let table = client.table(DB, TABLES[0]).await?;
-    let (mut gaps, mut detection_times, mut rounds) = (Gaps::default(), Gaps::default(), 0);
+
+    let mut gaps = Gaps::default();
+    let mut detection_times = Gaps::default();
+    let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 45) {
         rounds += 1;
         let (leader, led) = stage.busiest_tablet().await?;
         let tablets = stage.cluster.servers_with_role(Role::Tablet);
-        let follower = *tablets.iter().find(|at| **at != leader).context("a second tablet")?;
+        let follower =
+            *tablets.iter().find(|tablet| **tablet != leader).context("a second tablet")?;
+
+        // A follower vanishes for its leader.
         let blocked_at = Instant::now();
-        stage.cluster.net()?.set(between(
-            &[Party::Server(leader)],
-            &[Party::Server(follower)],
-            Flow::Hold,
-        ));
+        block_traffic(&stage, Party::Server(leader), follower)?;
         let cause = format!("round {rounds}: a follower has vanished");
         let gap = stage.await_gaps(&led, blocked_at, &cause, &mut gaps).await?;
 
         // The tablet that a client is using vanishes.
         let endpoint = stage.cluster.servers[follower].endpoint.clone();
         client.get_at(&endpoint, &table, 0, b"nothing", 0).await?;
-        stage.cluster.net()?.set(between(
-            &[Party::Clients(ISOLATED_CLIENT_GROUP)],
-            &[Party::Server(follower)],
-            Flow::Hold,
-        ));
+        block_traffic(&stage, Party::Clients(ISOLATED_CLIENT_GROUP), follower)?;
         let sent_at = Instant::now();
         let answer = client.get_at(&endpoint, &table, 0, b"nothing", 0).await;
         let tablet = sent_at.elapsed();
@@ -56,21 +54,20 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         // The nameserver that a client is using vanishes, and another nameserver responds.
         client.admin().show_db().await?;
         let nameserver = stage.leading_nameserver().await?;
-        stage.cluster.net()?.set(between(
-            &[Party::Clients(ISOLATED_CLIENT_GROUP)],
-            &[Party::Server(nameserver)],
-            Flow::Hold,
-        ));
+        block_traffic(&stage, Party::Clients(ISOLATED_CLIENT_GROUP), nameserver)?;
         let sent_at = Instant::now();
         client.admin().show_db().await?;
         let catalog = sent_at.elapsed();
         detection_times.add(catalog, format!("round {rounds}: a nameserver has vanished"));
+
         stage.cluster.net()?.heal();
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
-            "{cause}: gap {gap:.3?}; a client detects the loss of a tablet after {tablet:.3?}, of a nameserver after {catalog:.3?}; fully replicated {recovery_time:.3?} later"
+            "{cause}: gap {gap:.3?}; a client detects the loss of a tablet after {tablet:.3?}, \
+             of a nameserver after {catalog:.3?}; fully replicated {recovery_time:.3?} later"
         );
     }
+
     println!("{gaps}\nuntil a client detects it: {detection_times}");
     let promises = [
         Promise::within(
@@ -81,4 +78,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::within("until a client detects it", detection_times.worst(), MAX_DETECTION_TIME),
     ];
     stage.conclude(&promises).await
+}
+
+/// Holds all traffic between `party` and `server` without closing their connections.
+fn block_traffic(stage: &Stage, party: Party, server: usize) -> Result<()> {
+    stage.cluster.net()?.set(between(&[party], &[Party::Server(server)], Flow::Hold));
+    Ok(())
 }

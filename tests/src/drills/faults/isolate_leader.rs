@@ -31,35 +31,43 @@ const MAX_TIME_TO_REJECT: Duration = Duration::from_millis(2500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { links: true, ..Setup::default() };
-    let scene = StageConfig { setup, two_groups: true, ..StageConfig::default() };
-    let mut stage = Stage::start(plan, scene).await?;
+    let config = StageConfig { setup, two_groups: true, ..StageConfig::default() };
+    let mut stage = Stage::start(plan, config).await?;
     let phase_duration = Duration::from_secs(plan.max_fault_seconds.unwrap_or(8));
-    let (mut gaps, mut rejection_times, mut cycles) = (Gaps::default(), Gaps::default(), 0);
+
+    let mut gaps = Gaps::default();
+    let mut rejection_times = Gaps::default();
+    let mut cycles = 0;
     while plan.should_continue(cycles, stage.elapsed(), 60) {
         cycles += 1;
-        let (at, led) = stage.busiest_tablet().await?;
-        let minority = [Party::Server(at), Party::Clients(MINORITY_CLIENT_GROUP)];
+        let (leader, led) = stage.busiest_tablet().await?;
+        let minority = [Party::Server(leader), Party::Clients(MINORITY_CLIENT_GROUP)];
         let majority: Vec<Party> = (0..stage.cluster.servers.len())
-            .filter(|other| *other != at)
+            .filter(|other| *other != leader)
             .map(Party::Server)
             .chain([Party::Clients(0)])
             .collect();
+
         let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&minority, &majority, Flow::Hold));
-        let rejected_after = time_until_writes_rejected(&stage, at, &led, isolated_at).await?;
+        let rejected_after = time_until_writes_rejected(&stage, leader, &led, isolated_at).await?;
         rejection_times.add(rejected_after, format!("cycle {cycles}"));
+
         // The writers on the majority side observe the failover.
         let cause = format!("cut {cycles} of a leader of {} partitions", led.len());
         let gap = stage.await_gaps(&led, isolated_at, &cause, &mut gaps).await?;
         tokio::time::sleep_until((isolated_at + phase_duration).into()).await;
+
         stage.cluster.net()?.heal();
-        let healed = Instant::now();
+        let healed_at = Instant::now();
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
-            "{cause}: it refuses after {rejected_after:.3?}, longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after the heal"
+            "{cause}: it refuses after {rejected_after:.3?}, longest gap {gap:.3?}, \
+             fully replicated {recovery_time:.3?} after the heal"
         );
-        tokio::time::sleep_until((healed + phase_duration).into()).await;
+        tokio::time::sleep_until((healed_at + phase_duration).into()).await;
     }
+
     println!("{gaps}\nuntil the cut-off leader refuses, {rejection_times}");
     let promises = [
         Promise::within(
@@ -77,7 +85,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 /// the leader has rejected a write to every partition.
 async fn time_until_writes_rejected(
     stage: &Stage,
-    at: usize,
+    leader: usize,
     led: &BTreeSet<TablePartition>,
     isolated_at: Instant,
 ) -> Result<Duration> {
@@ -85,11 +93,12 @@ async fn time_until_writes_rejected(
     for (table, pid) in led {
         let handle = stage.client.table(DB, TABLES[*table]).await?;
         rejections.push(write_until_rejected(
-            stage.cluster.tablet_at(at, MINORITY_CLIENT_GROUP)?,
+            stage.cluster.tablet_at(leader, MINORITY_CLIENT_GROUP)?,
             handle,
             *pid,
         ));
     }
+
     while let Some(outcome) = rejections.next().await {
         outcome?;
     }
@@ -104,6 +113,7 @@ async fn write_until_rejected(
 ) -> Result<()> {
     let mut keys = (0u64..).map(|n| format!("asked{n}"));
     let key = keys.find(|key| table.partition_of(key.as_bytes()) == pid).unwrap_or_default();
+
     for n in 0..100 {
         let dimension = pb::Dimension { index: 0, key: key.clone().into() };
         let row = pb::Row { time: n, dimensions: vec![dimension], value: "asked".into() };
@@ -115,6 +125,7 @@ async fn write_until_rejected(
             ..Default::default()
         });
         request.set_timeout(Duration::from_secs(20));
+
         let reply = tablet.put(request).await?.into_inner();
         if wire::outcome(reply.status.as_ref()).is_err() {
             return Ok(());

@@ -30,36 +30,46 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.cluster.servers_with_role(Role::Nameserver).into_iter().map(Party::Server).collect();
     let tablets: Vec<Party> =
         stage.cluster.servers_with_role(Role::Tablet).into_iter().map(Party::Server).collect();
-    let (mut gaps, mut pauses, mut rounds) = (Gaps::default(), Gaps::default(), 0);
+
+    let mut gaps = Gaps::default();
+    let mut pauses = Gaps::default();
+    let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (at, led) = stage.busiest_tablet().await?;
+
+        // One leader loses the nameservers, which can elect another one.
+        let (leader, led) = stage.busiest_tablet().await?;
         let isolated_at = Instant::now();
-        stage.cluster.net()?.set(between(&[Party::Server(at)], &nameservers, Flow::Hold));
+        stage.cluster.net()?.set(between(&[Party::Server(leader)], &nameservers, Flow::Hold));
         tokio::time::sleep_until((isolated_at + isolation_time).into()).await;
-        let moved = stage.busiest_tablet().await?.0 != at;
+        let has_moved = stage.busiest_tablet().await?.0 != leader;
         stage.cluster.net()?.heal();
-        let longest = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
+        let longest_pause = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
         gaps.add(
-            longest,
+            longest_pause,
             format!("round {rounds}: a leader of {} cut off from the nameservers", led.len()),
         );
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
-            "round {rounds}: one leader cut off: longest pause {longest:.3?}, {}, fully replicated {recovery_time:.3?} after the heal",
-            if moved { "others lead" } else { "it still leads most" }
+            "round {rounds}: one leader cut off: longest pause {longest_pause:.3?}, {}, \
+             fully replicated {recovery_time:.3?} after the heal",
+            if has_moved { "others lead" } else { "it still leads most" }
         );
+
+        // All tablets lose the nameservers, so the current leaders must keep serving.
         let isolated_at = Instant::now();
         stage.cluster.net()?.set(between(&tablets, &nameservers, Flow::Hold));
         tokio::time::sleep_until((isolated_at + isolation_time).into()).await;
-        let longest = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
+        let longest_pause = stage.load.tally.lock().longest_pause(isolated_at, Instant::now());
         stage.cluster.net()?.heal();
-        pauses.add(longest, format!("round {rounds}: all nameservers cut off"));
+        pauses.add(longest_pause, format!("round {rounds}: all nameservers cut off"));
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
-            "round {rounds}: all cut off: longest pause {longest:.3?}, fully replicated {recovery_time:.3?} after the heal"
+            "round {rounds}: all cut off: longest pause {longest_pause:.3?}, \
+             fully replicated {recovery_time:.3?} after the heal"
         );
     }
+
     println!("one tablet cut off from the nameservers: {gaps}\nall of them: {pauses}");
     let promises = [
         Promise::within("every gap with one leader cut off", gaps.worst(), MAX_FAILOVER_GAP),

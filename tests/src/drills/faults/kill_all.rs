@@ -17,28 +17,34 @@ const MAX_RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
-    let (mut recovery_times, mut rounds) = (Gaps::default(), 0);
+    let mut recovery_times = Gaps::default();
+    let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 30) {
         rounds += 1;
         stage.load.await_acked(3000).await?;
+
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
         order.shuffle(&mut stage.random);
-        for at in &order {
-            stage.cluster.kill(*at)?;
+        for server in &order {
+            stage.cluster.kill(*server)?;
         }
+
         order.shuffle(&mut stage.random);
-        let restarted = Instant::now();
-        for at in &order {
-            stage.cluster.launch(*at)?;
+        let restarted_at = Instant::now();
+        for server in &order {
+            stage.cluster.launch(*server)?;
         }
         stage.await_fully_replicated().await?;
-        let recovery_time = restarted.elapsed();
+        let recovery_time = restarted_at.elapsed();
+
         stage.load.await_acked(1).await?;
         println!(
-            "round {rounds}: all six killed, restarted in the order {order:?}; fully replicated {recovery_time:.3?} later"
+            "round {rounds}: all six killed, restarted in the order {order:?}; \
+             fully replicated {recovery_time:.3?} later"
         );
         recovery_times.add(recovery_time, format!("round {rounds}"));
     }
+
     let worst = recovery_times.worst();
     let promises =
         [Promise::within("until every partition is fully replicated", worst, MAX_RECOVERY_TIME)];

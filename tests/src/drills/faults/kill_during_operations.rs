@@ -70,57 +70,31 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let nameserver = ExtraSettings { environment, flags };
     let cluster = Cluster::start(&Setup { tablets: 4, nameserver, ..Setup::default() }).await?;
     let mut harness = Harness { cluster, failpoint_dir: points, kills: 0 };
+
     let client = harness.client().await?;
     create_table(&client, "t", 1, 3).await?;
     client.admin().conf_set("auto_failover", "false").await?;
     harness.await_replicas_alive(&client).await?;
 
-    // Attribute each failpoint to the first operation that passes it, including that operation's setup and cleanup.
-    let mut failpoints: Vec<(Operation, String)> = Vec::new();
-    let mut known = BTreeSet::new();
-    for operation in OPERATIONS {
-        harness.run_round(operation).await?;
-        let mut passed = points::passed(&harness.failpoint_dir);
-        // The storage failpoints of Raft belong to no operation. The `snapshot-installs` drill covers them.
-        passed.retain(|name| !name.starts_with("raft."));
-        let new: Vec<String> = passed.difference(&known).cloned().collect();
-        println!("{operation:?}: {} failpoints: {}", new.len(), new.join(" "));
-        failpoints.extend(new.into_iter().map(|name| (operation, name)));
-        known = passed;
-    }
-
+    let failpoints = harness.record_failpoints().await?;
     let recorded = failpoints.len();
     let failpoints: Vec<_> = match plan.rounds {
         // Take an evenly spaced sample.
         Some(rounds) => failpoints.into_iter().step_by((recorded / rounds.max(1)).max(1)).collect(),
         None => failpoints,
     };
+
     let mut missed = Vec::new();
     for (operation, name) in &failpoints {
         let started = Instant::now();
-        points::arm(&harness.failpoint_dir, name)?;
-        for _ in 0..MAX_OPERATIONS_PER_FAILPOINT {
-            harness
-                .run_round(*operation)
-                .await
-                .with_context(|| format!("with a kill at {name}"))?;
-            // The last step may run after the state already looks complete.
-            let deadline = Instant::now() + FAILPOINT_GRACE_PERIOD;
-            while points::is_armed(&harness.failpoint_dir, name) && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            harness.restart_killed().await?;
-            harness.await_settled().await?;
-            if !points::is_armed(&harness.failpoint_dir, name) {
-                break;
-            }
-        }
+        harness.kill_at(*operation, name).await?;
         if points::is_armed(&harness.failpoint_dir, name) {
             missed.push(name.clone());
             fs::remove_file(harness.failpoint_dir.join(name))?;
         }
         println!("{operation:?} killed at {name}: desired state {:.1?} later", started.elapsed());
     }
+
     println!(
         "{} kills at {} of {recorded} recorded failpoints{}",
         harness.kills,
@@ -142,53 +116,94 @@ fn is_progress_report(failpoint: &str) -> bool {
 }
 
 impl Harness {
+    /// Runs each operation without faults, and returns the failpoints that the nameservers passed.
+    async fn record_failpoints(&mut self) -> Result<Vec<(Operation, String)>> {
+        // Attribute each failpoint to the first operation that passes it, including its setup and cleanup.
+        let mut failpoints: Vec<(Operation, String)> = Vec::new();
+        let mut attributed = BTreeSet::new();
+        for operation in OPERATIONS {
+            self.run_round(operation).await?;
+            let mut passed = points::passed(&self.failpoint_dir);
+            // The storage failpoints of Raft belong to no operation. The `snapshot-installs` drill covers them.
+            passed.retain(|name| !name.starts_with("raft."));
+
+            let new: Vec<String> = passed.difference(&attributed).cloned().collect();
+            println!("{operation:?}: {} failpoints: {}", new.len(), new.join(" "));
+            failpoints.extend(new.into_iter().map(|name| (operation, name)));
+            attributed = passed;
+        }
+        Ok(failpoints)
+    }
+
+    /// Arms the failpoint `name`, and repeats the operation until a nameserver reaches it or the attempts are used up.
+    async fn kill_at(&mut self, operation: Operation, name: &str) -> Result<()> {
+        points::arm(&self.failpoint_dir, name)?;
+        for _ in 0..MAX_OPERATIONS_PER_FAILPOINT {
+            self.run_round(operation).await.with_context(|| format!("with a kill at {name}"))?;
+
+            // The last step may run after the state already looks complete.
+            let deadline = Instant::now() + FAILPOINT_GRACE_PERIOD;
+            while points::is_armed(&self.failpoint_dir, name) && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+
+            self.restart_killed().await?;
+            self.await_settled().await?;
+            if !points::is_armed(&self.failpoint_dir, name) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns a client that tries the leading nameserver first.
     async fn client(&self) -> Result<Client> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let client = self.cluster.client().await?;
-            let known = client.admin().cluster().await;
-            if let Ok(reply) = known
+            let membership = client.admin().cluster().await;
+            if let Ok(reply) = membership
                 && !reply.leader.is_empty()
             {
-                let rest = reply.nameservers.into_iter().map(|n| n.endpoint);
-                let list = std::iter::once(reply.leader.clone())
-                    .chain(rest.filter(|e| *e != reply.leader))
+                let members = reply.nameservers.into_iter().map(|member| member.endpoint);
+                let endpoints = std::iter::once(reply.leader.clone())
+                    .chain(members.filter(|endpoint| *endpoint != reply.leader))
                     .collect();
                 return Ok(Client::connect(Options {
                     timeout: WAIT_TIMEOUT,
-                    ..Options::new(list)
+                    ..Options::new(endpoints)
                 })
                 .await?);
             }
+
             ensure!(Instant::now() < deadline, "no nameserver leads");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     fn tablets(&self) -> Vec<String> {
-        let at = self.cluster.servers_with_role(Role::Tablet);
-        at.into_iter().map(|at| self.cluster.servers[at].endpoint.clone()).collect()
+        let tablets = self.cluster.servers_with_role(Role::Tablet);
+        tablets.into_iter().map(|index| self.cluster.servers[index].endpoint.clone()).collect()
     }
 
     /// Returns the replicas of table `t` as `(endpoint, is_leader, is_alive)`.
     async fn replicas(client: &Client) -> Result<Vec<(String, bool, bool)>> {
-        let shown = client.admin().show_table(DB, "t", false).await?;
-        let partition = shown.tables.first().and_then(|t| t.partitions.first());
+        let listing = client.admin().show_table(DB, "t", false).await?;
+        let partition = listing.tables.first().and_then(|table| table.partitions.first());
         let rows = partition.context("table t is gone")?.replicas.iter();
-        Ok(rows.map(|r| (r.endpoint.clone(), r.leader && r.alive, r.alive)).collect())
+        Ok(rows.map(|row| (row.endpoint.clone(), row.leader && row.alive, row.alive)).collect())
     }
 
     fn table() -> ns::TableName {
         ns::TableName { db: DB.into(), name: "t".into(), tid: 0 }
     }
 
-    /// Returns the only tablet that has no replica of table `t`.
+    /// Returns the only tablet that has no replica of table `table`.
     async fn spare_tablet(&self, client: &Client) -> Result<String> {
-        let held: BTreeSet<String> =
-            Self::replicas(client).await?.into_iter().map(|(e, ..)| e).collect();
-        let free = self.tablets().into_iter().find(|e| !held.contains(e));
-        free.context("every tablet has a replica")
+        let occupied: BTreeSet<String> =
+            Self::replicas(client).await?.into_iter().map(|(endpoint, ..)| endpoint).collect();
+        let spare = self.tablets().into_iter().find(|endpoint| !occupied.contains(endpoint));
+        spare.context("every tablet has a replica")
     }
 
     async fn follower(client: &Client) -> Result<String> {
@@ -206,8 +221,8 @@ impl Harness {
                 create_table(&client, "u", 2, 3).await?;
             }
             Operation::DelReplica => {
-                let free = self.spare_tablet(&client).await?;
-                admin.add_replica(Self::table(), vec![0], &free).await?;
+                let spare = self.spare_tablet(&client).await?;
+                admin.add_replica(Self::table(), vec![0], &spare).await?;
             }
             Operation::RecoverTable => {
                 let follower = Self::follower(&client).await?;
@@ -221,12 +236,16 @@ impl Harness {
     async fn execute(&mut self, operation: Operation) -> Result<()> {
         let client = self.client().await?;
         let admin = client.admin();
-        let done = match operation {
+        let outcome = match operation {
             Operation::CreateTable => create_table(&client, "u", 2, 3).await.map(drop),
             Operation::DropTable => admin.drop_table(DB, "u").await.map(drop).map_err(Into::into),
             Operation::AddReplica => {
-                let free = self.spare_tablet(&client).await?;
-                admin.add_replica(Self::table(), vec![0], &free).await.map(drop).map_err(Into::into)
+                let spare = self.spare_tablet(&client).await?;
+                admin
+                    .add_replica(Self::table(), vec![0], &spare)
+                    .await
+                    .map(drop)
+                    .map_err(Into::into)
             }
             Operation::DelReplica | Operation::OfflineEndpoint | Operation::Migrate => {
                 let follower = Self::follower(&client).await?;
@@ -235,8 +254,8 @@ impl Harness {
                         admin.del_replica(Self::table(), vec![0], &follower).await
                     }
                     Operation::Migrate => {
-                        let free = self.spare_tablet(&client).await?;
-                        admin.migrate(&follower, Self::table(), vec![0], &free).await
+                        let spare = self.spare_tablet(&client).await?;
+                        admin.migrate(&follower, Self::table(), vec![0], &spare).await
                     }
                     _ => admin.offline_endpoint(&follower, 0).await,
                 }
@@ -264,7 +283,7 @@ impl Harness {
                 admin.make_snapshot(Self::table(), 0).await.map(drop).map_err(Into::into)
             }
         };
-        done.with_context(|| format!("{operation:?} was rejected"))
+        outcome.with_context(|| format!("{operation:?} was rejected"))
     }
 
     /// Prepares and runs an operation, waits for it to finish, and restores the initial state.
@@ -277,11 +296,11 @@ impl Harness {
 
     /// Restarts the nameservers that were killed.
     async fn restart_killed(&mut self) -> Result<()> {
-        for at in self.cluster.servers_with_role(Role::Nameserver) {
-            if self.cluster.reap(at)? {
+        for nameserver in self.cluster.servers_with_role(Role::Nameserver) {
+            if self.cluster.reap(nameserver)? {
                 self.kills += 1;
-                self.cluster.launch(at)?;
-                self.cluster.await_ready(at).await?;
+                self.cluster.launch(nameserver)?;
+                self.cluster.await_ready(nameserver).await?;
             }
         }
         Ok(())
@@ -305,17 +324,18 @@ impl Harness {
     async fn find_mismatch(&self) -> Result<Option<String>> {
         let client = self.client().await?;
         let admin = client.admin();
-        let (Ok(ops), Ok(shown)) =
-            (admin.show_op_status("", "", None).await, admin.show_table(DB, "", false).await)
-        else {
+        let ops = admin.show_op_status("", "", None).await;
+        let listing = admin.show_table(DB, "", false).await;
+        let (Ok(ops), Ok(listing)) = (ops, listing) else {
             return Ok(Some("no nameserver answers".into()));
         };
         if let Some(op) = ops.ops.iter().find(|op| op.end_time == 0) {
             return Ok(Some(format!("{op:?} is still running")));
         }
-        let mut wanted: BTreeMap<String, BTreeSet<(u32, u32)>> =
-            self.tablets().into_iter().map(|e| (e, BTreeSet::new())).collect();
-        for table in &shown.tables {
+
+        let mut expected: BTreeMap<String, BTreeSet<(u32, u32)>> =
+            self.tablets().into_iter().map(|endpoint| (endpoint, BTreeSet::new())).collect();
+        for table in &listing.tables {
             let definition = table.table.as_ref().context("a table without a definition")?;
             if table.partitions.len() != definition.partition_num as usize {
                 return Ok(Some(format!(
@@ -332,32 +352,45 @@ impl Harness {
                 }
                 for replica in &partition.replicas {
                     let replicas =
-                        wanted.get_mut(&replica.endpoint).context("an unknown tablet")?;
+                        expected.get_mut(&replica.endpoint).context("an unknown tablet")?;
                     replicas.insert((definition.tid, partition.pid));
                 }
             }
         }
-        for at in self.cluster.servers_with_role(Role::Tablet) {
-            let server = &self.cluster.servers[at];
-            let wanted = &wanted[&server.endpoint];
+
+        self.find_tablet_mismatch(&expected).await
+    }
+
+    /// Compares each tablet's replicas and files with the `(tid, pid)` pairs that are expected for its endpoint.
+    async fn find_tablet_mismatch(
+        &self,
+        expected: &BTreeMap<String, BTreeSet<(u32, u32)>>,
+    ) -> Result<Option<String>> {
+        for index in self.cluster.servers_with_role(Role::Tablet) {
+            let server = &self.cluster.servers[index];
+            let expected = &expected[&server.endpoint];
             let request = tp::GetTableStatusRequest::default();
-            let mut tablet = self.cluster.tablet_at(at, 0)?;
+            let mut tablet = self.cluster.tablet_at(index, 0)?;
             let rows = tablet.get_table_status(request).await?.into_inner().rows;
-            let actual: BTreeSet<(u32, u32)> = rows.iter().map(|r| (r.tid, r.pid)).collect();
-            if actual != *wanted {
-                return Ok(Some(format!("{} has {actual:?}, not {wanted:?}", server.endpoint)));
+            let actual: BTreeSet<(u32, u32)> = rows.iter().map(|row| (row.tid, row.pid)).collect();
+            if actual != *expected {
+                return Ok(Some(format!("{} has {actual:?}, not {expected:?}", server.endpoint)));
             }
-            let tables: BTreeSet<u32> = wanted.iter().map(|(tid, _)| *tid).collect();
+
+            // Dropped tables and removed replicas must leave no files behind.
+            let tables: BTreeSet<u32> = expected.iter().map(|(tid, _)| *tid).collect();
             let files = file_names(&server.dir.join("tables"))?;
-            let on_disk: BTreeSet<u32> = files.iter().filter_map(|f| f.parse().ok()).collect();
+            let on_disk: BTreeSet<u32> =
+                files.iter().filter_map(|name| name.parse().ok()).collect();
             if on_disk != tables {
                 return Ok(Some(format!(
                     "{} has files of tables {on_disk:?}, not {tables:?}",
                     server.endpoint
                 )));
             }
+
             let keys: BTreeSet<String> =
-                wanted.iter().map(|(tid, pid)| format!("{tid}_{pid}")).collect();
+                expected.iter().map(|(tid, pid)| format!("{tid}_{pid}")).collect();
             let leftovers: Vec<String> = file_names(&server.dir.join("snapshots"))?
                 .into_iter()
                 .filter(|name| !keys.contains(name))
@@ -394,9 +427,12 @@ impl Harness {
                 admin.recover_table(Self::table(), 0, &endpoint).await?;
             }
         }
+
         self.await_settled().await?;
         let client = self.client().await?;
         self.await_replicas_alive(&client).await?;
+
+        // The operation may have added a fourth replica.
         let replicas = Self::replicas(&client).await?;
         if replicas.len() > 3 {
             let follower = Self::follower(&client).await?;

@@ -22,32 +22,38 @@ const VALUE_BYTES: usize = 4 << 10;
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let flags = vec!["--snapshot_every=200".into(), "--log_keep_mb=1".into()];
     let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
-    let scene = StageConfig {
+    let config = StageConfig {
         setup: Setup { tablet, ..Setup::default() },
         parties: LoadOptions { min_value_bytes: VALUE_BYTES, ..LoadOptions::default() },
         ..StageConfig::default()
     };
-    let mut stage = Stage::start(plan, scene).await?;
-    let (mut gaps, mut recovery_times, mut rounds, mut fetched) =
-        (Gaps::default(), Gaps::default(), 0, 0);
+    let mut stage = Stage::start(plan, config).await?;
+
+    let mut gaps = Gaps::default();
+    let mut recovery_times = Gaps::default();
+    let mut rounds = 0;
+    let mut fetched = 0;
     while rounds < 2 || plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (at, led) = stage.busiest_tablet().await?;
-        let killed = Instant::now();
-        stage.cluster.kill(at)?;
+        let (tablet, led) = stage.busiest_tablet().await?;
+        let killed_at = Instant::now();
+        stage.cluster.kill(tablet)?;
         let cause = format!("kill {rounds}");
-        let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
+        let gap = stage.await_gaps(&led, killed_at, &cause, &mut gaps).await?;
+
         // In odd rounds the tablet returns early and catches up from the log. In even rounds it returns late and needs
         // a snapshot.
         let downtime = if rounds % 2 == 1 { Duration::from_secs(1) } else { LONG_DOWNTIME };
-        tokio::time::sleep_until((killed + downtime).into()).await;
-        let before = snapshots_fetched(&stage);
+        tokio::time::sleep_until((killed_at + downtime).into()).await;
+
+        let fetched_before = snapshots_fetched(&stage);
         let started = Instant::now();
-        stage.cluster.launch(at)?;
-        stage.cluster.await_ready(at).await?;
+        stage.cluster.launch(tablet)?;
+        stage.cluster.await_ready(tablet).await?;
         stage.await_fully_replicated().await?;
         let recovery_time = started.elapsed();
-        let newly_fetched = snapshots_fetched(&stage) - before;
+
+        let newly_fetched = snapshots_fetched(&stage) - fetched_before;
         fetched += newly_fetched;
         println!(
             "{cause}: it led {}, longest gap {gap:.3?}; back after {downtime:.0?}, fully replicated {recovery_time:.3?} later, {newly_fetched} snapshots \
@@ -56,6 +62,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         );
         recovery_times.add(recovery_time, cause);
     }
+
     println!(
         "{gaps}\nuntil fully replicated: {recovery_times}\n{fetched} replicas were rebuilt from snapshots"
     );
@@ -65,6 +72,6 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 /// Returns how often the tablets have logged that they installed a leader's snapshot.
 fn snapshots_fetched(stage: &Stage) -> usize {
     let tablets = stage.cluster.servers_with_role(Role::Tablet).into_iter();
-    let printed = tablets.map(|at| stage.cluster.servers[at].printed());
-    printed.map(|text| text.matches("a leader's snapshot is installed").count()).sum()
+    let outputs = tablets.map(|tablet| stage.cluster.servers[tablet].printed());
+    outputs.map(|text| text.matches("a leader's snapshot is installed").count()).sum()
 }

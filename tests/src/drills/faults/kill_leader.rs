@@ -18,24 +18,29 @@ const DOWNTIME: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
-    let (mut gaps, mut kills) = (Gaps::default(), 0);
+
+    let mut gaps = Gaps::default();
+    let mut kills = 0;
     while plan.should_continue(kills, stage.elapsed(), 60) {
         kills += 1;
-        let (at, led) = stage.busiest_tablet().await?;
-        let endpoint = stage.cluster.servers[at].endpoint.clone();
-        let killed = Instant::now();
-        stage.cluster.kill(at)?;
+        let (leader, led) = stage.busiest_tablet().await?;
+        let endpoint = stage.cluster.servers[leader].endpoint.clone();
+
+        let killed_at = Instant::now();
+        stage.cluster.kill(leader)?;
         let cause = format!("kill {kills} of {endpoint} which led {} partitions", led.len());
-        let gap = stage.await_gaps(&led, killed, &cause, &mut gaps).await?;
-        tokio::time::sleep_until((killed + DOWNTIME).into()).await;
-        stage.cluster.launch(at)?;
-        stage.cluster.await_ready(at).await?;
+        let gap = stage.await_gaps(&led, killed_at, &cause, &mut gaps).await?;
+
+        tokio::time::sleep_until((killed_at + DOWNTIME).into()).await;
+        stage.cluster.launch(leader)?;
+        stage.cluster.await_ready(leader).await?;
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: longest gap {gap:.3?}, fully replicated {recovery_time:.3?} after its return"
         );
-        tokio::time::sleep_until((killed + MIN_KILL_INTERVAL).into()).await;
+        tokio::time::sleep_until((killed_at + MIN_KILL_INTERVAL).into()).await;
     }
+
     println!("{gaps}");
     let promises = [
         Promise::strictly_within("median gap", gaps.median(), Duration::from_millis(500)),

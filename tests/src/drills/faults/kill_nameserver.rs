@@ -32,53 +32,64 @@ struct CatalogHistory {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
-    let (catalog, stop) =
-        (Arc::new(Mutex::new(CatalogHistory::default())), CancellationToken::new());
+    let catalog = Arc::new(Mutex::new(CatalogHistory::default()));
+    let stop = CancellationToken::new();
     let client = stage.cluster.client().await?;
     let ddl = tokio::spawn(create_and_drop(client, catalog.clone(), stop.clone()));
-    let (mut metadata, mut data, mut kills) = (Gaps::default(), Gaps::default(), 0);
+
+    let mut metadata = Gaps::default();
+    let mut data = Gaps::default();
+    let mut kills = 0;
     while plan.should_continue(kills, stage.elapsed(), 60) {
         kills += 1;
+
+        // Both loads must be making progress when the leader dies.
         stage.load.await_acked(1000).await?;
-        let before = catalog.lock().writes;
-        while catalog.lock().writes < before + 2 {
+        let writes_before = catalog.lock().writes;
+        while catalog.lock().writes < writes_before + 2 {
             anyhow::ensure!(!ddl.is_finished(), "the catalog client stopped unexpectedly");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let at = stage.leading_nameserver().await?;
-        let endpoint = stage.cluster.servers[at].endpoint.clone();
-        let killed = Instant::now();
-        stage.cluster.kill(at)?;
-        let gap = loop {
-            if let Some(t) = catalog.lock().ack_times.iter().find(|t| **t > killed) {
-                break t.duration_since(killed);
-            }
-            anyhow::ensure!(
-                killed.elapsed() < Duration::from_secs(60),
-                "no metadata write for a minute"
-            );
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        };
+
+        let leader = stage.leading_nameserver().await?;
+        let endpoint = stage.cluster.servers[leader].endpoint.clone();
+        let killed_at = Instant::now();
+        stage.cluster.kill(leader)?;
+        let gap = await_metadata_write(&catalog, killed_at).await?;
+
         stage.load.await_acked(500).await?;
-        stage.cluster.launch(at)?;
-        stage.cluster.await_ready(at).await?;
-        let pause = stage.load.tally.lock().longest_pause(killed, Instant::now());
+        stage.cluster.launch(leader)?;
+        stage.cluster.await_ready(leader).await?;
+        let pause = stage.load.tally.lock().longest_pause(killed_at, Instant::now());
         println!(
-            "kill {kills:>2} of {endpoint}: next metadata write after {gap:>7.3?}, longest pause of data writes {pause:>7.3?}"
+            "kill {kills:>2} of {endpoint}: next metadata write after {gap:>7.3?}, \
+             longest pause of data writes {pause:>7.3?}"
         );
         metadata.add(gap, format!("kill {kills}"));
         data.add(pause, format!("kill {kills}"));
-        tokio::time::sleep_until((killed + KILL_INTERVAL).into()).await;
+        tokio::time::sleep_until((killed_at + KILL_INTERVAL).into()).await;
     }
+
     stop.cancel();
     ddl.await?;
     let catalog = std::mem::take(&mut *catalog.lock());
     let mismatches = check_catalog(&stage.client, &catalog).await?;
-    for what in mismatches.iter().take(10) {
-        println!("  {what}");
+    for mismatch in mismatches.iter().take(10) {
+        println!("  {mismatch}");
     }
+
     println!("metadata writes, {metadata}\npauses of data writes, {data}");
-    let promises = [
+    stage.conclude(&promises(&metadata, &data, &catalog, &mismatches)).await
+}
+
+/// Evaluates the pauses of metadata and data writes, and the final state of the catalog.
+fn promises(
+    metadata: &Gaps,
+    data: &Gaps,
+    catalog: &CatalogHistory,
+    mismatches: &[String],
+) -> [Promise; 3] {
+    [
         Promise::within(
             "95th percentile of metadata writes",
             metadata.quantile(950),
@@ -92,8 +103,24 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             ),
             mismatches.is_empty(),
         ),
-    ];
-    stage.conclude(&promises).await
+    ]
+}
+
+/// Waits for the first metadata write that is acknowledged after `killed_at`, and returns the time between the two.
+async fn await_metadata_write(
+    catalog: &Mutex<CatalogHistory>,
+    killed_at: Instant,
+) -> Result<Duration> {
+    loop {
+        if let Some(acked_at) = catalog.lock().ack_times.iter().find(|time| **time > killed_at) {
+            return Ok(acked_at.duration_since(killed_at));
+        }
+        anyhow::ensure!(
+            killed_at.elapsed() < Duration::from_secs(60),
+            "no metadata write for a minute"
+        );
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
 }
 
 /// Creates tables one at a time, and drops every second one again.
@@ -138,18 +165,21 @@ fn record_outcome(
 }
 
 async fn check_catalog(client: &Client, catalog: &CatalogHistory) -> Result<Vec<String>> {
-    let shown = client.admin().show_table(DB, "", false).await?;
+    let listing = client.admin().show_table(DB, "", false).await?;
     let mut count: BTreeMap<String, usize> = BTreeMap::new();
-    for table in shown.tables.iter().filter_map(|t| t.table.as_ref()) {
+    for table in listing.tables.iter().filter_map(|row| row.table.as_ref()) {
         *count.entry(table.name.clone()).or_default() += 1;
     }
+
     for (error, times) in &catalog.errors {
         println!("  catalog: {times} x {error}");
     }
+
     let mismatches = catalog.acknowledged.iter().filter_map(|(name, exists)| {
-        let found = count.get(name).copied().unwrap_or(0);
-        (found != usize::from(*exists))
-            .then(|| format!("table {name}: listed {found} times, expected to exist: {exists}"))
+        let occurrences = count.get(name).copied().unwrap_or(0);
+        (occurrences != usize::from(*exists)).then(|| {
+            format!("table {name}: listed {occurrences} times, expected to exist: {exists}")
+        })
     });
     Ok(mismatches.collect())
 }

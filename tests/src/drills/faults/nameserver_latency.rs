@@ -24,34 +24,17 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let nameservers = cluster.servers_with_role(Role::Nameserver);
     let parties: Vec<Party> = nameservers.iter().copied().map(Party::Server).collect();
     cluster.net()?.set(between(&parties, &parties, Flow::Late(ONE_WAY_DELAY)));
-    let started = Instant::now();
-    let flag = loop {
-        // The first measurement may have started before the delay was injected, so ignore values that are too low.
-        let suggested =
-            cluster.log_lines_containing(ROUND_TRIP_FLAG).into_iter().filter_map(|line| {
-                let ms =
-                    line.split(ROUND_TRIP_FLAG).nth(1)?.split_whitespace().next()?.parse().ok()?;
-                Some((Duration::from_millis(ms), line))
-            });
-        if let Some((round_trip, line)) =
-            suggested.max().filter(|(suggested, _)| *suggested >= ONE_WAY_DELAY * 2)
-        {
-            println!("after {:.1?}: {line}", started.elapsed());
-            break format!("{ROUND_TRIP_FLAG}{}", round_trip.as_millis());
-        }
-        ensure!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "no nameserver logged the round-trip flag that it needs"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
-    for at in &nameservers {
-        cluster.kill(*at)?;
-        cluster.servers[*at].extra.flags.push(flag.clone());
+
+    let flag = await_suggested_flag(&cluster).await?;
+    for nameserver in &nameservers {
+        cluster.kill(*nameserver)?;
+        cluster.servers[*nameserver].extra.flags.push(flag.clone());
     }
     let started = Instant::now();
     cluster.launch_all().await?;
     println!("ready {:.1?} after the start with {flag}", started.elapsed());
+
+    // With the flag, commits, leadership transfers and failovers must all work.
     let client = cluster.client().await?;
     create_table_with_retries(&client, "before").await?;
     let transfer_leadership =
@@ -63,6 +46,32 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.kill(leader)?;
     create_table_with_retries(&client, "after").await?;
     Ok(if cluster.panics().is_empty() { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Waits until a nameserver logs a round-trip flag that covers the injected delay, and returns that flag.
+async fn await_suggested_flag(cluster: &Cluster) -> Result<String> {
+    let started = Instant::now();
+    loop {
+        // The first measurement may have started before the delay was injected, so ignore values that are too low.
+        let suggested =
+            cluster.log_lines_containing(ROUND_TRIP_FLAG).into_iter().filter_map(|line| {
+                let ms =
+                    line.split(ROUND_TRIP_FLAG).nth(1)?.split_whitespace().next()?.parse().ok()?;
+                Some((Duration::from_millis(ms), line))
+            });
+        if let Some((round_trip, line)) =
+            suggested.max().filter(|(suggested, _)| *suggested >= ONE_WAY_DELAY * 2)
+        {
+            println!("after {:.1?}: {line}", started.elapsed());
+            return Ok(format!("{ROUND_TRIP_FLAG}{}", round_trip.as_millis()));
+        }
+
+        ensure!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "no nameserver logged the round-trip flag that it needs"
+        );
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// Creates a table, retrying while the nameservers elect a leader.

@@ -36,7 +36,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let fault_duration =
         Duration::from_secs(plan.max_fault_seconds.unwrap_or(16)).max(SETTLE_TIME * 2);
-    let (mut worst, mut rounds) = (0.0_f64, 0);
+
+    let mut worst_rate = 0.0_f64;
+    let mut rounds = 0;
     let faults = [Fault::OneWay, Fault::Ring, Fault::Flapping];
     while plan.should_continue(rounds, stage.elapsed(), 75) {
         let fault = faults[rounds % faults.len()];
@@ -45,17 +47,9 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let mut tablets: Vec<Party> =
             stage.cluster.servers_with_role(Role::Tablet).into_iter().map(Party::Server).collect();
         tablets.shuffle(&mut stage.random);
-        match fault {
-            Fault::OneWay => {
-                let one_way = stage.random.random_range(0..2);
-                let (from, to) = (tablets[one_way], tablets[1 - one_way]);
-                stage.cluster.net()?.set([((from, to), Flow::Hold)]);
-            }
-            Fault::Ring => {
-                stage.cluster.net()?.set(between(&tablets[..1], &tablets[1..2], Flow::Hold));
-            }
-            Fault::Flapping => {}
-        }
+        start_fault(&mut stage, fault, &tablets)?;
+
+        // Elections count only after the cluster has had time to adapt.
         let mut settled = None;
         while started.elapsed() < fault_duration {
             if matches!(fault, Fault::Flapping) {
@@ -67,40 +61,65 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 settled = Some((Instant::now(), epochs(&stage.client).await?));
             }
         }
-        let after = epochs(&stage.client).await?;
+        let final_epochs = epochs(&stage.client).await?;
         stage.cluster.net()?.heal();
-        let (since, before) = settled.unwrap_or((started, BTreeMap::new()));
+
+        let (since, settled_epochs) = settled.unwrap_or((started, BTreeMap::new()));
         let seconds = since.elapsed().as_secs_f64();
-        let moved =
-            |(key, epoch): (&(usize, u32), &u64)| epoch - before.get(key).copied().unwrap_or(0);
-        let max_elections = after.iter().map(moved).max().unwrap_or(0);
+        let elections_of = |(key, epoch): (&(usize, u32), &u64)| {
+            epoch - settled_epochs.get(key).copied().unwrap_or(0)
+        };
+        let max_elections = final_epochs.iter().map(elections_of).max().unwrap_or(0);
         let rate = max_elections as f64 * 10.0 / seconds;
-        worst = worst.max(rate);
+        worst_rate = worst_rate.max(rate);
+
         let pause = stage.load.tally.lock().longest_pause(started, Instant::now());
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
-            "round {rounds}, {fault:?}: at most {max_elections} elections of a partition in {seconds:.1} s, longest pause {pause:.3?}, fully replicated {recovery_time:.3?} after the heal"
+            "round {rounds}, {fault:?}: at most {max_elections} elections of a partition in {seconds:.1} s, \
+             longest pause {pause:.3?}, fully replicated {recovery_time:.3?} after the heal"
         );
     }
+
     let elected: usize = stage
         .cluster
         .servers_with_role(Role::Nameserver)
         .iter()
-        .map(|at| stage.cluster.servers[*at].printed().matches("became controller").count())
+        .map(|nameserver| {
+            stage.cluster.servers[*nameserver].printed().matches("became controller").count()
+        })
         .sum();
     println!("{elected} elections of nameservers");
-    let description = format!("at most one election of a partition in 10 s (worst {worst:.2})");
-    let promises = [Promise::new(description, worst <= 1.0)];
+    let description =
+        format!("at most one election of a partition in 10 s (worst {worst_rate:.2})");
+    let promises = [Promise::new(description, worst_rate <= 1.0)];
     stage.conclude(&promises).await
+}
+
+/// Blocks traffic between the first two of `tablets`. A flapping fault is left to the caller, which must repeat it.
+fn start_fault(stage: &mut Stage, fault: Fault, tablets: &[Party]) -> Result<()> {
+    match fault {
+        Fault::OneWay => {
+            let one_way = stage.random.random_range(0..2);
+            let from = tablets[one_way];
+            let to = tablets[1 - one_way];
+            stage.cluster.net()?.set([((from, to), Flow::Hold)]);
+        }
+        Fault::Ring => {
+            stage.cluster.net()?.set(between(&tablets[..1], &tablets[1..2], Flow::Hold));
+        }
+        Fault::Flapping => {}
+    }
+    Ok(())
 }
 
 /// Returns the epoch of each partition.
 async fn epochs(client: &Client) -> Result<BTreeMap<(usize, u32), u64>> {
     let mut epochs = BTreeMap::new();
     for (table, name) in TABLES.iter().enumerate() {
-        let shown = client.admin().show_table(DB, name, false).await?;
-        let partitions = shown.tables.into_iter().flat_map(|t| t.partitions);
-        epochs.extend(partitions.map(|p| ((table, p.pid), p.epoch)));
+        let listing = client.admin().show_table(DB, name, false).await?;
+        let partitions = listing.tables.into_iter().flat_map(|row| row.partitions);
+        epochs.extend(partitions.map(|partition| ((table, partition.pid), partition.epoch)));
     }
     Ok(epochs)
 }

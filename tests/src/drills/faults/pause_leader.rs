@@ -16,24 +16,29 @@ use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
-    let longest = plan.max_fault_seconds.unwrap_or(8);
-    let (mut gaps, mut rounds) = (Gaps::default(), 0);
+    let max_pause_secs = plan.max_fault_seconds.unwrap_or(8);
+
+    let mut gaps = Gaps::default();
+    let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let (at, led) = stage.busiest_tablet().await?;
-        let time = Duration::from_millis(stage.random.random_range(1000..=longest * 1000));
-        let paused = Instant::now();
-        stage.cluster.pause(at)?;
-        tokio::time::sleep(time).await;
-        stage.cluster.resume(at)?;
-        let cause = format!("pause {rounds} of {:.1} s", time.as_secs_f64());
-        let gap = stage.await_gaps(&led, paused, &cause, &mut gaps).await?;
+        let (leader, led) = stage.busiest_tablet().await?;
+        let pause = Duration::from_millis(stage.random.random_range(1000..=max_pause_secs * 1000));
+
+        let paused_at = Instant::now();
+        stage.cluster.pause(leader)?;
+        tokio::time::sleep(pause).await;
+        stage.cluster.resume(leader)?;
+
+        let cause = format!("pause {rounds} of {:.1} s", pause.as_secs_f64());
+        let gap = stage.await_gaps(&led, paused_at, &cause, &mut gaps).await?;
         let recovery_time = stage.await_fully_replicated().await?;
         println!(
             "{cause}: it led {}, longest gap {gap:.3?}, fully replicated {recovery_time:.3?} later",
             led.len()
         );
     }
+
     println!("{gaps}");
     let promises = [
         Promise::within("the median gap", gaps.median(), Duration::from_secs(1)),

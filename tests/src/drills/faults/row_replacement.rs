@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -76,7 +77,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     client.create_db(DB).await?;
     create(&client).await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
-    let (stop, next) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(1)));
+
+    let stop = Arc::new(AtomicBool::new(false));
+    let next = Arc::new(AtomicU64::new(1));
     let mut writers = tokio::task::JoinSet::new();
     for _ in 0..WRITERS {
         let table = cluster.client().await?.table(DB, TABLE).await?;
@@ -84,7 +87,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     }
 
     await_write_progress(&next).await?;
-    let filled = add_index(&client, "by_city", "city").await?;
+    let longest_backfill = add_index(&client, "by_city", "city").await?;
     await_write_progress(&next).await?;
     let table = client.table(DB, TABLE).await?;
     let leader = table.leader(0).and_then(|leader| cluster.find(&leader));
@@ -94,17 +97,15 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.launch(killed)?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
 
-    let filled = filled.max(add_index(&client, "by_site", "site").await?);
+    let longest_backfill = longest_backfill.max(add_index(&client, "by_site", "site").await?);
 
-    let tablets = cluster.servers_with_role(Role::Tablet);
-    let wiped = tablets.into_iter().find(|at| *at != killed).unwrap_or(killed);
-    cluster.kill(wiped)?;
-    cluster.wipe(wiped)?;
-    cluster.launch(wiped)?;
+    wipe_other_tablet(&mut cluster, killed)?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     await_write_progress(&next).await?;
+
     stop.store(true, Ordering::Relaxed);
-    let (mut written, mut count) = (BTreeMap::<(String, u64), BTreeSet<u64>>::new(), 0);
+    let mut written = BTreeMap::<(String, u64), BTreeSet<u64>>::new();
+    let mut count = 0;
     while let Some(writer) = writers.join_next().await {
         for reading in writer?? {
             written.entry(reading.row_id()).or_default().insert(reading.n);
@@ -112,39 +113,21 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         }
     }
     println!(
-        "{count} readings of {} places, indexes were filled after at most {filled:.1?}",
+        "{count} readings of {} places, indexes were filled after at most {longest_backfill:.1?}",
         written.len()
     );
 
     let table = client.table(DB, TABLE).await?;
     let mut violations = find_mismatches(&cluster, &client, &table, &written).await?;
-    let cancelled = cancel_writes(&cluster, &next).await?;
-    println!("{cancelled} writes were given up, and followed by others");
-    for (row_id, numbers) in &mut written {
-        let n = next.fetch_add(1, Ordering::Relaxed);
-        let reading = Reading { sensor: row_id.0.clone(), at: row_id.1, ..Reading::random(n) };
-        table.put(&reading).await?;
-        *numbers = BTreeSet::from([n]);
-    }
+    overwrite_cancelled_writes(&cluster, &table, &next, &mut written).await?;
     violations.extend(find_mismatches(&cluster, &client, &table, &written).await?);
     violations.extend(check_retries_and_conditional_puts(&table).await?);
+    violations.extend(check_restore(&cluster, &client, &table, home.path()).await?);
 
-    let rows = scan_index(&client, &table, "by_sensor", None).await?;
-    let to = home.path().to_string_lossy().into_owned();
-    run_stela(&cluster, &["backup", "create", "--to", &to]).await?;
-    let (source, name) = (format!("{DB}/{TABLE}"), format!("{TABLE}_before"));
-    run_stela(&cluster, &["restore", "--from", &to, "--table", &source, "--as", &name]).await?;
-    let restored = client.table(DB, &name).await?;
-    for index in ["by_sensor", "by_city", "by_site"] {
-        let restored_rows = scan_index(&client, &restored, index, None).await?;
-        violations.extend(compare(
-            &format!("{index} of the restored table"),
-            &rows,
-            &restored_rows,
-        ));
-    }
     violations.extend(cluster.panics());
-    violations.iter().take(20).for_each(|violations| println!("  {violations}"));
+    for violation in violations.iter().take(20) {
+        println!("  {violation}");
+    }
     Ok(match violations.is_empty() {
         false => Outcome::Fail,
         true if count < 300 => Outcome::Unknown,
@@ -152,10 +135,67 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     })
 }
 
+/// Cancels writes, and then overwrites every row in `written`, which must replace whatever they have left behind.
+async fn overwrite_cancelled_writes(
+    cluster: &Cluster,
+    table: &TableHandle,
+    next: &AtomicU64,
+    written: &mut BTreeMap<(String, u64), BTreeSet<u64>>,
+) -> Result<()> {
+    let cancelled = cancel_writes(cluster, next).await?;
+    println!("{cancelled} writes were given up, and followed by others");
+
+    for (row_id, numbers) in written {
+        let n = next.fetch_add(1, Ordering::Relaxed);
+        let reading = Reading { sensor: row_id.0.clone(), at: row_id.1, ..Reading::random(n) };
+        table.put(&reading).await?;
+        *numbers = BTreeSet::from([n]);
+    }
+    Ok(())
+}
+
+/// Restarts a tablet other than `killed` with an empty disk.
+fn wipe_other_tablet(cluster: &mut Cluster, killed: usize) -> Result<()> {
+    let tablets = cluster.servers_with_role(Role::Tablet);
+    let wiped = tablets.into_iter().find(|tablet| *tablet != killed).unwrap_or(killed);
+    cluster.kill(wiped)?;
+    cluster.wipe(wiped)?;
+    cluster.launch(wiped)
+}
+
+/// Backs the table up into `dir`, restores it under another name, and returns the differences between the two.
+async fn check_restore(
+    cluster: &Cluster,
+    client: &Client,
+    table: &TableHandle,
+    dir: &Path,
+) -> Result<Vec<String>> {
+    let rows = scan_index(client, table, "by_sensor", None).await?;
+    let to = dir.to_string_lossy().into_owned();
+    run_stela(cluster, &["backup", "create", "--to", &to]).await?;
+
+    let source = format!("{DB}/{TABLE}");
+    let name = format!("{TABLE}_before");
+    run_stela(cluster, &["restore", "--from", &to, "--table", &source, "--as", &name]).await?;
+    let restored = client.table(DB, &name).await?;
+
+    let mut violations = Vec::new();
+    for index in ["by_sensor", "by_city", "by_site"] {
+        let restored_rows = scan_index(client, &restored, index, None).await?;
+        violations.extend(compare(
+            &format!("{index} of the restored table"),
+            &rows,
+            &restored_rows,
+        ));
+    }
+    Ok(violations)
+}
+
 /// Waits until the writers have started [`WRITES_BETWEEN_STEPS`] more writes. Each write takes one number from `next`.
 async fn await_write_progress(next: &AtomicU64) -> Result<()> {
-    let (started, enough) = (Instant::now(), next.load(Ordering::Relaxed) + WRITES_BETWEEN_STEPS);
-    while next.load(Ordering::Relaxed) < enough {
+    let started = Instant::now();
+    let target = next.load(Ordering::Relaxed) + WRITES_BETWEEN_STEPS;
+    while next.load(Ordering::Relaxed) < target {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the writers are not making progress");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -167,6 +207,7 @@ async fn add_index(client: &Client, name: &str, column: &str) -> Result<Duration
     let table = TableName { db: DB.into(), name: TABLE.into(), tid: 0 };
     let index = Index { ts: Some("at".into()), ..Index::new(name, &[column]) };
     client.admin().alter_table(table, Change::AddIndex((&index).into())).await?;
+
     let started = Instant::now();
     while client.table(DB, TABLE).await?.schema().filling().is_some() {
         ensure!(
@@ -196,6 +237,7 @@ async fn find_mismatches(
             mismatches.push(format!("{row_id:?} has {rows:?}"));
         }
     }
+
     if rows.len() != written.len() {
         mismatches.push(format!(
             "{} pairs of sensor and timestamp have rows, but {} were written",
@@ -203,8 +245,10 @@ async fn find_mismatches(
             written.len()
         ));
     }
+
+    // Every index of every replica must agree with the first index on the leader.
     let tablets = cluster.servers_with_role(Role::Tablet).into_iter();
-    let endpoints = tablets.map(|at| Some(cluster.servers[at].endpoint.clone()));
+    let endpoints = tablets.map(|tablet| Some(cluster.servers[tablet].endpoint.clone()));
     for endpoint in [None].into_iter().chain(endpoints) {
         if let Some(endpoint) = &endpoint {
             // The table has one partition, so any key selects it.
@@ -292,27 +336,31 @@ async fn scan_index(
     index: &str,
     endpoint: Option<&str>,
 ) -> Result<BTreeMap<(String, u64), Vec<Reading>>> {
-    let at = table.schema().index(index).ok_or_else(|| anyhow!("no index {index}"))?;
-    let at = u32::try_from(at)?;
+    let index_id = table.schema().index(index).ok_or_else(|| anyhow!("no index {index}"))?;
+    let index_id = u32::try_from(index_id)?;
     let (prefix, keys) = match index {
         "by_sensor" => ("sensor", SENSORS),
         "by_city" => ("city", LOCATIONS),
         _ => ("site", LOCATIONS),
     };
-    let mut found: BTreeMap<_, Vec<Reading>> = BTreeMap::new();
+
+    let mut readings: BTreeMap<_, Vec<Reading>> = BTreeMap::new();
     for key in (0..keys).map(|key| format!("{prefix}{key}")) {
-        let (key, range) = (key.as_bytes(), Range::default());
+        let key = key.as_bytes();
+        let range = Range::default();
         let scanned = match endpoint {
-            Some(endpoint) => client.scan_at(endpoint, table, at, key, range).await?,
-            None => client.scan(table, at, key, range, stela_client::ReadFrom::Leader).await?,
+            Some(endpoint) => client.scan_at(endpoint, table, index_id, key, range).await?,
+            None => {
+                client.scan(table, index_id, key, range, stela_client::ReadFrom::Leader).await?
+            }
         };
         ensure!(scanned.finished, "the rows of a key do not fit into one response");
         for (_, value) in scanned.rows {
             let reading = decode_reading(&table.decode(&value)?)?;
-            found.entry(reading.row_id()).or_default().push(reading);
+            readings.entry(reading.row_id()).or_default().push(reading);
         }
     }
-    Ok(found)
+    Ok(readings)
 }
 
 fn decode_reading(values: &[Value]) -> Result<Reading> {
@@ -335,7 +383,7 @@ fn decode_reading(values: &[Value]) -> Result<Reading> {
 }
 
 fn compare(
-    what: &str,
+    subject: &str,
     expected: &BTreeMap<(String, u64), Vec<Reading>>,
     actual: &BTreeMap<(String, u64), Vec<Reading>>,
 ) -> Vec<String> {
@@ -344,7 +392,7 @@ fn compare(
     differ
         .map(|row_id| {
             format!(
-                "{what}: {row_id:?} is {:?}, not {:?}",
+                "{subject}: {row_id:?} is {:?}, not {:?}",
                 actual.get(row_id),
                 expected.get(row_id)
             )
@@ -362,7 +410,10 @@ async fn check_retries_and_conditional_puts(table: &TableHandle) -> Result<Vec<S
         at: FIRST_TIMESTAMP_MS + TIMESTAMPS,
         n,
     };
-    let (first, second, third) = (reading("city0", 1), reading("city1", 2), reading("city2", 3));
+    let first = reading("city0", 1);
+    let second = reading("city1", 2);
+    let third = reading("city2", 3);
+
     table.put(&first).once("a file").await?;
     table.put(&second).await?;
     table.put(&first).once("a file").await?;
@@ -372,15 +423,18 @@ async fn check_retries_and_conditional_puts(table: &TableHandle) -> Result<Vec<S
         violations
             .push(format!("a retried request undid a correction: the newest row is {newest:?}"));
     }
+
     if table.put_if_newest(Some(&first), &third).await?
         || !table.put_if_newest(Some(&second), &third).await?
         || !table.put(&third).if_absent().await?.existed
     {
         violations.push("a conditional put had an unexpected outcome".into());
     }
+
+    // The row must have left the secondary index under its two earlier cities.
     for (city, count) in [("city0", 0), ("city1", 0), ("city2", 1)] {
-        let at = FIRST_TIMESTAMP_MS + TIMESTAMPS;
-        let rows = table.count(city).index("by_city").start(at).until(at).await?;
+        let timestamp = FIRST_TIMESTAMP_MS + TIMESTAMPS;
+        let rows = table.count(city).index("by_city").start(timestamp).until(timestamp).await?;
         if rows != count {
             violations.push(format!("{city} has {rows} rows of that time, not {count}"));
         }

@@ -77,38 +77,39 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 /// Causes both failures, and leaves the second one in place.
 async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
     let tablets = stage.cluster.servers_with_role(Role::Tablet);
-    let (earlier, last) = (&tablets[..2], tablets[2]);
+    let earlier = &tablets[..2];
+    let last = tablets[2];
     let parties =
         |servers: &[usize]| -> Vec<Party> { servers.iter().copied().map(Party::Server).collect() };
 
     match scenario {
         Scenario::LastTabletStaysDown => {
-            for at in earlier {
-                stage.cluster.stop(*at)?;
-                await_out_of_sync(&stage.client, &stage.cluster.servers[*at].endpoint).await?;
+            for tablet in earlier {
+                stage.cluster.stop(*tablet)?;
+                await_out_of_sync(&stage.client, &stage.cluster.servers[*tablet].endpoint).await?;
             }
             stage.cluster.stop(last)?;
-            earlier.iter().try_for_each(|at| stage.cluster.launch(*at))
+            earlier.iter().try_for_each(|tablet| stage.cluster.launch(*tablet))
         }
         Scenario::LastTabletIsCutOff => {
             suspend_in_turn(stage, earlier).await?;
             stage.cluster.net()?.set(between(&parties(&[last]), &parties(earlier), Flow::Hold));
-            earlier.iter().try_for_each(|at| stage.cluster.resume(*at))
+            earlier.iter().try_for_each(|tablet| stage.cluster.resume(*tablet))
         }
         Scenario::LastTabletLosesDisk => {
             suspend_in_turn(stage, earlier).await?;
             stage.cluster.kill(last)?;
             stage.cluster.wipe(last)?;
-            earlier.iter().try_for_each(|at| stage.cluster.resume(*at))
+            earlier.iter().try_for_each(|tablet| stage.cluster.resume(*tablet))
         }
         Scenario::CutOffTabletRestartsFirst => {
             stage.cluster.net()?.set(between(&parties(&[last]), &parties(earlier), Flow::Hold));
             tokio::time::sleep(CUT_BEFORE_CRASH).await;
-            tablets.iter().try_for_each(|at| stage.cluster.kill(*at))?;
+            tablets.iter().try_for_each(|tablet| stage.cluster.kill(*tablet))?;
 
             stage.cluster.launch(last)?;
             tokio::time::sleep(HEAD_START).await;
-            earlier.iter().try_for_each(|at| stage.cluster.launch(*at))
+            earlier.iter().try_for_each(|tablet| stage.cluster.launch(*tablet))
         }
         Scenario::NameserverIsCutOff => {
             let leader = stage.leading_nameserver().await?;
@@ -119,9 +120,9 @@ async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
 }
 
 async fn suspend_in_turn(stage: &Stage, tablets: &[usize]) -> Result<()> {
-    for at in tablets {
-        stage.cluster.pause(*at)?;
-        await_out_of_sync(&stage.client, &stage.cluster.servers[*at].endpoint).await?;
+    for tablet in tablets {
+        stage.cluster.pause(*tablet)?;
+        await_out_of_sync(&stage.client, &stage.cluster.servers[*tablet].endpoint).await?;
     }
     Ok(())
 }

@@ -56,6 +56,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             flags.push(format!("--snapshot_min_log_mb={log_keep_mb}"));
             flags.push(format!("--memtable_mb={log_keep_mb}"));
         }
+
         let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
         let setup = Setup { links: true, nameservers: 1, tablet, ..Setup::default() };
         let cluster = Cluster::start(&setup).await?;
@@ -79,30 +80,36 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
     let parties: Vec<Party> = tablets.iter().copied().map(Party::Server).collect();
     cluster.net()?.set(between(&parties, &parties, Flow::Bottleneck(BYTES_PER_SECOND)));
 
-    let (mut idle, mut copying) = (Gaps::default(), Gaps::default());
+    let mut idle = Gaps::default();
+    let mut copying = Gaps::default();
     while idle.len() < IDLE_PUTS {
         measure_puts(&client, &live, &mut idle).await?;
     }
+
+    // The copy lasts until the added replica is in sync.
     let leader = partitions(&client, LARGE_TABLE).await?[0].replicas[0].endpoint.clone();
-    let mut endpoints = tablets.iter().map(|at| &cluster.servers[*at].endpoint);
+    let mut endpoints = tablets.iter().map(|tablet| &cluster.servers[*tablet].endpoint);
     let target = endpoints.find(|endpoint| **endpoint != leader).context("no second tablet")?;
     client.admin().add_replica(large_table(), vec![0], target).await?;
-    let (started, line_time) =
-        (Instant::now(), Duration::from_secs(copied_bytes) / BYTES_PER_SECOND);
+    let started = Instant::now();
+    let line_time = Duration::from_secs(copied_bytes) / BYTES_PER_SECOND;
     while in_sync_replicas(&client, LARGE_TABLE).await? < 2 {
         ensure!(started.elapsed() < line_time * 10 + REPLICATION_TIMEOUT, "the copy has stalled");
         measure_puts(&client, &live, &mut copying).await?;
     }
-    let took = started.elapsed();
+    let copy_time = started.elapsed();
 
-    let (idle_p99, p99) = (idle.quantile(990), copying.quantile(990));
+    let idle_p99 = idle.quantile(990);
+    let p99 = copying.quantile(990);
     println!(
-        "{source:?}: {} MB in {took:.1?}; p50 {:.1?} and p99 {idle_p99:.1?} before, {:.1?} and {p99:.1?} during the copy, a ratio of {:.2}",
+        "{source:?}: {} MB in {copy_time:.1?}; p50 {:.1?} and p99 {idle_p99:.1?} before, \
+         {:.1?} and {p99:.1?} during the copy, a ratio of {:.2}",
         copied_bytes / 1_000_000,
         idle.median(),
         copying.median(),
         p99.div_duration_f64(idle_p99)
     );
+
     let sent_snapshot = !cluster.log_lines_containing("sends a snapshot").is_empty();
     Ok(vec![
         Promise::new(
@@ -110,17 +117,16 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
             sent_snapshot == (source == Source::Snapshot),
         ),
         Promise::within("p99 of puts during the copy", p99, MAX_LATENCY_RATIO * idle_p99),
-        Promise::within("the copy", took, MAX_SLOWDOWN * line_time),
+        Promise::within("the copy", copy_time, MAX_SLOWDOWN * line_time),
     ])
 }
 
 /// Creates the table that is copied, and returns the size of its rows. Random values cannot be compressed.
 async fn fill_large_table(plan: Plan, client: &Client) -> Result<u64> {
     let table = create_table(client, LARGE_TABLE, 1, 1).await?;
-    let (count, mut random) = (
-        plan.sizes.copied_mb * 1_000_000 / ROW_BYTES as u64,
-        rand::rngs::StdRng::seed_from_u64(plan.seed),
-    );
+    let count = plan.sizes.copied_mb * 1_000_000 / ROW_BYTES as u64;
+    let mut random = rand::rngs::StdRng::seed_from_u64(plan.seed);
+
     let rows = (0..count).map(|n| {
         let mut value = vec![0; ROW_BYTES];
         random.fill_bytes(&mut value);
@@ -149,8 +155,9 @@ async fn await_idle_tablets(cluster: &Cluster, client: &Client) -> Result<()> {
 }
 
 fn bytes_written_by_tablets(cluster: &Cluster) -> Result<u64> {
-    let written =
-        |at| cluster.proc_stat(at, "io", "wchar:").context("cannot read a tablet's I/O counters");
+    let written = |tablet| {
+        cluster.proc_stat(tablet, "io", "wchar:").context("cannot read a tablet's I/O counters")
+    };
     cluster.servers_with_role(Role::Tablet).into_iter().map(written).sum()
 }
 
@@ -158,10 +165,11 @@ fn bytes_written_by_tablets(cluster: &Cluster) -> Result<u64> {
 async fn measure_puts(client: &Client, live: &TableHandle, latencies: &mut Gaps) -> Result<()> {
     for key in key_per_partition(live, "key").into_iter().cycle().take(PUTS_PER_CHECK) {
         tokio::time::sleep(PUT_PAUSE).await;
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         observe(live, None, client.put(live, vec![live.plain(key, "value", 1)])).await?;
-        latencies.add(sent.elapsed(), "");
+        latencies.add(sent_at.elapsed(), "");
     }
+
     let in_sync = in_sync_replicas(client, LIVE_TABLE).await?;
     ensure!(in_sync == 9, "only {in_sync} of the 9 replicas of the other table are in sync");
     Ok(())
@@ -173,8 +181,8 @@ async fn in_sync_replicas(client: &Client, table: &str) -> Result<usize> {
 }
 
 async fn partitions(client: &Client, table: &str) -> Result<Vec<PartitionRow>> {
-    let shown = client.admin().show_table(DB, table, false).await?;
-    Ok(shown.tables.into_iter().flat_map(|table| table.partitions).collect())
+    let listing = client.admin().show_table(DB, table, false).await?;
+    Ok(listing.tables.into_iter().flat_map(|table| table.partitions).collect())
 }
 
 fn large_table() -> TableName {

@@ -32,8 +32,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client_of(0, TIMEOUT).await?;
     create_table(&client, "large", 1, 3).await?;
     await_fully_replicated(&client, TIMEOUT).await?;
-    let (table, tablets, net) =
-        (client.table(DB, "large").await?, cluster.servers_with_role(Role::Tablet), cluster.net()?);
+
+    let table = client.table(DB, "large").await?;
+    let tablets = cluster.servers_with_role(Role::Tablet);
+    let net = cluster.net()?;
     let parties: Vec<Party> =
         tablets.iter().copied().map(Party::Server).chain([Party::Clients(0)]).collect();
     cluster.audit.allow_failing_writes("the row takes that long to cross two slow links");
@@ -45,11 +47,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let started = Instant::now();
     observe(&table, None, client.put(&table, vec![table.plain("key", value.clone(), 1)])).await?;
     println!("the row was acknowledged after {:.1?}", started.elapsed());
-    let found = client.get(&table, 0, b"key", 0, ReadFrom::Leader).await?;
-    ensure!(found.is_some_and(|(_, found)| found == value), "the row was not read back");
+    let row = client.get(&table, 0, b"key", 0, ReadFrom::Leader).await?;
+    ensure!(row.is_some_and(|(_, row)| row == value), "the row was not read back");
+
     await_fully_replicated(&client, TIMEOUT).await?;
     let copies: Vec<f64> =
-        tablets.iter().map(|at| net.received(*at) as f64 / ROW_BYTES as f64).collect();
+        tablets.iter().map(|tablet| net.received(*tablet) as f64 / ROW_BYTES as f64).collect();
     println!(
         "all replicas are in sync after {:.1?}, and received the row {copies:.1?} times",
         started.elapsed()
@@ -74,8 +77,8 @@ async fn read_backlog(cluster: &Cluster, client: &Client, value: &[u8]) -> Resul
     let net = cluster.net()?;
     let before = net.delivered_to(Party::Clients(0));
     let reads = (0..BACKLOG_READS).map(|_| client.get(&table, 0, b"backlog", 0, ReadFrom::Leader));
-    for found in try_join_all(reads).await? {
-        ensure!(found.is_some_and(|(_, found)| found == value), "a read returned a wrong row");
+    for row in try_join_all(reads).await? {
+        ensure!(row.is_some_and(|(_, row)| row == value), "a read returned a wrong row");
     }
 
     let received = net.delivered_to(Party::Clients(0)) - before;

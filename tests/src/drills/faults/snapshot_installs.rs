@@ -60,10 +60,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let rounds = plan.rounds.unwrap_or(DEFAULT_KILLS);
     let mut harness = Harness::new().await?;
     let started = Instant::now();
-    let (mut late_failpoints, mut missed) = (LATE_FAILPOINTS.iter().cycle(), 0);
+    let mut late_failpoints = LATE_FAILPOINTS.iter().cycle();
+    let mut missed = 0;
     while harness.total_kills() < rounds {
         harness.cluster.kill(harness.victim)?;
         harness.advance_log_past_victim().await?;
+
         let last = late_failpoints.next().context("no failpoint is defined")?;
         for failpoint in EARLY_FAILPOINTS.iter().chain([last]) {
             if harness.total_kills() < rounds && !harness.start_with_failpoint(failpoint).await? {
@@ -71,6 +73,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                 println!("{failpoint} was not reached");
             }
         }
+
         harness.start_until_ready().await?;
         println!(
             "{} kills after {:.1?}: it has the leader's state",
@@ -78,24 +81,26 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             started.elapsed()
         );
     }
+
     println!("{:#?}", harness.kills);
     let panics = harness.cluster.panics();
     ensure!(panics.is_empty(), "panics: {panics:?}");
     harness.cluster.check_recovery();
 
     // Kill all nameservers together, so that none of them can become leader.
-    for at in harness.cluster.servers_with_role(Role::Nameserver) {
-        harness.cluster.kill(at)?;
+    for nameserver in harness.cluster.servers_with_role(Role::Nameserver) {
+        harness.cluster.kill(nameserver)?;
     }
-    let same = harness.states_match_on_disk().await?;
+    let states_match = harness.states_match_on_disk().await?;
     println!(
         "{} kills at {} places, {missed} times a place was not reached; the three directories {}",
         harness.total_kills(),
         harness.kills.len(),
-        if same { "hold the same" } else { "DIFFER" }
+        if states_match { "hold the same" } else { "DIFFER" }
     );
-    let enough = missed * 10 <= harness.total_kills();
-    Ok(match (same, enough) {
+
+    let is_conclusive = missed * 10 <= harness.total_kills();
+    Ok(match (states_match, is_conclusive) {
         (false, _) => Outcome::Fail,
         (true, false) => Outcome::Unknown,
         (true, true) => Outcome::Pass,
@@ -106,18 +111,19 @@ impl Harness {
     async fn new() -> Result<Self> {
         let cluster = Cluster::start(&Setup { tablets: 0, ..Setup::default() }).await?;
         let leader = cluster.client().await?.admin().cluster().await?.leader;
-        let at = (0..3)
-            .find(|at| cluster.servers[*at].endpoint != leader)
+        let victim = (0..3)
+            .find(|victim| cluster.servers[*victim].endpoint != leader)
             .context("no other nameserver")?;
         let leader = Options { timeout: WAIT_TIMEOUT, ..Options::new(vec![leader]) };
         let leader = Client::connect(leader).await?;
-        let points = tempfile::tempdir()?;
-        let (kills, databases) = (BTreeMap::new(), 0);
-        let mut harness =
-            Self { cluster, failpoint_dir: points, victim: at, leader, kills, databases };
+
+        let failpoint_dir = tempfile::tempdir()?;
+        let kills = BTreeMap::new();
+        let databases = 0;
+        let mut harness = Self { cluster, failpoint_dir, victim, leader, kills, databases };
         let environment =
             (points::ENVIRONMENT.into(), harness.failpoint_dir.path().display().to_string());
-        harness.cluster.servers[at].extra.environment.push(environment);
+        harness.cluster.servers[victim].extra.environment.push(environment);
         Ok(harness)
     }
 
@@ -141,11 +147,12 @@ impl Harness {
     async fn start_with_failpoint(&mut self, failpoint: &'static str) -> Result<bool> {
         let points = self.failpoint_dir.path().to_owned();
         points::arm(&points, failpoint)?;
-        let before = self.times_ready();
+        let times_ready = self.times_ready();
         self.cluster.launch(self.victim)?;
+
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while !self.cluster.reap(self.victim)? {
-            if self.times_ready() > before {
+            if self.times_ready() > times_ready {
                 fs::remove_file(points.join(failpoint))?;
                 self.cluster.kill(self.victim)?;
                 return Ok(false);
@@ -156,6 +163,7 @@ impl Harness {
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+
         // The failpoint is the only acceptable reason for the exit.
         ensure!(
             !points::is_armed(&points, failpoint),
@@ -179,20 +187,23 @@ impl Harness {
 
     /// Returns whether all three nameservers have the same state at the last log entry that they share.
     async fn states_match_on_disk(&self) -> Result<bool> {
-        let mut opened = Vec::new();
-        for at in self.cluster.servers_with_role(Role::Nameserver) {
-            opened.push(stopped::open(&self.cluster.servers[at].dir)?);
+        let mut stores = Vec::new();
+        for nameserver in self.cluster.servers_with_role(Role::Nameserver) {
+            stores.push(stopped::open(&self.cluster.servers[nameserver].dir)?);
         }
-        let ends = opened.iter().filter_map(|(log, _)| log.bounds().last);
+
+        // The logs may end at different entries, so each is applied only up to the earliest end.
+        let ends = stores.iter().filter_map(|(log, _)| log.bounds().last);
         let last = ends.min().context("a log is empty")?;
         let mut states = Vec::new();
-        for (log, machine) in &mut opened {
+        for (log, machine) in &mut stores {
             let from = machine.applied_state().await?.0.map_or(0, |id| id.index + 1);
             let entries = log.try_get_log_entries(from..=last.index).await?;
             machine.apply(entries).await?;
             let state = machine.store().read(Image::encode).map_err(anyhow::Error::msg)?;
             states.push((machine.applied_state().await?.0, state.bytes));
         }
+
         println!("applied: {:?}", states.iter().map(|(id, _)| *id).collect::<Vec<_>>());
         Ok(states.windows(2).all(|pair| pair[0] == pair[1]))
     }

@@ -60,9 +60,9 @@ async fn stop_both(stage: &mut Stage, delay: Duration) -> Result<Duration> {
     tokio::time::sleep(delay).await;
     stage.cluster.servers[nameserver].signal(Signal::TERM)?;
 
-    for at in [tablet, nameserver] {
-        let has_exited = stage.cluster.await_exit(at, EXIT_TIMEOUT).await?;
-        let server = &stage.cluster.servers[at];
+    for index in [tablet, nameserver] {
+        let has_exited = stage.cluster.await_exit(index, EXIT_TIMEOUT).await?;
+        let server = &stage.cluster.servers[index];
         let output = server.tail();
         ensure!(
             has_exited && output.contains("stopped"),

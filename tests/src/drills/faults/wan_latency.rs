@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use stela_client::{Client, TableHandle};
 use stela_common::fs;
 use tokio::process::Command;
 
@@ -41,6 +42,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     for name in ["peer", "replication"] {
         fs::write(home.path().join(name), format!("{:032x}\n", rand::random::<u128>()))?;
     }
+
     let ca_flag = format!("--tls_ca={dir}/ca.pem");
     let tls_flags = [
         ca_flag.clone(),
@@ -81,12 +83,12 @@ async fn start_clusters(launchers: &[PathBuf; 2], flags: &[String]) -> Result<[C
     stretched.nameserver.flags.push("--nameserver_round_trip_ms=300".into());
     let mut primary = Cluster::prepare(&stretched, [0, 0, 1])?;
     for role in [Role::Nameserver, Role::Tablet] {
-        let at = primary.servers_with_role(role)[1];
-        let server = &mut primary.servers[at];
+        let index = primary.servers_with_role(role)[1];
+        let server = &mut primary.servers[index];
         server.endpoint =
             server.endpoint.replace(&wan::address(0).to_string(), &wan::address(1).to_string());
         server.program = Some(launchers[1].clone());
-        primary.change_address(at)?;
+        primary.change_address(index)?;
     }
     primary.launch_all().await?;
 
@@ -101,14 +103,7 @@ async fn run_scenario(
     // Each tablet leads one partition, and one of them is distant from the leading nameserver.
     let client = primary.client().await?;
     let table = create_table(&client, TABLE, 2, 2).await?;
-    let started = Instant::now();
-    let mut written = 0_u64;
-    while started.elapsed() < WRITE_DURATION {
-        let put = client.put(&table, vec![table.plain(format!("key{written}"), "replicated", 1)]);
-        observe(&table, None, put).await?;
-        written += 1;
-        tokio::time::sleep(WRITE_INTERVAL).await;
-    }
+    let written = write_rows(&client, &table).await?;
 
     // Both replicas are in sync, so each read needs a permit that has crossed the link.
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
@@ -150,13 +145,26 @@ async fn run_scenario(
         ),
         Promise::new(
             "showns lists both nameservers",
-            primary.nameservers().split(',').all(|at| members.contains(at)),
+            primary.nameservers().split(',').all(|endpoint| members.contains(endpoint)),
         ),
         Promise::new(
             format!("no tablet was considered unreachable: {unreachable:?}"),
             unreachable.is_empty(),
         ),
     ])
+}
+
+/// Writes one row at a time for [`WRITE_DURATION`], and returns the number of rows.
+async fn write_rows(client: &Client, table: &TableHandle) -> Result<u64> {
+    let started = Instant::now();
+    let mut written = 0_u64;
+    while started.elapsed() < WRITE_DURATION {
+        let put = client.put(table, vec![table.plain(format!("key{written}"), "replicated", 1)]);
+        observe(table, None, put).await?;
+        written += 1;
+        tokio::time::sleep(WRITE_INTERVAL).await;
+    }
+    Ok(written)
 }
 
 /// Runs `stela` in a site, and returns all of its output.

@@ -46,7 +46,7 @@ enum Fault {
 impl Fault {
     fn server(&self) -> Option<usize> {
         match self {
-            Self::Down(at) | Self::Paused(at) | Self::Slow(at) => Some(*at),
+            Self::Down(index) | Self::Paused(index) | Self::Slow(index) => Some(*index),
             Self::Links(_) => None,
         }
     }
@@ -64,11 +64,11 @@ impl FaultInjector {
 
     /// Restarts the servers that still run the old version.
     pub(super) async fn restart_old_servers(&mut self, stage: &mut Stage) -> Result<()> {
-        for at in 0..stage.cluster.servers.len() {
-            if stage.cluster.servers[at].program.is_some() && stage.cluster.is_up(at) {
-                stage.cluster.stop(at)?;
-                self.launch(stage, at)?;
-                stage.cluster.await_ready(at).await?;
+        for index in 0..stage.cluster.servers.len() {
+            if stage.cluster.servers[index].program.is_some() && stage.cluster.is_up(index) {
+                stage.cluster.stop(index)?;
+                self.launch(stage, index)?;
+                stage.cluster.await_ready(index).await?;
                 stage.await_fully_replicated().await?;
             }
         }
@@ -78,7 +78,7 @@ impl FaultInjector {
     /// Returns a summary of the faults injected since the last call, and resets the counts.
     pub(super) fn take_summary(&mut self) -> String {
         let counts = std::mem::take(&mut self.counts);
-        let counts = counts.iter().map(|(what, times)| format!("{times} x {what}"));
+        let counts = counts.iter().map(|(kind, times)| format!("{times} x {kind}"));
         counts.collect::<Vec<_>>().join(", ")
     }
 
@@ -90,16 +90,18 @@ impl FaultInjector {
             2 => Role::Nameserver,
             _ => return Ok(()),
         };
-        let Some(at) = self.pick_healthy_server(stage, Some(role)) else { return Ok(()) };
+        let Some(index) = self.pick_healthy_server(stage, Some(role)) else { return Ok(()) };
+
         self.count_fault("disk lost");
-        stage.cluster.kill(at)?;
-        stage.cluster.wipe(at)?;
-        self.launch(stage, at)?;
+        stage.cluster.kill(index)?;
+        stage.cluster.wipe(index)?;
+        self.launch(stage, index)?;
+
         let delay_ms = stage.random.random_range(0..2000);
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         if role == Role::Tablet
             && let Some(other) =
-                self.pick_healthy_server(stage, Some(role)).filter(|other| *other != at)
+                self.pick_healthy_server(stage, Some(role)).filter(|other| *other != index)
         {
             self.bring_down(stage, other, true)?;
         }
@@ -112,59 +114,72 @@ impl FaultInjector {
         let until = self.random_deadline(stage);
         match kind {
             0..6 => {
-                if let Some(at) = self.pick_healthy_server(stage, None) {
-                    self.bring_down(stage, at, kind > 2)?;
+                if let Some(index) = self.pick_healthy_server(stage, None) {
+                    self.bring_down(stage, index, kind > 2)?;
                 }
             }
             6..9 => self.pause(stage, None)?,
-            9..12 => {
-                // The released binary does not support fault injection.
-                let at = self.pick_healthy_server(stage, Some(Role::Tablet));
-                if let Some(at) = at.filter(|at| stage.cluster.servers[*at].program.is_none()) {
-                    self.count_fault("slow disk");
-                    let disk = Disk {
-                        stall_ms: stage.random.random_range(SYNC_DELAY_MS),
-                        ..Disk::default()
-                    };
-                    stage.cluster.inject_faults(at, Faults { disk, ..Faults::default() }).await?;
-                    self.active.push(ActiveFault { fault: Fault::Slow(at), until });
-                }
-            }
-            12..17 => {
-                self.count_fault("one-way link");
-                let flow = match stage.random.random_range(0..3) {
-                    0 => Flow::Cut,
-                    1 => Flow::Hold,
-                    _ => Flow::Late(Duration::from_millis(stage.random.random_range(5..400))),
-                };
-                let servers = stage.cluster.servers.len();
-                let [from, to] = [0; 2].map(|_| stage.random.random_range(0..servers));
-                let link = (Party::Server(from), Party::Server(to));
-                stage.cluster.net()?.set([(link, flow)]);
-                self.active.push(ActiveFault { fault: Fault::Links(vec![link]), until });
-            }
-            17 | 18 => {
-                self.count_fault("server cut off");
-                let servers = stage.cluster.servers.len();
-                let alone = [Party::Server(stage.random.random_range(0..servers))];
-                let others: Vec<Party> =
-                    (0..servers).map(Party::Server).chain([Party::Clients(0)]).collect();
-                let links = between(&alone, &others, Flow::Hold);
-                let what = Fault::Links(links.iter().map(|(link, _)| *link).collect());
-                stage.cluster.net()?.set(links);
-                self.active.push(ActiveFault { fault: what, until });
-            }
+            9..12 => self.slow_down_disk(stage, until).await?,
+            12..17 => self.disturb_one_direction(stage, until)?,
+            17 | 18 => self.isolate_server(stage, until)?,
             // Take out three tablets together, so that only the remaining ones can respond.
             _ => {
                 self.count_fault("two paused and a third without power");
                 for _ in 0..2 {
                     self.pause(stage, Some(Role::Tablet))?;
                 }
-                if let Some(at) = self.pick_healthy_server(stage, Some(Role::Tablet)) {
-                    self.bring_down(stage, at, true)?;
+                if let Some(index) = self.pick_healthy_server(stage, Some(Role::Tablet)) {
+                    self.bring_down(stage, index, true)?;
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Delays every sync of a random tablet.
+    async fn slow_down_disk(&mut self, stage: &mut Stage, until: Instant) -> Result<()> {
+        // The released binary does not support fault injection.
+        if let Some(tablet) = self.pick_healthy_server(stage, Some(Role::Tablet))
+            && stage.cluster.servers[tablet].program.is_none()
+        {
+            self.count_fault("slow disk");
+            let disk =
+                Disk { stall_ms: stage.random.random_range(SYNC_DELAY_MS), ..Disk::default() };
+            stage.cluster.inject_faults(tablet, Faults { disk, ..Faults::default() }).await?;
+            self.active.push(ActiveFault { fault: Fault::Slow(tablet), until });
+        }
+        Ok(())
+    }
+
+    /// Cuts, holds or delays the traffic from one random server to another.
+    fn disturb_one_direction(&mut self, stage: &mut Stage, until: Instant) -> Result<()> {
+        self.count_fault("one-way link");
+        let flow = match stage.random.random_range(0..3) {
+            0 => Flow::Cut,
+            1 => Flow::Hold,
+            _ => Flow::Late(Duration::from_millis(stage.random.random_range(5..400))),
+        };
+
+        let servers = stage.cluster.servers.len();
+        let [from, to] = [0; 2].map(|_| stage.random.random_range(0..servers));
+        let path = (Party::Server(from), Party::Server(to));
+        stage.cluster.net()?.set([(path, flow)]);
+        self.active.push(ActiveFault { fault: Fault::Links(vec![path]), until });
+        Ok(())
+    }
+
+    /// Holds the traffic between a random server and the other servers and clients.
+    fn isolate_server(&mut self, stage: &mut Stage, until: Instant) -> Result<()> {
+        self.count_fault("server cut off");
+        let servers = stage.cluster.servers.len();
+        let isolated = [Party::Server(stage.random.random_range(0..servers))];
+        let others: Vec<Party> =
+            (0..servers).map(Party::Server).chain([Party::Clients(0)]).collect();
+
+        let flows = between(&isolated, &others, Flow::Hold);
+        let fault = Fault::Links(flows.iter().map(|(path, _)| *path).collect());
+        stage.cluster.net()?.set(flows);
+        self.active.push(ActiveFault { fault, until });
         Ok(())
     }
 
@@ -180,66 +195,69 @@ impl FaultInjector {
     fn pick_healthy_server(&self, stage: &mut Stage, role: Option<Role>) -> Option<usize> {
         let cluster = &stage.cluster;
         let mut candidates: Vec<usize> = (0..cluster.servers.len()).collect();
-        candidates.retain(|at| {
-            role.is_none_or(|role| cluster.servers[*at].role == role)
-                && cluster.is_up(*at)
-                && self.active.iter().all(|open| open.fault.server() != Some(*at))
+        candidates.retain(|index| {
+            role.is_none_or(|role| cluster.servers[*index].role == role)
+                && cluster.is_up(*index)
+                && self.active.iter().all(|active| active.fault.server() != Some(*index))
         });
         candidates.choose(&mut stage.random).copied()
     }
 
     fn pause(&mut self, stage: &mut Stage, role: Option<Role>) -> Result<()> {
-        if let Some(at) = self.pick_healthy_server(stage, role) {
+        if let Some(index) = self.pick_healthy_server(stage, role) {
             self.count_fault("pause");
-            stage.cluster.pause(at)?;
+            stage.cluster.pause(index)?;
             let until = self.random_deadline(stage);
-            self.active.push(ActiveFault { fault: Fault::Paused(at), until });
+            self.active.push(ActiveFault { fault: Fault::Paused(index), until });
         }
         Ok(())
     }
 
-    fn bring_down(&mut self, stage: &mut Stage, at: usize, power: bool) -> Result<()> {
-        stage.cluster.kill(at)?;
+    fn bring_down(&mut self, stage: &mut Stage, index: usize, power: bool) -> Result<()> {
+        stage.cluster.kill(index)?;
+
         // The released binary does not record its unsynced writes, so a power loss cannot be simulated for it.
-        let server = &stage.cluster.servers[at];
-        if power && server.program.is_none() && stage.cluster.can_lose_power(at) {
+        let server = &stage.cluster.servers[index];
+        if power && server.program.is_none() && stage.cluster.can_lose_power(index) {
             self.count_fault("power loss");
             let cut = if stage.random.random_bool(0.5) { Cut::Drop } else { Cut::Some };
-            stage.cluster.power_cut(at, cut, &mut stage.random)?;
+            stage.cluster.power_cut(index, cut, &mut stage.random)?;
         } else {
             self.count_fault("kill");
         }
+
         let until = self.random_deadline(stage);
-        self.active.push(ActiveFault { fault: Fault::Down(at), until });
+        self.active.push(ActiveFault { fault: Fault::Down(index), until });
         Ok(())
     }
 
-    fn launch(&self, stage: &mut Stage, at: usize) -> Result<()> {
+    fn launch(&self, stage: &mut Stage, index: usize) -> Result<()> {
         let old = self.old_binary.clone().filter(|_| stage.random.random_bool(0.5));
-        stage.cluster.servers[at].program = old;
-        stage.cluster.launch(at)
+        stage.cluster.servers[index].program = old;
+        stage.cluster.launch(index)
     }
 
     /// Heals the faults whose deadline has passed, and restarts servers that exited unexpectedly, as a supervisor
     /// would.
     pub(super) async fn heal_expired(&mut self, stage: &mut Stage) -> Result<()> {
         let now = Instant::now();
-        let (expired, open) =
-            std::mem::take(&mut self.active).into_iter().partition(|o| o.until <= now);
-        self.active = open;
-        for ActiveFault { fault: what, .. } in expired {
-            self.heal_fault(stage, what).await?;
+        let (expired, ongoing) =
+            std::mem::take(&mut self.active).into_iter().partition(|active| active.until <= now);
+        self.active = ongoing;
+        for ActiveFault { fault, .. } in expired {
+            self.heal_fault(stage, fault).await?;
         }
-        for at in 0..stage.cluster.servers.len() {
-            if stage.cluster.reap(at)? {
+
+        for index in 0..stage.cluster.servers.len() {
+            if stage.cluster.reap(index)? {
                 self.unexpected_exits += 1;
-                let output = stage.cluster.servers[at].tail();
-                println!("{} exited unexpectedly: {output}", stage.cluster.servers[at].endpoint);
+                let output = stage.cluster.servers[index].tail();
+                println!("{} exited unexpectedly: {output}", stage.cluster.servers[index].endpoint);
                 ensure!(
                     self.unexpected_exits < MAX_UNEXPECTED_EXITS,
                     "too many unexpected server exits"
                 );
-                self.launch(stage, at)?;
+                self.launch(stage, index)?;
             }
         }
         Ok(())
@@ -247,14 +265,14 @@ impl FaultInjector {
 
     async fn heal_fault(&self, stage: &mut Stage, fault: Fault) -> Result<()> {
         match fault {
-            Fault::Down(at) => self.launch(stage, at)?,
-            Fault::Paused(at) => stage.cluster.resume(at)?,
-            Fault::Slow(at) => {
+            Fault::Down(index) => self.launch(stage, index)?,
+            Fault::Paused(index) => stage.cluster.resume(index)?,
+            Fault::Slow(index) => {
                 // If the server has exited, it reads the cleared fault settings when it restarts.
-                stage.cluster.reap(at)?;
-                stage.cluster.inject_faults(at, Faults::default()).await?;
-                if !stage.cluster.is_up(at) {
-                    self.launch(stage, at)?;
+                stage.cluster.reap(index)?;
+                stage.cluster.inject_faults(index, Faults::default()).await?;
+                if !stage.cluster.is_up(index) {
+                    self.launch(stage, index)?;
                 }
             }
             Fault::Links(links) => {
@@ -266,8 +284,8 @@ impl FaultInjector {
 
     /// Heals all faults, and waits until all servers are ready.
     pub(super) async fn heal_all(&mut self, stage: &mut Stage) -> Result<()> {
-        for ActiveFault { fault: what, .. } in std::mem::take(&mut self.active) {
-            self.heal_fault(stage, what).await?;
+        for ActiveFault { fault, .. } in std::mem::take(&mut self.active) {
+            self.heal_fault(stage, fault).await?;
         }
         self.heal_expired(stage).await?;
         stage.cluster.heal().await

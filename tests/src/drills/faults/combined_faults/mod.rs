@@ -1,9 +1,9 @@
 //! Runs all faults and workloads concurrently on five tablets, in an order chosen by the seed. Several servers at a
-//! time are killed, paused or partitioned, lose power or a disk, or have slow disks (`trouble`). Meanwhile an operator
-//! creates, alters and drops tables, moves leaders, runs jobs and takes backups (`work`), nameservers are added and
-//! removed, and client applications of every kind write and watch ([`app_workload`](crate::drills::app_workload)). With an odd
-//! seed, servers switch back and forth between a released version and the current build during the first half of the
-//! drill.
+//! time are killed, paused or partitioned, lose power or a disk, or have slow disks ([`injector`]). Meanwhile an
+//! operator creates, alters and drops tables, moves leaders, runs jobs and takes backups ([`work`]), nameservers are
+//! added and removed, and client applications of every kind write and watch
+//! ([`app_workload`](crate::drills::app_workload)). With an odd seed, servers switch back and forth between a released
+//! version and the current build during the first half of the drill.
 //!
 //! Fault phases alternate with recovery phases, in which all faults are healed.
 //!
@@ -46,16 +46,22 @@ const THINK_TIME: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let old = match plan.seed % 2 {
+    let old_binary = match plan.seed % 2 {
         1 => Some(upgrade::other_version::binary(OLD_RELEASE)?),
         _ => None,
     };
-    let setup =
-        Setup { tablets: 5, links: true, power: true, program: old.clone(), ..Setup::default() };
+    let setup = Setup {
+        tablets: 5,
+        links: true,
+        power: true,
+        program: old_binary.clone(),
+        ..Setup::default()
+    };
     let parties = LoadOptions { writers: 2, readers: 1, ..LoadOptions::default() };
     let mut stage =
         Stage::start(plan, StageConfig { setup, parties, ..StageConfig::default() }).await?;
-    match run_scenario(&mut stage, plan, old).await {
+
+    match run_scenario(&mut stage, plan, old_binary).await {
         Ok(promises) => stage.conclude(&promises).await,
         Err(e) => {
             let kept_dir = stage.cluster.keep();
@@ -65,25 +71,33 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Runs the scenario, and returns the promises to evaluate in addition to the history checks.
-async fn run_scenario(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec<Promise>> {
-    let is_mixed = old.is_some();
+async fn run_scenario(
+    stage: &mut Stage,
+    plan: Plan,
+    old_binary: Option<PathBuf>,
+) -> Result<Vec<Promise>> {
+    let is_mixed = old_binary.is_some();
     if is_mixed {
         hold_level(stage, true).await?;
     }
+
     let client = stage.cluster.client_of(0, REQUEST_TIMEOUT).await?;
-    let endpoints = stage.cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
-    let programs = AppWorkload::start(&client, endpoints, THINK_TIME, Some(&stage.history)).await?;
+    let endpoints = stage.cluster.servers.iter().map(|server| server.endpoint.clone()).collect();
+    let applications =
+        AppWorkload::start(&client, endpoints, THINK_TIME, Some(&stage.history)).await?;
     let work = OperatorWorkload::start(stage, plan.seed).await?;
 
     let length = Duration::from_secs(plan.seconds.unwrap_or(DEFAULT_DURATION_SECS));
-    let mut injector = FaultInjector::new(old);
-    let (mut recovery_times, mut phases) = (Gaps::default(), 0);
+    let mut injector = FaultInjector::new(old_binary);
+    let mut recovery_times = Gaps::default();
+    let mut phases = 0;
     while phases < 2 || plan.should_continue(phases, stage.elapsed(), DEFAULT_DURATION_SECS) {
         phases += 1;
         let phase_start = stage.elapsed();
         if phase_start > length / 2 && injector.upgrade() {
             println!("from now on, servers start with this version only");
         }
+
         run_fault_phase(stage, &mut injector).await?;
         let recovery_time = stage
             .await_fully_replicated()
@@ -91,19 +105,23 @@ async fn run_scenario(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Re
             .with_context(|| format!("after phase {phases}"))?;
         recovery_times.add(recovery_time, format!("phase {phases}"));
         println!("phase {phases}: {}; whole {recovery_time:.1?} later", injector.take_summary());
+
         if stage.random.random_bool(0.3) {
             replace_nameserver(stage).await?;
         }
         stage.load.await_acked(500).await?;
     }
+
+    // Complete the upgrade, so that the format level can rise.
     if is_mixed {
         injector.upgrade();
         injector.restart_old_servers(stage).await?;
         hold_level(stage, false).await?;
     }
+
     println!("until fully replicated: {recovery_times}");
     let mut promises = work.finish(stage).await?;
-    let findings = programs.finish().await?;
+    let findings = applications.finish().await?;
     promises.push(Promise::new("programs", findings.report() == Outcome::Pass));
     Ok(promises)
 }
@@ -112,10 +130,11 @@ async fn run_scenario(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Re
 async fn hold_level(stage: &Stage, hold: bool) -> Result<()> {
     let replies = stage.client.admin().hold_level(hold).await;
     let cluster = &stage.cluster;
-    for at in cluster.present(Role::Nameserver) {
-        let endpoint = &cluster.servers[at].endpoint;
-        let done = replies.iter().any(|(at, answer)| at == endpoint && answer.is_ok());
-        ensure!(done, "{endpoint} failed to hold or release the format level: {replies:?}");
+    for nameserver in cluster.present(Role::Nameserver) {
+        let endpoint = &cluster.servers[nameserver].endpoint;
+        let is_confirmed =
+            replies.iter().any(|(sender, answer)| sender == endpoint && answer.is_ok());
+        ensure!(is_confirmed, "{endpoint} failed to hold or release the format level: {replies:?}");
     }
     Ok(())
 }
@@ -136,14 +155,15 @@ async fn run_fault_phase(stage: &mut Stage, injector: &mut FaultInjector) -> Res
 
 /// Adds a nameserver, and then removes an old one while a third is down.
 async fn replace_nameserver(stage: &mut Stage) -> Result<()> {
-    let before = stage.cluster.present(Role::Nameserver);
+    let old_members = stage.cluster.present(Role::Nameserver);
     let new = stage.cluster.add_nameserver();
     stage.cluster.launch(new)?;
     stage.cluster.await_ready(new).await?;
     membership::promote(stage, new).await?;
-    membership::await_voters(stage, before.len() + 1).await?;
-    let leaving = *before.choose(&mut stage.random).context("no nameserver")?;
-    let others: Vec<usize> = before.into_iter().filter(|at| *at != leaving).collect();
+    membership::await_voters(stage, old_members.len() + 1).await?;
+
+    let leaving = *old_members.choose(&mut stage.random).context("no nameserver")?;
+    let others: Vec<usize> = old_members.into_iter().filter(|member| *member != leaving).collect();
     let down = *others.choose(&mut stage.random).context("no other nameserver")?;
     stage.cluster.kill(down)?;
     membership::remove(stage, leaving).await?;
@@ -152,6 +172,7 @@ async fn replace_nameserver(stage: &mut Stage) -> Result<()> {
         "a removed nameserver did not exit"
     );
     stage.cluster.retire(leaving);
+
     stage.cluster.launch(down)?;
     stage.cluster.await_ready(down).await?;
     println!("nameserver {new} has taken the place of {leaving}, while {down} was down");

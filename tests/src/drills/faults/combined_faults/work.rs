@@ -52,8 +52,15 @@ struct Operator {
     filled: Vec<String>,
     /// Whether the applications' table currently has the extra index.
     indexed: bool,
-    /// For each action, the number of successes, the number of failures, and the last error.
-    outcomes: BTreeMap<&'static str, (usize, usize, String)>,
+    outcomes: BTreeMap<&'static str, ActionTally>,
+}
+
+/// The outcomes of one kind of action.
+#[derive(Default)]
+struct ActionTally {
+    successes: usize,
+    failures: usize,
+    last_error: String,
 }
 
 impl OperatorWorkload {
@@ -64,7 +71,7 @@ impl OperatorWorkload {
         let operator = Operator {
             client: stage.cluster.client_of(0, REQUEST_TIMEOUT).await?,
             nameservers: stage.cluster.nameservers().to_owned(),
-            tablets: tablets.map(|at| stage.cluster.servers[at].endpoint.clone()).collect(),
+            tablets: tablets.map(|tablet| stage.cluster.servers[tablet].endpoint.clone()).collect(),
             backups,
             random: StdRng::seed_from_u64(seed),
             tables: BTreeMap::new(),
@@ -72,6 +79,7 @@ impl OperatorWorkload {
             indexed: false,
             outcomes: BTreeMap::new(),
         };
+
         let stop = CancellationToken::new();
         let task = tokio::spawn(operator.run_actions(stop.clone()));
         Ok(Self { stop, task })
@@ -81,24 +89,27 @@ impl OperatorWorkload {
     pub(super) async fn finish(self, stage: &Stage) -> Result<Vec<Promise>> {
         self.stop.cancel();
         let mut operator = self.task.await?;
-        for (action, (successes, failures, last_error)) in &operator.outcomes {
+        for (action, ActionTally { successes, failures, last_error }) in &operator.outcomes {
             println!("{action}: {successes} times, {failures} failed {last_error}");
         }
-        let shown = stage.client.admin().show_table(DB, "", false).await?.tables;
+
+        let listing = stage.client.admin().show_table(DB, "", false).await?.tables;
         let existing: Vec<String> =
-            shown.into_iter().filter_map(|t| t.table.map(|table| table.name)).collect();
+            listing.into_iter().filter_map(|row| row.table.map(|table| table.name)).collect();
         let mismatched = |(name, exists): (&String, &Option<bool>)| {
             exists.is_some_and(|exists| exists != existing.contains(name)).then(|| name.clone())
         };
         let mismatched: Vec<String> = operator.tables.iter().filter_map(mismatched).collect();
+
         // The set of nameservers may have changed since the workload started.
         operator.nameservers = stage.cluster.nameservers().to_owned();
         let backup = match operator.backup().await {
             Ok(()) => operator.run_backup_command(&["backup", "verify", "--from"]).await.err(),
             failed => failed.err(),
         };
+
         let succeeded_kinds =
-            operator.outcomes.values().filter(|(successes, ..)| *successes > 0).count();
+            operator.outcomes.values().filter(|tally| tally.successes > 0).count();
         let lost = operator.lost_rows().await?;
         Ok(vec![
             Promise::new(
@@ -131,11 +142,16 @@ impl Operator {
                 8 => ("spread replicas", run_job(&self.client, "scaleout", &[]).await),
                 _ => ("make a backup", self.backup().await),
             };
-            let (successes, failures, last_error) = self.outcomes.entry(action).or_default();
+
+            let tally = self.outcomes.entry(action).or_default();
             match outcome {
-                Ok(()) => *successes += 1,
-                Err(e) => (*failures, *last_error) = (*failures + 1, format!("({e:#})")),
+                Ok(()) => tally.successes += 1,
+                Err(e) => {
+                    tally.failures += 1;
+                    tally.last_error = format!("({e:#})");
+                }
             }
+
             let pause = Duration::from_millis(self.random.random_range(0..MAX_PAUSE_MS));
             let _ = tokio::time::timeout(pause, stop.cancelled()).await;
         }
@@ -145,12 +161,14 @@ impl Operator {
     async fn create(&mut self, number: usize) -> Result<()> {
         let existing = self.tables.values().filter(|exists| **exists == Some(true)).count();
         ensure!(existing < MAX_TABLES, "the maximum number of tables already exists");
+
         let name = format!("work{number}");
         self.tables.insert(name.clone(), None);
         let partitions = self.random.random_range(1..5);
         let table = plain(&name, partitions, 3, Options::default());
         self.client.admin().create(&table).await?;
         self.tables.insert(name.clone(), Some(true));
+
         let table = self.client.table(DB, &name).await?;
         for n in 0..ROWS_PER_TABLE {
             self.client.put(&table, vec![table.plain(n.to_string(), "row", n)]).await?;
@@ -166,8 +184,8 @@ impl Operator {
             let table = self.client.table(DB, name).await?;
             for n in 0..ROWS_PER_TABLE {
                 let key = n.to_string();
-                let found = self.client.get(&table, 0, key.as_bytes(), 0, ReadFrom::Leader);
-                if found.await?.is_none() {
+                let lookup = self.client.get(&table, 0, key.as_bytes(), 0, ReadFrom::Leader);
+                if lookup.await?.is_none() {
                     lost.push(format!("{name} {n}"));
                 }
             }
@@ -190,11 +208,13 @@ impl Operator {
             true => format!("deleteindex {TABLE} by_n"),
             false => format!("addindex {TABLE} by_n n at"),
         };
-        let (cmd, db) = (format!("--cmd={command}"), format!("--database={DB}"));
+        let cmd = format!("--cmd={command}");
+        let db = format!("--database={DB}");
         let nameservers = format!("--zk_cluster={}", self.nameservers);
         let mut client = Command::from(stela()?);
         client.args(["--role=ns_client", "--interactive=false", "--strict_exit"]);
         client.args([&nameservers, &cmd, &db]);
+
         let output = client.stdin(Stdio::null()).output().await?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
         self.indexed = !self.indexed;

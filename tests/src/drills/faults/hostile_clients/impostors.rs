@@ -27,12 +27,15 @@ pub(super) async fn send_forged_messages(
 /// Sends Raft append requests with a stale term and with forged identities. Describes each one that was not rejected.
 async fn impersonate_nameserver(cluster: &Cluster, peer: &Security) -> Result<Vec<String>> {
     let mut members = Vec::new();
-    for at in cluster.servers_with_role(Role::Nameserver) {
-        let mut peer_client = RaftClient::new(channel(&cluster.servers[at].endpoint, peer).await?);
+    for server in cluster.servers_with_role(Role::Nameserver) {
+        let mut peer_client =
+            RaftClient::new(channel(&cluster.servers[server].endpoint, peer).await?);
         let request = raft::IntroduceRequest::default();
         members.push((peer_client.introduce(request).await?.into_inner(), peer_client));
     }
-    let (sender, mut receiver) = (members.remove(0).0, members.remove(0));
+
+    let sender = members.remove(0).0;
+    let mut receiver = members.remove(0);
     let genuine = raft::Identity {
         cluster: sender.cluster,
         node: sender.node,
@@ -40,9 +43,10 @@ async fn impersonate_nameserver(cluster: &Cluster, peer: &Security) -> Result<Ve
         to: receiver.0.node,
         to_dir_uuid: receiver.0.dir_uuid,
     };
+
     let mut accepted = Vec::new();
     let other = || "other".to_owned();
-    for (what, from) in [
+    for (description, from) in [
         ("an earlier term", genuine.clone()),
         ("another cluster", raft::Identity { cluster: other(), ..genuine.clone() }),
         (
@@ -64,6 +68,8 @@ async fn impersonate_nameserver(cluster: &Cluster, peer: &Security) -> Result<Ve
             vote: Some(vote),
             ..Default::default()
         };
+
+        // The genuine identity must fail because of its term, and each forged one because of the identity.
         let is_rejected = match receiver.1.append_entries(append).await {
             Ok(reply) => {
                 from == genuine
@@ -75,7 +81,7 @@ async fn impersonate_nameserver(cluster: &Cluster, peer: &Security) -> Result<Ve
             Err(status) => from != genuine && status.code() == tonic::Code::PermissionDenied,
         };
         if !is_rejected {
-            accepted.push(format!("a nameserver did not reject {what}"));
+            accepted.push(format!("a nameserver did not reject {description}"));
         }
     }
     Ok(accepted)
@@ -89,15 +95,18 @@ async fn impersonate_tablet(
     peer: &Security,
 ) -> Result<Vec<String>> {
     let mut tablets = Vec::new();
-    for at in cluster.servers_with_role(Role::Tablet) {
-        let endpoint = &cluster.servers[at].endpoint;
+    for server in cluster.servers_with_role(Role::Tablet) {
+        let endpoint = &cluster.servers[server].endpoint;
         let mut peer_client = TabletClient::new(channel(endpoint, peer).await?);
         tablets.push((peer_client.identity(IdentityRequest {}).await?.into_inner(), endpoint));
     }
-    let ((sender, _), (receiver, endpoint)) = (&tablets[0], &tablets[1]);
-    let shown = client.admin().show_table(DB, TABLE, false).await?;
-    let row = shown.tables.first().context("the table is gone")?;
-    let (table, partition) = (row.table.clone().context("no table")?, &row.partitions[0]);
+
+    let (sender, _) = &tablets[0];
+    let (receiver, endpoint) = &tablets[1];
+    let listing = client.admin().show_table(DB, TABLE, false).await?;
+    let row = listing.tables.first().context("the table is gone")?;
+    let table = row.table.clone().context("no table")?;
+    let partition = &row.partitions[0];
     let genuine = replication::Open {
         cluster: sender.cluster.clone(),
         tablet: sender.tablet,
@@ -105,8 +114,9 @@ async fn impersonate_tablet(
         to_tablet: receiver.tablet,
         to_incarnation: receiver.incarnation,
     };
+
     let mut accepted = Vec::new();
-    for (what, open) in [
+    for (description, open) in [
         ("an earlier epoch", genuine.clone()),
         ("another cluster", replication::Open { cluster: "other".into(), ..genuine.clone() }),
         (
@@ -125,11 +135,12 @@ async fn impersonate_tablet(
             leads: vec![lead],
             ..Default::default()
         };
+
         let mut peer_client = ReplicationClient::new(channel(endpoint, peer).await?);
         // Keep the stream open until the response has arrived.
-        let sent =
+        let requests =
             tokio_stream::StreamExt::chain(tokio_stream::once(first), tokio_stream::pending());
-        let is_rejected = match peer_client.stream(sent).await {
+        let is_rejected = match peer_client.stream(requests).await {
             Err(status) => open != genuine && status.code() != tonic::Code::Unavailable,
             Ok(answers) => {
                 open == genuine
@@ -137,7 +148,7 @@ async fn impersonate_tablet(
             }
         };
         if !is_rejected {
-            accepted.push(format!("a tablet did not reject {what}"));
+            accepted.push(format!("a tablet did not reject {description}"));
         }
     }
     Ok(accepted)
@@ -153,8 +164,8 @@ async fn declines_stale_leader(
         if !answer.hellos.is_empty() {
             return Ok(false);
         }
-        if let Some(left) = answer.lefts.first() {
-            return Ok(left.epoch == epoch);
+        if let Some(departure) = answer.lefts.first() {
+            return Ok(departure.epoch == epoch);
         }
     }
 }

@@ -7,6 +7,7 @@
 
 mod impostors;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -87,6 +88,7 @@ async fn flood(to: &str, first: Vec<u8>, next: impl Fn(u32) -> Vec<u8>) -> Resul
         let mut answers = vec![0; 1 << 16];
         while read.read(&mut answers).await.is_ok_and(|read| read > 0) {}
     });
+
     for n in 0..FLOOD_LENGTH {
         if write.write_all(&next(1 + 2 * n)).await.is_err() || closed.is_finished() {
             return Ok(true);
@@ -101,8 +103,9 @@ fn max_memory_mib(cluster: &Cluster) -> Result<u64> {
     for pid in cluster.pids() {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-        let kib: u64 =
-            line.and_then(|l| l.trim().strip_suffix("kB")?.trim().parse().ok()).unwrap_or(0);
+        let kib: u64 = line
+            .and_then(|value| value.trim().strip_suffix("kB")?.trim().parse().ok())
+            .unwrap_or(0);
         largest = largest.max(kib >> 10);
     }
     Ok(largest)
@@ -111,24 +114,26 @@ fn max_memory_mib(cluster: &Cluster) -> Result<u64> {
 /// Performs a series of writes and returns their 99th percentile latency.
 async fn measure_write_p99(client: &Client) -> Result<Duration> {
     let table = client.table(DB, TABLE).await?;
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for n in 0..LATENCY_SAMPLES {
         let started = Instant::now();
         observe(&table, None, client.put(&table, vec![table.plain(format!("k{n}"), "v", 1 + n)]))
             .await?;
-        took.push(started.elapsed());
+        latencies.push(started.elapsed());
     }
-    took.sort_unstable();
-    Ok(took[took.len() * 99 / 100])
+
+    latencies.sort_unstable();
+    Ok(latencies[latencies.len() * 99 / 100])
 }
 
 /// Opens connections that never complete a request, sends malformed messages, and floods each server with frames.
 async fn send_hostile_traffic(to: Vec<String>) -> Result<()> {
-    let mut kept = Vec::new();
+    let mut connections = Vec::new();
     for n in 0..IDLE_CONNECTIONS {
         let partial_request: &[u8] = [&b""[..], b"GET /metr", b"PRI * HT"][n % 3];
-        kept.push(open(&to[n % to.len()], partial_request).await?);
+        connections.push(open(&to[n % to.len()], partial_request).await?);
     }
+
     // This message announces 1 GiB but delivers only ten bytes.
     let huge = [&[0u8][..], &(1u32 << 30).to_be_bytes(), &[1; 10]].concat();
     // Deeply nested protobuf groups, which the parser must not follow without limit.
@@ -138,11 +143,12 @@ async fn send_hostile_traffic(to: Vec<String>) -> Result<()> {
         for body in [&huge, &deep] {
             let call =
                 [frame(HEADERS, END_HEADERS, 1, &headers()), frame(DATA, 1, 1, body)].concat();
-            kept.push(
+            connections.push(
                 open(endpoint, &[HTTP2_PREFACE, &frame(SETTINGS, 0, 0, &[]), &call].concat())
                     .await?,
             );
         }
+
         let reset = |n| {
             let opening = frame(HEADERS, END_HEADERS, n, &headers());
             [opening, frame(RESET, 0, n, &8u32.to_be_bytes())].concat()
@@ -151,10 +157,11 @@ async fn send_hostile_traffic(to: Vec<String>) -> Result<()> {
             flood(endpoint, Vec::new(), reset).await?,
             "{endpoint} did not close the connection during a flood of stream resets"
         );
-        let more = |_| frame(CONTINUATION, 0, 1, &[0; 1024]);
+
+        let continuation = |_| frame(CONTINUATION, 0, 1, &[0; 1024]);
         let opening = frame(HEADERS, 0, 1, &headers());
         ensure!(
-            flood(endpoint, opening, more).await?,
+            flood(endpoint, opening, continuation).await?,
             "{endpoint} did not close the connection during a flood of CONTINUATION frames"
         );
     }
@@ -173,8 +180,9 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
         channel(cluster.nameservers().split(',').next().unwrap_or_default(), reader).await?;
     let tablet = &cluster.servers[cluster.servers_with_role(Role::Tablet)[0]].endpoint;
     let tablet = channel(tablet, reader).await?;
+
     let mut allowed = Vec::new();
-    for method in pool.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
+    for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let service = method.parent_service().full_name().to_owned();
         let is_tablet_service =
             ["stela.tablet.Tablet", "stela.replication.Replication", "stela.standby.Source"]
@@ -185,11 +193,13 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
             nameserver.clone()
         });
         client.ready().await?;
+
         let path = PathAndQuery::try_from(format!("/{service}/{}", method.name()))?;
         let mut request = tonic::Request::new(());
         request.set_timeout(Duration::from_secs(2));
         let codec = ProstCodec::<(), ()>::default();
         let reply = client.server_streaming(request, path, codec).await;
+
         // The calls between clusters accept only a replication secret, so a user's password does not authenticate.
         let denial = if service.starts_with("stela.standby.") {
             tonic::Code::Unauthenticated
@@ -200,6 +210,7 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
             allowed.push(method.name().to_owned());
         }
     }
+
     allowed.sort();
     Ok(allowed)
 }
@@ -230,45 +241,17 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     };
     let setup = Setup { nameserver: extra.clone(), tablet: extra, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
+
     let anonymous = cluster.client().await?;
     create_table(&anonymous, TABLE, 6, 3).await?;
     await_fully_replicated(&anonymous, REPLICATION_TIMEOUT).await?;
-    let user = async |name: &str, db: &str, role: &str| {
-        let request = ChangeUserRequest {
-            name: name.into(),
-            create: true,
-            password: Some(format!("canary-of-{name}")),
-            roles: [(db.to_owned(), role.to_owned())].into(),
-            ..ChangeUserRequest::default()
-        };
-        anonymous.admin().change_user(request).await?;
-        let user = Some((name.to_owned(), format!("canary-of-{name}")));
-        let security = Security::new(&Credentials { user, ..Credentials::default() });
-        security.map_err(anyhow::Error::msg)
-    };
-    let (root, reader) = (user("root", "*", "admin").await?, user("reader", DB, "reader").await?);
+
+    let root = create_user(&anonymous, "root", "*", "admin").await?;
+    let reader = create_user(&anonymous, "reader", DB, "reader").await?;
     anonymous.admin().set_access(Some(true), None).await?;
     let client = Client::connect_with(Options::from(cluster.nameservers()), root.clone()).await?;
 
-    let mut violations = Vec::new();
-    let (baseline_p99, before) = (measure_write_p99(&client).await?, max_memory_mib(&cluster)?);
-    let all: Vec<String> = cluster.servers.iter().map(|server| server.endpoint.clone()).collect();
-    let mut hostile_traffic = JoinSet::new();
-    hostile_traffic.spawn(send_hostile_traffic(all));
-    let loaded_p99 = measure_write_p99(&client).await?;
-    while let Some(done) = hostile_traffic.join_next().await {
-        if let Err(e) = done? {
-            violations.push(format!("{e:#}"));
-        }
-    }
-    let grown = max_memory_mib(&cluster)?.saturating_sub(before);
-    println!(
-        "99 % of writes take {baseline_p99:.1?} alone, {loaded_p99:.1?} beside it; {grown} MB more memory"
-    );
-    if loaded_p99 > ACCEPTABLE_LATENCY.max(baseline_p99 * 2) || grown > MAX_MEMORY_GROWTH_MIB {
-        violations
-            .push("hostile traffic raised write latency or memory use beyond the limit".into());
-    }
+    let mut violations = check_hostile_traffic(&cluster, &client).await?;
 
     let allowed = call_every_method(&cluster, &reader).await?;
     println!("a reader may call {}", allowed.join(", "));
@@ -291,13 +274,67 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         }
     }
 
-    let bundle = home.path().join("bundle.tar.gz");
+    violations.extend(find_leaked_secrets(&cluster, &home.path().join("bundle.tar.gz"))?);
+    violations.extend(cluster.panics());
+    for violation in &violations {
+        println!("WRONG: {violation}");
+    }
+    Ok(if violations.is_empty() { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Creates a user whose password is recognizable in logs, and returns the settings to connect as that user.
+async fn create_user(anonymous: &Client, name: &str, db: &str, role: &str) -> Result<Security> {
+    let request = ChangeUserRequest {
+        name: name.into(),
+        create: true,
+        password: Some(format!("canary-of-{name}")),
+        roles: [(db.to_owned(), role.to_owned())].into(),
+        ..ChangeUserRequest::default()
+    };
+    anonymous.admin().change_user(request).await?;
+
+    let user = Some((name.to_owned(), format!("canary-of-{name}")));
+    let security = Security::new(&Credentials { user, ..Credentials::default() });
+    security.map_err(anyhow::Error::msg)
+}
+
+/// Compares write latency and memory use with and without hostile traffic. Returns the violations.
+async fn check_hostile_traffic(cluster: &Cluster, client: &Client) -> Result<Vec<String>> {
+    let mut violations = Vec::new();
+    let baseline_p99 = measure_write_p99(client).await?;
+    let baseline_mib = max_memory_mib(cluster)?;
+
+    let endpoints: Vec<String> =
+        cluster.servers.iter().map(|server| server.endpoint.clone()).collect();
+    let mut hostile_traffic = JoinSet::new();
+    hostile_traffic.spawn(send_hostile_traffic(endpoints));
+    let loaded_p99 = measure_write_p99(client).await?;
+    while let Some(outcome) = hostile_traffic.join_next().await {
+        if let Err(e) = outcome? {
+            violations.push(format!("{e:#}"));
+        }
+    }
+
+    let growth_mib = max_memory_mib(cluster)?.saturating_sub(baseline_mib);
+    println!(
+        "99 % of writes take {baseline_p99:.1?} alone, {loaded_p99:.1?} beside it; {growth_mib} MB more memory"
+    );
+    if loaded_p99 > ACCEPTABLE_LATENCY.max(baseline_p99 * 2) || growth_mib > MAX_MEMORY_GROWTH_MIB {
+        violations
+            .push("hostile traffic raised write latency or memory use beyond the limit".into());
+    }
+    Ok(violations)
+}
+
+/// Searches the logs, and the output and bundle of `stela doctor`, for secrets. Returns the violation, if any.
+fn find_leaked_secrets(cluster: &Cluster, bundle: &Path) -> Result<Option<String>> {
     let mut doctor = stela()?;
     doctor.args(["doctor", "--nameservers", cluster.nameservers(), "--user", "root"]);
-    doctor.args(["--password=canary-of-root", "--bundle"]).arg(&bundle);
+    doctor.args(["--password=canary-of-root", "--bundle"]).arg(bundle);
     let report = doctor.output().context("cannot run stela doctor")?;
+
     let mut texts = vec![report.stdout, report.stderr];
-    let packed = fs::read(&bundle)?;
+    let packed = fs::read(bundle)?;
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&packed[..]));
     for entry in archive.entries()? {
         let mut text = Vec::new();
@@ -305,15 +342,15 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         texts.push(text);
     }
     texts.extend(cluster.log_lines_containing("").into_iter().map(String::into_bytes));
-    let found =
+
+    // The peer secret and all passwords contain this word.
+    let leaks =
         texts.iter().filter(|text| String::from_utf8_lossy(text).contains("canary")).count();
-    println!("{} texts, {found} with a secret", texts.len());
-    if found > 0 || texts.len() < 20 {
-        violations.push(
+    println!("{} texts, {leaks} with a secret", texts.len());
+    if leaks > 0 || texts.len() < 20 {
+        return Ok(Some(
             "a log or diagnostic output contains a secret, or too few outputs were checked".into(),
-        );
+        ));
     }
-    violations.extend(cluster.panics());
-    violations.iter().for_each(|what| println!("WRONG: {what}"));
-    Ok(if violations.is_empty() { Outcome::Pass } else { Outcome::Fail })
+    Ok(None)
 }

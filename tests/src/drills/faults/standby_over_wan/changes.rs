@@ -66,7 +66,9 @@ impl Changes {
                 .await?,
             expiring: create(client, DB, "expiring", |table| table.ttl(Ttl::either(0, 2))).await?,
         };
-        let (stop, cycles) = (CancellationToken::new(), Arc::<[AtomicU64; 2]>::default());
+
+        let stop = CancellationToken::new();
+        let cycles = Arc::<[AtomicU64; 2]>::default();
         let tasks = [
             tokio::spawn(change_rows(tables, stop.clone(), cycles.clone())),
             tokio::spawn(change_definitions(client.clone(), stop.clone(), cycles.clone())),
@@ -105,6 +107,7 @@ async fn change_rows(
             "increment {n} was not applied exactly once"
         );
         counter = Some(next);
+
         // The previous cycle's request is retried, which is after a switchover in some cycles.
         for id in [n.max(2) - 1, n] {
             plain.put(&reading("once", id, id)).once(format!("request {id}")).await?;
@@ -131,6 +134,7 @@ async fn change_rows(
             "a correction was lost in cycle {n}"
         );
         expiring.put(&reading(&key, n, n)).await?;
+
         cycles[0].store(n, Ordering::Relaxed);
         tokio::time::sleep(ROW_CHANGE_INTERVAL).await;
     }
@@ -154,17 +158,20 @@ async fn change_definitions(
                 (1..=ROWS_PER_TABLE).map(|at| reading(format!("key{at}"), at, at % 5)).collect();
             table.put_all(&rows).await?;
             pause().await;
+
             table.add_column("note", Varchar).await?;
             table.add_index("by_value", &["value"], Some("at")).await?;
             let indexed = table.count(0).index("by_value").await?;
             ensure!(indexed == ROWS_PER_TABLE / 5, "the added index has {indexed} rows of a key");
             pause().await;
+
             table.set_ttl(Ttl::either(0, 100), None).await?;
             if n % 2 == 0 {
                 table.drop_index("by_value").await?;
             }
             client.drop_table(&db, "t").await?;
             pause().await;
+
             client
                 .admin()
                 .undrop(TableName { db: db.clone(), name: "t".into(), tid: 0 }, "renamed")
@@ -180,6 +187,7 @@ async fn change_definitions(
                 "the undropped table has {} rows",
                 restored.len()
             );
+
             if let Some(old) =
                 n.checked_sub(KEPT_TABLES).filter(|old| *old > 0).map(|old| format!("cycle{old}"))
             {
@@ -198,14 +206,9 @@ async fn change_definitions(
 pub(super) async fn contents(client: &Client) -> Result<BTreeMap<String, String>> {
     let mut contents: BTreeMap<_, _> =
         client.admin().show_db().await?.names.into_iter().map(|db| (db, String::new())).collect();
-    for table in client
-        .admin()
-        .show_table("", "", true)
-        .await?
-        .tables
-        .iter()
-        .filter_map(|row| row.table.as_ref())
-    {
+
+    let listing = client.admin().show_table("", "", true).await?;
+    for table in listing.tables.iter().filter_map(|row| row.table.as_ref()) {
         let handle = client.table(&table.db, &table.name).await?;
         let rows = handle
             .rows::<serde::de::IgnoredAny>()

@@ -58,6 +58,7 @@ impl Events {
             .column("at", Timestamp);
         client.create_table(table.index("by_key", &["key"], Some("at")).partitions(6)).await?;
         let table = client.table(DB, TABLE).await?;
+
         let mut events = Self {
             ledger: Arc::default(),
             stop: CancellationToken::new(),
@@ -79,15 +80,18 @@ impl Events {
     pub(super) async fn longest_pause_since(&self, start_ms: u64) -> Result<Duration> {
         let end_ms = wall_ms();
         until_ok("all writers have resumed", Duration::from_secs(60), async || {
-            let (mut last, mut longest) = ([start_ms; WRITERS as usize], 0);
-            for (n, at) in self.ledger.lock().acknowledged.iter().filter(|(_, at)| **at > start_ms)
+            let mut last_acks_ms = [start_ms; WRITERS as usize];
+            let mut longest_ms = 0;
+            for (n, acked_ms) in
+                self.ledger.lock().acknowledged.iter().filter(|(_, acked_ms)| **acked_ms > start_ms)
             {
-                longest = longest.max(
-                    at.saturating_sub(std::mem::replace(&mut last[(n % WRITERS) as usize], *at)),
-                );
+                let previous_ms =
+                    std::mem::replace(&mut last_acks_ms[(n % WRITERS) as usize], *acked_ms);
+                longest_ms = longest_ms.max(acked_ms.saturating_sub(previous_ms));
             }
-            ensure!(last.iter().all(|at| *at > end_ms), "a writer is waiting");
-            Ok(Duration::from_millis(longest))
+
+            ensure!(last_acks_ms.iter().all(|acked_ms| *acked_ms > end_ms), "a writer is waiting");
+            Ok(Duration::from_millis(longest_ms))
         })
         .await
     }
@@ -114,11 +118,14 @@ async fn write(
         let event = Event { n, key: format!("key{}", n % KEYS), at: wall_ms() };
         let pid = table.partition_of(event.key.as_bytes());
         let outcome = observe(&table, Some(pid), table.put(&event)).await;
+
         let mut ledger = ledger.lock();
         match outcome {
             Ok(_) => drop(ledger.acknowledged.insert(n, wall_ms())),
             Err(error) => {
-                ledger.unknown.extend(matches!(error, WriteError::Unknown(_)).then_some(n));
+                if matches!(error, WriteError::Unknown(_)) {
+                    ledger.unknown.insert(n);
+                }
                 *ledger.errors.entry(error.to_string()).or_default() += 1;
             }
         }
@@ -127,7 +134,8 @@ async fn write(
 
 /// Returns how often a cluster has each row.
 pub(super) async fn stored(client: &Client) -> Result<BTreeMap<u64, usize>> {
-    let (table, mut counts) = (client.table(DB, TABLE).await?, BTreeMap::new());
+    let table = client.table(DB, TABLE).await?;
+    let mut counts = BTreeMap::new();
     let mut rows = table.rows::<Event>();
     while let Some(event) = rows.try_next().await? {
         *counts.entry(event.n).or_default() += 1;

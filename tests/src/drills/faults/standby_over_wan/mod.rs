@@ -65,9 +65,11 @@ struct Failover {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     wan::enter_namespace()?;
-    let (wan, home) = (Wan::start(plan.seed, LINK)?, tempfile::tempdir()?);
+    let wan = Wan::start(plan.seed, LINK)?;
+    let home = tempfile::tempdir()?;
     let secrets = home.path().join("secrets");
     fs::write(&secrets, format!("{:032x}\n", rand::random::<u128>()))?;
+
     let start = async |site: usize| {
         let mut setup = Setup {
             address: Some(wan::address(site)),
@@ -81,6 +83,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         setup.tablet.flags.push("--make_snapshot_time=24".into());
         Cluster::start(&setup).await
     };
+
     let clusters = [start(0).await?, start(1).await?];
     let mut sites = Sites { clusters, wan, primary: 0, random: StdRng::seed_from_u64(plan.seed) };
     let scenario = Box::pin(run_scenario(&mut sites, plan)).await;
@@ -97,30 +100,21 @@ async fn run_scenario(sites: &mut Sites, plan: Plan) -> Result<Vec<Promise>> {
     sites.add_standby().await?;
     let client =
         Client::connect(Options { timeout: WAIT_TIMEOUT, ..Options::new(nameservers) }).await?;
-    let (started, events, changes) =
-        (Instant::now(), Events::start(&client).await?, Changes::start(&client).await?);
+    let started = Instant::now();
+    let events = Events::start(&client).await?;
+    let changes = Changes::start(&client).await?;
 
-    let mut longest_pause = Duration::ZERO;
-    for round in 0..plan.rounds.unwrap_or(DEFAULT_SWITCHOVERS) {
-        let fault = sites.inject_and_heal(round).await?;
-        events.longest_pause_since(wall_ms()).await?;
-        let start_ms = wall_ms();
-        sites.switch_over().await?;
-        let pause = events.longest_pause_since(start_ms).await?;
-        println!(
-            "round {round}: {fault}; the switchover to {} paused writes for {pause:.2?}",
-            ALIASES[sites.primary]
-        );
-        longest_pause = longest_pause.max(pause);
-    }
+    let longest_pause = run_rounds(sites, &events, plan).await?;
     for kills_primary in [true, false] {
         sites.interrupt_switchover(kills_primary).await?;
     }
+
     let [row_cycles, definition_cycles] = changes.finish().await?;
     println!(
         "{row_cycles} cycles of row changes and {definition_cycles} of definition changes matched their model"
     );
     sites.verify().await?;
+
     // Rows that are missing at this point must not be attributed to the failover.
     let acknowledged: BTreeSet<u64> = events.ledger.lock().acknowledged.keys().copied().collect();
     let stored = events::stored(&client).await?;
@@ -147,18 +141,42 @@ async fn run_scenario(sites: &mut Sites, plan: Plan) -> Result<Vec<Promise>> {
         .push(Promise::new(format!("the old primary fetched {installs} snapshots"), installs == 0));
     promises.push(Promise::within("the first write after the failover", first_write, MAX_PAUSE));
     promises.extend(sites.check_failover(&ledger, announced_ms).await?);
+
     sites.verify().await?;
+    await_same_contents(sites).await?;
+    Ok(promises)
+}
+
+/// Injects a fault and switches over in each round. Returns the longest pause of a writer in any switchover.
+async fn run_rounds(sites: &mut Sites, events: &Events, plan: Plan) -> Result<Duration> {
+    let mut longest_pause = Duration::ZERO;
+    for round in 0..plan.rounds.unwrap_or(DEFAULT_SWITCHOVERS) {
+        let fault = sites.inject_and_heal(round).await?;
+        // Wait for every writer to resume, so that the pause from the fault is not attributed to the switchover.
+        events.longest_pause_since(wall_ms()).await?;
+
+        let start_ms = wall_ms();
+        sites.switch_over().await?;
+        let pause = events.longest_pause_since(start_ms).await?;
+        println!(
+            "round {round}: {fault}; the switchover to {} paused writes for {pause:.2?}",
+            ALIASES[sites.primary]
+        );
+        longest_pause = longest_pause.max(pause);
+    }
+    Ok(longest_pause)
+}
+
+/// Waits until both clusters have the same databases, table definitions and row counts.
+async fn await_same_contents(sites: &Sites) -> Result<()> {
     until_ok("both clusters have the same tables", WAIT_TIMEOUT, async || {
         let [east, west] = &sites.clusters;
-        let (east, west) = (
-            changes::contents(&east.client().await?).await?,
-            changes::contents(&west.client().await?).await?,
-        );
+        let east = changes::contents(&east.client().await?).await?;
+        let west = changes::contents(&west.client().await?).await?;
         ensure!(east == west, "{east:#?} differs from {west:#?}");
         Ok(())
     })
-    .await?;
-    Ok(promises)
+    .await
 }
 
 impl Sites {
@@ -182,6 +200,7 @@ impl Sites {
         for batch in 0..FIRST_COPY_BATCHES {
             write(batch).await?;
         }
+
         let add = format!(
             "replication add west --standby {} --primary-alias east",
             self.standby().nameservers()
@@ -197,6 +216,7 @@ impl Sites {
             }
             Ok(())
         };
+
         tokio::select! { copied = copy => copied?, failed = writes => return failed }
         ensure!(
             !self.standby().log_lines_containing(INSTALLED_MESSAGE).is_empty(),
@@ -224,7 +244,8 @@ impl Sites {
 
     /// Injects the fault of a round, heals it, and waits until the standby has caught up. Returns its description.
     async fn inject_and_heal(&mut self, round: usize) -> Result<&'static str> {
-        let (primary, standby) = (self.primary, 1 - self.primary);
+        let primary = self.primary;
+        let standby = 1 - self.primary;
         let (description, cut, victims): (_, &[usize], &[(usize, Role)]) = match round % 8 {
             0 => ("a tablet of the primary was killed", &[], &[(primary, Role::Tablet)]),
             1 => ("a tablet of the standby was killed", &[], &[(standby, Role::Tablet)]),
@@ -243,6 +264,7 @@ impl Sites {
                 &[(0, Role::Tablet), (1, Role::Tablet)],
             ),
         };
+
         self.wan.cut_from(cut);
         for (site, role) in victims {
             self.kill(*site, *role).await?;
@@ -271,10 +293,8 @@ impl Sites {
     /// Kills the command and the leading nameserver of one site once writes have stopped, and repeats the command.
     async fn interrupt_switchover(&mut self, kills_primary: bool) -> Result<()> {
         self.heal().await?;
-        let (admin, line) = (
-            self.primary().client().await?.admin(),
-            format!("replication switchover {}", ALIASES[1 - self.primary]),
-        );
+        let admin = self.primary().client().await?.admin();
+        let line = format!("replication switchover {}", ALIASES[1 - self.primary]);
         let command = site::command(self.primary(), &line)?.spawn()?;
         until_ok("the switchover has started", WAIT_TIMEOUT, async || {
             ensure!(
@@ -285,6 +305,7 @@ impl Sites {
             Ok(())
         })
         .await?;
+
         drop(command);
         self.kill(if kills_primary { self.primary } else { 1 - self.primary }, Role::Nameserver)
             .await?;
@@ -299,7 +320,9 @@ impl Sites {
         self.wan.cut_from(&[0, 1]);
         let cut_ms = wall_ms();
         tokio::time::sleep(FAULT_DURATION).await;
-        let (client, started) = (self.standby().client().await?, Instant::now());
+
+        let client = self.standby().client().await?;
+        let started = Instant::now();
         let tables = site::rows(self.standby(), "replication failover --yes").await?;
         let table = client.table(DB, "copied").await?;
         until_ok("the new primary accepts writes", WAIT_TIMEOUT, async || {
@@ -307,6 +330,7 @@ impl Sites {
         })
         .await?;
         let first_write = started.elapsed();
+
         let announced = tables
             .iter()
             .find(|row| row["table"] == events::TABLE)
@@ -316,6 +340,8 @@ impl Sites {
             "the failover announced a time {} ms before the cut",
             cut_ms as i64 - announced_ms as i64
         );
+
+        // Both sites act as primaries until they can reach each other again.
         self.primary = 1 - self.primary;
         tokio::time::sleep(FAULT_DURATION).await;
         events.longest_pause_since(wall_ms()).await?;
@@ -329,12 +355,14 @@ impl Sites {
         let saved = site::saved_rows(self.standby(), &format!("{DB}.{}", events::TABLE)).await?;
         let saved: BTreeSet<u64> =
             saved.iter().map(|values| events::number_of(values)).collect::<Result<_>>()?;
+
         let lost: Vec<_> =
             ledger.acknowledged.iter().filter(|(n, _)| !stored.contains_key(n)).collect();
-        let too_old = lost.iter().filter(|(_, at)| **at < announced_ms).count();
+        let too_old = lost.iter().filter(|(_, acked_ms)| **acked_ms < announced_ms).count();
         let unsaved = lost.iter().filter(|(n, _)| !saved.contains(n)).count();
         let is_expected = |n| ledger.acknowledged.contains_key(n) || ledger.unknown.contains(n);
         let surplus = stored.iter().filter(|(n, count)| **count > 1 || !is_expected(*n)).count();
+
         Ok([
             Promise::new(
                 format!(

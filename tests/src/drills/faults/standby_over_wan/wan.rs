@@ -75,13 +75,15 @@ impl Wan {
     pub(crate) fn start(seed: u64, quality: LinkQuality) -> Result<Self> {
         let holders = [hold_namespace()?, hold_namespace()?];
         let owners = [holders[0].id(), holders[1].id(), std::process::id()];
-        let [east, west, clients] = [0, 1, CLIENTS].map(|at| create_device(at, owners[at]));
+        let [east, west, clients] =
+            [0, 1, CLIENTS].map(|position| create_device(position, owners[position]));
         let link = Arc::new(Link {
             quality,
             devices: [east?, west?, clients?],
             is_cut: Default::default(),
             forwarded_bytes: AtomicU64::new(0),
         });
+
         for from in 0..=CLIENTS {
             let link = link.clone();
             std::thread::spawn(move || {
@@ -93,8 +95,9 @@ impl Wan {
 
     /// Writes a script into `dir` that runs `stela` in a site, and returns its path.
     pub(crate) fn launcher(&self, site: usize, dir: &Path) -> Result<PathBuf> {
-        let (path, holder, harness) =
-            (dir.join(format!("site{site}")), self.holders[site].id(), std::env::current_exe()?);
+        let path = dir.join(format!("site{site}"));
+        let holder = self.holders[site].id();
+        let harness = std::env::current_exe()?;
         fs::write(
             &path,
             format!(
@@ -132,14 +135,16 @@ fn hold_namespace() -> Result<Child> {
     Ok(holder)
 }
 
-/// Creates the TUN device of position `at` in the namespace of the process `owner`.
+/// Creates the TUN device of `position` in the namespace of the process `owner`.
 #[expect(unsafe_code, reason = "Linux creates TUN devices only through an ioctl")]
-fn create_device(at: usize, owner: u32) -> Result<OwnedFd> {
+fn create_device(position: usize, owner: u32) -> Result<OwnedFd> {
     const TUNSETIFF: Opcode = opcode::write::<std::ffi::c_int>(b'T', 202);
     const IFF_TUN_WITHOUT_PACKET_INFO: u16 = 0x1001;
+
     let device = rustix::fs::open("/dev/net/tun", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
-    let (device, name, mut request) =
-        (device.context("cannot open /dev/net/tun")?, format!("wan{at}"), [0_u8; 40]);
+    let device = device.context("cannot open /dev/net/tun")?;
+    let name = format!("wan{position}");
+    let mut request = [0_u8; 40];
     request[..name.len()].copy_from_slice(name.as_bytes());
     request[16..18].copy_from_slice(&IFF_TUN_WITHOUT_PACKET_INFO.to_ne_bytes());
     // SAFETY: TUNSETIFF reads and writes a `struct ifreq`, which has at most 40 bytes: a name of 16, and then the flags.
@@ -156,7 +161,7 @@ fn create_device(at: usize, owner: u32) -> Result<OwnedFd> {
     };
     ip(std::process::id(), format!("link set {name} netns {owner}"))?;
     ip(owner, "link set lo up".into())?;
-    ip(owner, format!("address add {}/24 dev {name}", address(at)))?;
+    ip(owner, format!("address add {}/24 dev {name}", address(position)))?;
     ip(owner, format!("link set {name} mtu {MAX_PACKET_BYTES} txqueuelen 10000 up"))?;
     Ok(device)
 }
@@ -172,6 +177,7 @@ fn forward(link: &Arc<Link>, from: usize, mut random: StdRng) {
             let _ = rustix::io::write(&delivering.devices[to], &packet);
         }
     });
+
     let mut buffer = [0; MAX_PACKET_BYTES];
     while let Ok(len) =
         rustix::io::retry_on_intr(|| rustix::io::read(&link.devices[from], &mut buffer))
@@ -180,6 +186,8 @@ fn forward(link: &Arc<Link>, from: usize, mut random: StdRng) {
         let is_destination =
             |to: &usize| packet[0] >> 4 == 4 && packet.get(16..20) == Some(&address(*to).octets());
         let Some(to) = (0..=CLIENTS).find(is_destination) else { continue };
+
+        // Only the traffic between the two sites is delayed or lost.
         if from == CLIENTS || to == CLIENTS {
             let _ = rustix::io::write(&link.devices[to], packet);
         } else if !link.is_cut[from].load(Ordering::Relaxed)

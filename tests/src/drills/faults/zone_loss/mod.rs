@@ -36,11 +36,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut setup = Setup { tablets: 6, zones: &ZONES, links: true, ..Setup::default() };
     setup.nameserver.flags.push("--replace_after=1".into());
+
     // Each partition has its own writer. The load is light, because up to eleven servers share the machine.
     let writers = TABLE_COUNT as u64 * u64::from(PARTITIONS);
     let parties = LoadOptions { writers, pinned: true, short: true, ..LoadOptions::default() };
     let config =
         StageConfig { setup, parties, tables: Some(tables()?.into()), ..StageConfig::default() };
+
     let mut stage = Stage::start(plan, config).await?;
     match Box::pin(run_scenario(&mut stage, plan)).await {
         Ok(promises) => stage.conclude(&promises).await,
@@ -66,7 +68,8 @@ async fn run_scenario(stage: &mut Stage, plan: Plan) -> Result<Vec<Promise>> {
     resize::replace_lost_tablet(stage, ZONES[1]).await?;
     check_after_resizing(stage, "the replacement").await?;
 
-    let (mut gaps, mut rounds) = (Gaps::default(), 0);
+    let mut gaps = Gaps::default();
+    let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 120) {
         rounds += 1;
         let first = leading_zone(stage).await?;
@@ -75,11 +78,13 @@ async fn run_scenario(stage: &mut Stage, plan: Plan) -> Result<Vec<Promise>> {
             placement::check(stage, &format!("{zone} was reconnected")).await?;
         }
     }
+
     let zone = leading_zone(stage).await?;
     let destroyed = outages::destroy(stage, zone, &mut gaps).await?;
     reports::await_correct(stage).await?;
     resize::remove_destroyed(stage, &destroyed).await?;
     placement::check(stage, &format!("the replicas of {zone} were rebuilt")).await?;
+
     println!("{gaps}");
     Ok(vec![Promise::within("the write gap of every partition", gaps.worst(), MAX_WRITE_GAP)])
 }

@@ -16,15 +16,17 @@ use crate::net::{Flow, Party, between};
 pub async fn cut_off(stage: &Stage, zone: &str, gaps: &mut Gaps) -> Result<()> {
     let servers = stage.cluster.present_in_zone(zone);
     let inside: Vec<Party> = servers.iter().copied().map(Party::Server).collect();
-    let outside = (0..stage.cluster.servers.len()).filter(|at| !servers.contains(at));
+    let outside = (0..stage.cluster.servers.len()).filter(|index| !servers.contains(index));
     let outside: Vec<Party> = outside.map(Party::Server).chain([Party::Clients(0)]).collect();
+
     let leader =
         if leading_zone(stage).await? == zone { ", with the leading nameserver," } else { "" };
     let cause = format!("{zone}{leader} is cut off");
     stage.history.note(&cause);
-    let failed = Instant::now();
+
+    let failed_at = Instant::now();
     stage.cluster.net()?.set(between(&inside, &outside, Flow::Hold));
-    measure_gaps(stage, zone, failed, &cause, gaps).await?;
+    measure_gaps(stage, zone, failed_at, &cause, gaps).await?;
     stage.cluster.net()?.heal();
     Ok(())
 }
@@ -34,39 +36,43 @@ pub async fn destroy(stage: &mut Stage, zone: &str, gaps: &mut Gaps) -> Result<V
     let mut servers = stage.cluster.present_in_zone(zone);
     let cause = format!("{zone} is destroyed");
     stage.history.note(&cause);
-    let failed = Instant::now();
-    for at in &servers {
-        stage.cluster.kill(*at)?;
+
+    let failed_at = Instant::now();
+    for index in &servers {
+        stage.cluster.kill(*index)?;
     }
-    measure_gaps(stage, zone, failed, &cause, gaps).await?;
+    measure_gaps(stage, zone, failed_at, &cause, gaps).await?;
+
     // Deleting the directories blocks the thread of the writers, so it follows the measurement.
-    for at in &servers {
-        stage.cluster.wipe(*at)?;
-        stage.cluster.retire(*at);
+    for index in &servers {
+        stage.cluster.wipe(*index)?;
+        stage.cluster.retire(*index);
     }
-    servers.retain(|at| stage.cluster.servers[*at].role == Role::Tablet);
+    servers.retain(|index| stage.cluster.servers[*index].role == Role::Tablet);
     Ok(servers)
 }
 
-/// Records the longest write gap of each partition since `failed`. The measurement lasts until the zone's tablets are
-/// offline and every partition has acknowledged a write after that, so that it includes a gap that starts late.
+/// Records the longest write gap of each partition since `failed_at`. The measurement lasts until the zone's tablets
+/// are offline and every partition has acknowledged a write after that, so that it includes a gap that starts late.
 async fn measure_gaps(
     stage: &Stage,
     zone: &str,
-    failed: Instant,
+    failed_at: Instant,
     cause: &str,
     gaps: &mut Gaps,
 ) -> Result<()> {
     until_ok(&format!("the tablets of {zone} are offline"), WAIT_TIMEOUT, async || {
         for tablet in stage.client.tablets().await? {
-            let server = stage.cluster.find(&tablet.endpoint).map(|at| &stage.cluster.servers[at]);
+            let server =
+                stage.cluster.find(&tablet.endpoint).map(|index| &stage.cluster.servers[index]);
             let is_in_zone = server.is_some_and(|server| server.zone == Some(zone));
             ensure!(!(is_in_zone && tablet.online), "{} is online", tablet.endpoint);
         }
         Ok(())
     })
     .await?;
-    let detected = Instant::now();
+
+    let detected_at = Instant::now();
     let mut longest = Duration::ZERO;
     for partition in (0..TABLE_COUNT).flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid)))
     {
@@ -76,16 +82,17 @@ async fn measure_gaps(
                 let tally = stage.load.tally.lock();
                 let last_ack = tally.ack_times.get(&partition).and_then(|times| times.last());
                 ensure!(
-                    last_ack.is_some_and(|at| *at > detected),
+                    last_ack.is_some_and(|time| *time > detected_at),
                     "errors: {:?}",
                     tally.write_errors
                 );
-                Ok(tally.longest_pause_of(partition, failed, Instant::now()))
+                Ok(tally.longest_pause_of(partition, failed_at, Instant::now()))
             })
             .await?;
         gaps.add(gap, format!("{name}, {cause}"));
         longest = longest.max(gap);
     }
+
     println!("{cause}: longest gap {longest:.3?}");
     Ok(())
 }

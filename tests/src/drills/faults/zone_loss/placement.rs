@@ -28,13 +28,17 @@ pub async fn check(stage: &Stage, step: &str) -> Result<()> {
 pub async fn await_preferred_leaders(stage: &Stage) -> Result<()> {
     until_ok(&format!("the preferred leaders are in {LEADER_ZONE}"), WAIT_TIMEOUT, async || {
         let mut tables = stage.client.admin().show_table(DB, "", false).await?.tables;
-        tables.retain(|row| row.table.as_ref().is_some_and(|t| t.leader_zone == LEADER_ZONE));
-        let replicas = tables.iter().flat_map(|row| &row.partitions).flat_map(|p| &p.replicas);
-        let zones = zones_of(&stage.cluster, replicas.filter(|r| r.leader && r.alive));
+        tables
+            .retain(|row| row.table.as_ref().is_some_and(|table| table.leader_zone == LEADER_ZONE));
+        let replicas =
+            tables.iter().flat_map(|row| &row.partitions).flat_map(|partition| &partition.replicas);
+        let zones =
+            zones_of(&stage.cluster, replicas.filter(|replica| replica.leader && replica.alive));
         ensure!(zones == [LEADER_ZONE].into(), "the leaders are in {zones:?}");
+
         let reported = stage.client.admin().show_placement().await?.tables;
         ensure!(
-            reported.iter().all(|t| t.leaders_outside_zone == 0),
+            reported.iter().all(|table| table.leaders_outside_zone == 0),
             "ShowPlacement reports {reported:?}"
         );
         Ok(())
@@ -55,15 +59,18 @@ async fn check_spread(stage: &Stage) -> Result<()> {
     let cluster = &stage.cluster;
     let mut available = ZONES.to_vec();
     available.retain(|zone| !cluster.present_in_zone(zone).is_empty());
+
     for row in stage.client.admin().show_table(DB, "", false).await?.tables {
         let table = row.table.context("a table has no definition")?;
         let preferred = available.iter().find(|zone| **zone == table.leader_zone);
         for partition in &row.partitions {
-            let (pid, replicas) = (partition.pid, &partition.replicas);
-            let (zones, wanted) = (zones_of(cluster, replicas.iter()), table.replica_num as usize);
+            let pid = partition.pid;
+            let replicas = &partition.replicas;
+            let zones = zones_of(cluster, replicas.iter());
+            let replica_count = table.replica_num as usize;
             ensure!(
-                replicas.len() >= wanted
-                    && zones.len() >= wanted.min(available.len())
+                replicas.len() >= replica_count
+                    && zones.len() >= replica_count.min(available.len())
                     && preferred.is_none_or(|zone| zones.contains(zone)),
                 "partition {pid} of '{}' has {} replicas in {zones:?}",
                 table.name,

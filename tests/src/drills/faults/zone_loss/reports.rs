@@ -50,7 +50,12 @@ pub async fn await_correct(stage: &Stage) -> Result<()> {
 async fn check_placement_reply(stage: &Stage, reported: &ShowPlacementReply) -> Result<()> {
     let cluster = &stage.cluster;
     let spans_zones = |partition: &PartitionRow| {
-        zones_of(cluster, partition.replicas.iter().filter(|r| r.in_sync && r.alive)).len() > 1
+        zones_of(
+            cluster,
+            partition.replicas.iter().filter(|replica| replica.in_sync && replica.alive),
+        )
+        .len()
+            > 1
     };
     let tables = stage.client.admin().show_table(DB, "", false).await?.tables;
     let expected: BTreeMap<&str, bool> = tables
@@ -59,20 +64,22 @@ async fn check_placement_reply(stage: &Stage, reported: &ShowPlacementReply) -> 
             Some((row.table.as_ref()?.name.as_str(), row.partitions.iter().all(spans_zones)))
         })
         .collect();
-    let found: BTreeMap<&str, bool> = reported
+
+    let actual: BTreeMap<&str, bool> = reported
         .tables
         .iter()
         .map(|table| (table.name.as_str(), table.survives() == Survival::SurvivesZone))
         .collect();
     ensure!(
-        found == expected,
-        "surviving a zone is {expected:?}, but ShowPlacement reports {found:?}"
+        actual == expected,
+        "surviving a zone is {expected:?}, but ShowPlacement reports {actual:?}"
     );
+
     // Two of three voters survive no further failure.
     let has_all_voters = cluster.present(Role::Nameserver).len() == ZONES.len();
     let expected = if has_all_voters { Survival::SurvivesZone } else { Survival::SurvivesNothing };
-    let found = reported.quorum_survives();
-    ensure!(found == expected, "the quorum is {expected:?}, but ShowPlacement reports {found:?}");
+    let actual = reported.quorum_survives();
+    ensure!(actual == expected, "the quorum is {expected:?}, but ShowPlacement reports {actual:?}");
     Ok(())
 }
 
@@ -86,8 +93,9 @@ async fn check_metrics(stage: &Stage, reported: &ShowPlacementReply) -> Result<(
             "stela_table_survival is {value} for {table:?}"
         );
     }
-    let (value, quorum) =
-        (leader.metric("stela_quorum_survival", &[]).await?, reported.quorum_survives());
+
+    let value = leader.metric("stela_quorum_survival", &[]).await?;
+    let quorum = reported.quorum_survives();
     ensure!(
         value == f64::from(reported.quorum_survives),
         "stela_quorum_survival is {value} for {quorum:?}"
@@ -101,6 +109,7 @@ async fn check_doctor(stage: &Stage, reported: &ShowPlacementReply) -> Result<()
     let output = doctor.kill_on_drop(true).output().await?;
     let rows: Vec<DoctorRow> = serde_json::from_slice(&output.stdout)
         .with_context(|| format!("invalid output of stela doctor: {output:?}"))?;
+
     let states = |id: &str, subject: &str, survival: Survival| {
         let word = match survival {
             Survival::SurvivesNothing => "nothing",
@@ -112,6 +121,7 @@ async fn check_doctor(stage: &Stage, reported: &ShowPlacementReply) -> Result<()
             rows.iter().filter(|row| row.row == id && row.finding.contains(subject));
         statements.any(|row| row.survives.as_deref() == Some(word))
     };
+
     for table in &reported.tables {
         ensure!(
             states("table-survival", &table.name, table.survives()),
@@ -123,6 +133,7 @@ async fn check_doctor(stage: &Stage, reported: &ShowPlacementReply) -> Result<()
         states("quorum-survival", "quorum", quorum),
         "doctor contradicts the quorum's {quorum:?}: {rows:?}"
     );
+
     let has_all_zones = quorum == Survival::SurvivesZone;
     let warning =
         rows.iter().find(|row| has_all_zones && PLACEMENT_WARNINGS.contains(&row.row.as_str()));

@@ -15,8 +15,9 @@ pub async fn scale_out(stage: &mut Stage, zones: &[&'static str]) -> Result<()> 
     let added = added.collect::<Result<Vec<usize>>>()?;
     stage.cluster.launch_all().await?;
     run_job(&stage.client, "scaleout", &[]).await?;
-    for at in added {
-        let endpoint = &stage.cluster.servers[at].endpoint;
+
+    for index in added {
+        let endpoint = &stage.cluster.servers[index].endpoint;
         ensure!(replica_count(stage, endpoint).await? > 0, "scaleout left {endpoint} empty");
     }
     Ok(())
@@ -24,41 +25,42 @@ pub async fn scale_out(stage: &mut Stage, zones: &[&'static str]) -> Result<()> 
 
 /// Drains a tablet of `zone` with `scalein`, and removes it.
 pub async fn scale_in(stage: &mut Stage, zone: &str) -> Result<()> {
-    let (at, endpoint) = fullest_tablet(stage, zone).await?;
+    let (index, endpoint) = fullest_tablet(stage, zone).await?;
     run_job(&stage.client, "scalein", from_ref(&endpoint)).await?;
-    let left = replica_count(stage, &endpoint).await?;
-    ensure!(left == 0, "scalein left {left} replicas on {endpoint}");
-    stage.cluster.stop(at)?;
-    forget(stage, at).await
+    let replicas_left = replica_count(stage, &endpoint).await?;
+    ensure!(replicas_left == 0, "scalein left {replicas_left} replicas on {endpoint}");
+    stage.cluster.stop(index)?;
+    forget(stage, index).await
 }
 
 /// Destroys a tablet of `zone`, and waits until the cluster has rebuilt its replicas automatically.
 pub async fn replace_lost_tablet(stage: &mut Stage, zone: &str) -> Result<()> {
-    let (at, endpoint) = fullest_tablet(stage, zone).await?;
+    let (index, endpoint) = fullest_tablet(stage, zone).await?;
     stage.history.note(format!("{endpoint} is lost"));
-    stage.cluster.kill(at)?;
-    stage.cluster.wipe(at)?;
-    forget(stage, at).await
+    stage.cluster.kill(index)?;
+    stage.cluster.wipe(index)?;
+    forget(stage, index).await
 }
 
 /// Rebuilds the replicas of destroyed tablets with `scalein`, which does not wait for `--replace_after`.
 pub async fn remove_destroyed(stage: &mut Stage, tablets: &[usize]) -> Result<()> {
     let endpoints: Vec<String> =
-        tablets.iter().map(|at| stage.cluster.servers[*at].endpoint.clone()).collect();
+        tablets.iter().map(|index| stage.cluster.servers[*index].endpoint.clone()).collect();
     run_job(&stage.client, "scalein", &endpoints).await?;
-    for at in tablets {
-        forget(stage, *at).await?;
+    for index in tablets {
+        forget(stage, *index).await?;
     }
     Ok(())
 }
 
 /// Removes a tablet that is down from the metadata, as soon as it has no replicas.
-async fn forget(stage: &mut Stage, at: usize) -> Result<()> {
-    stage.cluster.retire(at);
-    let (admin, endpoint) = (stage.client.admin(), &stage.cluster.servers[at].endpoint);
+async fn forget(stage: &mut Stage, index: usize) -> Result<()> {
+    stage.cluster.retire(index);
+    let admin = stage.client.admin();
+    let endpoint = &stage.cluster.servers[index].endpoint;
     until_ok(&format!("{endpoint} is offline and has no replicas"), WAIT_TIMEOUT, async || {
-        let left = replica_count(stage, endpoint).await?;
-        ensure!(left == 0, "{left} replicas are left");
+        let replicas_left = replica_count(stage, endpoint).await?;
+        ensure!(replicas_left == 0, "{replicas_left} replicas are left");
         admin.forget_tablet(endpoint).await?;
         Ok(())
     })
@@ -70,16 +72,22 @@ async fn fullest_tablet(stage: &Stage, zone: &str) -> Result<(usize, String)> {
     let cluster = &stage.cluster;
     let tablets = stage.client.tablets().await?.into_iter();
     let in_zone = tablets.filter_map(|tablet| {
-        let at = cluster.find(&tablet.endpoint)?;
-        (cluster.servers[at].zone == Some(zone)).then_some((tablet.replicas, at, tablet.endpoint))
+        let index = cluster.find(&tablet.endpoint)?;
+        (cluster.servers[index].zone == Some(zone)).then_some((
+            tablet.replicas,
+            index,
+            tablet.endpoint,
+        ))
     });
-    let (replicas, at, endpoint) =
+
+    let (replicas, index, endpoint) =
         in_zone.max().with_context(|| format!("{zone} has no tablet"))?;
     ensure!(replicas > 0, "no tablet of {zone} has a replica");
-    Ok((at, endpoint))
+    Ok((index, endpoint))
 }
 
 async fn replica_count(stage: &Stage, endpoint: &str) -> Result<u32> {
-    let tablet = stage.client.tablets().await?.into_iter().find(|t| t.endpoint == endpoint);
+    let tablet =
+        stage.client.tablets().await?.into_iter().find(|tablet| tablet.endpoint == endpoint);
     Ok(tablet.with_context(|| format!("{endpoint} is not registered"))?.replicas)
 }
