@@ -64,6 +64,7 @@ impl AlertTracker {
                 self.unfired.retain(|name| !names.contains(&name.as_str()));
                 return Ok(());
             }
+
             if started.elapsed() > WAIT_TIMEOUT {
                 println!("{cause}: BROKEN, {silent:?} do not fire");
                 return Ok(());
@@ -78,6 +79,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         Prometheus::is_installed().await,
         "prometheus is not on the PATH: install the Debian package prometheus"
     );
+
     let mut cluster = Cluster::start(&Setup { faults: true, ..Setup::default() }).await?;
     let client = cluster.client().await?;
     let table = create_table(&client, "watched", 4, 3).await?;
@@ -90,9 +92,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 
     let rules = with_immediate_alerts(ALERTS);
     let names = ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
-    let left = names.map(ToOwned::to_owned).collect();
+    let unfired = names.map(ToOwned::to_owned).collect();
     let mut alerts =
-        AlertTracker { prometheus: Prometheus::start(&cluster, &rules).await?, unfired: left };
+        AlertTracker { prometheus: Prometheus::start(&cluster, &rules).await?, unfired };
     let mut passed = is_silent(&alerts.prometheus).await?;
     passed &= check_dashboard_queries(&alerts.prometheus)?;
     passed &= doctor_finds(&cluster, &[])?;
@@ -108,15 +110,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     cluster.inject_faults(tablets[0], Faults::default()).await?;
     writer.abort();
 
-    client.admin().set_quota(DB, Some(1), None).await?;
-    alerts
-        .await_firing(
-            "a storage quota of one byte",
-            &["StelaQuotaNearlyFull", "StelaQuotaFull", "StelaClusterUnhealthy"],
-        )
-        .await?;
-    client.admin().set_quota(DB, Some(0), None).await?;
-
+    exceed_quota(&client, &mut alerts).await?;
     add_standby_without_tablets(&client, &mut alerts).await?;
 
     let temp_dir = tempfile::tempdir()?;
@@ -127,14 +121,43 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     client.drop_table(DB, PAIRED_TABLE).await?;
     cluster.launch(tablets[0])?;
     cluster.await_ready(tablets[0]).await?;
-    let _held = use_up_file_descriptors(&cluster.servers[tablets[0]].endpoint)?;
+    let _connections = use_up_file_descriptors(&cluster.servers[tablets[0]].endpoint)?;
     let constrained = ["StelaPutsRefused", "StelaCertificateEnds", "StelaManyOpenFiles"];
     let cause = "a tablet with --disk_reserve_mb above its disk, a certificate for a day, and few open files";
     alerts.await_firing(cause, &constrained).await?;
 
     force_elections(&mut cluster, &client, &mut alerts).await?;
+    passed &= kill_tablet(&mut cluster, &client, &mut alerts, tablets[0]).await?;
+    break_quorum(&mut cluster, &client, &mut alerts).await?;
+    raise_thresholds(&rules, &mut alerts).await?;
 
-    let victim = busiest_leader(&client, UNREPLICATED_TABLE).await?.0;
+    println!("never fired: {:?}", alerts.unfired);
+    passed &= alerts.unfired.is_empty() && cluster.panics().is_empty();
+    Ok(if passed { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Sets a quota that the database exceeds, waits for the alerts, and removes the quota.
+async fn exceed_quota(client: &Client, alerts: &mut AlertTracker) -> Result<()> {
+    client.admin().set_quota(DB, Some(1), None).await?;
+    alerts
+        .await_firing(
+            "a storage quota of one byte",
+            &["StelaQuotaNearlyFull", "StelaQuotaFull", "StelaClusterUnhealthy"],
+        )
+        .await?;
+    client.admin().set_quota(DB, Some(0), None).await?;
+    Ok(())
+}
+
+/// Kills a tablet with an unreplicated partition, and waits for the alerts. Returns whether `stela doctor` reports
+/// the problems that have accumulated, including those of the `constrained` tablet.
+async fn kill_tablet(
+    cluster: &mut Cluster,
+    client: &Client,
+    alerts: &mut AlertTracker,
+    constrained: usize,
+) -> Result<bool> {
+    let victim = busiest_leader(client, UNREPLICATED_TABLE).await?.0;
     cluster.kill(cluster.find(&victim).context("unknown tablet endpoint")?)?;
     let lost = [
         "StelaServerDown",
@@ -143,12 +166,12 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         "StelaPartitionUnderReplicated",
     ];
     alerts.await_firing("a tablet is killed", &lost).await?;
-    let (victim, constrained) =
-        (format!("tablet {victim} is offline"), &cluster.servers[tablets[0]].endpoint);
-    passed &= doctor_finds(
-        &cluster,
+
+    let constrained = &cluster.servers[constrained].endpoint;
+    doctor_finds(
+        cluster,
         &[
-            &victim,
+            &format!("tablet {victim} is offline"),
             &format!("partition is not served: drill/{UNREPLICATED_TABLE}"),
             "partitions have too few replicas in sync: drill/watched",
             &format!("{constrained} refuses puts for lack of disk space"),
@@ -156,27 +179,35 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
             &format!("the certificate of {constrained} expires in 1d"),
             "the last backup is",
         ],
-    )?;
+    )
+}
 
-    // The leading nameserver keeps running, but cannot reach any other nameserver.
+/// Kills all nameservers but the leading one, which keeps running without a majority, and waits for the alert.
+async fn break_quorum(
+    cluster: &mut Cluster,
+    client: &Client,
+    alerts: &mut AlertTracker,
+) -> Result<()> {
     cluster.audit.allow_broken_end("the faults accumulate until every alert has fired");
     let leader = client.leader().await?;
-    for at in cluster.servers_with_role(Role::Nameserver) {
-        if cluster.servers[at].endpoint != leader {
-            cluster.kill(at)?;
+    for nameserver in cluster.servers_with_role(Role::Nameserver) {
+        if cluster.servers[nameserver].endpoint != leader {
+            cluster.kill(nameserver)?;
         }
     }
-    let cause = "all nameservers but the leading one are killed";
-    alerts.await_firing(cause, &["StelaNoLeadingNameserver"]).await?;
 
+    let cause = "all nameservers but the leading one are killed";
+    alerts.await_firing(cause, &["StelaNoLeadingNameserver"]).await
+}
+
+/// Applies [`THRESHOLD_OVERRIDES`] to the rules, and waits for the alert.
+async fn raise_thresholds(rules: &str, alerts: &mut AlertTracker) -> Result<()> {
     for (from, to) in THRESHOLD_OVERRIDES {
         ensure!(rules.contains(from), "no alert has the limit '{from}'");
         alerts.prometheus.replace_rules(&rules.replace(from, to))?;
         alerts.await_firing(&format!("'{from}' is now '{to}'"), &["StelaDiskNearlyFull"]).await?;
     }
-    println!("never fired: {:?}", alerts.unfired);
-    passed &= alerts.unfired.is_empty() && cluster.panics().is_empty();
-    Ok(if passed { Outcome::Pass } else { Outcome::Fail })
+    Ok(())
 }
 
 /// Adds a standby that can never create its tables, waits for the alert, and removes the standby.
@@ -203,14 +234,16 @@ fn doctor_finds(cluster: &Cluster, problems: &[&str]) -> Result<bool> {
     let report = doctor.args(["doctor", "--nameservers", cluster.nameservers()]).output()?;
     let text = String::from_utf8_lossy(&report.stdout);
     println!("stela doctor: {text}");
+
     let missing: Vec<_> = problems.iter().filter(|problem| !text.contains(**problem)).collect();
-    let found =
+    let findings =
         text.lines().filter(|line| line.starts_with("BAD: ") || line.starts_with("WARNING: "));
     let expected = ["the disk of", "of the syncs at", "there is no backup"];
-    let healthy = found.clone().all(|line| expected.iter().any(|known| line.contains(known)));
+    let healthy = findings.clone().all(|line| expected.iter().any(|phrase| line.contains(phrase)));
     let passed = missing.is_empty()
         && healthy == problems.is_empty()
-        && report.status.success() == (found.count() == 0);
+        && report.status.success() == (findings.count() == 0);
+
     if !passed {
         println!("stela doctor: BROKEN with {}, not found: {missing:?}", report.status);
     }
@@ -238,12 +271,15 @@ fn with_immediate_alerts(rules: &str) -> String {
 /// Returns whether no alert fires on the healthy cluster. Alerts are tolerated at first, because a server may be slow
 /// to respond on a busy machine.
 async fn is_silent(prometheus: &Prometheus) -> Result<bool> {
-    let (mut fired, mut silent, started) = (BTreeSet::new(), 0, Instant::now());
+    let mut fired = BTreeSet::new();
+    let mut silent = 0;
+    let started = Instant::now();
     while silent < REQUIRED_SILENT_CHECKS {
         if started.elapsed() > WAIT_TIMEOUT {
             println!("healthy cluster: BROKEN, these fire: {fired:?}");
             return Ok(false);
         }
+
         prometheus.next_evaluation().await?;
         let firing = prometheus.firing()?;
         let has_unexpected =
@@ -251,6 +287,7 @@ async fn is_silent(prometheus: &Prometheus) -> Result<bool> {
         silent = if has_unexpected { 0 } else { silent + 1 };
         fired.extend(firing);
     }
+
     println!("healthy cluster: silent; because of this machine, these fired for a time: {fired:?}");
     Ok(true)
 }
@@ -259,7 +296,10 @@ async fn is_silent(prometheus: &Prometheus) -> Result<bool> {
 fn check_dashboard_queries(prometheus: &Prometheus) -> Result<bool> {
     let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD)?;
     let panels = dashboard["panels"].as_array().context("a dashboard without panels")?;
-    let (mut queries, mut empty, mut all_valid) = (0, Vec::new(), true);
+
+    let mut queries = 0;
+    let mut empty = Vec::new();
+    let mut all_valid = true;
     for panel in panels {
         for target in panel["targets"].as_array().into_iter().flatten() {
             let query = target["expr"].as_str().context("a panel without a query")?;
@@ -275,26 +315,31 @@ fn check_dashboard_queries(prometheus: &Prometheus) -> Result<bool> {
             }
         }
     }
+
     println!("dashboard: {queries} queries, without a value now: {}", empty.join(", "));
     Ok(all_valid)
 }
 
 /// Configures a tablet so that, from its next start, it rejects puts, has a certificate that expires soon, and has a
 /// low open-file limit.
-fn constrain_tablet(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> {
-    let server = &mut cluster.servers[at];
+fn constrain_tablet(cluster: &mut Cluster, index: usize, dir: &Path) -> Result<()> {
+    let server = &mut cluster.servers[index];
     let host = server.endpoint.split(':').next().unwrap_or_default().to_owned();
     for args in [&["ca"][..], &["server", "server", "--days", "1", "--host", &host]] {
         let output = stela()?.arg("cert").args(args).arg("--dir").arg(dir).output()?;
         ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
+
     let file = |name: &str| dir.join(name).display().to_string();
     server.extra.flags.extend([
         format!("--tls_cert={}", file("server.pem")),
         format!("--tls_key={}", file("server-key.pem")),
         format!("--disk_reserve_mb={}", u32::MAX),
     ]);
-    let (harness, wrapper) = (std::env::current_exe()?, dir.join("stela"));
+
+    // A wrapper script lowers the open-file limit before it starts the tablet.
+    let harness = std::env::current_exe()?;
+    let wrapper = dir.join("stela");
     let harness = harness.display();
     let script =
         format!("#!/bin/sh\nulimit -n {}\nexec '{harness}' {AS_STELA} \"$@\"\n", OPEN_FILES.0);
@@ -306,7 +351,7 @@ fn constrain_tablet(cluster: &mut Cluster, at: usize, dir: &Path) -> Result<()> 
 
 /// Opens connections until the server has used most of its file descriptors.
 fn use_up_file_descriptors(endpoint: &str) -> Result<Vec<TcpStream>> {
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     loop {
         let metrics = request(endpoint, "GET", "/metrics")?;
         let value = |name: &str| {
@@ -314,12 +359,13 @@ fn use_up_file_descriptors(endpoint: &str) -> Result<Vec<TcpStream>> {
             text.and_then(|text| text.trim().parse::<f64>().ok()).context("a metric is missing")
         };
         if value("process_open_fds ")? > value("process_max_fds ")? * OPEN_FILES.1 {
-            return Ok(held);
+            return Ok(connections);
         }
+
         let mut connection = TcpStream::connect(endpoint)?;
         // The server would close a connection that sends no request.
         write!(connection, "GET /health HTTP/1.1\r\nHost: {endpoint}\r\n\r\n")?;
-        held.push(connection);
+        connections.push(connection);
     }
 }
 
@@ -331,10 +377,10 @@ async fn force_elections(
 ) -> Result<()> {
     for _ in 0..5 {
         let leader = client.leader().await?;
-        let at = cluster.find(&leader).context("unknown nameserver endpoint")?;
-        cluster.stop(at)?;
-        cluster.launch(at)?;
-        cluster.await_ready(at).await?;
+        let index = cluster.find(&leader).context("unknown nameserver endpoint")?;
+        cluster.stop(index)?;
+        cluster.launch(index)?;
+        cluster.await_ready(index).await?;
         client.leader().await?;
         alerts.prometheus.next_evaluation().await?;
     }

@@ -332,6 +332,7 @@ async fn is_denied(
             .await
     };
     let Ok(response) = tokio::time::timeout(time_limit, call).await else { return Ok(false) };
+
     Ok(match response {
         Ok(reply) => {
             let decoded = reply
@@ -366,8 +367,8 @@ impl CheckResults {
     fn record(&mut self, call: &str, caller: &Caller, allowed: bool, denied: bool) {
         self.count += 1;
         if allowed == denied {
-            let found = if denied { "is wrongly denied" } else { "is wrongly allowed" };
-            self.violations.push(format!("{} {found}: {call}", caller.name));
+            let verdict = if denied { "is wrongly denied" } else { "is wrongly allowed" };
+            self.violations.push(format!("{} {verdict}: {call}", caller.name));
         }
     }
 }
@@ -384,17 +385,31 @@ impl TargetServer<'_> {
     }
 
     async fn check_caller(&self, caller: &Caller) -> Result<CheckResults> {
+        let security = Security::new(&caller.credentials).map_err(anyhow::Error::msg)?;
+        let channel =
+            security.connect_lazy(&Endpoint::from_shared(format!("http://{}", self.endpoint))?);
+
         let mut checked = CheckResults::default();
-        let tablet = self.role == Server::Tablet;
-        let served: &[&str] = if tablet {
+        self.check_rpcs(caller, &channel, &mut checked).await?;
+        self.check_routes(caller, &mut checked).await?;
+        Ok(checked)
+    }
+
+    /// Tries the [`CALLS`] that this server serves, and adds the outcomes to `checked`.
+    async fn check_rpcs(
+        &self,
+        caller: &Caller,
+        channel: &Channel,
+        checked: &mut CheckResults,
+    ) -> Result<()> {
+        let is_tablet = self.role == Server::Tablet;
+        let served: &[&str] = if is_tablet {
             &["tablet.", "replication.", "standby.Source"]
         } else {
             &["nameserver.", "raft.", "heartbeat.", "standby.Sites"]
         };
         let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
-        let security = Security::new(&caller.credentials).map_err(anyhow::Error::msg)?;
-        let channel =
-            security.connect_lazy(&Endpoint::from_shared(format!("http://{}", self.endpoint))?);
+
         let mut requests = Vec::new();
         for (path, permission, field) in CALLS {
             let is_served = served.iter().any(|served| path.starts_with(served));
@@ -410,8 +425,10 @@ impl TargetServer<'_> {
             {
                 continue;
             }
+
             let service = pool.get_service_by_name(&format!("stela.{service}"));
-            let method = service.and_then(|s| s.methods().find(|m| m.name() == name));
+            let method =
+                service.and_then(|service| service.methods().find(|method| method.name() == name));
             let descriptor = method.with_context(|| format!("there is no {path}"))?.input();
             let body = match field {
                 "" => Bytes::new(),
@@ -422,10 +439,16 @@ impl TargetServer<'_> {
                 anyhow::Ok((path, allowed, is_denied(channel, path, body, time_limit).await?))
             });
         }
+
         let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
         while let Some((path, allowed, denied)) = results.try_next().await? {
             checked.record(&format!("{path} {}", self.state), caller, allowed, denied);
         }
+        Ok(())
+    }
+
+    /// Tries the [`ROUTES`] that this server serves, and adds the outcomes to `checked`.
+    async fn check_routes(&self, caller: &Caller, checked: &mut CheckResults) -> Result<()> {
         let client: Http<HttpConnector, Full<Bytes>> =
             Http::builder(TokioExecutor::new()).build_http();
         let mut requests = Vec::new();
@@ -436,6 +459,7 @@ impl TargetServer<'_> {
             if !is_served || (allowed && matches!(permission, InDb(2..) | Global(3..))) {
                 continue;
             }
+
             let path = path.replace("{db}", DB).replace("{table}", TABLE).replace("{file}", "data");
             let uri = format!("http://{}{path}", self.endpoint);
             let mut request = http::Request::builder().method(method).uri(uri);
@@ -460,33 +484,37 @@ impl TargetServer<'_> {
                 anyhow::Ok((method, path, allowed, denied))
             });
         }
+
         let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
         while let Some((method, path, allowed, denied)) = results.try_next().await? {
             checked.record(&format!("{method} {path} {}", self.state), caller, allowed, denied);
         }
-        Ok(checked)
+        Ok(())
     }
 }
 
 /// Returns the gRPC methods and HTTP routes that are missing from [`CALLS`] and [`ROUTES`].
 fn unlisted_calls() -> Result<Vec<String>> {
     let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
-    let known: BTreeSet<String> = CALLS.iter().map(|(path, ..)| format!("stela.{path}")).collect();
+    let listed_calls: BTreeSet<String> =
+        CALLS.iter().map(|(path, ..)| format!("stela.{path}")).collect();
     let calls = pool.services().flat_map(|service| {
         let name = |method: prost_reflect::MethodDescriptor| {
             format!("{}/{}", method.parent_service().full_name(), method.name())
         };
         service.methods().map(name).collect::<Vec<_>>()
     });
-    let mut missing: Vec<String> = calls.filter(|call| !known.contains(call)).collect();
+    let mut missing: Vec<String> = calls.filter(|call| !listed_calls.contains(call)).collect();
     // `Restore` has no entry of its own. It requires the same permission as `Backup`.
     missing.retain(|call| call != "stela.tablet.Tablet/Restore");
+
     for route in Route::ALL {
-        let (method, path) = (route.method(), route.path());
-        if !ROUTES
-            .iter()
-            .any(|(known, at, ..)| *known == method.as_str() && at.split('?').next() == Some(path))
-        {
+        let method = route.method();
+        let path = route.path();
+        let is_listed = ROUTES.iter().any(|(listed_method, uri, ..)| {
+            *listed_method == method.as_str() && uri.split('?').next() == Some(path)
+        });
+        if !is_listed {
             missing.push(format!("{method} {path}"));
         }
     }
@@ -512,10 +540,10 @@ async fn create_user(
 
 async fn create_callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
     let roles = [("reader", 1), ("writer", 2), ("operator", 3)];
-    let mut all = vec![Caller::unauthenticated("nobody", Credentials::default())];
+    let mut callers = vec![Caller::unauthenticated("nobody", Credentials::default())];
     for (role, rank) in roles {
         let credentials = create_user(admin, role, &[(DB, role)]).await?;
-        all.push(Caller {
+        callers.push(Caller {
             name: role,
             credentials,
             is_authenticated: true,
@@ -523,9 +551,10 @@ async fn create_callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
             global_rank: 0,
         });
     }
+
     for (name, role, rank) in [("reader of all", "reader", 1), ("admin", "admin", 4)] {
         let credentials = create_user(admin, name, &[("*", role)]).await?;
-        all.push(Caller {
+        callers.push(Caller {
             name,
             credentials,
             is_authenticated: true,
@@ -533,14 +562,17 @@ async fn create_callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
             global_rank: rank,
         });
     }
+
     let credentials = create_user(admin, "reader of another", &[("b", "operator")]).await?;
-    all.push(Caller {
+    callers.push(Caller {
         name: "operator of another",
         credentials,
         is_authenticated: true,
         db_rank: 0,
         global_rank: 0,
     });
+
+    // These callers present credentials that are no longer valid.
     let removed = create_user(admin, "removed", &[("*", "admin")]).await?;
     let revoked = create_user(admin, "ended", &[("*", "admin")]).await?;
     for request in [
@@ -549,12 +581,13 @@ async fn create_callers(admin: &Client, dir: &Path) -> Result<Vec<Caller>> {
     ] {
         admin.admin().change_user(request).await?;
     }
-    all.push(Caller::unauthenticated("a removed admin", removed));
-    all.push(Caller::unauthenticated("an admin with a revoked token", revoked));
+    callers.push(Caller::unauthenticated("a removed admin", removed));
+    callers.push(Caller::unauthenticated("an admin with a revoked token", revoked));
+
     fs::write(dir.join("wrong"), "another secret, of 1")?;
     let wrong = Credentials { peer_secrets: Some(dir.join("wrong")), ..Credentials::default() };
-    all.push(Caller::unauthenticated("a server with a wrong secret", wrong));
-    Ok(all)
+    callers.push(Caller::unauthenticated("a server with a wrong secret", wrong));
+    Ok(callers)
 }
 
 /// Returns whether an HTTP watch ends when its user is removed.
@@ -567,13 +600,15 @@ async fn watch_ends_on_user_removal(admin: &Client, endpoint: &str) -> Result<bo
     let mut reply = client.request(request.body(Full::default())?).await?;
     ensure!(reply.status().is_success(), "cannot start the watch: {}", reply.status());
     reply.body_mut().frame().await.context("the watch is empty")??;
-    let removed = Instant::now();
+
+    let removed_at = Instant::now();
     let request = ChangeUserRequest { name: "watcher".into(), remove: true, ..Default::default() };
     admin.admin().change_user(request).await?;
+
     let drain =
         async { while reply.body_mut().frame().await.is_some_and(|frame| frame.is_ok()) {} };
     let ended = tokio::time::timeout(REVOCATION_TIMEOUT, drain).await.is_ok();
-    println!("the watch of a removed user: ended {ended}, after {:.1?}", removed.elapsed());
+    println!("the watch of a removed user: ended {ended}, after {:.1?}", removed_at.elapsed());
     Ok(ended)
 }
 
@@ -601,71 +636,38 @@ async fn check_cluster(older: Option<PathBuf>) -> Result<bool> {
     let secrets = home.path().join("secrets");
     fs::write(&secrets, "the secret of this drill")?;
     let flags = vec![format!("--peer_secrets={}", secrets.display())];
-    let extra = crate::cluster::ExtraSettings { flags: flags.clone(), ..Default::default() };
-    let setup = Setup {
-        nameservers: if older.is_some() { 3 } else { 1 },
-        tablets: 1,
-        nameserver: extra.clone(),
-        tablet: extra,
-        ..Setup::default()
-    };
-    let [a, b, c]: [u8; 3] = rand::random();
-    let mut cluster = Cluster::prepare(&setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
-    let last = cluster.servers.len() - 1;
     let level = if older.is_some() { Level(2) } else { Level::KNOWN };
-    if older.is_some() {
-        cluster.servers[last - 1].program = older;
-    }
-    cluster.launch_all().await?;
+    let mut cluster = start_cluster(older, &flags).await?;
+    let last = cluster.servers.len() - 1;
     let anonymous = cluster.client().await?;
     await_level(&anonymous, level).await?;
+
     anonymous.create_db(DB).await?;
     anonymous.create_table(NewTable::new(TABLE).in_db(DB).partitions(1).replicas(1)).await?;
-    let shown = anonymous.admin().show_table(DB, TABLE, false).await?.tables;
-    let tid = shown.first().and_then(|row| row.table.as_ref()).context("no table")?.tid;
+    let reply = anonymous.admin().show_table(DB, TABLE, false).await?.tables;
+    let tid = reply.first().and_then(|row| row.table.as_ref()).context("no table")?.tid;
+
     let root = create_user(&anonymous, "root", &[("*", "admin")]).await?;
     anonymous.admin().set_access(Some(true), None).await?;
     let security = Security::new(&root).map_err(anyhow::Error::msg)?;
     let options: Options = cluster.nameservers().into();
     let admin = Client::connect_with(options, security).await?;
     let callers = create_callers(&admin, home.path()).await?;
-    let (nameserver, tablet) =
-        (cluster.servers[0].endpoint.clone(), cluster.servers[last].endpoint.clone());
+
+    let nameserver = cluster.servers[0].endpoint.clone();
+    let tablet = cluster.servers[last].endpoint.clone();
     let levels = admin.admin().show_level().await.into_iter();
-    let level = levels.filter_map(|(_, shown)| Some(shown.ok()?.level)).max().unwrap_or(0);
+    let level = levels.filter_map(|(_, reply)| Some(reply.ok()?.level)).max().unwrap_or(0);
     let missing = unlisted_calls()?;
 
     let mut results = CheckResults::default();
-    for (at, role) in [(&nameserver, Server::Nameserver), (&tablet, Server::Tablet)] {
-        TargetServer { endpoint: at, role, state: "", tid }
+    for (endpoint, role) in [(&nameserver, Server::Nameserver), (&tablet, Server::Tablet)] {
+        TargetServer { endpoint, role, state: "", tid }
             .check_callers(&callers, &mut results)
             .await?;
     }
-    // A nameserver that has no metadata, and that the others cannot reach, cannot authenticate anyone.
-    let (host, port) = nameserver.rsplit_once(':').context("no port")?;
-    let new = format!("{host}:{}", port.parse::<u16>()? + 7);
-    let mut child = stela()?
-        .args(["--role=nameserver", "--endpoint=127.255.255.254:1"])
-        .arg(format!("--listen={new}"))
-        .arg(format!("--nameservers={},127.255.255.254:1", cluster.nameservers()))
-        .arg(format!("--db_root_path={}", home.path().join("new").display()))
-        .args(&flags)
-        .spawn()?;
-    let started = Instant::now();
-    while tokio::net::TcpStream::connect(&new).await.is_err() {
-        ensure!(
-            started.elapsed() < Duration::from_secs(30),
-            "timed out waiting for the new nameserver"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let unauthenticated = [Caller::unauthenticated("nobody", Credentials::default())];
-    let state = "at a nameserver without metadata";
-    let target = TargetServer { endpoint: &new, role: Server::Nameserver, state, tid };
-    let outcome = target.check_callers(&unauthenticated, &mut results).await;
-    child.kill()?;
-    child.wait()?;
-    outcome?;
+
+    check_nameserver_without_metadata(&cluster, home.path(), &flags, tid, &mut results).await?;
 
     let watch_ended = watch_ends_on_user_removal(&admin, &tablet).await?;
     cluster.check_recovery();
@@ -674,25 +676,84 @@ async fn check_cluster(older: Option<PathBuf>) -> Result<bool> {
     cluster.stop(last)?;
     cluster.servers[last].extra.flags.clear();
     cluster.launch(last)?;
-    let started = Instant::now();
-    while tokio::net::TcpStream::connect(&tablet).await.is_err() {
-        ensure!(
-            started.elapsed() < Duration::from_secs(30),
-            "timed out waiting for the tablet to listen"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    await_listening(&tablet, "the tablet to listen").await?;
+    let unauthenticated = [Caller::unauthenticated("nobody", Credentials::default())];
     let state = "at a tablet that was started without its flags";
     let target = TargetServer { endpoint: &tablet, role: Server::Tablet, state, tid };
     target.check_callers(&unauthenticated, &mut results).await?;
 
-    let CheckResults { violations: wrong, count } = results;
+    let CheckResults { violations, count } = results;
     println!(
         "level {level}: {count} calls, {} with a wrong answer; {} are not in the table",
-        wrong.len(),
+        violations.len(),
         missing.len()
     );
-    wrong.iter().for_each(|wrong| println!("  {wrong}"));
-    missing.iter().for_each(|call| println!("  {call} is not listed in CALLS or ROUTES"));
-    Ok(wrong.is_empty() && missing.is_empty() && watch_ended && cluster.panics().is_empty())
+    for violation in &violations {
+        println!("  {violation}");
+    }
+    for call in &missing {
+        println!("  {call} is not listed in CALLS or ROUTES");
+    }
+    Ok(violations.is_empty() && missing.is_empty() && watch_ended && cluster.panics().is_empty())
+}
+
+/// Starts a cluster whose last server is its only tablet. If `older` is given, one of three nameservers runs it.
+async fn start_cluster(older: Option<PathBuf>, flags: &[String]) -> Result<Cluster> {
+    let extra = crate::cluster::ExtraSettings { flags: flags.to_vec(), ..Default::default() };
+    let setup = Setup {
+        nameservers: if older.is_some() { 3 } else { 1 },
+        tablets: 1,
+        nameserver: extra.clone(),
+        tablet: extra,
+        ..Setup::default()
+    };
+
+    let [a, b, c]: [u8; 3] = rand::random();
+    let mut cluster = Cluster::prepare(&setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
+    let last = cluster.servers.len() - 1;
+    if older.is_some() {
+        cluster.servers[last - 1].program = older;
+    }
+    cluster.launch_all().await?;
+    Ok(cluster)
+}
+
+/// Checks a nameserver that has no metadata and that the others cannot reach, so that it cannot authenticate anyone.
+async fn check_nameserver_without_metadata(
+    cluster: &Cluster,
+    home: &Path,
+    flags: &[String],
+    tid: u32,
+    results: &mut CheckResults,
+) -> Result<()> {
+    let (host, port) = cluster.servers[0].endpoint.rsplit_once(':').context("no port")?;
+    let new = format!("{host}:{}", port.parse::<u16>()? + 7);
+    let mut child = stela()?
+        .args(["--role=nameserver", "--endpoint=127.255.255.254:1"])
+        .arg(format!("--listen={new}"))
+        .arg(format!("--nameservers={},127.255.255.254:1", cluster.nameservers()))
+        .arg(format!("--db_root_path={}", home.join("new").display()))
+        .args(flags)
+        .spawn()?;
+    await_listening(&new, "the new nameserver").await?;
+
+    let unauthenticated = [Caller::unauthenticated("nobody", Credentials::default())];
+    let state = "at a nameserver without metadata";
+    let target = TargetServer { endpoint: &new, role: Server::Nameserver, state, tid };
+    let outcome = target.check_callers(&unauthenticated, results).await;
+
+    // The process must end even if the check has failed.
+    child.kill()?;
+    child.wait()?;
+    outcome
+}
+
+/// Waits until `endpoint` accepts connections. `subject` completes the error message.
+async fn await_listening(endpoint: &str, subject: &str) -> Result<()> {
+    let started = Instant::now();
+    while tokio::net::TcpStream::connect(endpoint).await.is_err() {
+        ensure!(started.elapsed() < Duration::from_secs(30), "timed out waiting for {subject}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
 }

@@ -83,12 +83,8 @@ pub(crate) async fn run_with_azure(plan: Plan) -> Result<Outcome> {
 async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default().with_generous_timeouts()).await?;
     let client = cluster.client().await?;
-    client.create_db(DB).await?;
-    let table = NewTable::new(TABLE).in_db(DB).column("writer", Varchar).column("at", Timestamp);
-    let table = table.column("n", BigInt).index("by_writer", &["writer"], Some("at"));
-    client.create_table(table.index("by_number", &["n"], Some("at"))).await?;
-    await_fully_replicated(&client, WAIT_TIMEOUT).await?;
-    let table = client.table(DB, TABLE).await?;
+    let table = create_readings_table(&client).await?;
+
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = tokio::task::JoinSet::new();
     let interval = (!plan.enforce_time_limits).then_some(UNTIMED_WRITE_INTERVAL);
@@ -100,41 +96,38 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
     }
 
     create_changed_tables(&client).await?;
-    // Record a recent backup, so that the schedule does not trigger during the drill.
-    client.admin().conf_set("backup_last", &wall_ms().to_string()).await?;
-    client.admin().conf_set("backup_schedule", DAILY_SCHEDULE).await?;
-    // A server exports all of its metrics only if a backup schedule is set.
-    let mismatches = metric_name_mismatches(&cluster)?;
-    ensure!(mismatches.is_empty(), "metric name mismatches: {mismatches:?}");
+    schedule_backups(&cluster, &client).await?;
 
     await_rows(&mut progress).await?;
     run_checked(cluster.nameservers(), location, &["backup", "create", "--to", &location.url])
         .await?;
     // From now on, backups read the rows from snapshots and the log entries after them.
-    for partition in client.admin().show_table(DB, TABLE, false).await?.tables[0].partitions.iter()
-    {
-        let name = TableName { db: DB.into(), name: TABLE.into(), tid: 0 };
-        client.admin().make_snapshot(name, partition.pid).await?;
-    }
+    snapshot_partitions(&client).await?;
+
     let interruptions = plan.rounds.unwrap_or(5);
     for round in 0..interruptions {
         interrupt_backup(&mut cluster, location, round).await?;
     }
+
+    // The deletion must follow the restore point by more than the clocks can differ.
     await_rows(&mut progress).await?;
     let restore_time = wall_ms();
     tokio::time::sleep(Duration::from_millis(2 * MAX_CLOCK_SKEW_MS)).await;
     table.delete("writer0").await?;
     let restore_points = change_schemas(&client, restore_time).await?;
     await_rows(&mut progress).await?;
+
     let args = ["backup", "create", "--log", "--to", &location.url];
     run_checked(cluster.nameservers(), location, &args).await?;
     run_checked("", location, &["backup", "verify", "--from", &location.url]).await?;
+
     stop.store(true, Ordering::Relaxed);
     let mut written = BTreeMap::new();
     while let Some(writer) = writers.join_next().await {
         let (name, rows) = writer??;
         written.insert(name, rows);
     }
+
     let panics = cluster.panics();
     ensure!(panics.is_empty(), "{panics:?}");
     drop(cluster);
@@ -149,8 +142,42 @@ async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome>
         location.url,
         if violations.is_empty() { "ok" } else { "BROKEN" }
     );
-    violations.iter().take(10).for_each(|line| println!("  {line}"));
+    for line in violations.iter().take(10) {
+        println!("  {line}");
+    }
     Ok(if violations.is_empty() { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Creates the table that the writers fill, and waits until it is fully replicated.
+async fn create_readings_table(client: &Client) -> Result<Arc<TableHandle>> {
+    client.create_db(DB).await?;
+    let table = NewTable::new(TABLE).in_db(DB).column("writer", Varchar).column("at", Timestamp);
+    let table = table.column("n", BigInt).index("by_writer", &["writer"], Some("at"));
+    client.create_table(table.index("by_number", &["n"], Some("at"))).await?;
+    await_fully_replicated(client, WAIT_TIMEOUT).await?;
+    Ok(client.table(DB, TABLE).await?)
+}
+
+/// Sets [`DAILY_SCHEDULE`], and checks the names of the metrics.
+async fn schedule_backups(cluster: &Cluster, client: &Client) -> Result<()> {
+    // Record a recent backup, so that the schedule does not trigger during the drill.
+    client.admin().conf_set("backup_last", &wall_ms().to_string()).await?;
+    client.admin().conf_set("backup_schedule", DAILY_SCHEDULE).await?;
+
+    // A server exports all of its metrics only if a backup schedule is set.
+    let mismatches = metric_name_mismatches(cluster)?;
+    ensure!(mismatches.is_empty(), "metric name mismatches: {mismatches:?}");
+    Ok(())
+}
+
+/// Requests a snapshot of each partition of [`TABLE`].
+async fn snapshot_partitions(client: &Client) -> Result<()> {
+    for partition in client.admin().show_table(DB, TABLE, false).await?.tables[0].partitions.iter()
+    {
+        let name = TableName { db: DB.into(), name: TABLE.into(), tid: 0 };
+        client.admin().make_snapshot(name, partition.pid).await?;
+    }
+    Ok(())
 }
 
 /// Builds a `stela` command. `--nameservers` is passed only if `nameservers` is not empty.
@@ -185,26 +212,29 @@ async fn interrupt_backup(cluster: &mut Cluster, location: &Location, round: usi
     let mut running = running.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     tokio::time::sleep(Duration::from_millis(20 * (round as u64 % 5 + 1))).await;
     running.kill().await?;
+
     let client = cluster.client().await?;
-    let at = if round.is_multiple_of(2) {
+    let victim = if round.is_multiple_of(2) {
         cluster.find(&busiest_leader(&client, TABLE).await?.0)
     } else {
         cluster.find(&client.leader().await?)
     };
-    let at = at.context("unknown server endpoint")?;
-    println!("kill {} of {} and of the command", round + 1, cluster.servers[at].endpoint);
+    let victim = victim.context("unknown server endpoint")?;
+    println!("kill {} of {} and of the command", round + 1, cluster.servers[victim].endpoint);
+
     let args = ["backup", "create", "--log", "--to", &location.url];
     let retry = stela_command(cluster.nameservers(), location, &args)?.output();
     let kill = async {
         tokio::time::sleep(Duration::from_millis(30)).await;
-        cluster.kill(at)
+        cluster.kill(victim)
     };
     let (retry, killed) = tokio::join!(retry, kill);
     killed?;
     let retry = retry?;
     ensure!(retry.status.success(), "{}", String::from_utf8_lossy(&retry.stderr));
-    cluster.launch(at)?;
-    cluster.await_ready(at).await?;
+
+    cluster.launch(victim)?;
+    cluster.await_ready(victim).await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await.map(drop)
 }
 
@@ -233,12 +263,14 @@ async fn change_schemas(client: &Client, before: u64) -> Result<RestorePoints> {
     let pause = Duration::from_millis(2 * MAX_CLOCK_SKEW_MS);
     let admin = client.admin();
     let kept = || TableName { db: CHANGED_DB.into(), name: "kept".into(), tid: 0 };
+
     admin.drop_db(EMPTY_DB).await?;
     admin.drop_table(CHANGED_DB, "gone").await?;
     admin.alter_table(kept(), Change::DeleteIndex("by_number".into())).await?;
     tokio::time::sleep(pause).await;
     let between = wall_ms();
     tokio::time::sleep(pause).await;
+
     client.create_table(changed_table_definition("gone")).await?;
     let column =
         Column { name: "more".into(), r#type: ColumnType::Varchar.into(), not_null: false };
@@ -250,6 +282,7 @@ async fn change_schemas(client: &Client, before: u64) -> Result<RestorePoints> {
         ..Default::default()
     };
     admin.alter_table(kept(), Change::AddIndex(index)).await?;
+
     let started = Instant::now();
     while admin.show_op_status("", "", None).await?.ops.iter().any(|op| op.end_time == 0) {
         ensure!(
@@ -259,6 +292,7 @@ async fn change_schemas(client: &Client, before: u64) -> Result<RestorePoints> {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     tokio::time::sleep(pause).await;
+
     const BEFORE: &[ExpectedTable] = &[
         ("gone", 3, &["by_writer", "by_number"], true),
         ("kept", 3, &["by_writer", "by_number"], true),
@@ -280,28 +314,35 @@ async fn verify_schema_restores(
 ) -> Result<Vec<String>> {
     let mut violations = Vec::new();
     for (number, (timestamp, tables)) in restore_points.iter().enumerate() {
-        let (db, at) = (format!("at{number}"), timestamp.to_string());
+        let db = format!("at{number}");
+        let time = timestamp.to_string();
         let args =
-            ["restore", "--from", &location.url, "--db", CHANGED_DB, "--as", &db, "--at", &at];
+            ["restore", "--from", &location.url, "--db", CHANGED_DB, "--as", &db, "--at", &time];
         run_checked(cluster.nameservers(), location, &args).await?;
         await_fully_replicated(client, WAIT_TIMEOUT).await?;
+
         let listed = client.admin().show_table(&db, "", false).await?.tables;
         let names = listed.iter().filter_map(|row| row.table.as_ref());
-        let names: Vec<&str> = names.filter(|t| t.db == db).map(|t| t.name.as_str()).collect();
+        let names: Vec<&str> =
+            names.filter(|table| table.db == db).map(|table| table.name.as_str()).collect();
         if !names.iter().eq(tables.iter().map(|expected| &expected.0)) {
             violations.push(format!("{db} has the tables {names:?}"));
             continue;
         }
+
         for (name, columns, indexes, has_row) in *tables {
             let table = client.table(&db, name).await?;
-            let live: Vec<(usize, String)> =
-                table.schema().live_indexes().map(|(at, index)| (at, index.name.clone())).collect();
+            let live: Vec<(usize, String)> = table
+                .schema()
+                .live_indexes()
+                .map(|(index_id, index)| (index_id, index.name.clone()))
+                .collect();
             let mut is_expected = table.schema().columns.len() == *columns
                 && live.iter().map(|(_, name)| name).eq(indexes.iter());
-            for (at, index) in &live {
+            for (index_id, index) in &live {
                 let key = if index == "by_writer" { name.as_bytes() } else { b"7" };
-                let at = u32::try_from(*at)?;
-                let rows = client.count(&table, at, key, None, ReadFrom::Leader).await?;
+                let index_id = u32::try_from(*index_id)?;
+                let rows = client.count(&table, index_id, key, None, ReadFrom::Leader).await?;
                 is_expected &= rows == u64::from(*has_row);
             }
             if !is_expected {
@@ -331,11 +372,13 @@ async fn write(
     acked: watch::Sender<usize>,
     stop: Arc<AtomicBool>,
 ) -> Result<(String, WriteTimes)> {
-    let (name, mut rows) = (format!("writer{writer}"), WriteTimes::new());
+    let name = format!("writer{writer}");
+    let mut rows = WriteTimes::new();
     while !stop.load(Ordering::Relaxed) {
-        let (n, sent) = (rows.len() as u64, wall_ms());
-        observe(&table, None, table.put(&Reading { writer: name.clone(), at: sent, n })).await?;
-        rows.insert(n, (sent, wall_ms()));
+        let n = rows.len() as u64;
+        let sent_ms = wall_ms();
+        observe(&table, None, table.put(&Reading { writer: name.clone(), at: sent_ms, n })).await?;
+        rows.insert(n, (sent_ms, wall_ms()));
         acked.send_replace(rows.len());
         if let Some(interval) = interval {
             tokio::time::sleep(interval).await;
@@ -353,12 +396,14 @@ async fn restore_and_verify(
 ) -> Result<Vec<String>> {
     let mut cluster =
         Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
-    let at = restore_time.to_string();
-    let args = ["restore", "--from", &location.url, "--schedule", "--at", &at];
+    let time = restore_time.to_string();
+    let args = ["restore", "--from", &location.url, "--schedule", "--at", &time];
     let mut interrupted = stela_command(cluster.nameservers(), location, &args)?;
     let mut interrupted = interrupted.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     tokio::time::sleep(Duration::from_millis(40)).await;
     interrupted.kill().await?;
+
+    // The restore is repeated only if the interrupted command has left no table.
     let client = cluster.client().await?;
     let tables = client.admin().show_table("", "", true).await?.tables;
     let mut violations = Vec::new();
@@ -376,6 +421,7 @@ async fn restore_and_verify(
         cluster.launch(tablet)?;
         cluster.await_ready(tablet).await?;
     }
+
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let schedule = client.admin().conf_get("backup_schedule").await?.rows;
     if schedule.first().is_none_or(|row| !row.value.contains(r#""every_s":86400"#)) {
@@ -384,26 +430,44 @@ async fn restore_and_verify(
     if !client.databases().await?.iter().any(|name| name == EMPTY_DB) {
         violations.push("the empty database is missing".into());
     }
+
     violations.extend(verify_schema_restores(&cluster, &client, location, restore_points).await?);
     let args = ["backup", "verify", "--restore", "--from", &location.url];
     run_checked(cluster.nameservers(), location, &args).await?;
+
     let table = client.table(DB, TABLE).await?;
+    violations.extend(verify_rows(&table, restore_time, written).await?);
+    violations.extend(cluster.panics());
+    Ok(violations)
+}
+
+/// Compares each writer's restored rows with those that it wrote, and returns the violations.
+async fn verify_rows(
+    table: &TableHandle,
+    restore_time: u64,
+    written: &BTreeMap<String, WriteTimes>,
+) -> Result<Vec<String>> {
+    let mut violations = Vec::new();
     for (writer, rows) in written {
-        let found: Vec<Reading> = table.scan(writer).await?;
-        let numbers: BTreeSet<u64> = found.iter().map(|row| row.n).collect();
+        let restored: Vec<Reading> = table.scan(writer).await?;
+        let numbers: BTreeSet<u64> = restored.iter().map(|row| row.n).collect();
+
+        // A row that was written within the clock skew of the restore point may be present or absent.
         let before = rows.iter().filter(|(_, (_, acked))| acked + MAX_CLOCK_SKEW_MS < restore_time);
         let lost = before.clone().filter(|(n, _)| !numbers.contains(n)).count();
         let later = rows.iter().filter(|(_, (sent, _))| *sent > restore_time + MAX_CLOCK_SKEW_MS);
         let too_new = later.filter(|(n, _)| numbers.contains(n)).count();
-        let changed = found.iter().filter(|row| rows.get(&row.n).is_none_or(|w| w.0 != row.at));
-        let (changed, duplicated) = (changed.count(), found.len() - numbers.len());
+        let changed =
+            restored.iter().filter(|row| rows.get(&row.n).is_none_or(|times| times.0 != row.at));
+        let changed = changed.count();
+        let duplicated = restored.len() - numbers.len();
+
         if lost + too_new + changed + duplicated > 0 || before.count() == 0 {
             violations.push(format!(
                 "{writer}: {lost} lost, {too_new} too new, {changed} changed, {duplicated} duplicated, {} found",
-                found.len()
+                restored.len()
             ));
         }
     }
-    violations.extend(cluster.panics());
     Ok(violations)
 }

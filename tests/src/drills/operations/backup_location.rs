@@ -37,6 +37,7 @@ impl Location {
         let (store, endpoint) =
             start_store(Command::new("moto_server"), "--host", "--port").await?;
         create_bucket(&["s3", &endpoint, BUCKET]).await?;
+
         let environment = vec![
             ("AWS_ENDPOINT", endpoint),
             ("AWS_ALLOW_HTTP", "true".into()),
@@ -59,6 +60,7 @@ impl Location {
         command.env("AZURITE_ACCOUNTS", format!("{AZURE_ACCOUNT}:{AZURE_KEY}"));
         let (store, endpoint) = start_store(command, "--blobHost", "--blobPort").await?;
         create_bucket(&["azure", &endpoint, BUCKET, AZURE_ACCOUNT, AZURE_KEY]).await?;
+
         let connection = format!(
             "AccountName={AZURE_ACCOUNT};AccountKey={AZURE_KEY};BlobEndpoint={endpoint}/{AZURE_ACCOUNT};"
         );
@@ -81,6 +83,7 @@ async fn start_store(
     let mut store = command
         .spawn()
         .with_context(|| format!("{program} is not on the PATH: `.ci/run clients` installs it"))?;
+
     let started = Instant::now();
     while tokio::net::TcpStream::connect((host.as_str(), PORT)).await.is_err() {
         ensure!(store.try_wait()?.is_none(), "{program} has exited");

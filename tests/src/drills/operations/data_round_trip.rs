@@ -125,6 +125,7 @@ fn random_rows(random: &mut StdRng) -> Vec<Row> {
             // A key must not be empty.
             values[0] = Value::Varchar(format!("{}", random.random::<u8>()));
         }
+
         let is_old = random.random_bool(0.1);
         let time = if is_old { 0..100_000 } else { 1_000_000_000_000..4_000_000_000_000 };
         Row { time: random.random_range(time), values }
@@ -154,6 +155,7 @@ fn row_to_json(row: &Row, as_text: bool) -> Json {
         f64::NEG_INFINITY => json!("-Infinity"),
         n => json!(n),
     };
+
     let mut object = Map::new();
     for ((name, _), value) in COLUMNS.iter().zip(&row.values) {
         let value = match value {
@@ -170,6 +172,7 @@ fn row_to_json(row: &Row, as_text: bool) -> Json {
         };
         object.insert((*name).to_owned(), value);
     }
+
     let time =
         if as_text { json!(format_iso8601(row.time.cast_signed())) } else { json!(row.time) };
     object.insert("time".to_owned(), time);
@@ -178,9 +181,11 @@ fn row_to_json(row: &Row, as_text: bool) -> Json {
 
 /// Formats a timestamp in milliseconds as ISO 8601.
 fn format_iso8601(ms: i64) -> String {
-    let (day, ms) = (ms.div_euclid(MS_PER_DAY), ms.rem_euclid(MS_PER_DAY));
+    let day = ms.div_euclid(MS_PER_DAY);
+    let ms = ms.rem_euclid(MS_PER_DAY);
     let date = Value::Date(i32::try_from(day).unwrap_or(0)).text();
-    let (seconds, ms) = (ms / 1000, ms % 1000);
+    let seconds = ms / 1000;
+    let ms = ms % 1000;
     format!("{date}T{:02}:{:02}:{:02}.{ms:03}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
@@ -188,10 +193,10 @@ fn rows_to_csv(rows: &[Row]) -> String {
     let names: Vec<&str> = COLUMNS.iter().map(|(name, _)| *name).collect();
     let mut csv = format!("{},time\n", names.join(","));
     for row in rows {
-        for (at, value) in row.values.iter().enumerate() {
+        for (column, value) in row.values.iter().enumerate() {
             match value {
                 // An omitted key is an error, so a null key is written explicitly.
-                Value::Null if at == 0 => csv.push_str("\\N"),
+                Value::Null if column == 0 => csv.push_str("\\N"),
                 Value::Null => {}
                 Value::Varchar(text) => csv.push_str(&format!("\"{}\"", text.replace('"', "\"\""))),
                 Value::Timestamp(ms) => csv.push_str(&format_iso8601(*ms)),
@@ -230,6 +235,7 @@ async fn read_all_rows(client: &Client, table: &TableHandle) -> Result<Vec<Strin
             }
         }
     }
+
     rows.sort();
     Ok(rows)
 }
@@ -251,6 +257,46 @@ impl FileCommands<'_> {
     }
 }
 
+/// Stores `rows` in six new tables, each through another path.
+async fn write_through_every_path(
+    client: &Client,
+    endpoint: &str,
+    files: &FileCommands<'_>,
+    rows: &[Row],
+) -> Result<()> {
+    let source = create_test_table(client, "by_program").await?;
+    let encoded_rows = rows.iter().map(|row| source.row(&row.values, row.time));
+    client.put(&source, encoded_rows.collect::<Result<_, _>>()?).await?;
+
+    create_test_table(client, "by_http").await?;
+    let request_body = Json::from_iter(rows.iter().map(|row| row_to_json(row, false))).to_string();
+    let path = format!("/dbs/{DB}/tables/by_http/rows");
+    let (status, body) = http::call(endpoint, "POST", &path, &request_body).await?;
+    ensure!(status == 200, "POST {path}: {status} {body}");
+
+    // The drill writes these files itself, so their import does not depend on the export.
+    for (extension, text) in [
+        ("csv", rows_to_csv(rows)),
+        ("jsonl", rows.iter().map(|row| format!("{}\n", row_to_json(row, true))).collect()),
+    ] {
+        fs::write(files.dir.join(format!("made.{extension}")), text)?;
+        create_test_table(client, &format!("by_{extension}")).await?;
+        let table = format!("by_{extension}");
+        let file = format!("made.{extension}");
+        files.run(&["import", "--quiet", "--table", &table, &file]).await?;
+    }
+
+    for extension in ["csv", "parquet"] {
+        let table = format!("again_{extension}");
+        let file = format!("rows.{extension}");
+        files.run(&["export", "--table", "by_program", "--to", &file]).await?;
+        create_test_table(client, &table).await?;
+        files.run(&["import", "--quiet", "--table", &table, &file]).await?;
+        fs::remove_file(files.dir.join(file))?;
+    }
+    Ok(())
+}
+
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let cluster = Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
@@ -258,52 +304,34 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     client.create_db(DB).await?;
     let endpoint = &cluster.servers[1].endpoint;
     let files = FileCommands { dir: home.path(), nameservers: cluster.nameservers() };
-    let (started, mut done) = (Instant::now(), 0);
-    while plan.should_continue(done, started.elapsed(), DEFAULT_SECONDS) {
-        let mut random = StdRng::seed_from_u64(plan.seed.wrapping_add(done as u64));
-        let rows = random_rows(&mut random);
-        let mut want: Vec<String> =
-            rows.iter().map(|row| format_row(row.time, &row.values)).collect();
-        want.sort();
 
-        let source = create_test_table(&client, "by_program").await?;
-        let given = rows.iter().map(|row| source.row(&row.values, row.time));
-        client.put(&source, given.collect::<Result<_, _>>()?).await?;
-        create_test_table(&client, "by_http").await?;
-        let sent = Json::from_iter(rows.iter().map(|row| row_to_json(row, false))).to_string();
-        let path = format!("/dbs/{DB}/tables/by_http/rows");
-        let (status, body) = http::call(endpoint, "POST", &path, &sent).await?;
-        ensure!(status == 200, "POST {path}: {status} {body}");
-        for (extension, text) in [
-            ("csv", rows_to_csv(&rows)),
-            ("jsonl", rows.iter().map(|row| format!("{}\n", row_to_json(row, true))).collect()),
-        ] {
-            fs::write(home.path().join(format!("made.{extension}")), text)?;
-            create_test_table(&client, &format!("by_{extension}")).await?;
-            let (table, file) = (format!("by_{extension}"), format!("made.{extension}"));
-            files.run(&["import", "--quiet", "--table", &table, &file]).await?;
-        }
-        for extension in ["csv", "parquet"] {
-            let (table, file) = (format!("again_{extension}"), format!("rows.{extension}"));
-            files.run(&["export", "--table", "by_program", "--to", &file]).await?;
-            create_test_table(&client, &table).await?;
-            files.run(&["import", "--quiet", "--table", &table, &file]).await?;
-            fs::remove_file(home.path().join(file))?;
-        }
+    let started = Instant::now();
+    let mut rounds = 0;
+    while plan.should_continue(rounds, started.elapsed(), DEFAULT_SECONDS) {
+        let mut random = StdRng::seed_from_u64(plan.seed.wrapping_add(rounds as u64));
+        let rows = random_rows(&mut random);
+        let mut expected: Vec<String> =
+            rows.iter().map(|row| format_row(row.time, &row.values)).collect();
+        expected.sort();
+
+        write_through_every_path(&client, endpoint, &files, &rows).await?;
+
         let mut tables = client.tables(DB).await?;
         ensure!(tables.len() == 6, "{} tables", tables.len());
         for table in tables.drain(..) {
             let name = table.definition.name;
-            let found = read_all_rows(&client, &*client.table(DB, &name).await?).await?;
-            let first_difference = want.iter().zip(&found).find(|(want, found)| want != found);
-            if found != want {
-                println!("round {done}: {name} has {} rows, {first_difference:#?}", found.len());
+            let actual = read_all_rows(&client, &*client.table(DB, &name).await?).await?;
+            let first_difference =
+                expected.iter().zip(&actual).find(|(expected, actual)| expected != actual);
+            if actual != expected {
+                println!("round {rounds}: {name} has {} rows, {first_difference:#?}", actual.len());
                 return Ok(Outcome::Fail);
             }
             client.drop_table(DB, &name).await?;
         }
-        done += 1;
+        rounds += 1;
     }
-    println!("{} rows came back from each of 6 ways", done * ROWS_PER_ROUND);
+
+    println!("{} rows came back from each of 6 ways", rounds * ROWS_PER_ROUND);
     Ok(Outcome::Pass)
 }

@@ -68,7 +68,17 @@ struct Writer {
     name: &'static str,
     acked: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
-    task: tokio::task::JoinHandle<Result<(), (Instant, Code)>>,
+    task: tokio::task::JoinHandle<WriterResult>,
+}
+
+/// The result of a writer. An error holds the time and the code of the write that failed.
+type WriterResult = Result<(), (Instant, Code)>;
+
+/// What a stopped [`Writer`] has achieved.
+struct WriterReport {
+    name: &'static str,
+    acked: u64,
+    result: WriterResult,
 }
 
 async fn connect(cluster: &Cluster, credentials: &Credentials) -> Result<Client> {
@@ -85,8 +95,11 @@ impl Writer {
     ) -> Result<Self> {
         let client = connect(cluster, credentials).await?;
         let table: Arc<TableHandle> = client.table(DB, TABLE).await?;
-        let (acked, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, should_stop) = (acked.clone(), stop.clone());
+
+        let acked = Arc::new(AtomicU64::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = acked.clone();
+        let should_stop = stop.clone();
         let task = tokio::spawn(async move {
             while !should_stop.load(Ordering::Relaxed) {
                 let n = 1 + count.load(Ordering::Relaxed);
@@ -104,7 +117,8 @@ impl Writer {
 
     /// Waits until [`ROWS_PER_STEP`] more rows have been acknowledged.
     async fn await_progress(&self) -> Result<()> {
-        let (from, started) = (self.acked.load(Ordering::Relaxed), Instant::now());
+        let from = self.acked.load(Ordering::Relaxed);
+        let started = Instant::now();
         while self.acked.load(Ordering::Relaxed) < from + ROWS_PER_STEP {
             ensure!(!self.task.is_finished(), "the writer {} has stopped", self.name);
             ensure!(started.elapsed() < WAIT_TIMEOUT, "the writer {} makes no progress", self.name);
@@ -113,10 +127,10 @@ impl Writer {
         Ok(())
     }
 
-    async fn finish(self) -> Result<(&'static str, u64, Result<(), (Instant, Code)>)> {
+    async fn finish(self) -> Result<WriterReport> {
         self.stop.store(true, Ordering::Relaxed);
         let result = self.task.await?;
-        Ok((self.name, self.acked.load(Ordering::Relaxed), result))
+        Ok(WriterReport { name: self.name, acked: self.acked.load(Ordering::Relaxed), result })
     }
 }
 
@@ -139,21 +153,19 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let anonymous_client = cluster.client().await?;
     create_table(&anonymous_client, TABLE, 6, 3).await?;
     await_fully_replicated(&anonymous_client, WAIT_TIMEOUT).await?;
+
     files.run_cert_command(&["ca"])?;
     let host = cluster.nameservers().split(':').next().unwrap_or_default().to_owned();
     files.run_cert_command(&["server", "server", "--host", &host])?;
-    let (first, second) = ("the first secret, 1", "the second secret, 2");
+    let first = "the first secret, 1";
+    let second = "the second secret, 2";
     files.write_secrets(&[first])?;
 
     let anonymous = Writer::start(&cluster, "anonymous", &Credentials::default()).await?;
     // Restart the tablets first, so that they meet nameservers that have neither secrets nor TLS yet.
-    for at in (0..cluster.servers.len()).rev() {
-        cluster.servers[at].extra.flags.extend(files.flags());
-        cluster.stop(at)?;
-        cluster.launch(at)?;
-        cluster.await_ready(at).await?;
-        await_fully_replicated(&anonymous_client, WAIT_TIMEOUT).await?;
-        anonymous.await_progress().await?;
+    for server in (0..cluster.servers.len()).rev() {
+        cluster.servers[server].extra.flags.extend(files.flags());
+        restart(&mut cluster, server, &anonymous_client, &anonymous).await?;
     }
     println!("all servers have certificates and secrets");
 
@@ -177,6 +189,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     guarded.await_progress().await?;
     println!("every connection is encrypted");
 
+    // Consecutive lists share a secret, because the servers do not reload the file at the same time.
     for secrets in [&[first, second][..], &[second, first], &[second]] {
         files.write_secrets(secrets)?;
         tokio::time::sleep(RELOAD_DELAY).await;
@@ -185,17 +198,13 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     rotate_certificate(&files, &host)?;
     tokio::time::sleep(RELOAD_DELAY).await;
     // Restart two servers, so that new connections use the new secret and certificate.
-    for at in [0, cluster.servers.len() - 1] {
-        cluster.stop(at)?;
-        cluster.launch(at)?;
-        cluster.await_ready(at).await?;
-        await_fully_replicated(&root, WAIT_TIMEOUT).await?;
-        guarded.await_progress().await?;
+    for server in [0, cluster.servers.len() - 1] {
+        restart(&mut cluster, server, &root, &guarded).await?;
     }
     println!("secrets and certificates are replaced");
 
     revoked.await_progress().await?;
-    let removed = Instant::now();
+    let removed_at = Instant::now();
     let request = ChangeUserRequest { name: "bob".into(), remove: true, ..Default::default() };
     root.admin().change_user(request).await?;
     let outcome = tokio::time::timeout(WAIT_TIMEOUT, revoked.task)
@@ -204,19 +213,45 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     guarded.await_progress().await?;
     finished.push(guarded.finish().await?);
 
+    evaluate(&cluster, &root, finished, outcome, removed_at).await
+}
+
+/// Restarts a server, and waits until the cluster has recovered and `writer` has made progress.
+async fn restart(
+    cluster: &mut Cluster,
+    server: usize,
+    client: &Client,
+    writer: &Writer,
+) -> Result<()> {
+    cluster.stop(server)?;
+    cluster.launch(server)?;
+    cluster.await_ready(server).await?;
+    await_fully_replicated(client, WAIT_TIMEOUT).await?;
+    writer.await_progress().await
+}
+
+/// Checks that the authorized writers have lost nothing, and that the removed user was locked out in time.
+async fn evaluate(
+    cluster: &Cluster,
+    root: &Client,
+    reports: Vec<WriterReport>,
+    revoked_result: WriterResult,
+    removed_at: Instant,
+) -> Result<Outcome> {
     let table = root.table(DB, TABLE).await?;
     let mut passed = cluster.panics().is_empty();
-    for (name, acked, error) in finished {
-        let found = root.count(&table, 0, name.as_bytes(), None, ReadFrom::Leader).await?;
-        println!("{name}: {acked} rows acknowledged, {found} there, {error:?}");
-        passed &= error.is_ok() && found >= acked && acked > 0;
+    for WriterReport { name, acked, result } in reports {
+        let stored = root.count(&table, 0, name.as_bytes(), None, ReadFrom::Leader).await?;
+        println!("{name}: {acked} rows acknowledged, {stored} there, {result:?}");
+        passed &= result.is_ok() && stored >= acked && acked > 0;
     }
-    match outcome {
+
+    match revoked_result {
         // A write that was in flight may have been applied.
-        Err((at, Code::NotAllowed | Code::UnknownOutcome)) => {
-            println!("the removed user is locked out after {:.1?}", at - removed);
+        Err((rejected_at, Code::NotAllowed | Code::UnknownOutcome)) => {
+            println!("the removed user is locked out after {:.1?}", rejected_at - removed_at);
             // The client retries for one second, in case the server has not yet learned of the user.
-            passed &= at - removed < LOCKOUT_LIMIT + Duration::from_secs(1);
+            passed &= rejected_at - removed_at < LOCKOUT_LIMIT + Duration::from_secs(1);
         }
         other => {
             println!("the removed user: {other:?}");

@@ -20,6 +20,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, TABLE, 1, 3).await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+
+    // The last value is always false, which the failover check requires.
     let mut passed = true;
     for value in
         ["false", "true"].into_iter().cycle().take(plan.rounds.unwrap_or(3)).chain(["false"])
@@ -30,10 +32,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     passed &= cluster.panics().is_empty();
     cluster.check_recovery();
 
-    for at in 0..cluster.servers.len() {
-        cluster.stop(at)?;
+    for server in 0..cluster.servers.len() {
+        cluster.stop(server)?;
     }
     println!("SIGTERM: all six have stopped cleanly");
+
     if passed {
         return Ok(Outcome::Pass);
     }
@@ -49,17 +52,18 @@ async fn setting_survives_restart(
     value: &str,
 ) -> Result<bool> {
     client.admin().conf_set("auto_failover", value).await?;
-    for at in cluster.servers_with_role(Role::Nameserver) {
-        cluster.kill(at)?;
+    for server in cluster.servers_with_role(Role::Nameserver) {
+        cluster.kill(server)?;
     }
     cluster.launch_all().await?;
+
     let reply =
         tokio::time::timeout(WAIT_TIMEOUT, client.admin().conf_get("auto_failover")).await??;
-    let got = reply.rows.first().map(|r| r.value.clone()).unwrap_or_default();
+    let actual = reply.rows.first().map(|row| row.value.clone()).unwrap_or_default();
     println!(
-        "confset auto_failover {value}; all nameservers killed and started: confget says {got}"
+        "confset auto_failover {value}; all nameservers killed and started: confget says {actual}"
     );
-    Ok(got == value)
+    Ok(actual == value)
 }
 
 /// Returns whether a killed leader stays unreplaced while `auto_failover` is off. Then enables the setting, and waits
@@ -67,9 +71,12 @@ async fn setting_survives_restart(
 async fn failover_waits_until_enabled(cluster: &mut Cluster, client: &Client) -> Result<bool> {
     let before = partition_status(client).await?;
     let (leader, _) = busiest_leader(client, TABLE).await?;
-    let at = cluster.find(&leader).context("unknown tablet endpoint")?;
-    cluster.kill(at)?;
-    let offline = |p: &PartitionRow| p.replicas.iter().any(|r| r.endpoint == leader && !r.alive);
+    let server = cluster.find(&leader).context("unknown tablet endpoint")?;
+    cluster.kill(server)?;
+
+    let offline = |partition: &PartitionRow| {
+        partition.replicas.iter().any(|replica| replica.endpoint == leader && !replica.alive)
+    };
     let after_kill =
         await_partition(client, "the killed leader is seen as offline", offline).await?;
     let same_epoch = after_kill.epoch == before.epoch;
@@ -79,12 +86,14 @@ async fn failover_waits_until_enabled(cluster: &mut Cluster, client: &Client) ->
     );
 
     client.admin().conf_set("auto_failover", "true").await?;
-    let after_failover =
-        await_partition(client, "another tablet leads", |p| p.epoch > before.epoch && p.serving)
-            .await?;
+    let after_failover = await_partition(client, "another tablet leads", |partition| {
+        partition.epoch > before.epoch && partition.serving
+    })
+    .await?;
     println!("on: another tablet leads in epoch {}", after_failover.epoch);
-    cluster.launch(at)?;
-    cluster.await_ready(at).await?;
+
+    cluster.launch(server)?;
+    cluster.await_ready(server).await?;
     println!(
         "the killed tablet has returned; fully replicated after {:.3?}",
         await_fully_replicated(client, WAIT_TIMEOUT).await?
@@ -93,14 +102,15 @@ async fn failover_waits_until_enabled(cluster: &mut Cluster, client: &Client) ->
 }
 
 async fn partition_status(client: &Client) -> Result<PartitionRow> {
-    let shown = client.admin().show_table(DB, TABLE, false).await?;
-    let partition = shown.tables.into_iter().next().and_then(|t| t.partitions.into_iter().next());
+    let listing = client.admin().show_table(DB, TABLE, false).await?;
+    let partition =
+        listing.tables.into_iter().next().and_then(|table| table.partitions.into_iter().next());
     partition.context("the table has no partition")
 }
 
 async fn await_partition(
     client: &Client,
-    what: &str,
+    description: &str,
     condition: impl Fn(&PartitionRow) -> bool,
 ) -> Result<PartitionRow> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -109,7 +119,7 @@ async fn await_partition(
         if condition(&row) {
             return Ok(row);
         }
-        ensure!(Instant::now() < deadline, "timed out waiting until {what}: {row:?}");
+        ensure!(Instant::now() < deadline, "timed out waiting until {description}: {row:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

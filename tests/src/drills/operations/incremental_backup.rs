@@ -89,6 +89,7 @@ async fn back_up_and_restore(cluster: &Cluster) -> Result<Vec<Promise>> {
     write_and_flush(&client, &table, FIRST_ROWS).await?;
     let first = back_up(cluster, &location, &[]).await?;
     write_and_flush(&client, &table, SECOND_ROWS).await?;
+
     // An incremental backup has a snapshot only after the tablet has discarded the log since the previous backup.
     let started = Instant::now();
     let second = loop {
@@ -100,25 +101,32 @@ async fn back_up_and_restore(cluster: &Cluster) -> Result<Vec<Promise>> {
         delete(&location, &attempt).await?;
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the tablet does not discard its log");
     };
+
     let shares_runs = first.runs.iter().all(|(id, path)| second.runs.get(id) == Some(path));
     let run_files = count_run_files(&location)?;
     let full = back_up(cluster, &location, &["--full"]).await?;
+
+    // The second backup must survive the deletion of the first, whose runs it refers to.
     delete(&location, &full).await?;
     delete(&location, &first).await?;
 
-    let (nameservers, url) = (cluster.nameservers(), location.url.as_str());
+    let nameservers = cluster.nameservers();
+    let url = location.url.as_str();
     run_checked("", &location, &["backup", "verify", "--from", url]).await?;
     let args = ["backup", "verify", &second.name, "--restore", "--from", url];
     run_checked(nameservers, &location, &args).await?;
-    let (source, target) = (format!("{DB}/{TABLE}"), format!("{DB}/{RESTORED_TABLE}"));
+
+    let source = format!("{DB}/{TABLE}");
+    let target = format!("{DB}/{RESTORED_TABLE}");
     let args = ["restore", "--from", url, "--table", &source, "--as", &target];
     run_checked(nameservers, &location, &args).await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
+
     let restored = client.table(DB, RESTORED_TABLE).await?;
     let mut lost = 0;
     for n in FIRST_ROWS.chain(SECOND_ROWS) {
         let row = client.get(&restored, 0, key(n).as_bytes(), 0, ReadFrom::Leader).await?;
-        lost += usize::from(row.is_none_or(|(_, found)| found != value(n)));
+        lost += usize::from(row.is_none_or(|(_, stored)| stored != value(n)));
     }
     let warnings = cluster.log_lines_containing(WRONG_DIRECTORY_WARNING);
 
@@ -135,7 +143,10 @@ async fn await_runs_level(client: &Client) -> Result<()> {
     let started = Instant::now();
     loop {
         let replies = client.admin().show_level().await;
-        if replies.iter().any(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level >= RUNS_LEVEL.0)) {
+        if replies
+            .iter()
+            .any(|(_, reply)| reply.as_ref().is_ok_and(|reply| reply.level >= RUNS_LEVEL.0))
+        {
             return Ok(());
         }
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the format level stays below {RUNS_LEVEL}");
@@ -160,6 +171,7 @@ async fn write_and_flush(client: &Client, table: &TableHandle, rows: Range<u64>)
     fill(client, table, rows, ROWS_PER_REQUEST).await?;
     let name = TableName { db: DB.into(), name: table.schema().name.clone(), tid: 0 };
     client.admin().make_snapshot(name, 0).await?;
+
     let started = Instant::now();
     while client.admin().show_op_status("", "", None).await?.ops.iter().any(|op| op.end_time == 0) {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "timed out waiting for a snapshot");
@@ -169,7 +181,8 @@ async fn write_and_flush(client: &Client, table: &TableHandle, rows: Range<u64>)
 }
 
 async fn back_up(cluster: &Cluster, location: &Location, options: &[&str]) -> Result<SavedBackup> {
-    let (earlier, table) = (complete_backups(location)?, format!("{DB}/{TABLE}"));
+    let earlier = complete_backups(location)?;
+    let table = format!("{DB}/{TABLE}");
     let args = ["backup", "create", "--to", &location.url, "--table", &table];
     run_checked(cluster.nameservers(), location, &[&args[..], options].concat()).await?;
     let folder = complete_backups(location)?.into_iter().find(|folder| !earlier.contains(folder));

@@ -16,8 +16,10 @@ use crate::workload::DB;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
-    let (mut gaps, mut switches) = (Gaps::default(), 0);
+    let mut gaps = Gaps::default();
+    let mut switches = 0;
     let admin = stage.client.admin();
+
     'all: loop {
         for (table, name) in TABLES.iter().enumerate() {
             for pid in 0..PARTITIONS {
@@ -25,27 +27,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
                     break 'all;
                 }
                 switches += 1;
+
                 let before = leader_status(&stage, name, pid).await?;
-                let requested = Instant::now();
+                let requested_at = Instant::now();
                 admin.change_leader(DB, name, pid, "").await?;
-                let after = loop {
-                    let now = leader_status(&stage, name, pid).await?;
-                    if now.0 > before.0 && now.2 {
-                        break now;
-                    }
-                    ensure!(
-                        requested.elapsed() < Duration::from_secs(30),
-                        "partition {pid} of '{name}' does not change its leader"
-                    );
-                    tokio::time::sleep(Duration::from_millis(2)).await;
-                };
-                let cause = format!("switch {switches} from {} to {}", before.1, after.1);
-                ensure!(before.1 != after.1, "{cause}: no switch");
+                let after = await_new_leader(&stage, name, pid, before.epoch, requested_at).await?;
+
+                let cause =
+                    format!("switch {switches} from {} to {}", before.endpoint, after.endpoint);
+                ensure!(before.endpoint != after.endpoint, "{cause}: no switch");
                 let partitions = [(table, pid)].into();
-                stage.await_gaps(&partitions, requested, &cause, &mut gaps).await?;
+                stage.await_gaps(&partitions, requested_at, &cause, &mut gaps).await?;
             }
         }
     }
+
     println!("{switches} switches, {gaps}");
     let errors: usize = stage.load.tally.lock().write_errors.values().sum();
     let promises = [
@@ -59,14 +55,49 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.conclude(&promises).await
 }
 
-/// Returns a partition's epoch, its leader's endpoint and whether it is serving, or default values if it has no live
-/// leader.
-async fn leader_status(stage: &Stage, table: &str, pid: u32) -> Result<(u64, String, bool)> {
+/// The leadership of a partition.
+#[derive(Default)]
+struct LeaderStatus {
+    epoch: u64,
+    endpoint: String,
+    is_serving: bool,
+}
+
+/// Waits until a leader serves the partition in an epoch after `old_epoch`.
+async fn await_new_leader(
+    stage: &Stage,
+    name: &str,
+    pid: u32,
+    old_epoch: u64,
+    requested_at: Instant,
+) -> Result<LeaderStatus> {
+    loop {
+        let status = leader_status(stage, name, pid).await?;
+        if status.epoch > old_epoch && status.is_serving {
+            return Ok(status);
+        }
+
+        ensure!(
+            requested_at.elapsed() < Duration::from_secs(30),
+            "partition {pid} of '{name}' does not change its leader"
+        );
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// Returns the status of a partition's leader, or default values if it has no live leader.
+async fn leader_status(stage: &Stage, table: &str, pid: u32) -> Result<LeaderStatus> {
     let reply = stage.client.admin().show_table(DB, table, false).await?;
-    let partitions = reply.tables.into_iter().flat_map(|t| t.partitions);
-    let found = partitions.into_iter().find(|p| p.pid == pid).and_then(|p| {
-        let leader = p.replicas.iter().find(|r| r.leader && r.alive)?;
-        Some((p.epoch, leader.endpoint.clone(), p.serving))
-    });
-    Ok(found.unwrap_or_default())
+    let partitions = reply.tables.into_iter().flat_map(|table| table.partitions);
+    let status =
+        partitions.into_iter().find(|partition| partition.pid == pid).and_then(|partition| {
+            let leader =
+                partition.replicas.iter().find(|replica| replica.leader && replica.alive)?;
+            Some(LeaderStatus {
+                epoch: partition.epoch,
+                endpoint: leader.endpoint.clone(),
+                is_serving: partition.serving,
+            })
+        });
+    Ok(status.unwrap_or_default())
 }

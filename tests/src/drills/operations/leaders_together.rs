@@ -50,10 +50,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         settings: &[SETTING],
         ..StageConfig::default()
     };
+
     let (idle, busy) =
         tokio::try_join!(Box::pin(Cluster::start(&setup)), Box::pin(Stage::start(plan, config)))?;
     let (gathered, shed) =
         tokio::join!(Box::pin(gather_leaders(&idle, tablets)), Box::pin(shed_leaders(&busy)));
+
     let idle_outcome = verdict::conclude(plan, idle, gathered);
     let busy_outcome = match shed {
         Ok(promises) => busy.conclude(&promises).await?,
@@ -67,16 +69,19 @@ async fn gather_leaders(cluster: &Cluster, replicas: u32) -> Result<Vec<Promise>
     let table = create_table(&client, TABLE, PARTITIONS, replicas).await?;
     let keys = fill_partitions(&client, &table).await?;
     await_fully_replicated(&client, MOVE_TIMEOUT).await?;
+
     let before = leader_counts(&client).await?;
     ensure!(
         before.len() == replicas as usize,
         "the idle cluster starts with the leaders {before:?}"
     );
+
     client.admin().conf_set(SETTING.0, SETTING.1).await?;
     let started = Instant::now();
     let after =
         await_leaders(&client, "one idle tablet leads everything", |tablets| tablets == 1).await?;
     println!("idle: the leaders moved from {before:?} to {after:?} in {:.1?}", started.elapsed());
+
     try_join_all(keys.iter().map(|key| count_rows(&client, &table, key))).await?;
     Ok(vec![no_failover("idle", cluster)])
 }
@@ -87,9 +92,11 @@ async fn shed_leaders(stage: &Stage) -> Result<Vec<Promise>> {
     let keys = fill_partitions(&client, &table).await?;
     let before = leader_counts(&client).await?;
     ensure!(before.len() == 1, "the busy cluster starts with the leaders {before:?}");
+
     let leader = HttpClient::new(before.keys().next().context("no tablet leads")?);
     let cpu_seconds = async || leader.metric("process_cpu_seconds_total", &[]).await;
-    let (started, cpu_before) = (Instant::now(), cpu_seconds().await?);
+    let started = Instant::now();
+    let cpu_before = cpu_seconds().await?;
 
     let readers = keys.iter().cycle().take(keys.len() * READERS_PER_PARTITION);
     let counts = try_join_all(readers.map(|key| count_forever(&client, &table, key)));
@@ -99,6 +106,7 @@ async fn shed_leaders(stage: &Stage) -> Result<Vec<Promise>> {
         Err(error) = counts => Err(error),
         after = shed => after,
     };
+
     let load = 100.0 * (cpu_seconds().await? - cpu_before) / started.elapsed().as_secs_f64();
     println!("busy: the leading tablet had a load of {load:.0}%");
     println!(
@@ -123,10 +131,10 @@ async fn fill_partitions(client: &Client, table: &TableHandle) -> Result<Vec<Str
 /// Counts the rows of a key at the leader, and fails if any is missing.
 async fn count_rows(client: &Client, table: &TableHandle, key: &str) -> Result<()> {
     let filter = Filter { distinct: true, ..Filter::default() };
-    let found = client.count(table, 0, key.as_bytes(), Some(filter), ReadFrom::Leader).await?;
+    let count = client.count(table, 0, key.as_bytes(), Some(filter), ReadFrom::Leader).await?;
     ensure!(
-        found == u64::from(ROWS_PER_KEY),
-        "{key} has {found} of {ROWS_PER_KEY} acknowledged rows"
+        count == u64::from(ROWS_PER_KEY),
+        "{key} has {count} of {ROWS_PER_KEY} acknowledged rows"
     );
     Ok(())
 }

@@ -132,7 +132,7 @@ impl<'a> Case<'a> {
         let tablets = cluster.servers_with_role(Role::Tablet);
         let spare = tablets
             .into_iter()
-            .map(|at| cluster.servers[at].endpoint.clone())
+            .map(|tablet| cluster.servers[tablet].endpoint.clone())
             .find(|endpoint| !holders.contains(endpoint))
             .context("every tablet has a replica")?;
 
@@ -216,6 +216,7 @@ impl<'a> Case<'a> {
                 for endpoint in &self.holders {
                     admin.update_table_alive(table_name(), None, endpoint, false).await?;
                 }
+
                 // The command fails until the restarted tablet has loaded and reported its replica.
                 until_ok("the chosen replica is released", PROCEDURE_TIMEOUT, async || {
                     Ok(admin
@@ -223,6 +224,7 @@ impl<'a> Case<'a> {
                         .await?)
                 })
                 .await?;
+
                 for endpoint in &self.holders[1..] {
                     admin.recover_table(table_name(), 0, endpoint).await?;
                 }

@@ -32,26 +32,24 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     for size in [3, 5] {
         while stage.cluster.servers_with_role(Role::Nameserver).len() < size {
-            let at = stage.cluster.add_nameserver();
-            stage.cluster.launch(at)?;
-            stage.cluster.await_ready(at).await?;
-            promote(&stage, at).await?;
+            let nameserver = stage.cluster.add_nameserver();
+            stage.cluster.launch(nameserver)?;
+            stage.cluster.await_ready(nameserver).await?;
+            promote(&stage, nameserver).await?;
         }
         await_voters(&stage, size).await?;
         stage.load.await_acked(2000).await?;
     }
+
     let leader = stage.leading_nameserver().await?;
-    let others =
-        stage.cluster.servers_with_role(Role::Nameserver).into_iter().filter(|at| *at != leader);
+    let others = stage
+        .cluster
+        .servers_with_role(Role::Nameserver)
+        .into_iter()
+        .filter(|nameserver| *nameserver != leader);
     let others: Vec<usize> = others.collect();
-    let wiped = others[0];
-    stage.cluster.kill(wiped)?;
-    stage.cluster.wipe(wiped)?;
-    stage.load.await_acked(2000).await?;
-    stage.cluster.launch(wiped)?;
-    stage.cluster.await_ready(wiped).await?;
-    await_voters(&stage, 5).await?;
-    println!("{} votes again with an empty disk", stage.cluster.servers[wiped].endpoint);
+    lose_disk(&mut stage, others[0]).await?;
+
     for removed in [leader, others[1]] {
         remove(&stage, removed).await?;
         let exited = stage.cluster.await_exit(removed, CHANGE_TIMEOUT).await?;
@@ -64,9 +62,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(2000).await?;
     }
     await_voters(&stage, 3).await?;
+
     stop.cancel();
     let (writes, errors) = metadata.await?;
-    errors.iter().take(5).for_each(|error| println!("  {error}"));
+    for error in errors.iter().take(5) {
+        println!("  {error}");
+    }
+
     let setting = stage.client.admin().conf_get("auto_failover").await?.rows;
     let tables = stage.client.admin().show_table(DB, "", false).await?.tables.len();
     let promises = [
@@ -80,39 +82,57 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.conclude(&promises).await
 }
 
+/// Wipes the disk of one of five nameservers, which must become a voter again without a command.
+async fn lose_disk(stage: &mut Stage, wiped: usize) -> Result<()> {
+    stage.cluster.kill(wiped)?;
+    stage.cluster.wipe(wiped)?;
+    stage.load.await_acked(2000).await?;
+
+    stage.cluster.launch(wiped)?;
+    stage.cluster.await_ready(wiped).await?;
+    await_voters(stage, 5).await?;
+    println!("{} votes again with an empty disk", stage.cluster.servers[wiped].endpoint);
+    Ok(())
+}
+
 /// Applies a membership change, retrying until it succeeds.
-async fn change_membership(stage: &Stage, change: Change, at: usize) -> Result<()> {
-    let endpoint = stage.cluster.servers[at].endpoint.clone();
-    let (started, request) = (
-        Instant::now(),
-        ChangeMembersRequest {
-            change: change.into(),
-            endpoint: endpoint.clone(),
-            ..Default::default()
-        },
-    );
+async fn change_membership(stage: &Stage, change: Change, nameserver: usize) -> Result<()> {
+    let endpoint = stage.cluster.servers[nameserver].endpoint.clone();
+    let started = Instant::now();
+    let request = ChangeMembersRequest {
+        change: change.into(),
+        endpoint: endpoint.clone(),
+        ..Default::default()
+    };
+
     while let Err(error) = stage.client.admin().change_members(request.clone()).await {
         ensure!(started.elapsed() < CHANGE_TIMEOUT, "{change:?} {endpoint}: {error}");
         tokio::time::sleep(RETRY_DELAY).await;
+
         // An attempt with an unknown outcome may have applied the change.
         let Ok(reply) = stage.client.admin().members().await else { continue };
-        let votes = reply.members.iter().find(|m| m.endpoint == endpoint).map(|m| m.voter);
+        let votes = reply
+            .members
+            .iter()
+            .find(|member| member.endpoint == endpoint)
+            .map(|member| member.voter);
         if votes == (change == Change::Promote).then_some(true) {
             break;
         }
     }
+
     println!("{change:?} {endpoint}: {:.3?}", started.elapsed());
     Ok(())
 }
 
 /// Promotes a nameserver to a voter.
-pub(crate) async fn promote(stage: &Stage, at: usize) -> Result<()> {
-    change_membership(stage, Change::Promote, at).await
+pub(crate) async fn promote(stage: &Stage, nameserver: usize) -> Result<()> {
+    change_membership(stage, Change::Promote, nameserver).await
 }
 
 /// Removes a nameserver from the Raft group, which makes its process exit.
-pub(crate) async fn remove(stage: &Stage, at: usize) -> Result<()> {
-    change_membership(stage, Change::Remove, at).await
+pub(crate) async fn remove(stage: &Stage, nameserver: usize) -> Result<()> {
+    change_membership(stage, Change::Remove, nameserver).await
 }
 
 /// Waits until the Raft group has exactly `count` members, and all of them are responsive voters.
@@ -120,7 +140,7 @@ pub(crate) async fn await_voters(stage: &Stage, count: usize) -> Result<()> {
     let started = Instant::now();
     loop {
         let members = stage.client.admin().members().await?.members;
-        if members.len() == count && members.iter().all(|m| m.voter && m.answers) {
+        if members.len() == count && members.iter().all(|member| member.voter && member.answers) {
             return Ok(());
         }
         ensure!(started.elapsed() < CHANGE_TIMEOUT, "expected {count} voters, got {members:?}");
@@ -130,14 +150,15 @@ pub(crate) async fn await_voters(stage: &Stage, count: usize) -> Result<()> {
 
 /// Creates and drops databases until `stop` is cancelled. Returns the number of writes, and the errors.
 async fn create_and_drop(client: Client, stop: CancellationToken) -> (usize, Vec<String>) {
-    let (mut writes, mut errors) = (0, Vec::new());
+    let mut writes = 0;
+    let mut errors = Vec::new();
     while !stop.is_cancelled() {
         let name = format!("db{writes}");
-        let both = async {
+        let cycle = async {
             client.admin().create_db(&name).await.context("create")?;
             client.admin().drop_db(&name).await.context("drop")
         };
-        match both.await {
+        match cycle.await {
             Ok(_) => writes += 2,
             Err(error) => errors.push(format!("{name}: {error:#}")),
         }

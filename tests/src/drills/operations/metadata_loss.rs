@@ -31,53 +31,60 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let moved = create_table(&stage.client, MOVED_TABLE, 1, 1).await?;
     stage.await_fully_replicated().await?;
     stage.client.put(&moved, vec![moved.plain("key", "value", 1)]).await?;
+
     let file = stage.cluster.root().join("metadata");
     let file = file.to_string_lossy().into_owned();
     let endpoints = stage.cluster.nameservers().to_owned();
     run_stela(&["cluster", "backup", "--to", &file, "--nameservers", &endpoints]).await?;
+
+    // The backup knows neither of these two changes.
     move_replica(&stage, &moved).await?;
     let late = create_table(&stage.client, LATE_TABLE, 4, 3).await?;
     stage.client.put(&late, vec![late.plain("key", "value", 1)]).await?;
     stage.await_fully_replicated().await?;
 
     let nameservers = stage.cluster.servers_with_role(Role::Nameserver);
-    for at in &nameservers {
-        stage.cluster.kill(*at)?;
+    for server in &nameservers {
+        stage.cluster.kill(*server)?;
     }
     let started = Instant::now();
-    for at in &nameservers {
-        stage.cluster.wipe(*at)?;
+    for server in &nameservers {
+        stage.cluster.wipe(*server)?;
     }
-    let (first, others) = (nameservers[0], &nameservers[1..]);
-    let (dir, endpoint) = {
-        let server = &stage.cluster.servers[first];
-        (server.dir.to_string_lossy().into_owned(), server.endpoint.clone())
-    };
+
+    // One nameserver starts from the backup, and adopts the newer state from the tablets.
+    let first = nameservers[0];
+    let others = &nameservers[1..];
+    let dir = stage.cluster.servers[first].dir.to_string_lossy().into_owned();
+    let endpoint = stage.cluster.servers[first].endpoint.clone();
     run_stela(&["cluster", "restore", &file, "--to", &dir, "--endpoint", &endpoint]).await?;
     stage.cluster.launch(first)?;
     stage.cluster.await_ready(first).await?;
     run_stela(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
     stage.await_fully_replicated().await?;
     println!("every partition is served {:.3?} after the loss", started.elapsed());
-    for at in others {
-        stage.cluster.launch(*at)?;
-        stage.cluster.await_ready(*at).await?;
-        promote(&stage, *at).await?;
+
+    for server in others {
+        stage.cluster.launch(*server)?;
+        stage.cluster.await_ready(*server).await?;
+        promote(&stage, *server).await?;
     }
     await_voters(&stage, nameservers.len()).await?;
     stage.load.await_acked(2000).await?;
-    let mut found = Vec::new();
+
+    let mut has_row = Vec::new();
     for (name, time) in [(LATE_TABLE, 1), (MOVED_TABLE, 1), (MOVED_TABLE, 2)] {
         let table = stage.client.table(DB, name).await?;
         let index = table.first_index();
         let row = stage.client.get(&table, index, b"key", time, ReadFrom::Leader).await?;
-        found.push(row.is_some());
+        has_row.push(row.is_some());
     }
+
     let tables = stage.client.admin().show_table(DB, "", false).await?.tables.len();
     let promises = [
         Promise::new(format!("{tables} tables are there"), tables == TABLES.len() + 2),
-        Promise::new("the table that was created later has its row", found[0]),
-        Promise::new("the table that was moved has its rows", found[1] && found[2]),
+        Promise::new("the table that was created later has its row", has_row[0]),
+        Promise::new("the table that was moved has its rows", has_row[1] && has_row[2]),
     ];
     stage.conclude(&promises).await
 }
@@ -89,8 +96,9 @@ async fn move_replica(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
     let led = leaders(&stage.client, MOVED_TABLE).await?;
     let from = led.keys().next().context("the table has no leader")?;
     let tablets = stage.cluster.servers_with_role(Role::Tablet);
-    let mut to = tablets.iter().map(|at| &stage.cluster.servers[*at].endpoint);
+    let mut to = tablets.iter().map(|server| &stage.cluster.servers[*server].endpoint);
     let to = to.find(|endpoint| *endpoint != from).context("there is no other tablet")?;
+
     admin.add_replica(name(), vec![0], to).await?;
     await_ops(stage).await?;
     admin.change_leader(DB, MOVED_TABLE, 0, to).await?;

@@ -39,6 +39,7 @@ pub fn request(endpoint: &str, method: &str, path: &str) -> Result<String> {
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     // HTTP/1.0 avoids a chunked response.
     write!(stream, "{method} {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n")?;
+
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").context("incomplete HTTP response")?;
@@ -58,11 +59,13 @@ pub fn metric_name_mismatches(cluster: &Cluster) -> Result<Vec<String>> {
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
         exported.extend(types.map(ToOwned::to_owned));
     }
+
     let rows = METRICS_DOC.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     let listed: BTreeSet<String> = rows.map(ToOwned::to_owned).collect();
     let mut mismatches = Vec::new();
     mismatches.extend(exported.difference(&listed).map(|name| format!("{name} is not documented")));
     mismatches.extend(listed.difference(&exported).map(|name| format!("no server exports {name}")));
+
     for (file, text) in [("alerts.yml", ALERTS), ("dashboard.json", DASHBOARD)] {
         let unknown = referenced_metrics(text).filter(|name| !exported.contains(*name));
         mismatches.extend(unknown.map(|name| format!("{file}: no server exports {name}")));

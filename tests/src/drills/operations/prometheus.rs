@@ -42,8 +42,10 @@ impl Prometheus {
     /// Returns an error if Prometheus does not become ready in time.
     pub async fn start(cluster: &Cluster, rules: &str) -> Result<Self> {
         let job = |name: &str, role| {
-            let servers =
-                cluster.servers_with_role(role).into_iter().map(|at| &cluster.servers[at].endpoint);
+            let servers = cluster
+                .servers_with_role(role)
+                .into_iter()
+                .map(|server| &cluster.servers[server].endpoint);
             let targets: Vec<&String> = servers.collect();
             let group = json!({"targets": targets, "labels": {"cluster": "drill"}});
             json!({"job_name": name, "static_configs": [group]})
@@ -61,10 +63,12 @@ impl Prometheus {
                 job("stela-tablet", Role::Tablet),
             ],
         });
+
         let home = tempfile::tempdir()?;
         let file = home.path().join("prometheus.yml");
         fs::write(&file, config.to_string())?;
         fs::write(home.path().join("rules.yml"), rules)?;
+
         let host = cluster.nameservers().split(':').next().context("no nameserver")?;
         let endpoint = format!("{host}:{PORT}");
         let process = Command::new(BINARY)
@@ -75,6 +79,7 @@ impl Prometheus {
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .spawn()?;
+
         let started = Instant::now();
         while request(&endpoint, "GET", "/-/ready").is_err() {
             ensure!(started.elapsed() < WAIT_TIMEOUT, "{BINARY} is not ready at {endpoint}");
@@ -116,7 +121,8 @@ impl Prometheus {
     pub async fn next_evaluation(&self) -> Result<()> {
         // The first evaluations may still see samples from the previous scrape.
         for _ in 0..3 {
-            let (before, started) = (self.last_evaluation_time()?, Instant::now());
+            let before = self.last_evaluation_time()?;
+            let started = Instant::now();
             while self.last_evaluation_time()? == before {
                 ensure!(
                     started.elapsed() < WAIT_TIMEOUT,

@@ -18,15 +18,19 @@ use crate::workload::DB;
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
     stage.load.await_acked(2000).await?;
+
     let nameservers = stage.cluster.servers_with_role(Role::Nameserver);
-    for at in &nameservers {
-        stage.cluster.kill(*at)?;
+    for nameserver in &nameservers {
+        stage.cluster.kill(*nameserver)?;
     }
     let started = Instant::now();
-    let (survivor, lost) = (nameservers[0], &nameservers[1..]);
-    for at in lost {
-        stage.cluster.wipe(*at)?;
+    let survivor = nameservers[0];
+    let lost = &nameservers[1..];
+    for nameserver in lost {
+        stage.cluster.wipe(*nameserver)?;
     }
+
+    // The survivor restarts as a group of one, and adopts the state of the tablets.
     let dir = stage.cluster.servers[survivor].dir.clone();
     let dir = dir.to_string_lossy();
     run_stela(&["cluster", "recover", &dir, "--accept-loss", "--yes"]).await?;
@@ -36,13 +40,15 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     run_stela(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
     stage.await_fully_replicated().await?;
     println!("every partition is served {:.3?} after the loss", started.elapsed());
-    for at in lost {
-        stage.cluster.launch(*at)?;
-        stage.cluster.await_ready(*at).await?;
-        promote(&stage, *at).await?;
+
+    for nameserver in lost {
+        stage.cluster.launch(*nameserver)?;
+        stage.cluster.await_ready(*nameserver).await?;
+        promote(&stage, *nameserver).await?;
     }
     await_voters(&stage, nameservers.len()).await?;
     stage.load.await_acked(2000).await?;
+
     let tables = stage.client.admin().show_table(DB, "", false).await?.tables.len();
     let promises = [Promise::new(format!("{tables} tables are there"), tables == TABLES.len())];
     stage.conclude(&promises).await

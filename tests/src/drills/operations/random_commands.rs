@@ -33,17 +33,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .cluster
         .servers_with_role(Role::Tablet)
         .into_iter()
-        .map(|at| stage.cluster.servers[at].endpoint.clone())
+        .map(|index| stage.cluster.servers[index].endpoint.clone())
         .collect();
+
     let mut outcome_counts: BTreeMap<(String, bool), usize> = BTreeMap::new();
     let mut undocumented = Vec::new();
-    let (mut steps, mut succeeded) = (0, 0);
+    let mut steps = 0;
+    let mut succeeded = 0;
     while succeeded < MIN_SUCCESSFUL_COMMANDS || plan.should_continue(steps, stage.elapsed(), 600) {
         steps += 1;
         let (success_prefix, line) = random_command(&mut stage, &tablets);
-        let printed =
+        let output =
             stage.cluster.ns_client(&[&format!("--cmd={line}"), &format!("--database={DB}")])?;
-        let response = printed.lines().rfind(|l| !l.starts_with("ns leader:")).unwrap_or_default();
+        let response =
+            output.lines().rfind(|line| !line.starts_with("ns leader:")).unwrap_or_default();
+
         let is_success = response.starts_with(success_prefix);
         succeeded += usize::from(is_success);
         let command_name = line.split(' ').next().unwrap_or_default().to_owned();
@@ -51,9 +55,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         if !is_success && !response.contains("error msg") {
             undocumented.push(format!("{line}: {response}"));
         }
+
         let pause = stage.random.random_range(0..MAX_PAUSE_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
+
     for ((command_name, is_success), count) in &outcome_counts {
         println!(
             "{command_name:16} {} {count}",
@@ -61,28 +67,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         );
     }
 
-    // Recover all tablets with manual commands.
-    let started = Instant::now();
-    for tablet in &tablets {
-        await_ops(&stage).await?;
-        stage.client.admin().recover_endpoint(tablet, false, 0).await?;
-    }
-    await_ops(&stage).await?;
-    let wrong = loop {
-        match find_deviation(&stage).await? {
-            None => break None,
-            wrong if started.elapsed() > SETTLE_TIMEOUT => break wrong,
-            _ => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    };
-    println!("the desired state was reached {:.1?} after the last command", started.elapsed());
-    let printed = stage.cluster.servers_with_role(Role::Tablet).into_iter();
-    let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
-    let (epochs, split_brain_epochs) = find_split_brain(&printed);
+    let deviation = recover_tablets(&stage, &tablets).await?;
+
+    let servers = stage.cluster.servers_with_role(Role::Tablet).into_iter();
+    let logs: Vec<String> = servers.map(|index| stage.cluster.servers[index].printed()).collect();
+    let (epochs, split_brain_epochs) = find_split_brain(&logs);
     println!("{epochs} epochs were served");
     let promises = [
         Promise::new("the tablets have logged the epochs that they served", epochs > 0),
-        Promise::new(format!("every replica is where it should be ({wrong:?})"), wrong.is_none()),
+        Promise::new(
+            format!("every replica is where it should be ({deviation:?})"),
+            deviation.is_none(),
+        ),
         Promise::new(
             format!("one leader in each epoch ({split_brain_epochs:?})"),
             split_brain_epochs.is_empty(),
@@ -95,6 +91,26 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     stage.conclude(&promises).await
 }
 
+/// Recovers all tablets with manual commands, and waits for the desired state. Returns the deviation that remains.
+async fn recover_tablets(stage: &Stage, tablets: &[String]) -> Result<Option<String>> {
+    let started = Instant::now();
+    for tablet in tablets {
+        await_ops(stage).await?;
+        stage.client.admin().recover_endpoint(tablet, false, 0).await?;
+    }
+    await_ops(stage).await?;
+
+    let deviation = loop {
+        match find_deviation(stage).await? {
+            None => break None,
+            deviation if started.elapsed() > SETTLE_TIMEOUT => break deviation,
+            _ => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    };
+    println!("the desired state was reached {:.1?} after the last command", started.elapsed());
+    Ok(deviation)
+}
+
 /// Returns the prefix of the success response and the command line of a random command.
 fn random_command(stage: &mut Stage, tablets: &[String]) -> (&'static str, String) {
     let random = &mut stage.random;
@@ -102,6 +118,7 @@ fn random_command(stage: &mut Stage, tablets: &[String]) -> (&'static str, Strin
     let table = TABLES.choose(random).copied().unwrap_or_default();
     let endpoint = tablets.choose(random).cloned().unwrap_or_default();
     let other = tablets.choose(random).cloned().unwrap_or_default();
+
     match random.random_range(0..20) {
         0 => ("offline endpoint ok", format!("offlineendpoint {endpoint}")),
         1..=4 => ("recover endpoint ok", format!("recoverendpoint {endpoint}")),
@@ -132,35 +149,42 @@ pub(crate) async fn await_ops(stage: &Stage) -> Result<()> {
 /// Returns a description of the first deviation from the desired state, or `None` if there is none.
 async fn find_deviation(stage: &Stage) -> Result<Option<String>> {
     let catalog = stage.client.admin().show_table(DB, "", false).await?;
-    let mut wanted: BTreeMap<String, BTreeSet<(u32, u32)>> = BTreeMap::new();
+    let mut expected: BTreeMap<String, BTreeSet<(u32, u32)>> = BTreeMap::new();
     for table in &catalog.tables {
         let definition = table.table.as_ref().context("a table without a definition")?;
-        for p in &table.partitions {
+        for partition in &table.partitions {
             let endpoints: BTreeSet<&str> =
-                p.replicas.iter().map(|r| r.endpoint.as_str()).collect();
-            let leaders = p.replicas.iter().filter(|r| r.leader && r.alive).count();
-            let alive = p.replicas.iter().all(|r| r.alive && r.in_sync);
-            if endpoints.len() != 3 || p.replicas.len() != 3 || leaders != 1 || !alive || !p.serving
+                partition.replicas.iter().map(|replica| replica.endpoint.as_str()).collect();
+            let leaders =
+                partition.replicas.iter().filter(|replica| replica.leader && replica.alive).count();
+            let alive = partition.replicas.iter().all(|replica| replica.alive && replica.in_sync);
+            if endpoints.len() != 3
+                || partition.replicas.len() != 3
+                || leaders != 1
+                || !alive
+                || !partition.serving
             {
-                return Ok(Some(format!("{} {}: {p:?}", definition.name, p.pid)));
+                return Ok(Some(format!("{} {}: {partition:?}", definition.name, partition.pid)));
             }
             for replica_endpoint in endpoints {
-                wanted
+                expected
                     .entry(replica_endpoint.to_owned())
                     .or_default()
-                    .insert((definition.tid, p.pid));
+                    .insert((definition.tid, partition.pid));
             }
         }
     }
-    for at in stage.cluster.servers_with_role(Role::Tablet) {
-        let endpoint = &stage.cluster.servers[at].endpoint;
+
+    for index in stage.cluster.servers_with_role(Role::Tablet) {
+        let endpoint = &stage.cluster.servers[index].endpoint;
         let request = tp::GetTableStatusRequest::default();
-        let mut tablet = stage.cluster.tablet_at(at, 0)?;
+        let mut tablet = stage.cluster.tablet_at(index, 0)?;
         let rows = tablet.get_table_status(request).await?.into_inner().rows;
-        let hosted: BTreeSet<(u32, u32)> = rows.iter().map(|r| (r.tid, r.pid)).collect();
-        let wanted = wanted.get(endpoint).cloned().unwrap_or_default();
-        if hosted != wanted {
-            return Ok(Some(format!("{endpoint} has {hosted:?}, not {wanted:?}")));
+        let hosted: BTreeSet<(u32, u32)> =
+            rows.iter().map(|replica| (replica.tid, replica.pid)).collect();
+        let expected = expected.get(endpoint).cloned().unwrap_or_default();
+        if hosted != expected {
+            return Ok(Some(format!("{endpoint} has {hosted:?}, not {expected:?}")));
         }
     }
     Ok(None)
@@ -173,22 +197,17 @@ fn find_split_brain(logs: &[String]) -> (usize, Vec<String>) {
     for (tablet, text) in logs.iter().enumerate() {
         for (_, fields) in text.lines().filter_map(|line| line.split_once("serves as leader")) {
             let field = |name: &str| {
-                let word = fields.split_whitespace().find_map(|w| w.strip_prefix(name));
+                let word = fields.split_whitespace().find_map(|word| word.strip_prefix(name));
                 word.unwrap_or_default().to_owned()
             };
             let epoch = format!("{} epoch {}", field("key="), field("epoch="));
             served.entry(epoch).or_default().insert(tablet);
         }
     }
+
     let epochs = served.len();
-    (
-        epochs,
-        served
-            .into_iter()
-            .filter(|(_, tablets)| tablets.len() > 1)
-            .map(|(epoch, _)| epoch)
-            .collect(),
-    )
+    let contested = served.into_iter().filter(|(_, tablets)| tablets.len() > 1);
+    (epochs, contested.map(|(epoch, _)| epoch).collect())
 }
 
 #[cfg(test)]

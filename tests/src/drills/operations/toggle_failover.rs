@@ -54,28 +54,33 @@ impl SettingHistory {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::start(plan, StageConfig::default()).await?;
-    let (values, stop) = (Arc::<Mutex<SettingHistory>>::default(), CancellationToken::new());
+    let values = Arc::<Mutex<SettingHistory>>::default();
+    let stop = CancellationToken::new();
     let mut clients = tokio::task::JoinSet::new();
     for process in FIRST_PROCESS_ID..FIRST_PROCESS_ID + 3 {
         let client = stage.cluster.client().await?;
         clients.spawn(toggle(client, stage.history.clone(), process, values.clone(), stop.clone()));
     }
+
+    // The drill proves nothing until the setting has been written several times and a leader has been elected.
     let mut kills = 0;
     let has_evidence =
         |stage: &Stage| values.lock().count() > 5 && !election_indexes(stage).is_empty();
     while kills < 2 || !has_evidence(&stage) || plan.should_continue(kills, stage.elapsed(), 45) {
         kills += 1;
-        let (at, led) = stage.busiest_tablet().await?;
-        stage.cluster.kill(at)?;
+        let (server, led) = stage.busiest_tablet().await?;
+        stage.cluster.kill(server)?;
         tokio::time::sleep(KILL_PHASE_DURATION).await;
-        stage.cluster.launch(at)?;
-        stage.cluster.await_ready(at).await?;
+        stage.cluster.launch(server)?;
+        stage.cluster.await_ready(server).await?;
         println!("kill {kills} of a leader of {} partitions", led.len());
         tokio::time::sleep(KILL_PHASE_DURATION).await;
     }
+
     stop.cancel();
     while clients.join_next().await.is_some() {}
     stage.client.admin().conf_set(SETTING, "true").await?;
+
     let values = std::mem::take(&mut *values.lock());
     let elected = election_indexes(&stage);
     let violations: Vec<u64> =
@@ -109,11 +114,12 @@ async fn toggle(
             // The outcome is unknown.
             Err(e) => history.info(call, e.to_string()),
         }
+
         for _ in 0..4 {
             let call = history.invoke(process, Op::Read { key: key() });
             match client.admin().conf_get(SETTING).await {
                 Ok(reply) => {
-                    let got = reply.rows.first().map(|r| r.value.clone());
+                    let got = reply.rows.first().map(|row| row.value.clone());
                     history.ok(call, Answer { got, ..Answer::default() });
                 }
                 Err(e) => history.fail(call, e.to_string()),
@@ -125,13 +131,15 @@ async fn toggle(
 
 /// Returns the Raft log indexes at which partition leaders were elected, according to the nameservers' log output.
 fn election_indexes(stage: &Stage) -> Vec<u64> {
-    let printed = stage.cluster.servers_with_role(Role::Nameserver).into_iter();
-    let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
+    let nameservers = stage.cluster.servers_with_role(Role::Nameserver).into_iter();
+    let logs: Vec<String> =
+        nameservers.map(|server| stage.cluster.servers[server].printed()).collect();
+
     let index = |line: &str| {
         let number = line.split("elected index=").nth(1)?;
         number.split_ascii_whitespace().next()?.parse().ok()
     };
-    printed.iter().flat_map(|text| text.lines().filter_map(index)).collect()
+    logs.iter().flat_map(|text| text.lines().filter_map(index)).collect()
 }
 
 #[cfg(test)]

@@ -44,7 +44,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 async fn run_scenario(cluster: &mut Cluster, plan: Plan) -> Result<Vec<Promise>> {
-    let (started, client) = (Instant::now(), cluster.client().await?);
+    let started = Instant::now();
+    let client = cluster.client().await?;
     let create = async |db: &str| {
         create_defined_table(&client, &Table { db: db.into(), ..Table::new("t", TABLETS, TABLETS) })
             .await
@@ -54,11 +55,14 @@ async fn run_scenario(cluster: &mut Cluster, plan: Plan) -> Result<Vec<Promise>>
         throttled: create("throttled").await?,
         unlimited: create("unlimited").await?,
     };
+
     client.admin().set_quota(tables.capped.db(), Some(storage::MAX_BYTES), None).await?;
     client.admin().set_quota(tables.throttled.db(), None, Some(rate::BYTES_PER_SECOND)).await?;
     storage::fill(&client, &tables.capped).await?;
 
-    let (mut promises, mut rounds, mut phase) = (Vec::new(), 0, "at the start");
+    let mut promises = Vec::new();
+    let mut rounds = 0;
+    let mut phase = "at the start";
     loop {
         let rate = check_quotas(cluster, &client, &tables, rounds).await.context(phase)?;
         promises.push(rate::promise(phase, rate, plan.enforce_time_limits));
@@ -67,6 +71,7 @@ async fn run_scenario(cluster: &mut Cluster, plan: Plan) -> Result<Vec<Promise>>
             client.admin().set_quota(tables.capped.db(), Some(0), None).await?;
             return Ok(promises);
         }
+
         cluster.launch_all().await?;
         rounds += 1;
         phase = if rounds % 2 == 1 {
@@ -75,7 +80,9 @@ async fn run_scenario(cluster: &mut Cluster, plan: Plan) -> Result<Vec<Promise>>
             cluster.kill(leader)?;
             "after a nameserver failover"
         } else {
-            (0..cluster.servers.len()).try_for_each(|at| cluster.kill(at))?;
+            for server in 0..cluster.servers.len() {
+                cluster.kill(server)?;
+            }
             cluster.launch_all().await?;
             "after a restart of all servers"
         };
@@ -90,11 +97,15 @@ async fn check_quotas(
     round: usize,
 ) -> Result<f64> {
     await_fully_replicated(client, WAIT_TIMEOUT).await?;
+
     let listed = client.admin().show_quotas().await?.quotas;
     let limits: BTreeMap<&str, (u64, u64)> = listed
         .iter()
         .filter_map(|row| {
-            Some((row.db.as_str(), row.quota.map(|q| (q.max_bytes, q.write_bytes_per_second))?))
+            Some((
+                row.db.as_str(),
+                row.quota.map(|quota| (quota.max_bytes, quota.write_bytes_per_second))?,
+            ))
         })
         .collect();
     let expected = [
@@ -102,6 +113,7 @@ async fn check_quotas(
         (tables.throttled.db(), (0, rate::BYTES_PER_SECOND)),
     ];
     ensure!(limits == expected.into(), "the quotas are {listed:?}");
+
     let ((), rate) = tokio::try_join!(
         storage::check(client, &tables.capped, &tables.unlimited),
         rate::measure(cluster, client, &tables.throttled, round)

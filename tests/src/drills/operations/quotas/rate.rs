@@ -21,7 +21,7 @@ pub const BYTES_PER_SECOND: u64 = 256 << 10;
 /// The rows are large, so that even unoptimized servers could store many times the quota.
 const VALUE: &[u8] = &[b'v'; 4 << 10];
 const WRITERS_PER_PARTITION: usize = 2;
-const MEASUREMENT_WINDOW: Duration = Duration::from_secs(3);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
 /// The allowed deviation from the quota, as a fraction of it.
 const TOLERANCE: f64 = 0.3;
 /// The highest allowed multiple of the quota on a busy machine. Tablets that did not share the quota would reach 3.
@@ -50,21 +50,29 @@ pub async fn measure(
     round: usize,
 ) -> Result<f64> {
     let tablets = cluster.servers_with_role(Role::Tablet).into_iter();
-    let tablets: Vec<&str> = tablets.map(|at| cluster.servers[at].endpoint.as_str()).collect();
+    let tablets: Vec<&str> =
+        tablets.map(|tablet| cluster.servers[tablet].endpoint.as_str()).collect();
     spread_leaders(client, table, &tablets).await?;
-    let (acked, stop) = (Cell::new(0), CancellationToken::new());
+
+    let acked = Cell::new(0);
+    let stop = CancellationToken::new();
     let keys =
         (0..WRITERS_PER_PARTITION).flat_map(|n| key_per_partition(table, &format!("{round}-{n}")));
     let writers = try_join_all(keys.map(|key| write(client, table, key, &acked, &stop)));
+
     let measurement = async {
         // Once a tablet rejects requests, it has used up the burst that it allows.
         let http = HttpClient::new(tablets.first().context("no tablet")?);
         let keys = key_per_partition(table, "http");
         try_join_all(keys.iter().map(|key| await_too_many_requests(&http, table, key))).await?;
-        let (started, before) = (Instant::now(), acked.get());
-        tokio::time::sleep(MEASUREMENT_WINDOW).await;
+
+        let started = Instant::now();
+        let acked_before = acked.get();
+        tokio::time::sleep(MEASUREMENT_INTERVAL).await;
         stop.cancel();
-        anyhow::Ok(((acked.get() - before) * VALUE.len()) as f64 / started.elapsed().as_secs_f64())
+        anyhow::Ok(
+            ((acked.get() - acked_before) * VALUE.len()) as f64 / started.elapsed().as_secs_f64(),
+        )
     };
     Ok(tokio::try_join!(writers, measurement)?.1)
 }
@@ -110,6 +118,7 @@ async fn write(
             Err(error) => bail!("a put to {key} failed: {error}"),
         }
     }
+
     let stored = table.count(key.as_str()).await?;
     ensure!(stored == rows, "{key} has {stored} rows, but {rows} were acknowledged");
     Ok(())
@@ -124,9 +133,11 @@ async fn await_too_many_requests(http: &HttpClient, table: &TableHandle, key: &s
         Ok(response)
     })
     .await?;
+
     let header = response.headers().get("retry-after");
     let seconds = header.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     ensure!(seconds >= Some(1), "Retry-After must be a positive number of seconds: {response:?}");
+
     let body: serde_json::Value = serde_json::from_str(response.body())?;
     let names_database = body["msg"].as_str().is_some_and(|text| text.contains(table.db()));
     ensure!(

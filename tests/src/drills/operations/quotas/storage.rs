@@ -37,17 +37,21 @@ pub async fn fill(client: &Client, table: &TableHandle) -> Result<()> {
 pub async fn check(client: &Client, table: &TableHandle, unlimited: &TableHandle) -> Result<()> {
     await_rejection(client, table).await?;
     await_stored_bytes(client, table, MAX_BYTES..=3 * MAX_BYTES).await?;
+
+    // Other databases, reads and deletions are unaffected by the quota.
     put_to_each_partition(client, unlimited).await?;
     for key in key_per_partition(table, FILLER) {
         let row = client.get(table, 0, key.as_bytes(), 0, ReadFrom::Leader).await?;
         ensure!(row.is_some_and(|(_, value)| value == VALUE), "{key} cannot be read at the quota");
         client.delete(table, 0, key.as_bytes(), Deletion::default()).await?;
     }
+
     await_stored_bytes(client, table, 0..=MAX_BYTES / 8).await?;
     until_ok("puts resume after the deletion", WAIT_TIMEOUT, async || {
         put_to_each_partition(client, table).await
     })
     .await?;
+
     fill(client, table).await?;
     await_rejection(client, table).await
 }

@@ -1,6 +1,6 @@
-//! Tests the rows of the troubleshooting table in `docs/operate/troubleshooting.md` on one cluster. For each row, the drill causes
-//! the problem, waits until `stela doctor` reports it, runs the suggested commands as printed, and waits until the
-//! cluster is healthy.
+//! Tests the rows of the troubleshooting table in `docs/operate/troubleshooting.md` on one cluster. For each row, the
+//! drill causes the problem, waits until `stela doctor` reports it, runs the suggested commands as printed, and waits
+//! until the cluster is healthy.
 //!
 //! Pass: every problem is reported and resolved. With `--rounds 1`, only the rows that take a few seconds are tested.
 
@@ -105,17 +105,19 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .await?;
     site.ns_client("create t 0 4 3").await?;
     site.ns_client("create alone 0 3 1").await?;
+
     // Findings caused by the test machine, such as a full disk, are not problems of the cluster and are ignored.
     let mut baseline: Vec<String> = Vec::new();
     for (row, _) in ROWS.into_iter().filter(|(_, quick)| *quick || plan.rounds != Some(1)) {
         if row != ROWS[0].0 && baseline.is_empty() {
-            let known = site.findings().await?.into_iter().flatten();
-            baseline.extend(known.map(|finding| finding.row));
+            let findings = site.findings().await?.into_iter().flatten();
+            baseline.extend(findings.map(|finding| finding.row));
         }
+
         let started = Instant::now();
         match cause_and_resolve(&mut site, row, &baseline).await {
-            Ok(took) => println!(
-                "{row}: ok, resolved {took:.1?} after the remedy, {:.1?} in all",
+            Ok(clear_time) => println!(
+                "{row}: ok, resolved {clear_time:.1?} after the remedy, {:.1?} in all",
                 started.elapsed()
             ),
             Err(e) => {
@@ -133,22 +135,24 @@ async fn cause_and_resolve(site: &mut Site, row: &str, baseline: &[String]) -> R
     cause_problem(site, row).await?;
     let finding = site.await_finding(row).await?;
     println!("{row}: {}", finding.finding);
+
     apply_manual_remedy(site, row).await?;
     let backup_location = site.path("backups").display().to_string();
-    for command in finding.commands.iter().flat_map(|all| all.lines()) {
-        let new = site.endpoint(NAMESERVER_PORT);
-        let command = command.replace("LOCATION", &backup_location).replace("ENDPOINT", &new);
+    for command in finding.commands.iter().flat_map(|commands| commands.lines()) {
+        let endpoint = site.endpoint(NAMESERVER_PORT);
+        let command = command.replace("LOCATION", &backup_location).replace("ENDPOINT", &endpoint);
         println!("  $ {command}");
         site.run(&command).await?;
     }
+
     // For these two rows, the suggested commands only diagnose the problem.
     if !["lost-found", "backup-late"].contains(&row) {
-        let took = site.await_cleared(row).await?;
+        let clear_time = site.await_cleared(row).await?;
         clean_up(site, row).await?;
         if row != ROWS[0].0 {
             site.await_healthy(row, baseline).await?;
         }
-        return Ok(took);
+        return Ok(clear_time);
     }
     clean_up(site, row).await?;
     site.await_healthy(row, baseline).await
@@ -171,7 +175,8 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
             site.ns_client(&format!("updatetablealive t * {endpoint} no")).await?;
         }
         "few-nameservers" | "nameserver-without-vote" => {
-            let (nameservers, removed) = (site.nameservers(), site.endpoint(NAMESERVER_PORT));
+            let nameservers = site.nameservers();
+            let removed = site.endpoint(NAMESERVER_PORT);
             site.run(&format!("stela cluster remove {removed} --nameservers {nameservers}"))
                 .await?;
             if row == "nameserver-without-vote" {
@@ -215,21 +220,7 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
             await_failed_copy(site).await?;
         }
         "disk-full" => site.restart_with(TABLET_PORT, "--disk_reserve_mb=4294967295", "").await?,
-        "memory-full" => {
-            // In the first data format, a new table gets no runs, so the tablet cannot free memory by a flush.
-            site.ns_client("create large 0 4 3").await?;
-            site.restart_with(TABLET_PORT, "--max_memory_mb=1\n--data_format=1", "").await?;
-            let row = |n| {
-                let time = 1_766_000_000_000_u64 + n;
-                format!("{{\"key\":\"k{n}\",\"time\":{time},\"value\":\"v\"}}\n")
-            };
-            fs::write(site.path("rows.jsonl"), (0..30_000).map(row).collect::<String>())?;
-            let (rows, nameservers) = (site.path("rows.jsonl"), site.nameservers());
-            let to = format!("--db db --table large --nameservers {nameservers}");
-            // The import is expected to be rejected once the memory limit is reached.
-            let import = format!("timeout 20 stela import -q {} {to}", rows.display());
-            let _ = site.run(&import).await;
-        }
+        "memory-full" => fill_memory(site).await?,
         "few-files" => site.restart_with(TABLET_PORT, "", "ulimit -n 1000").await?,
         "certificate" => {
             issue_certificate(site, 1).await?;
@@ -238,19 +229,42 @@ async fn cause_problem(site: &mut Site, row: &str) -> Result<()> {
                 format!("--tls_cert={}\n--tls_key={}", file("server.pem"), file("server-key.pem"));
             site.restart_with(TABLET_PORT, &flags, "").await?;
         }
-        "tablet-unreachable" => {
-            let elsewhere = site.endpoint(TABLET_PORT + 100);
-            fs::write(
-                site.dir(TABLET_PORT).with_extension("args"),
-                format!("--listen={elsewhere}\n"),
-            )?;
-            site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
-            // The script times out, because the tablet does not listen on its advertised address.
-            let _ = site.run(&format!("stela_patience=5 deploy/start-all.sh {endpoint}")).await;
-        }
+        "tablet-unreachable" => listen_elsewhere(site, &endpoint).await?,
         "no-figures" => site.signal(NAMESERVER_PORT, Signal::STOP)?,
         _ => bail!("the drill cannot cause the problem {row}"),
     }
+    Ok(())
+}
+
+/// Restarts the tablet with a tiny memory limit, and imports more rows than fit.
+async fn fill_memory(site: &Site) -> Result<()> {
+    // In the first data format, a new table gets no runs, so the tablet cannot free memory by a flush.
+    site.ns_client("create large 0 4 3").await?;
+    site.restart_with(TABLET_PORT, "--max_memory_mb=1\n--data_format=1", "").await?;
+
+    let row = |n| {
+        let time = 1_766_000_000_000_u64 + n;
+        format!("{{\"key\":\"k{n}\",\"time\":{time},\"value\":\"v\"}}\n")
+    };
+    fs::write(site.path("rows.jsonl"), (0..30_000).map(row).collect::<String>())?;
+
+    let rows = site.path("rows.jsonl");
+    let nameservers = site.nameservers();
+    let to = format!("--db db --table large --nameservers {nameservers}");
+    // The import is expected to be rejected once the memory limit is reached.
+    let import = format!("timeout 20 stela import -q {} {to}", rows.display());
+    let _ = site.run(&import).await;
+    Ok(())
+}
+
+/// Restarts the tablet on a port other than that of its advertised `endpoint`.
+async fn listen_elsewhere(site: &Site, endpoint: &str) -> Result<()> {
+    let elsewhere = site.endpoint(TABLET_PORT + 100);
+    fs::write(site.dir(TABLET_PORT).with_extension("args"), format!("--listen={elsewhere}\n"))?;
+
+    site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
+    // The script times out, because the tablet does not listen on its advertised address.
+    let _ = site.run(&format!("stela_patience=5 deploy/start-all.sh {endpoint}")).await;
     Ok(())
 }
 
@@ -288,6 +302,7 @@ async fn issue_certificate(site: &Site, days: u32) -> Result<()> {
     if !fs::exists(site.path("tls")) {
         site.run(&format!("stela cert ca --dir {dir}")).await?;
     }
+
     let server = format!("stela cert server server --days {days} --host {host} --dir {dir}");
     site.run(&format!("rm -f {dir}/server.pem {dir}/server-key.pem; {server}")).await?;
     Ok(())
@@ -319,7 +334,8 @@ async fn apply_manual_remedy(site: &mut Site, row: &str) -> Result<()> {
 
 /// Resolves the problems that the suggested commands only diagnose, and undoes the remaining side effects.
 async fn clean_up(site: &mut Site, row: &str) -> Result<()> {
-    let (endpoint, nameservers) = (site.endpoint(TABLET_PORT), site.nameservers());
+    let endpoint = site.endpoint(TABLET_PORT);
+    let nameservers = site.nameservers();
     match row {
         "replicas-missing" => drop(site.ns_client("confset auto_failover true").await?),
         "lost-found" => {

@@ -52,6 +52,7 @@ impl Site {
             ip: format!("127.{}.{b}.{}", a.clamp(1, 254), c.clamp(2, 254)),
             fault_sequence: 0,
         };
+
         let harness = std::env::current_exe()?;
         let wrapper = format!(
             "#!/bin/bash\n\
@@ -67,14 +68,17 @@ impl Site {
         );
         fs::write(site.path("stela"), wrapper)?;
         chmod(site.path("stela"), Mode::RWXU)?;
+
         let line = |name: &str, port: u16| {
             format!("{}:{port} {}\n", site.ip, site.path(&format!("{name}{port}")).display())
         };
         let lines = |name, ports: std::ops::Range<u16>| -> String {
             ports.map(|port| line(name, port)).collect()
         };
-        let (nameservers, tablets) = (lines("nameserver", 6527..6530), lines("tablet", 9527..9530));
+        let nameservers = lines("nameserver", 6527..6530);
+        let tablets = lines("tablet", 9527..9530);
         fs::write(site.path("hosts"), format!("[nameserver]\n{nameservers}[tablet]\n{tablets}"))?;
+
         site.run("deploy/start-all.sh").await?;
         Ok(site)
     }
@@ -110,6 +114,7 @@ impl Site {
             .stdin(Stdio::null())
             .output()
             .await?;
+
         let printed = [output.stdout, output.stderr].concat();
         let printed = String::from_utf8_lossy(&printed).into_owned();
         ensure!(output.status.success(), "'{command}' failed with {}: {printed}", output.status);
@@ -142,6 +147,7 @@ impl Site {
                 text => fs::write(file, format!("{text}\n"))?,
             }
         }
+
         let endpoint = self.endpoint(port);
         self.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
         self.run(&format!("deploy/start-all.sh {endpoint}")).await?;
@@ -164,11 +170,13 @@ impl Site {
                 "stela doctor --output json --nameservers {nameservers} 2>/dev/null || true"
             ))
             .await?;
-        let findings = || {
-            serde_json::from_str(&report)
-                .with_context(|| format!("invalid output of stela doctor: {report}"))
-        };
-        (!report.is_empty()).then(findings).transpose()
+        if report.is_empty() {
+            return Ok(None);
+        }
+
+        let findings = serde_json::from_str(&report)
+            .with_context(|| format!("invalid output of stela doctor: {report}"))?;
+        Ok(Some(findings))
     }
 
     /// Waits for a finding for `row`. A finding without commands is accepted only after [`DIAGNOSIS_TIMEOUT`], because
@@ -176,15 +184,19 @@ impl Site {
     pub(super) async fn await_finding(&self, row: &str) -> Result<Finding> {
         let started = Instant::now();
         loop {
-            let all = self.findings().await?.unwrap_or_default();
-            let found = all.iter().find(|finding| finding.row == row);
-            let is_diagnosed = |found: &&Finding| {
-                found.commands.is_some() || started.elapsed() > DIAGNOSIS_TIMEOUT
+            let findings = self.findings().await?.unwrap_or_default();
+            let finding = findings.iter().find(|finding| finding.row == row);
+            let is_diagnosed = |finding: &&Finding| {
+                finding.commands.is_some() || started.elapsed() > DIAGNOSIS_TIMEOUT
             };
-            if let Some(found) = found.filter(is_diagnosed) {
-                return Ok(found.clone());
+            if let Some(finding) = finding.filter(is_diagnosed) {
+                return Ok(finding.clone());
             }
-            ensure!(started.elapsed() < FINDING_TIMEOUT, "no finding for {row}; findings: {all:?}");
+
+            ensure!(
+                started.elapsed() < FINDING_TIMEOUT,
+                "no finding for {row}; findings: {findings:?}"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -193,13 +205,17 @@ impl Site {
     pub(super) async fn await_cleared(&self, row: &str) -> Result<Duration> {
         let started = Instant::now();
         loop {
-            let all = self.findings().await?;
-            if all.as_ref().is_some_and(|all| all.iter().all(|finding| finding.row != row)) {
+            let findings = self.findings().await?;
+            if findings
+                .as_ref()
+                .is_some_and(|findings| findings.iter().all(|finding| finding.row != row))
+            {
                 return Ok(started.elapsed());
             }
+
             ensure!(
                 started.elapsed() < FINDING_TIMEOUT,
-                "the finding {row} has not cleared: {all:?}"
+                "the finding {row} has not cleared: {findings:?}"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -209,17 +225,19 @@ impl Site {
     pub(super) async fn await_healthy(&self, row: &str, baseline: &[String]) -> Result<Duration> {
         let started = Instant::now();
         loop {
-            let Some(mut all) = self.findings().await? else {
+            let Some(mut findings) = self.findings().await? else {
                 ensure!(started.elapsed() < FINDING_TIMEOUT, "no nameserver answers");
                 continue;
             };
+
             let is_tolerated =
                 |finding: &Finding| finding.level == "NOTE" || baseline.contains(&finding.row);
-            all.retain(|finding| finding.row == row || !is_tolerated(finding));
-            if all.is_empty() {
+            findings.retain(|finding| finding.row == row || !is_tolerated(finding));
+            if findings.is_empty() {
                 return Ok(started.elapsed());
             }
-            ensure!(started.elapsed() < FINDING_TIMEOUT, "findings have not cleared: {all:?}");
+
+            ensure!(started.elapsed() < FINDING_TIMEOUT, "findings have not cleared: {findings:?}");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -55,8 +55,8 @@ async fn await_declared_minimum(cluster: &Cluster, expected: u32) -> Result<()> 
     let admin = cluster.client().await?.admin();
     until_ok("the table has its declared min_insync", WAIT_TIMEOUT, async || {
         let row = admin.show_table(DB, "strict", false).await?.tables.pop();
-        let found = row.and_then(|row| row.table).context("no table")?.min_insync;
-        ensure!(found == expected, "it has {found}");
+        let actual = row.and_then(|row| row.table).context("no table")?.min_insync;
+        ensure!(actual == expected, "it has {actual}");
         Ok(())
     })
     .await
@@ -64,8 +64,8 @@ async fn await_declared_minimum(cluster: &Cluster, expected: u32) -> Result<()> 
 
 async fn set_clocks(cluster: &mut Cluster, offset_ms: i64) -> Result<()> {
     let clock = Clock { offset_ms, ..Clock::default() };
-    for at in 0..cluster.servers.len() {
-        cluster.inject_faults(at, Faults { clock, ..Faults::default() }).await?;
+    for server in 0..cluster.servers.len() {
+        cluster.inject_faults(server, Faults { clock, ..Faults::default() }).await?;
     }
     Ok(())
 }
@@ -74,9 +74,9 @@ async fn set_clocks(cluster: &mut Cluster, offset_ms: i64) -> Result<()> {
 pub(super) async fn skew_clock(east: &Cluster, west: &mut Cluster) -> Result<()> {
     kill_all(west)?;
     let tablets = west.servers_with_role(Role::Tablet);
-    tablets
-        .iter()
-        .for_each(|at| west.servers[*at].extra.flags.push("--disk_reserve_mb=100000000".into()));
+    for tablet in &tablets {
+        west.servers[*tablet].extra.flags.push("--disk_reserve_mb=100000000".into());
+    }
     west.launch_all().await?;
     await_line(east, "replication status", "disk").await?;
     put(east, "strict", 0..10).await?;
@@ -89,7 +89,9 @@ pub(super) async fn skew_clock(east: &Cluster, west: &mut Cluster) -> Result<()>
     let lag_ms = status.standbys().next().and_then(|own| own.lag_ms).context("no lag")?;
     ensure!((10_000..HOUR_MS as u64 / 2).contains(&lag_ms), "the lag is {lag_ms} ms");
 
-    tablets.iter().for_each(|at| drop(west.servers[*at].extra.flags.pop()));
+    for tablet in &tablets {
+        west.servers[*tablet].extra.flags.pop();
+    }
     set_clocks(west, 0).await
 }
 

@@ -34,10 +34,12 @@ pub(super) async fn lose_partition(east: &mut Cluster) -> Result<()> {
     let tables = client.admin().show_table(DB, "orders", false).await?.tables;
     let replicas = tables[0].partitions[0].replicas.iter();
     let lost: Vec<usize> = replicas.filter_map(|replica| east.find(&replica.endpoint)).collect();
-    lost.iter().try_for_each(|at| east.kill(*at))?;
-    for at in lost {
-        east.wipe(at)?;
-        east.launch(at)?;
+    for index in &lost {
+        east.kill(*index)?;
+    }
+    for index in lost {
+        east.wipe(index)?;
+        east.launch(index)?;
     }
 
     await_line(east, "ops elect --unclean --all", "The standby west has").await?;
@@ -69,8 +71,8 @@ pub(super) async fn roll_back(east: &mut Cluster, west: &Cluster) -> Result<()> 
     await_standbys(east).await?;
 
     kill_all(east)?;
-    for (at, server) in east.servers.iter().enumerate() {
-        east.wipe(at)?;
+    for (index, server) in east.servers.iter().enumerate() {
+        east.wipe(index)?;
         Disk::real().rename(&server.dir.with_extension("snapshot"), &server.dir)?;
     }
     east.launch_all().await?;

@@ -1,5 +1,5 @@
-//! Takes a primary and its standbys through losses and degraded states. In `losses`, the primary goes backwards. In
-//! `degraded`, a standby is small, stuck, outdated or on another clock.
+//! Takes a primary and its standbys through losses and degraded states. In [`losses`], the primary goes backwards. In
+//! [`degraded`], a standby is small, stuck, outdated or on another clock.
 //!
 //! Pass: no cluster gives up the last copy of a row, the commands that `stela doctor` prints bring every row back, and
 //! the status, `verify`, `switchover` and `failover` name what is wrong.
@@ -56,7 +56,7 @@ async fn start(tablets: usize) -> Result<Cluster> {
 }
 
 fn kill_all(cluster: &mut Cluster) -> Result<()> {
-    (0..cluster.servers.len()).try_for_each(|at| cluster.kill(at))
+    (0..cluster.servers.len()).try_for_each(|server| cluster.kill(server))
 }
 
 /// Runs a command of `ns_client` until it succeeds.
@@ -92,10 +92,10 @@ async fn await_rows(
     let expected: Vec<u64> = numbers.collect();
     until_ok(&format!("{table} has its {} rows", expected.len()), WAIT_TIMEOUT, async || {
         let csv = site::run(cluster, &format!("export --db {DB} --table {table} --to -")).await?;
-        let mut found: Vec<u64> =
+        let mut actual: Vec<u64> =
             csv.lines().filter_map(|line| line.rsplit(',').next()?.parse().ok()).collect();
-        found.sort_unstable();
-        ensure!(found == expected, "it has {found:?}");
+        actual.sort_unstable();
+        ensure!(actual == expected, "it has {actual:?}");
         Ok(())
     })
     .await

@@ -1,5 +1,5 @@
 //! Operates a primary and two standbys of one nameserver and one tablet each, with OpenMLDB's commands and with `stela
-//! replication`. `outage` stops and replaces a standby, and `secure` replicates between clusters that require
+//! replication`. [`outage`] stops and replaces a standby, and [`secure`] replicates between clusters that require
 //! authentication and TLS.
 //!
 //! Pass: every invalid command is rejected with its cause and overwrites nothing. Standbys serve reads, reject writes with
@@ -34,6 +34,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         Cluster::start(&setup).await?,
         Cluster::start(&setup).await?,
     ];
+
     let scenario = Box::pin(async {
         let [east, west, north] = &mut clusters;
         add_first_standby(east, west).await.context("adding a standby")?;
@@ -59,6 +60,7 @@ fn expect(cluster: &Cluster, command: &str, expected: &str) -> Result<()> {
     ]);
     let output = client.args([format!("--database={DB}"), format!("--cmd={command}")]).output()?;
     let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+
     println!("> {command}\n{}", output.trim_end());
     ensure!(output.contains(expected), "the output of '{command}' lacks '{expected}'");
     Ok(())
@@ -75,20 +77,23 @@ async fn put_once(client: &Client, time: u64) -> Result<()> {
 async fn await_rows(client: &Client, expected: u64) -> Result<()> {
     until_ok(&format!("the table has {expected} rows"), WAIT_TIMEOUT, async || {
         let table = client.table(DB, TABLE).await?;
-        let found = client.count(&table, 0, KEY.as_bytes(), None, ReadFrom::Leader).await?;
-        ensure!(found == expected, "it has {found}");
+        let count = client.count(&table, 0, KEY.as_bytes(), None, ReadFrom::Leader).await?;
+        ensure!(count == expected, "it has {count}");
         Ok(())
     })
     .await
 }
 
 async fn add_first_standby(east: &Cluster, west: &Cluster) -> Result<()> {
-    let (primary, standby) = (east.client().await?, west.client().await?);
+    let primary = east.client().await?;
+    let standby = west.client().await?;
     for client in [&primary, &standby] {
         create_table(client, TABLE, 2, 1).await?;
         put_once(client, 1).await?;
     }
     put_once(&primary, 2).await?;
+
+    // Each invalid attempt must be rejected with its cause, and leave the other cluster's row alone.
     let add = |to: &Cluster, name: &str| format!("addrepcluster {} /{name} west", to.nameservers());
     let name = standby.cluster();
     expect(east, &add(west, &name), "cur nameserver is not leader mode")?;
@@ -117,7 +122,10 @@ async fn add_first_standby(east: &Cluster, west: &Cluster) -> Result<()> {
 }
 
 async fn check_standby(east: &Cluster, west: &Cluster) -> Result<()> {
-    let (primary, standby) = (east.client().await?, west.client().await?);
+    let primary = east.client().await?;
+    let standby = west.client().await?;
+
+    // Every rejection of a write names the primary's address.
     let address = east.nameservers();
     for command in [
         &format!("put {TABLE} key 9 value"),
@@ -128,6 +136,7 @@ async fn check_standby(east: &Cluster, west: &Cluster) -> Result<()> {
         expect(west, command, address)?;
     }
     expect(west, "showrepcluster", "is follower cluster")?;
+
     let table = standby.table(DB, TABLE).await?;
     let rejected = standby
         .put(&table, vec![table.plain(KEY, "value", 9)])
@@ -135,6 +144,7 @@ async fn check_standby(east: &Cluster, west: &Cluster) -> Result<()> {
         .err()
         .map(|e| e.refusal().code);
     ensure!(rejected == Some(Code::Standby), "a put on the standby returned {rejected:?}");
+
     let staleness = table.staleness().await?;
     ensure!(
         staleness.is_some_and(|age| !age.is_zero() && age < WAIT_TIMEOUT),
@@ -155,6 +165,7 @@ async fn check_standby(east: &Cluster, west: &Cluster) -> Result<()> {
         Ok(())
     })
     .await?;
+
     expect(west, "confget auto_failover", "true")?;
     expect(east, "confset auto_failover true", "ok")?;
     expect(east, &format!("undrop {TABLE}"), "ok")?;
@@ -179,12 +190,14 @@ async fn switch_over(east: &Cluster, west: &Cluster, north: &Cluster) -> Result<
     let token = watched.watch::<IgnoredAny>().await?.token().clone();
     both.put(&watched, vec![watched.plain(KEY, "value", 4)]).await?;
     put_once(&both, 4).await?;
+
     run_rejected(east, "replication switchover south", "replica name not found").await?;
     run_rejected(east, "replication switchover --abort", "no switchover is in progress").await?;
     run_rejected(east, "replication failover --yes", "not a standby").await?;
     for _ in 0..2 {
         site::run(east, "replication switchover west").await?;
     }
+
     // The new primary recognizes the retry of a write that the old one has applied.
     for time in [4, 5] {
         put_once(&both, time).await?;
@@ -192,6 +205,7 @@ async fn switch_over(east: &Cluster, west: &Cluster, north: &Cluster) -> Result<
     for cluster in [west, east, north] {
         await_rows(&cluster.client().await?, 5).await?;
     }
+
     // A watch resumes on the new primary, where the table has another ID.
     both.put(&watched, vec![watched.plain(KEY, "value", 5)]).await?;
     let table = west.client().await?.table(DB, watched.name()).await?;
@@ -204,6 +218,7 @@ async fn switch_over(east: &Cluster, west: &Cluster, north: &Cluster) -> Result<
             .row;
         ensure!(time == expected, "the watch returned row {time} instead of {expected}");
     }
+
     both.drop_table(DB, watched.name()).await?;
     await_standbys(west).await?;
     println!(
@@ -217,13 +232,13 @@ async fn switch_over(east: &Cluster, west: &Cluster, north: &Cluster) -> Result<
 /// Fails over to `east` while `west`, the primary, is down. Then lets `west` return, and removes it.
 async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<()> {
     await_standbys(west).await?;
-    (0..east.servers.len()).try_for_each(|at| east.kill(at))?;
+    (0..east.servers.len()).try_for_each(|server| east.kill(server))?;
     // The old primary acknowledges a row and a table that the standby never receives.
     let old_primary = west.client().await?;
     put_once(&old_primary, 6).await?;
     let table = create_table(&old_primary, "abandoned", 1, 1).await?;
     old_primary.put(&table, vec![table.plain(KEY, "only here", 1)]).await?;
-    (0..west.servers.len()).try_for_each(|at| west.kill(at))?;
+    (0..west.servers.len()).try_for_each(|server| west.kill(server))?;
 
     east.launch_all().await?;
     run_rejected(east, "replication failover", "give --yes").await?;
@@ -232,6 +247,7 @@ async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<
     for time in [7, 8] {
         put_once(&new_primary, time).await?;
     }
+
     west.launch_all().await?;
     until_ok("the old primary keeps the table that the new one lacks", WAIT_TIMEOUT, async || {
         run_rejected(east, "doctor", "the primary lacks the table").await
@@ -256,23 +272,7 @@ async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<
     })
     .await?;
 
-    // The doctor reports the saved row. It can be inserted, which writes it to the new primary.
-    run_rejected(west, "doctor", "rows that this cluster acknowledged").await?;
-    let files = site::rows(west, "lost list").await?;
-    for (table, rejection) in [(TABLE, None), ("abandoned", Some("was dropped"))] {
-        let file = files
-            .iter()
-            .find(|file| file["table"] == format!("{DB}.{table}"))
-            .context("no file")?;
-        let [endpoint, name] =
-            ["endpoint", "name"].map(|column| file[column].as_str().unwrap_or_default());
-        let insert = format!("lost insert {endpoint} {name} --yes");
-        run_rejected(east, &insert, "the cluster has no tablet").await?;
-        match rejection {
-            Some(expected) => run_rejected(west, &insert, expected).await?,
-            None => drop(site::run(west, &insert).await?),
-        }
-    }
+    insert_saved_rows(east, west).await?;
     await_rows(&old_primary, 8).await?;
 
     expect(east, "removerepcluster west", "remove replica cluster ok")?;
@@ -283,4 +283,27 @@ async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<
     await_rows(&old_primary, 9).await?;
     await_rows(&new_primary, 8).await?;
     expect(east, "switchmode normal", "switchmode ok")
+}
+
+/// Checks that the doctor reports the rows that `west` has saved. Inserting one writes it to `east`, the new primary.
+async fn insert_saved_rows(east: &Cluster, west: &Cluster) -> Result<()> {
+    run_rejected(west, "doctor", "rows that this cluster acknowledged").await?;
+
+    let files = site::rows(west, "lost list").await?;
+    for (table, rejection) in [(TABLE, None), ("abandoned", Some("was dropped"))] {
+        let file = files
+            .iter()
+            .find(|file| file["table"] == format!("{DB}.{table}"))
+            .context("no file")?;
+        let [endpoint, name] =
+            ["endpoint", "name"].map(|column| file[column].as_str().unwrap_or_default());
+
+        let insert = format!("lost insert {endpoint} {name} --yes");
+        run_rejected(east, &insert, "the cluster has no tablet").await?;
+        match rejection {
+            Some(expected) => run_rejected(west, &insert, expected).await?,
+            None => drop(site::run(west, &insert).await?),
+        }
+    }
+    Ok(())
 }

@@ -41,12 +41,14 @@ pub(super) async fn stop_standby(primary: &Cluster, standby: &mut Cluster) -> Re
     let client = primary.client().await?;
     let table = create_table(&client, "bulky", 1, 1).await?;
     await_standbys(primary).await?;
-    (0..standby.servers.len()).try_for_each(|at| standby.kill(at))?;
+
+    (0..standby.servers.len()).try_for_each(|server| standby.kill(server))?;
     for n in 0..WRITTEN_MB * 4 {
         let incompressible: Vec<u8> =
             std::iter::repeat_with(rand::random).take(256 << 10).collect();
         client.put(&table, vec![table.plain("key", incompressible, n + 1)]).await?;
     }
+
     until_ok(
         "the primary has trimmed its log, and reports the standby",
         WAIT_TIMEOUT,
@@ -54,6 +56,7 @@ pub(super) async fn stop_standby(primary: &Cluster, standby: &mut Cluster) -> Re
             let log_mb =
                 metric(primary, Role::Tablet, "stela_tablet_log_bytes")? / f64::from(1 << 20);
             ensure!(log_mb <= 2.0 * STANDBY_LOG_MB as f64, "the log has {log_mb} MiB");
+
             let of_standby = |name: &str| {
                 metric(
                     primary,
@@ -61,8 +64,9 @@ pub(super) async fn stop_standby(primary: &Cluster, standby: &mut Cluster) -> Re
                     &format!("stela_replication_{name}{{site=\"north\"}}"),
                 )
             };
-            let [connected, seconds, bytes] =
-                [of_standby("connected")?, of_standby("lag_seconds")?, of_standby("lag_bytes")?];
+            let connected = of_standby("connected")?;
+            let seconds = of_standby("lag_seconds")?;
+            let bytes = of_standby("lag_bytes")?;
             ensure!(
                 connected == 0.0 && seconds >= 3.0 && bytes > (WRITTEN_MB << 19) as f64,
                 "the metrics are {connected}, {seconds} and {bytes}"
@@ -71,6 +75,7 @@ pub(super) async fn stop_standby(primary: &Cluster, standby: &mut Cluster) -> Re
         },
     )
     .await?;
+
     expect(primary, "showrepcluster", "kClusterOffline")?;
     run_rejected(primary, "doctor", "the standby north has been unreachable").await?;
     run_rejected(primary, "replication verify", "are equal, but north could not be compared")
@@ -89,20 +94,23 @@ pub(super) async fn restore_standby(primary: &Cluster, standby: &mut Cluster) ->
     let location = standby.root().join("backups").display().to_string();
     fs::create_dir_all(&fs::Disk::real(), Path::new(&location))?;
     site::run(standby, &format!("backup create --to {location}")).await?;
-    for at in 0..standby.servers.len() {
-        standby.kill(at)?;
-        standby.wipe(at)?;
+
+    for server in 0..standby.servers.len() {
+        standby.kill(server)?;
+        standby.wipe(server)?;
     }
     standby.launch_all().await?;
     let restored: Client = standby.client().await?;
     await_supported_level(&restored).await?;
     site::run(standby, &format!("restore --from {location}")).await?;
+
     until_ok("the primary reports the restored standby", WAIT_TIMEOUT, async || {
         let status = site::run(primary, "replication status").await?;
         ensure!(status.contains("restored from a backup"), "{status}");
         Ok(())
     })
     .await?;
+
     site::run(primary, "replication remove north --yes").await?;
     run_rejected(
         primary,

@@ -41,6 +41,7 @@ async fn start(dir: &Path, name: &str, replication_secret: &str) -> Result<(Clus
     run_cert_command(dir, &["server", name, "--host", &host])?;
     fs::write(dir.join(format!("{name}.peers")), format!("the peer secret of {name}"))?;
     fs::write(dir.join(format!("{name}.replication")), replication_secret)?;
+
     let files = [
         ("tls_cert", ".pem"),
         ("tls_key", "-key.pem"),
@@ -54,9 +55,11 @@ async fn start(dir: &Path, name: &str, replication_secret: &str) -> Result<(Clus
             .flags
             .extend(flags.iter().cloned().chain([format!("--tls_ca={}/ca.pem", dir.display())]));
     }
+
     cluster.launch_all().await?;
     let anonymous = cluster.client().await?;
     await_supported_level(&anonymous).await?;
+
     let roles = [("*".to_owned(), "admin".to_owned())].into();
     let admin = ChangeUserRequest {
         name: name.into(),
@@ -76,12 +79,33 @@ pub(super) async fn run() -> Result<()> {
     run_cert_command(dir, &["ca"])?;
     let (east, east_token) = start(dir, "east", SECRET).await?;
     let (west, west_token) = start(dir, "west", "another replication secret").await?;
-    let (primary, standby) =
-        (connect(&east, dir, &east_token).await?, connect(&west, dir, &west_token).await?);
+    let primary = connect(&east, dir, &east_token).await?;
+    let standby = connect(&west, dir, &west_token).await?;
     create_table(&primary, TABLE, 2, 1).await?;
     put_once(&primary, 1).await?;
     primary.create_db("private").await?;
 
+    add_standby(&primary, &standby, &west, dir).await?;
+    let replicated_admin =
+        until_ok("the primary's user can log in to the standby", WAIT_TIMEOUT, async || {
+            let client = connect(&west, dir, &east_token).await?;
+            client.admin().show_db().await?;
+            Ok(client)
+        })
+        .await?;
+    put_once(&primary, 2).await?;
+    await_rows(&replicated_admin, 2).await?;
+    ensure!(standby.admin().show_db().await.is_err(), "the standby's own user still exists");
+
+    // A database outside the scope is neither copied nor read-only.
+    replicated_admin.create_db("private").await?;
+    let panics = [east.panics(), west.panics()].concat();
+    ensure!(panics.is_empty(), "{panics:?}");
+    Ok(())
+}
+
+/// Adds `west` as a standby, after checking that this fails without the shared secret and without its consent.
+async fn add_standby(primary: &Client, standby: &Client, west: &Cluster, dir: &Path) -> Result<()> {
     let add = Change::Add(AddStandby {
         alias: "west".into(),
         nameservers: vec![west.nameservers().into()],
@@ -101,6 +125,7 @@ pub(super) async fn run() -> Result<()> {
         "a wrong secret causes '{error}'"
     );
     println!("{error}");
+
     // The standby's servers reload the file.
     fs::write(dir.join("west.replication"), SECRET)?;
     let lacks_consent = async || {
@@ -120,20 +145,5 @@ pub(super) async fn run() -> Result<()> {
         standby.admin().change_replication(Change::Allow(JoinConsent { primary, users })).await?;
     }
     primary.admin().change_replication(add).await?;
-
-    let replicated_admin =
-        until_ok("the primary's user can log in to the standby", WAIT_TIMEOUT, async || {
-            let client = connect(&west, dir, &east_token).await?;
-            client.admin().show_db().await?;
-            Ok(client)
-        })
-        .await?;
-    put_once(&primary, 2).await?;
-    await_rows(&replicated_admin, 2).await?;
-    ensure!(standby.admin().show_db().await.is_err(), "the standby's own user still exists");
-    // A database outside the scope is neither copied nor read-only.
-    replicated_admin.create_db("private").await?;
-    let panics = [east.panics(), west.panics()].concat();
-    ensure!(panics.is_empty(), "{panics:?}");
     Ok(())
 }
