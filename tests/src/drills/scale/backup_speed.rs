@@ -62,6 +62,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     create_table(&client, TABLE, 12, 1).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
     let table = client.table(DB, TABLE).await?;
+
     let started = Instant::now();
     let rows = mb * 1_000_000 / VALUE_BYTES as u64;
     let row = |n: u64| table.plain(format!("key{}", n % 10_000), random_value(), 1 + n);
@@ -160,11 +161,13 @@ async fn measure_disk_throughput(dir: &Path, mb: u64) -> Result<f64> {
     let mut dd = Command::new("dd");
     dd.arg("if=/dev/zero").arg(format!("of={}", file.display()));
     dd.args(["bs=1MB", "conv=fsync", "status=none"]).arg(format!("count={mb}"));
+
     let started = Instant::now();
     ensure!(dd.status().await?.success(), "dd failed");
-    let took = started.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
+
     stela_common::fs::remove(&stela_common::fs::Disk::real(), &file)?;
-    Ok(mb as f64 / took)
+    Ok(mb as f64 / seconds)
 }
 
 async fn time_stela_command(args: &[&str]) -> Result<Duration> {
@@ -183,27 +186,35 @@ async fn with_concurrent_puts<T>(
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
-        let (client, table, stop) = (client.clone(), table.clone(), stop.clone());
+        let client = client.clone();
+        let table = table.clone();
+        let stop = stop.clone();
         writers.spawn(async move {
-            let (mut took, mut ticker) = (Vec::new(), tokio::time::interval(PUT_INTERVAL));
+            let mut latencies = Vec::new();
+            let mut ticker = tokio::time::interval(PUT_INTERVAL);
             while !stop.load(Ordering::Relaxed) {
                 ticker.tick().await;
                 let started = Instant::now();
-                let row =
-                    table.plain(format!("beside{writer}"), random_value(), 1 + took.len() as u64);
+                let row = table.plain(
+                    format!("beside{writer}"),
+                    random_value(),
+                    1 + latencies.len() as u64,
+                );
                 observe(&table, None, client.put(&table, vec![row])).await?;
-                took.push(started.elapsed());
+                latencies.push(started.elapsed());
             }
-            anyhow::Ok(took)
+            anyhow::Ok(latencies)
         });
     }
+
     let outcome = task.await;
     stop.store(true, Ordering::Relaxed);
-    let mut all = Vec::new();
-    while let Some(took) = writers.join_next().await {
-        all.extend(took??);
+
+    let mut all_latencies = Vec::new();
+    while let Some(latencies) = writers.join_next().await {
+        all_latencies.extend(latencies??);
     }
-    all.sort_unstable();
-    ensure!(!all.is_empty(), "no row was written");
-    Ok((outcome, all[all.len() * 99 / 100]))
+    all_latencies.sort_unstable();
+    ensure!(!all_latencies.is_empty(), "no row was written");
+    Ok((outcome, all_latencies[all_latencies.len() * 99 / 100]))
 }

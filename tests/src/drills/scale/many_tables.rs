@@ -33,52 +33,21 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, "first", 1, 3).await?;
 
-    let started = Instant::now();
-    let creators = (0..CONCURRENT_CLIENTS).map(|caller| {
-        let (client, group) = (cluster.client(), caller);
-        async move {
-            let client = client.await?;
-            for table in (group..tables).step_by(CONCURRENT_CLIENTS) {
-                create_table(&client, &format!("t{table}"), PARTITIONS, 3).await?;
-            }
-            anyhow::Ok(())
-        }
-    });
-    futures::future::try_join_all(creators).await?;
-    let took = started.elapsed();
+    create_tables(&cluster, tables).await?;
     let partitions = tables * PARTITIONS as usize + 1;
-    println!(
-        "{tables} tables of {PARTITIONS} partitions with 3 replicas created in {took:.1?}: {:.0} tables/s",
-        tables as f64 / took.as_secs_f64()
-    );
     let served = await_served(&client, partitions, RECOVERY_TIMEOUT).await?;
     println!("all {partitions} partitions serve {served:.3?} after the last was created");
 
-    let mut latencies: Vec<Duration> = Vec::new();
-    for _ in 0..5 {
-        let sent_at = Instant::now();
-        let shown = client.admin().show_table(DB, "", false).await?.tables.len();
-        latencies.push(sent_at.elapsed());
-        ensure!(shown == tables + 1, "{shown} tables are shown");
-    }
-    latencies.sort_unstable();
-    let command = time_showtable(&cluster)?;
-    println!("showtable: {latencies:.3?} over the wire, {command:.3?} as a command");
-    for role in [Role::Nameserver, Role::Tablet] {
-        let memory: Vec<String> = cluster
-            .servers_with_role(role)
-            .into_iter()
-            .filter_map(|at| Some(format!("{:.0} MiB", cluster.resident_kib(at)? as f64 / 1024.0)))
-            .collect();
-        println!("memory of each {role:?}: {}", memory.join(", "));
-    }
+    let command_time = measure_listing(&cluster, &client, tables).await?;
+    print_memory(&cluster);
 
     let victim = busiest(&client).await?;
-    let at = cluster.find(&victim.0).context("the leader is not a tablet of this cluster")?;
+    let index = cluster.find(&victim.0).context("the leader is not a tablet of this cluster")?;
     let nameserver = HttpClient::new(&client.leader().await?);
     let last_raft_index = async || nameserver.metric("stela_raft_last_index", &[]).await;
     let index_before = last_raft_index().await?;
-    cluster.kill(at)?;
+
+    cluster.kill(index)?;
     let failover_time = await_served(&client, partitions, RECOVERY_TIMEOUT).await?;
     println!(
         "{} led {} of {partitions} partitions; killed, all are led and serve again {failover_time:.3?} later",
@@ -88,28 +57,85 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let entries = last_raft_index().await? - index_before;
 
     let restarted_at = Instant::now();
-    cluster.launch(at)?;
-    cluster.await_ready(at).await?;
+    cluster.launch(index)?;
+    cluster.await_ready(index).await?;
     let recovery_time = await_alive_replicas(&client, partitions * 3, RECOVERY_TIMEOUT).await?;
     println!(
         "started again, all replicas are in sync {recovery_time:.3?} later ({:.3?} after its start)",
         restarted_at.elapsed()
     );
+
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     let promises = [
-        Promise::within("showtable", command, Duration::from_secs(1)),
+        Promise::within("showtable", command_time, Duration::from_secs(1)),
         Promise::within("led again after the kill", failover_time, Duration::from_secs(3)),
         Promise::new(
             format!("the failover took at most {MAX_FAILOVER_ENTRIES} Raft entries ({entries})"),
             entries <= MAX_FAILOVER_ENTRIES,
         ),
     ];
-    promises.iter().for_each(|promise| println!("{promise}"));
+
+    for promise in &promises {
+        println!("{promise}");
+    }
     Ok(if promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         Outcome::Fail
     } else {
         Outcome::Pass
     })
+}
+
+/// Creates the tables from several clients concurrently, and prints the rate.
+async fn create_tables(cluster: &Cluster, tables: usize) -> Result<()> {
+    let started = Instant::now();
+    let creators = (0..CONCURRENT_CLIENTS).map(|group| {
+        let client = cluster.client();
+        async move {
+            let client = client.await?;
+            for table in (group..tables).step_by(CONCURRENT_CLIENTS) {
+                create_table(&client, &format!("t{table}"), PARTITIONS, 3).await?;
+            }
+            anyhow::Ok(())
+        }
+    });
+    futures::future::try_join_all(creators).await?;
+    let creation_time = started.elapsed();
+
+    println!(
+        "{tables} tables of {PARTITIONS} partitions with 3 replicas created in {creation_time:.1?}: {:.0} tables/s",
+        tables as f64 / creation_time.as_secs_f64()
+    );
+    Ok(())
+}
+
+/// Prints how long listing all tables takes as an RPC and as a command. Returns the time of the command.
+async fn measure_listing(cluster: &Cluster, client: &Client, tables: usize) -> Result<Duration> {
+    let mut latencies: Vec<Duration> = Vec::new();
+    for _ in 0..5 {
+        let sent_at = Instant::now();
+        let listed = client.admin().show_table(DB, "", false).await?.tables.len();
+        latencies.push(sent_at.elapsed());
+        ensure!(listed == tables + 1, "{listed} tables are shown");
+    }
+    latencies.sort_unstable();
+
+    let command_time = time_showtable(cluster)?;
+    println!("showtable: {latencies:.3?} over the wire, {command_time:.3?} as a command");
+    Ok(command_time)
+}
+
+/// Prints the resident memory of every server.
+fn print_memory(cluster: &Cluster) {
+    for role in [Role::Nameserver, Role::Tablet] {
+        let memory: Vec<String> = cluster
+            .servers_with_role(role)
+            .into_iter()
+            .filter_map(|index| {
+                Some(format!("{:.0} MiB", cluster.resident_kib(index)? as f64 / 1024.0))
+            })
+            .collect();
+        println!("memory of each {role:?}: {}", memory.join(", "));
+    }
 }
 
 /// Returns how long the `showtable` command takes, including process startup.
@@ -128,8 +154,13 @@ pub(crate) async fn await_served(
 ) -> Result<Duration> {
     let started = Instant::now();
     loop {
-        let shown = client.admin().show_table(DB, "", false).await?;
-        let serving = shown.tables.iter().flat_map(|t| &t.partitions).filter(|p| p.serving).count();
+        let listing = client.admin().show_table(DB, "", false).await?;
+        let serving = listing
+            .tables
+            .iter()
+            .flat_map(|table| &table.partitions)
+            .filter(|partition| partition.serving)
+            .count();
         if serving == partitions {
             return Ok(started.elapsed());
         }
@@ -146,9 +177,13 @@ pub(crate) async fn await_alive_replicas(
 ) -> Result<Duration> {
     let started = Instant::now();
     loop {
-        let shown = client.admin().show_table(DB, "", false).await?;
-        let all = shown.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas);
-        let alive = all.filter(|r| r.alive).count();
+        let listing = client.admin().show_table(DB, "", false).await?;
+        let rows = listing
+            .tables
+            .iter()
+            .flat_map(|table| &table.partitions)
+            .flat_map(|partition| &partition.replicas);
+        let alive = rows.filter(|replica| replica.alive).count();
         if alive == replicas {
             return Ok(started.elapsed());
         }
@@ -159,10 +194,10 @@ pub(crate) async fn await_alive_replicas(
 
 /// Returns the tablet that leads the most partitions, and the number that it leads.
 async fn busiest(client: &Client) -> Result<(String, usize)> {
-    let shown = client.admin().show_table(DB, "", false).await?;
+    let listing = client.admin().show_table(DB, "", false).await?;
     let mut led = std::collections::BTreeMap::<String, usize>::new();
-    for partition in shown.tables.iter().flat_map(|t| &t.partitions) {
-        for leader in partition.replicas.iter().filter(|r| r.leader && r.alive) {
+    for partition in listing.tables.iter().flat_map(|table| &table.partitions) {
+        for leader in partition.replicas.iter().filter(|replica| replica.leader && replica.alive) {
             *led.entry(leader.endpoint.clone()).or_default() += 1;
         }
     }

@@ -27,10 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let cluster = Cluster::start(&Setup::default()).await?;
-    let (dir, file) = (cluster.root().join("openmldb"), cluster.root().join("rows.parquet"));
+    let dir = cluster.root().join("openmldb");
+    let file = cluster.root().join("rows.parquet");
     let rows = plan.sizes.imported;
     write_openmldb_files(&dir, rows)?;
-    let (openmldb_time, kib) = measure(&cluster, "openmldb import --replicas=3", &dir).await?;
+    let (openmldb_time, peak_kib) = measure(&cluster, "openmldb import --replicas=3", &dir).await?;
+
+    // Exporting the imported table yields a Parquet file with the same rows.
     measure(&cluster, "export --db=db --table=moved --to", &file).await?;
     let parquet_table = NewTable::new("again")
         .partitions(PARTITIONS)
@@ -41,12 +44,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         .index("by_card", &["card"], Some("at"));
     cluster.client().await?.create_table(parquet_table).await?;
     let (parquet_time, _) = measure(&cluster, "import --table=again", &file).await?;
+
     let ratio = parquet_time.as_secs_f64() / openmldb_time.as_secs_f64();
     println!(
-        "{rows} rows from OpenMLDB: {openmldb_time:.1?} and {} MiB; from Parquet: {parquet_time:.1?}; ratio of the rates: {ratio:.2}",
-        kib >> 10
+        "{rows} rows from OpenMLDB: {openmldb_time:.1?} and {} MiB; from Parquet: {parquet_time:.1?}; \
+         ratio of the rates: {ratio:.2}",
+        peak_kib >> 10
     );
-    Ok(if kib < MAX_MEMORY_KIB && (ratio >= 0.5 || !plan.enforce_time_limits) {
+    Ok(if peak_kib < MAX_MEMORY_KIB && (ratio >= 0.5 || !plan.enforce_time_limits) {
         Outcome::Pass
     } else {
         Outcome::Fail
@@ -65,13 +70,18 @@ fn write_openmldb_files(dir: &Path, rows: u64) -> Result<()> {
         dropped: false,
     };
     let table = table(7, "moved", columns.into(), vec![index], PARTITIONS);
+
     let writers = (0..PARTITIONS).map(|pid| Writer::new(dir, &table, pid));
     let mut writers = writers.collect::<Result<Vec<_>, _>>()?;
     for number in 0..rows {
-        let (card, time) = (format!("card{}", number % KEYS), FIRST_TIMESTAMP_MS + number);
+        let card = format!("card{}", number % KEYS);
+        let time = FIRST_TIMESTAMP_MS + number;
         let writer = &mut writers[partition_of(card.as_bytes(), PARTITIONS).0 as usize];
-        let at = Value::Timestamp(time.cast_signed());
-        writer.put(time, &[Value::Text(card.into()), at, Value::Double(number as f64 / 100.0)])?;
+        let timestamp = Value::Timestamp(time.cast_signed());
+        writer.put(
+            time,
+            &[Value::Text(card.into()), timestamp, Value::Double(number as f64 / 100.0)],
+        )?;
     }
     Ok(writers.into_iter().try_for_each(Writer::finish)?)
 }
@@ -80,12 +90,17 @@ fn write_openmldb_files(dir: &Path, rows: u64) -> Result<()> {
 async fn measure(cluster: &Cluster, args: &str, path: &Path) -> Result<(Duration, u64)> {
     let mut command = Command::from(stela()?);
     command.args(args.split(' ')).arg(path).args(["--nameservers", cluster.nameservers()]);
-    let (started, mut running) = (Instant::now(), command.kill_on_drop(true).spawn()?);
-    let (status_path, mut peak_kib) = (format!("/proc/{}/status", running.id().unwrap_or(0)), 0);
+    let started = Instant::now();
+    let mut running = command.kill_on_drop(true).spawn()?;
+
+    // The kernel reports the peak memory only while the process runs, so it must be polled.
+    let status_path = format!("/proc/{}/status", running.id().unwrap_or(0));
+    let mut peak_kib = 0;
     loop {
         let text = fs::read_to_string(&status_path).unwrap_or_default();
         let kib = text.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
         peak_kib = kib.map_or(Ok(peak_kib), str::parse)?;
+
         if let Some(status) = running.try_wait()? {
             ensure!(status.success(), "stela {args} exited with {status}");
             return Ok((started.elapsed(), peak_kib));

@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use stela_client::Client;
 use stela_types::schema::{Column, ColumnType, Options, Table};
 
 use crate::cluster::{Cluster, Role, Setup};
@@ -33,52 +34,46 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let partitions = tables * PARTITIONS as usize;
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
-    client.admin().create_db(DB).await?;
-    let started_creating = Instant::now();
-    for n in 0..tables {
-        client.admin().create(&wide_table(n)).await?;
-        // Do not create tables faster than the tablets can open them.
-        if (n + 1) % TABLES_PER_BATCH == 0 || n + 1 == tables {
-            await_served(&client, (n + 1) * PARTITIONS as usize, RECOVERY_TIMEOUT).await?;
-        }
-    }
-    println!(
-        "{tables} tables of {COLUMNS} columns created and served in {:.1?}",
-        started_creating.elapsed()
-    );
+    create_tables(&client, tables).await?;
 
-    let (mut slowest, mut largest) = (Duration::ZERO, 0);
-    for at in cluster.servers_with_role(Role::Tablet) {
+    let mut slowest = Duration::ZERO;
+    let mut largest = 0;
+    for tablet in cluster.servers_with_role(Role::Tablet) {
         for killed in [false, true] {
             if killed {
-                cluster.kill(at)?;
+                cluster.kill(tablet)?;
             } else {
-                cluster.stop(at)?;
+                cluster.stop(tablet)?;
             }
+
             let started = Instant::now();
-            cluster.launch(at)?;
-            cluster.await_ready(at).await?;
-            let took = started.elapsed();
-            let assignments = parse_assignment_stats(&cluster.servers[at].printed())?;
+            cluster.launch(tablet)?;
+            cluster.await_ready(tablet).await?;
+            let startup_time = started.elapsed();
+
+            let assignments = parse_assignment_stats(&cluster.servers[tablet].printed())?;
             let recovery_time =
                 await_alive_replicas(&client, partitions * 3, RECOVERY_TIMEOUT).await?;
-            let how = if killed { "killed" } else { "stopped" };
+            let ending = if killed { "killed" } else { "stopped" };
             println!(
-                "{how}, {} is ready {took:.1?} after its start; the largest of {} messages has {} bytes; in sync {recovery_time:.1?} later",
-                cluster.servers[at].endpoint,
+                "{ending}, {} is ready {startup_time:.1?} after its start; the largest of {} messages has {} bytes; \
+                 in sync {recovery_time:.1?} later",
+                cluster.servers[tablet].endpoint,
                 assignments.messages,
                 assignments.largest_message_bytes
             );
+
             // The count can be higher, because assignments that change during the transfer are sent again.
             ensure!(
                 assignments.partitions >= partitions,
                 "the tablet received the assignments of only {} partitions",
                 assignments.partitions
             );
-            (slowest, largest) =
-                (slowest.max(took), largest.max(assignments.largest_message_bytes));
+            slowest = slowest.max(startup_time);
+            largest = largest.max(assignments.largest_message_bytes);
         }
     }
+
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     let promises = [
         Promise::within("ready after a start", slowest, MAX_STARTUP_TIME),
@@ -87,12 +82,35 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
             largest < MAX_MESSAGE_BYTES,
         ),
     ];
-    promises.iter().for_each(|promise| println!("{promise}"));
+
+    for promise in &promises {
+        println!("{promise}");
+    }
     Ok(if promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits)) {
         Outcome::Fail
     } else {
         Outcome::Pass
     })
+}
+
+/// Creates the database and its tables, and waits until all partitions are served.
+async fn create_tables(client: &Client, tables: usize) -> Result<()> {
+    client.admin().create_db(DB).await?;
+
+    let started_creating = Instant::now();
+    for n in 0..tables {
+        client.admin().create(&wide_table(n)).await?;
+        // Do not create tables faster than the tablets can open them.
+        if (n + 1) % TABLES_PER_BATCH == 0 || n + 1 == tables {
+            await_served(client, (n + 1) * PARTITIONS as usize, RECOVERY_TIMEOUT).await?;
+        }
+    }
+
+    println!(
+        "{tables} tables of {COLUMNS} columns created and served in {:.1?}",
+        started_creating.elapsed()
+    );
+    Ok(())
 }
 
 fn wide_table(n: usize) -> Table {
@@ -118,6 +136,7 @@ struct AssignmentStats {
 fn parse_assignment_stats(printed: &str) -> Result<AssignmentStats> {
     let line = printed.lines().rfind(|line| line.contains("received the list of its replicas"));
     let line = line.context("the tablet did not log the assignments that it received")?;
+
     let field = |name: &str| -> Result<usize> {
         let value = line.split_whitespace().find_map(|word| word.strip_prefix(name));
         Ok(value.with_context(|| format!("no {name} in: {line}"))?.parse()?)

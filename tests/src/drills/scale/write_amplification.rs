@@ -42,6 +42,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
     let setup = Setup { nameservers: 1, tablets: 1, tablet, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
+
     let total = sizes.stored_mb * 1_000_000;
     let free = fs::free_bytes(cluster.root())?.available;
     ensure!(
@@ -51,46 +52,56 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     let client = cluster.client().await?;
     let table = create_table(&client, "rewrites", PARTITIONS, 1).await?;
-    let row = |n: u64| {
-        // Compressible values would hide the cost of merges.
-        let mut value = vec![0; VALUE_BYTES];
-        SmallRng::seed_from_u64(n).fill_bytes(&mut value);
-        table.plain(format!("key{}", n % KEYS), Bytes::from(value), 1 + n)
-    };
+    let row = |n: u64| table.plain(format!("key{}", n % KEYS), random_value(n), 1 + n);
+
     let size = VALUE_BYTES as u64;
-    let (mut before, mut promises) = (Checkpoint::default(), Vec::new());
+    let mut previous = Checkpoint::default();
+    let mut promises = Vec::new();
     for tenths in [1, 5, 9, 10] {
-        let (started, stored) = (Instant::now(), total / 10 * tenths);
-        fill(&client, &table, (before.stored / size..stored / size).map(row), BATCH_ROWS).await?;
-        let loaded = started.elapsed();
+        let started = Instant::now();
+        let stored = total / 10 * tenths;
+        fill(&client, &table, (previous.stored / size..stored / size).map(row), BATCH_ROWS).await?;
+        let load_time = started.elapsed();
         let checkpoint = Checkpoint { stored, written: await_idle(&cluster).await? };
         ensure!(
             checkpoint.written >= stored / 2,
             "the kernel counted {} bytes written for {stored} bytes of rows: set TMPDIR to a directory on a disk",
             checkpoint.written
         );
-        let (all, last) = (
-            checkpoint.amplification_since(Checkpoint::default()),
-            checkpoint.amplification_since(before),
-        );
+
+        let cumulative = checkpoint.amplification_since(Checkpoint::default());
+        let incremental = checkpoint.amplification_since(previous);
         println!(
-            "{}: {all:.2} bytes written per byte, {last:.2} since the line before; loaded in {loaded:.1?}, finished after {:.1?}",
+            "{}: {cumulative:.2} bytes written per byte, {incremental:.2} since the line before; \
+             loaded in {load_time:.1?}, finished after {:.1?}",
             checkpoint.name(),
             started.elapsed()
         );
+
         // The checkpoint at 90 % serves only as the baseline for the last 10 %.
+        let limit = sizes.most_written;
         if tenths != 9 {
-            promises.push(amplification_promise(&checkpoint.name(), all, sizes.most_written));
+            promises.push(amplification_promise(&checkpoint.name(), cumulative, limit));
         }
         if tenths == 10 {
-            promises.push(amplification_promise("the last tenth alone", last, sizes.most_written));
+            promises.push(amplification_promise("the last tenth alone", incremental, limit));
         }
-        before = checkpoint;
+        previous = checkpoint;
     }
-    promises.iter().for_each(|promise| println!("{promise}"));
+
+    for promise in &promises {
+        println!("{promise}");
+    }
     ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
-    let broken = promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits));
-    Ok(if broken { Outcome::Fail } else { Outcome::Pass })
+    let is_violated = promises.iter().any(|promise| promise.is_violated(plan.enforce_time_limits));
+    Ok(if is_violated { Outcome::Fail } else { Outcome::Pass })
+}
+
+/// Returns the value of row `n`. Compressible values would hide the cost of merges.
+fn random_value(n: u64) -> Bytes {
+    let mut value = vec![0; VALUE_BYTES];
+    SmallRng::seed_from_u64(n).fill_bytes(&mut value);
+    Bytes::from(value)
 }
 
 /// The bytes of rows stored so far, and the bytes that the tablet's process had written at that point.
@@ -111,9 +122,9 @@ impl Checkpoint {
     }
 }
 
-fn amplification_promise(what: &str, amplification: f64, limit: f64) -> Promise {
+fn amplification_promise(subject: &str, amplification: f64, limit: f64) -> Promise {
     Promise::new(
-        format!("{what}: less than {limit} bytes written per byte ({amplification:.2})"),
+        format!("{subject}: less than {limit} bytes written per byte ({amplification:.2})"),
         amplification < limit,
     )
 }
@@ -121,26 +132,31 @@ fn amplification_promise(what: &str, amplification: f64, limit: f64) -> Promise 
 /// Waits until the tablet has finished its snapshots and stopped writing. Returns the total bytes that its process has
 /// written.
 async fn await_idle(cluster: &Cluster) -> Result<u64> {
-    let at = cluster.servers_with_role(Role::Tablet)[0];
+    let tablet = cluster.servers_with_role(Role::Tablet)[0];
     let read_counter =
-        |name| cluster.proc_stat(at, "io", name).context("the tablet is not running");
-    let (started, mut changed, mut last) = (Instant::now(), Instant::now(), 0);
-    while changed.elapsed() < QUIET_PERIOD {
+        |name| cluster.proc_stat(tablet, "io", name).context("the tablet is not running");
+
+    let started = Instant::now();
+    let mut changed_at = Instant::now();
+    let mut last_written = 0;
+    while changed_at.elapsed() < QUIET_PERIOD {
         ensure!(
             started.elapsed() < IDLE_WAIT_TIMEOUT,
             "the tablet still writes after {IDLE_WAIT_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
+
         let written = read_counter("write_bytes:")? - read_counter("cancelled_write_bytes:")?;
-        if written != last || is_making_snapshot(cluster, at).await? {
-            (changed, last) = (Instant::now(), written);
+        if written != last_written || is_making_snapshot(cluster, tablet).await? {
+            changed_at = Instant::now();
+            last_written = written;
         }
     }
-    Ok(last)
+    Ok(last_written)
 }
 
-async fn is_making_snapshot(cluster: &Cluster, at: usize) -> Result<bool> {
-    let all = pb::GetTableStatusRequest::default();
-    let reply = cluster.tablet_at(at, 0)?.get_table_status(all).await?.into_inner();
+async fn is_making_snapshot(cluster: &Cluster, tablet: usize) -> Result<bool> {
+    let request = pb::GetTableStatusRequest::default();
+    let reply = cluster.tablet_at(tablet, 0)?.get_table_status(request).await?.into_inner();
     Ok(reply.rows.iter().any(|replica| replica.state == "kMakingSnapshot"))
 }

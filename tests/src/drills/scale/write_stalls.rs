@@ -90,12 +90,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let control = Cluster::start(&setup).await?;
     let stage =
         Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;
-    let before = epoch_sum(&stage).await?;
+
+    let initial_epochs = epoch_sum(&stage).await?;
     let mut observer = Observer { stage: &stage, phases: Vec::new() };
     Box::pin(run_operations(&mut observer, control, plan)).await?;
     let Observer { phases, .. } = observer;
 
-    let elections = epoch_sum(&stage).await? - before;
+    let elections = epoch_sum(&stage).await? - initial_epochs;
     let offline = stage.cluster.log_lines_containing("tablet is offline").len();
     let failed = {
         let tally = stage.load.tally.lock();
@@ -112,7 +113,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
 /// Runs all operations in sequence, using a separate client.
 async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Plan) -> Result<()> {
-    let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
+    let cluster = &observer.stage.cluster;
+    let sizes = plan.sizes;
     let client = &cluster.client().await?;
 
     // Writing a file stalls the disk, so it must not happen close to a phase.
@@ -127,8 +129,8 @@ async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Pla
     let table = create_table(client, "keys", 8, 3).await?;
     let row = |n| table.plain(format!("key{n}"), "value", 1);
     observer.fill("keys", fill(client, &table, (0..sizes.keys).map(row), BATCH_ROWS)).await?;
-    let what = format!("a table of {} keys is dropped", sizes.keys);
-    observer.phase(&what, Box::pin(drop_table(cluster, client, "keys"))).await?;
+    let description = format!("a table of {} keys is dropped", sizes.keys);
+    observer.phase(&description, Box::pin(drop_table(cluster, client, "keys"))).await?;
 
     client.admin().create(&indexed_table()).await?;
     let table = client.table(DB, "indexed").await?;
@@ -138,13 +140,13 @@ async fn run_operations(observer: &mut Observer<'_>, control: Cluster, plan: Pla
     observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH_ROWS)).await?;
     // The flushes that the load has caused would otherwise continue during the deletion.
     make_snapshots(cluster, table.tid()).await?;
-    let what = format!("a key of {} rows is deleted from two indexes", sizes.rows);
+    let description = format!("a key of {} rows is deleted from two indexes", sizes.rows);
     let delete = client.delete(&table, 0, LARGE_KEY.as_bytes(), Deletion::default());
-    observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
+    observer.phase(&description, async { delete.await.map(drop).map_err(Into::into) }).await?;
 
     let table = create_table(client, "imported", 1, 3).await?;
-    let what = format!("a file of {} rows is imported", sizes.imported);
-    observer.phase(&what, import(cluster, &large_file)).await?;
+    let description = format!("a file of {} rows is imported", sizes.imported);
+    observer.phase(&description, import(cluster, &large_file)).await?;
     observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await?;
 
     let work = merge_runs(cluster, &small_file, table.tid());
@@ -165,9 +167,9 @@ async fn observe_creation(
     let contention = beside.p99().saturating_sub(idle.p99());
     beside.outcome?;
 
-    let what = format!("a table of {partitions} partitions is created and dropped");
+    let description = format!("a table of {partitions} partitions is created and dropped");
     let work = Box::pin(create_and_drop_repeatedly(stage, &stage.cluster, partitions));
-    let creation = observer.measure(&what, work).await?;
+    let creation = observer.measure(&description, work).await?;
     observer.phases.extend([idle, Phase { contention, ..creation }]);
     Ok(())
 }
@@ -195,6 +197,7 @@ async fn merge_runs(cluster: &Cluster, file: &Path, tid: u32) -> Result<()> {
         import(cluster, file).await?;
         make_snapshots(cluster, tid).await?;
     }
+
     let started = Instant::now();
     while merges() < expected {
         ensure!(started.elapsed() < MERGE_TIMEOUT, "a tablet has not merged its runs");
@@ -205,29 +208,40 @@ async fn merge_runs(cluster: &Cluster, file: &Path, tid: u32) -> Result<()> {
 
 impl Observer<'_> {
     /// Measures a phase, and records it for the verdict.
-    async fn phase(&mut self, what: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
-        let phase = self.measure(what, work).await?;
+    async fn phase(
+        &mut self,
+        description: &str,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let phase = self.measure(description, work).await?;
         self.phases.push(phase);
         Ok(())
     }
 
     /// Runs `work`, and prints and returns the metrics of the workload during that time.
-    async fn measure(&self, what: &str, work: impl Future<Output = Result<()>>) -> Result<Phase> {
+    async fn measure(
+        &self,
+        description: &str,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<Phase> {
         let stage = self.stage;
-        stage.history.note(what);
-        let before = epoch_sum(stage).await?;
+        stage.history.note(description);
+        let initial_epochs = epoch_sum(stage).await?;
+
         let from = Instant::now();
-        let done = work.await;
+        let outcome = work.await;
         stage.load.await_acked(TRAILING_PUTS).await?;
-        let length = from.elapsed();
+        let duration = from.elapsed();
+
         let probe = stage.stall_probe.as_ref();
         let machine = probe.map(|probe| probe.longest_since(from)).unwrap_or_default();
-        let elections = epoch_sum(stage).await? - before;
-        let (puts, pause) = put_latencies(stage, from, from + length);
+        let elections = epoch_sum(stage).await? - initial_epochs;
+        let (puts, pause) = put_latencies(stage, from, from + duration);
+
         let phase = Phase {
-            description: what.to_owned(),
-            outcome: done,
-            duration: length,
+            description: description.to_owned(),
+            outcome,
+            duration,
             puts,
             contention: Duration::ZERO,
             pause,
@@ -252,16 +266,17 @@ impl Phase {
     }
 
     fn promises(&self) -> [Promise; 3] {
-        let Self { description: what, outcome: done, machine, .. } = self;
-        let outcome = done.as_ref().map_or_else(|e| format!("{e:#}"), |()| "done".into());
-        let about = |limited: &str| format!("{limited} while {what} ({machine})");
+        let Self { description, outcome, machine, .. } = self;
+        let summary = outcome.as_ref().map_or_else(|e| format!("{e:#}"), |()| "done".into());
+        let about = |limited: &str| format!("{limited} while {description} ({machine})");
         let latency = match self.contention {
             Duration::ZERO => about("p99 of the puts"),
             contention => about(&format!("p99 of the puts, less {contention:.1?} of contention,")),
         };
+
         let own_p99 = self.p99().saturating_sub(self.contention);
         [
-            Promise::new(format!("{what}: {outcome}"), done.is_ok()),
+            Promise::new(format!("{description}: {summary}"), outcome.is_ok()),
             Promise::strictly_within(&latency, own_p99, MAX_P99_LATENCY),
             Promise::strictly_within(&about("longest pause"), self.pause, MAX_WRITE_PAUSE),
         ]
@@ -270,12 +285,13 @@ impl Phase {
 
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { description: what, duration: length, puts, pause, elections, machine, .. } =
-            self;
-        let (p50, p99, worst) = (puts.median(), self.p99(), puts.worst());
+        let Self { description, duration, puts, pause, elections, machine, .. } = self;
+        let p50 = puts.median();
+        let p99 = self.p99();
+        let worst = puts.worst();
         write!(
             f,
-            "{what}: {length:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
+            "{description}: {duration:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
              {elections} elections; {machine}",
             puts.len()
         )
@@ -291,8 +307,9 @@ fn put_latencies(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) 
     };
 
     let tally = stage.load.tally.lock();
-    let first = tally.latencies.partition_point(|(at, _)| *at < from).saturating_sub(1);
-    let (mut puts, mut pause) = (Gaps::default(), Duration::ZERO);
+    let first = tally.latencies.partition_point(|(acked_at, _)| *acked_at < from).saturating_sub(1);
+    let mut puts = Gaps::default();
+    let mut pause = Duration::ZERO;
     for pair in tally.latencies[first..].windows(2).take_while(|pair| pair[0].0 < to) {
         let (acknowledged, latency) = pair[1];
         let sent = acknowledged.checked_sub(latency).unwrap_or(acknowledged);
@@ -306,8 +323,13 @@ fn put_latencies(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) 
 async fn epoch_sum(stage: &Stage) -> Result<u64> {
     let mut sum = 0;
     for table in TABLES {
-        let shown = stage.client.admin().show_table(DB, table, false).await?;
-        sum += shown.tables.iter().flat_map(|t| &t.partitions).map(|p| p.epoch).sum::<u64>();
+        let listing = stage.client.admin().show_table(DB, table, false).await?;
+        sum += listing
+            .tables
+            .iter()
+            .flat_map(|row| &row.partitions)
+            .map(|partition| partition.epoch)
+            .sum::<u64>();
     }
     Ok(sum)
 }
@@ -335,11 +357,12 @@ async fn create_and_fill(client: &Client, partitions: u32) -> Result<()> {
 async fn drop_table(cluster: &Cluster, client: &Client, name: &str) -> Result<()> {
     let tid = client.table(DB, name).await?.tid();
     client.admin().drop_table(DB, name).await?;
+
     let started = Instant::now();
-    for at in cluster.servers_with_role(Role::Tablet) {
-        let mut tablet = cluster.tablet_at(at, 0)?;
-        let all = pb::GetTableStatusRequest { tid: Some(tid), pid: None };
-        while !tablet.get_table_status(all).await?.into_inner().rows.is_empty() {
+    for index in cluster.servers_with_role(Role::Tablet) {
+        let mut tablet = cluster.tablet_at(index, 0)?;
+        let request = pb::GetTableStatusRequest { tid: Some(tid), pid: None };
+        while !tablet.get_table_status(request).await?.into_inner().rows.is_empty() {
             ensure!(started.elapsed() < DROP_TIMEOUT, "a tablet still has table '{name}'");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -384,10 +407,10 @@ async fn import(cluster: &Cluster, file: &Path) -> Result<()> {
 
 /// Makes each tablet in turn take a snapshot of partition 0.
 async fn make_snapshots(cluster: &Cluster, tid: u32) -> Result<()> {
-    for at in cluster.servers_with_role(Role::Tablet) {
+    for index in cluster.servers_with_role(Role::Tablet) {
         let request = pb::MakeSnapshotRequest { tid, pid: 0 };
-        let made = cluster.tablet_at(at, 0)?.make_snapshot(request).await?.into_inner();
-        wire::outcome(made.status.as_ref())?;
+        let reply = cluster.tablet_at(index, 0)?.make_snapshot(request).await?.into_inner();
+        wire::outcome(reply.status.as_ref())?;
     }
     Ok(())
 }

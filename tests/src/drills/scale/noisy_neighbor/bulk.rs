@@ -31,14 +31,18 @@ pub struct BulkLoad {
 impl BulkLoad {
     /// Starts the load, and waits until as many requests have been acknowledged as are in flight.
     pub async fn start(nameservers: &str, protocol: Protocol) -> Result<Self> {
-        let (acked_bytes, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
-        let (nameservers, acked, stopped) =
-            (nameservers.to_owned(), acked_bytes.clone(), stop.clone());
+        let acked_bytes = Arc::new(AtomicU64::new(0));
+        let stop = CancellationToken::new();
+
+        let nameservers = nameservers.to_owned();
+        let acked = acked_bytes.clone();
+        let stopped = stop.clone();
         let thread = tokio::task::spawn_blocking(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(write(&nameservers, protocol, &acked, &stopped))
         });
         let load = Self { acked_bytes, stop: stop.drop_guard(), thread };
+
         until_ok("the bulk load has warmed up", WARM_UP_TIMEOUT, async || {
             let requests = load.acked_bytes() / REQUEST_BYTES;
             ensure!(

@@ -36,26 +36,31 @@ async fn run_scenario(cluster: &Cluster) -> Result<Vec<Promise>> {
     let small = create_table(&client, SMALL_TABLE, 1, 1).await?;
     let large = create_table(&client, BULK_TABLE, 1, 1).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
+
     // Flushes would keep the table below the limit.
     let replica = pb::ReplicaRequest { tid: large.tid(), pid: 0 };
     let mut tablet = cluster.tablet_at(cluster.servers_with_role(Role::Tablet)[0], 0)?;
     wire::outcome(tablet.pause_snapshot(replica).await?.into_inner().status.as_ref())?;
+
     let mut keys = 0;
     while put_keys(&client, &large, keys).await? {
         keys += KEYS_PER_REQUEST;
         ensure!(keys < MAX_KEYS, "{keys} keys were accepted with a limit of {MEMORY_LIMIT_MB} MiB");
     }
-    let (started, mut puts) = (Instant::now(), 0);
+
+    let started = Instant::now();
+    let mut puts = 0;
     while started.elapsed() < OBSERVATION_PERIOD {
         puts += 1;
         let put = client.put(&small, vec![small.plain("key", "value", puts)]).await;
         put.context("a table at the memory limit stops puts to a small table")?;
         tokio::time::sleep(PUT_PAUSE).await;
     }
-    let what = format!(
+
+    let description = format!(
         "a table of {keys} keys stays at the memory limit, while a small one accepts {puts} puts"
     );
-    Ok(vec![Promise::new(what, !put_keys(&client, &large, keys).await?)])
+    Ok(vec![Promise::new(description, !put_keys(&client, &large, keys).await?)])
 }
 
 /// Stores new keys, starting with the number `first`. Returns `false` if they are rejected for lack of memory.

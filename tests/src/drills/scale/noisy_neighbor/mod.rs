@@ -60,18 +60,22 @@ struct Comparison {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut outcome = Box::pin(memory_limit::run(plan)).await?;
+
     let mut comparisons: [Comparison; PROTOCOLS.len()] = Default::default();
-    let (started, mut rounds) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut rounds = 0;
     while plan.should_continue(rounds, started.elapsed(), 60) {
         rounds += 1;
         let (own, other) = tokio::try_join!(Box::pin(start_cluster()), Box::pin(start_cluster()))?;
         let is_reversed = [rounds % 2 == 0, rounds % 4 >= 2];
         let measured = Box::pin(run_round(&own, &other, is_reversed, &mut comparisons)).await;
+
         let own_outcome = verdict::conclude(plan, own, measured.map(|()| Vec::new()));
         if own_outcome.max(verdict::conclude(plan, other, Ok(Vec::new()))) == Outcome::Fail {
             return Ok(Outcome::Fail);
         }
     }
+
     for (protocol, comparison) in PROTOCOLS.into_iter().zip(&comparisons) {
         outcome = outcome.max(comparison.report(protocol, plan));
     }
@@ -82,10 +86,13 @@ async fn start_cluster() -> Result<Cluster> {
     let cluster =
         Cluster::start(&Setup { nameservers: 1, ..Setup::default() }.with_generous_timeouts())
             .await?;
+
     let client = cluster.client().await?;
     create_table(&client, SMALL_TABLE, 3, 3).await?;
     let mut bulk = plain(BULK_TABLE, 6, 3, Options::default());
-    bulk.indexes.iter_mut().for_each(|index| index.ttl = Ttl::either(0, 1000));
+    for index in &mut bulk.indexes {
+        index.ttl = Ttl::either(0, 1000);
+    }
     create_defined_table(&client, &bulk).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
     Ok(cluster)
@@ -105,6 +112,7 @@ async fn run_round(
         if is_reversed {
             phases.reverse();
         }
+
         for (target, phases) in phases {
             phases
                 .measure(&small, target, protocol)
@@ -129,17 +137,20 @@ impl Phases {
         for batch in &batches {
             small.put(batch).await?;
         }
+
         let bulk = BulkLoad::start(target.nameservers(), protocol).await?;
-        let (started, bytes_before) = (Instant::now(), bulk.acked_bytes());
+        let started = Instant::now();
+        let bytes_before = bulk.acked_bytes();
         for batch in batches.iter().cycle().take(PUTS_PER_PHASE) {
             tokio::time::sleep(PUT_PAUSE).await;
             if !bulk.is_running() || started.elapsed() > MAX_PHASE_DURATION {
                 break;
             }
-            let sent = Instant::now();
+            let sent_at = Instant::now();
             small.put(batch).await.context("a put to the small table failed")?;
-            self.latencies.add(sent.elapsed(), "");
+            self.latencies.add(sent_at.elapsed(), "");
         }
+
         self.bulk_bytes += bulk.acked_bytes() - bytes_before;
         self.duration += started.elapsed();
         bulk.finish().await
@@ -152,7 +163,9 @@ impl Phases {
 
 impl fmt::Display for Phases {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (puts, median, p99) = (self.latencies.len(), self.latencies.median(), self.p99());
+        let puts = self.latencies.len();
+        let median = self.latencies.median();
+        let p99 = self.p99();
         let throughput = self.bulk_bytes as f64 / 1e6 / self.duration.as_secs_f64();
         write!(f, "{puts} puts, p50 {median:.1?}, p99 {p99:.1?}; bulk load {throughput:.1} MB/s")
     }
@@ -164,12 +177,17 @@ impl Comparison {
         let Self { same_cluster, other_cluster } = self;
         println!("{protocol}, bulk load on the same cluster: {same_cluster}");
         println!("{protocol}, bulk load on the second cluster: {other_cluster}");
+
         let ratio = same_cluster.p99().div_duration_f64(other_cluster.p99());
-        let what =
+        let description =
             format!("p99 beside the bulk load through {protocol}, with a ratio of {ratio:.2}");
-        let promise =
-            Promise::strictly_within(&what, same_cluster.p99(), MAX_RATIO * other_cluster.p99());
+        let promise = Promise::strictly_within(
+            &description,
+            same_cluster.p99(),
+            MAX_RATIO * other_cluster.p99(),
+        );
         println!("{promise}");
+
         let has_evidence =
             |phases: &Phases| phases.latencies.len() >= MIN_PUTS && phases.bulk_bytes > 0;
         if promise.is_violated(plan.enforce_time_limits) {

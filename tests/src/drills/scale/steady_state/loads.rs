@@ -118,8 +118,9 @@ impl Load {
     pub(super) async fn stored_rows(&self, client: &Client) -> Result<u64> {
         let tables = client.admin().show_table("", self.name(), false).await?.tables;
         let partitions = &tables.first().context("the table is missing")?.partitions;
-        let fullest =
-            partitions.iter().filter_map(|it| it.replicas.iter().map(|it| it.record_cnt).max());
+        let fullest = partitions
+            .iter()
+            .filter_map(|row| row.replicas.iter().map(|replica| replica.record_cnt).max());
         Ok(fullest.sum())
     }
 
@@ -132,7 +133,7 @@ impl Load {
                 let files = fs::read_dir(dir).unwrap_or_default();
                 runs += files
                     .iter()
-                    .filter(|file| file.extension().is_some_and(|it| it == "run"))
+                    .filter(|file| file.extension().is_some_and(|extension| extension == "run"))
                     .count();
             }
         }
@@ -167,7 +168,7 @@ impl Load {
         let mut progress = self.progress.lock();
         progress.batches += 1;
         progress.recent.push_back(started);
-        progress.recent.retain(|at| at.elapsed() < self.lifetime);
+        progress.recent.retain(|time| time.elapsed() < self.lifetime);
     }
 
     /// Returns the values of the row with this number.
@@ -175,7 +176,8 @@ impl Load {
         // The shortest TTL is a minute, so rows with a shorter lifetime are dated back.
         let dated_back = wall_ms() - TTL.saturating_sub(self.lifetime).as_millis() as u64;
         let slot = number % OVERWRITTEN_ROWS;
-        let (key, other, at) = match self.kind {
+
+        let (key, other, time) = match self.kind {
             LoadKind::NewKeys => {
                 (format!("key{number}"), format!("group{}", number % 50), dated_back)
             }
@@ -188,7 +190,7 @@ impl Load {
                 (format!("batch{batch}"), format!("group{}", number % 50), wall_ms())
             }
         };
-        (key, other, at, format!("{:032x}", rand::random::<u128>()))
+        (key, other, time, format!("{:032x}", rand::random::<u128>()))
     }
 }
 

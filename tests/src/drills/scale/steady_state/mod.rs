@@ -112,14 +112,16 @@ async fn take_sample(
         rows.push((load.stored_rows(client).await?, load.live_rows()));
     }
 
-    let most = |measure: fn(&Cluster, usize) -> Result<u64>| {
+    let max_usage = |measure: fn(&Cluster, usize) -> Result<u64>| {
         let tablets = cluster.servers_with_role(Role::Tablet).into_iter();
         tablets
-            .map(|at| measure(cluster, at))
-            .try_fold(0, |most, used| Ok::<_, anyhow::Error>(used?.max(most)))
+            .map(|tablet| measure(cluster, tablet))
+            .try_fold(0, |peak, used| Ok::<_, anyhow::Error>(used?.max(peak)))
     };
-    let usage = RESOURCES.iter().map(|resource| most(resource.measure)).collect::<Result<_>>()?;
-    let log_bytes = most(|cluster, at| Ok(directory_bytes(&cluster.servers[at].dir.join("log"))))?;
+    let usage =
+        RESOURCES.iter().map(|resource| max_usage(resource.measure)).collect::<Result<_>>()?;
+    let log_bytes =
+        max_usage(|cluster, tablet| Ok(directory_bytes(&cluster.servers[tablet].dir.join("log"))))?;
     Ok(Sample { progress, rows, usage, log_bytes })
 }
 
@@ -134,12 +136,12 @@ fn check_rows(loads: &[Load], samples: &[Sample]) -> Vec<Promise> {
         // A load that has written little more than the limit could not have exceeded it.
         let is_significant = load.written_rows() > 2 * live + 2 * MEMTABLE_ROWS;
 
-        let text = format!(
+        let description = format!(
             "{}: at worst {stored} rows are stored where {live} are live, of {} written",
             load.name(),
             load.written_rows()
         );
-        Promise::new(text, is_bounded && is_significant && stored > 0)
+        Promise::new(description, is_bounded && is_significant && stored > 0)
     };
     loads.iter().enumerate().map(check).collect()
 }
@@ -153,14 +155,18 @@ fn check_resources(samples: &[Sample]) -> Vec<Promise> {
         };
         let earlier = peak(0.2..0.6);
         let later = peak(0.6..f64::INFINITY);
-        let text = format!("{} level off: {earlier}, and then {later}", resource.name);
-        Promise::new(text, earlier > 0 && later <= earlier + earlier / 4 + resource.tolerance)
+        let description = format!("{} level off: {earlier}, and then {later}", resource.name);
+        Promise::new(
+            description,
+            earlier > 0 && later <= earlier + earlier / 4 + resource.tolerance,
+        )
     };
     let mut promises: Vec<Promise> = RESOURCES.iter().enumerate().map(check).collect();
 
     let log_bytes = samples.iter().map(|sample| sample.log_bytes).max().unwrap_or(0);
-    let text = format!("the log takes at most {} MiB ({})", MAX_LOG_BYTES >> 20, log_bytes >> 20);
-    promises.push(Promise::new(text, log_bytes <= MAX_LOG_BYTES));
+    let description =
+        format!("the log takes at most {} MiB ({})", MAX_LOG_BYTES >> 20, log_bytes >> 20);
+    promises.push(Promise::new(description, log_bytes <= MAX_LOG_BYTES));
     promises
 }
 
@@ -180,6 +186,7 @@ async fn await_cleanup(
         }
         Ok(())
     };
+
     match until_ok("the expired rows are freed", lifetime + CLEANUP_TIMEOUT, is_empty).await {
         Ok(()) => {
             Promise::new(format!("the last rows are freed after {:.0?}", began.elapsed()), true)
@@ -188,18 +195,19 @@ async fn await_cleanup(
     }
 }
 
-fn runs_kib(cluster: &Cluster, at: usize) -> Result<u64> {
-    let dir = cluster.servers[at].dir.join("snapshots");
-    Ok(fs::read_dir(dir).unwrap_or_default().iter().map(|dir| directory_bytes(dir)).sum::<u64>()
-        >> 10)
+fn runs_kib(cluster: &Cluster, tablet: usize) -> Result<u64> {
+    let dir = cluster.servers[tablet].dir.join("snapshots");
+    let replica_dirs = fs::read_dir(dir).unwrap_or_default();
+    let bytes: u64 = replica_dirs.iter().map(|dir| directory_bytes(dir)).sum();
+    Ok(bytes >> 10)
 }
 
-fn heap_kib(cluster: &Cluster, at: usize) -> Result<u64> {
-    cluster.proc_stat(at, "status", "RssAnon:").context("a tablet has exited")
+fn heap_kib(cluster: &Cluster, tablet: usize) -> Result<u64> {
+    cluster.proc_stat(tablet, "status", "RssAnon:").context("a tablet has exited")
 }
 
-fn memory_maps(cluster: &Cluster, at: usize) -> Result<u64> {
-    let pid = cluster.servers[at].pid().context("a tablet has exited")?;
+fn memory_maps(cluster: &Cluster, tablet: usize) -> Result<u64> {
+    let pid = cluster.servers[tablet].pid().context("a tablet has exited")?;
     Ok(fs::read_to_string(format!("/proc/{pid}/maps"))?.lines().count() as u64)
 }
 

@@ -81,7 +81,8 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn http(route: Route, path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        let (path, body) = (path.into(), body.into());
+        let path = path.into();
+        let body = body.into();
         Self {
             entry: Entry::Http(route),
             expected: Expected::Success,
@@ -157,8 +158,8 @@ impl Call {
         server: &str,
         number: usize,
     ) -> Ending {
-        let sent = self.try_send(connections, server, number).await;
-        sent.unwrap_or_else(|error| Ending::Failed(format!("{error:#}")))
+        let outcome = self.try_send(connections, server, number).await;
+        outcome.unwrap_or_else(|error| Ending::Failed(format!("{error:#}")))
     }
 
     async fn try_send(
@@ -181,6 +182,7 @@ impl Call {
 
         let response = connections.request(request.body(Full::new(self.body.clone()))?).await?;
         let (head, mut body) = response.into_parts();
+
         let mut headers = head.headers;
         let mut start = Vec::new();
         let mut received = 0;
@@ -192,6 +194,8 @@ impl Call {
                 }
                 Err(frame) => headers.extend(frame.into_trailers().unwrap_or_default()),
             }
+
+            // A watch has no end, so one that runs alone is left once it has delivered enough.
             if self.entry == Entry::Http(Route::WatchRows)
                 && number == 0
                 && received > self.stream_bytes

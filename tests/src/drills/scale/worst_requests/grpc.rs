@@ -112,14 +112,15 @@ fn aggregate(
     times: usize,
 ) -> Call {
     let n = if function == pb::Function::Lag { 100 } else { 0 };
-    let one = pb::Aggregate {
+    let aggregate = pb::Aggregate {
         function: function.into(),
         column: Some(TEXT_COLUMN),
         n,
         ..Default::default()
     };
     let question =
-        Some(Box::new(pb::Question { aggregates: vec![one; times], ..Default::default() }));
+        Some(Box::new(pb::Question { aggregates: vec![aggregate; times], ..Default::default() }));
+
     let request = pb::AggregateRequest {
         target: tables.target(table),
         key: Some(key.into()),
@@ -158,16 +159,17 @@ fn empty_elements(path: &[u32], count: usize) -> Vec<u8> {
 /// Returns scans whose filters have the most elements that are decoded, and the most that fit into a message.
 fn most_conditions(tables: &Tables) -> Vec<Call> {
     const FILTER_CONDITION_ANY: [u32; 3] = [15, 1, 5];
-    let with = |count| {
+    let scan_with = |count| {
         let message = [
             scan(tables, "many", "a").encode_to_vec(),
             empty_elements(&FILTER_CONDITION_ANY, count),
         ];
         Call::grpc("/stela.tablet.Tablet/Scan", &message.concat())
     };
+
     vec![
-        with(1_800_000).expecting(Expected::Answer),
-        with(MAX_MESSAGE_BYTES / 2 - MARGIN_BYTES)
+        scan_with(1_800_000).expecting(Expected::Answer),
+        scan_with(MAX_MESSAGE_BYTES / 2 - MARGIN_BYTES)
             .expecting(Expected::Rejection("so many elements")),
     ]
 }
@@ -185,6 +187,7 @@ fn most_calls(tables: &Tables) -> Vec<Call> {
         wait_ms: 10_000,
         ..Default::default()
     };
+
     vec![
         frame(pb::call::Kind::Get(get), 250_000),
         frame(pb::call::Kind::Changes(poll), 100_000),
@@ -216,6 +219,7 @@ fn largest_compare_and_put(tables: &Tables) -> Call {
         rows: vec![row],
         ..Default::default()
     });
+
     let newest = Some(pb::ScanRow { ts: FIRST_TIME, value });
     tablet_call("PutIfNewest", &pb::PutIfNewestRequest { put, newest })
 }

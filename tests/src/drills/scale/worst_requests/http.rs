@@ -81,7 +81,6 @@ fn filtered_count() -> Call {
     )
 }
 
-/// Watches a table from its first row on.
 /// Returns the most windows that each have the longest permitted list, and a window with a far longer one.
 fn features_with_longest_filters() -> Vec<Call> {
     let request = |windows: usize, values: usize| {
@@ -92,6 +91,7 @@ fn features_with_longest_filters() -> Vec<Call> {
         let body = json!({"definition": definition, "entities": vec![json!({"k": "a"}); 1000]});
         Call::http(Route::ComputeFeatures, "/features", body.to_string())
     };
+
     vec![
         request(64, 10_000),
         request(1, 8_000_000).expecting(Expected::Rejection("values in lists")),
@@ -105,6 +105,7 @@ fn filtered_watch(values: usize) -> Call {
     Call::http(Route::WatchRows, path, "").until_first_event()
 }
 
+/// Watches a table from its first row on.
 fn watch(table: &str, tid: u32) -> Call {
     Call::http(Route::WatchRows, format!("/tables/{table}/watch?after={tid}_0.0.0.0"), "")
 }
@@ -144,6 +145,7 @@ fn writes_of_most_values() -> Vec<Call> {
     let rows = format!("[{}]", vec![row; MAX_ROWS].join(","));
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
     let compressed = compressed.write_all(rows.as_bytes()).and_then(|()| compressed.finish());
+
     vec![
         Call::http(Route::PutOpenmldbRows, "/tables/sink", format!(r#"{{"value":{rows}}}"#)),
         Call::http(Route::WriteRows, "/tables/sink/rows", compressed.unwrap_or_default())
@@ -186,6 +188,7 @@ fn densest_other_bodies() -> Vec<Call> {
     };
     let large = body(MAX_VALUES);
     let small = body(MAX_TOOL_BODY_BYTES / 2);
+
     let calls = [
         Call::http(Route::CreateDatabase, "/dbs", large.clone()),
         Call::http(Route::AlterDatabase, "/dbs/influx", large.clone()),

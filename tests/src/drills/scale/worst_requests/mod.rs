@@ -1,8 +1,9 @@
 //! Sends the most expensive requests of every HTTP route and gRPC method to servers under a memory cap: each alone, and
 //! then 64 at once. Meanwhile, another user gets a row over gRPC and over HTTP.
 //!
-//! `entries` assigns requests to the routes and methods, and a unit test fails for one that has none. `http` and `grpc`
-//! build the requests, `tables` stores the rows that they read, `call` sends them, and `observer` measures their effect.
+//! [`entries`] assigns requests to the routes and methods, and a unit test fails for one that has none. [`mod@http`]
+//! and [`grpc`] build the requests, [`tables`] stores the rows that they read, [`call`] sends them, and [`observer`]
+//! measures their effect.
 //!
 //! Pass: each request alone has its expected outcome. No server exits, or grows by more than its budget plus the stated
 //! constant. The other user sees no error, and 99 % of its gets take at most 250 ms. The budget is free again soon after
@@ -79,6 +80,7 @@ async fn run_cases(cluster: &Cluster, crowd_time: Duration) -> Result<Vec<Promis
         nameserver: cluster.servers[0].endpoint.clone(),
         tablet: cluster.servers[1].endpoint.clone(),
     };
+
     for pid in cluster.pids() {
         let cap = Rlimit { current: Some(MEMORY_CAP_BYTES), maximum: Some(MEMORY_CAP_BYTES) };
         prlimit(Pid::from_raw(pid.cast_signed()), Resource::Data, cap)?;
@@ -93,8 +95,8 @@ async fn run_cases(cluster: &Cluster, crowd_time: Duration) -> Result<Vec<Promis
         observer.take();
 
         for call in &calls {
-            let sent = send(call, &servers, crowd_time / calls.len() as u32).await;
-            promises.extend(sent.with_context(|| format!("{}, {}", case.name, call.name()))?);
+            let outcome = send(call, &servers, crowd_time / calls.len() as u32).await;
+            promises.extend(outcome.with_context(|| format!("{}, {}", case.name, call.name()))?);
         }
 
         let observed = observer.take();
@@ -117,12 +119,13 @@ async fn send(call: &Call, servers: &Servers, crowd_time: Duration) -> Result<Op
         Ok(ending) => ending,
         Err(_) => Ending::Failed("no response".into()),
     };
-    let text = format!("{} alone ends as {:?} ({ending:?})", call.name(), call.expected);
-    let broken = (!call.expected.matches(&ending)).then(|| Promise::new(text, false));
+    let description = format!("{} alone ends as {:?} ({ending:?})", call.name(), call.expected);
+    let broken = (!call.expected.matches(&ending)).then(|| Promise::new(description, false));
 
     // Dropping the tasks disconnects the callers.
     let spawn = |number| {
-        let (call, servers) = (call.clone(), servers.clone());
+        let call = call.clone();
+        let servers = servers.clone();
         AbortOnDropHandle::new(tokio::spawn(async move { call.send(&servers, number).await }))
     };
     let _ = tokio::time::timeout(crowd_time, join_all((1..=CROWD).map(spawn))).await;

@@ -71,6 +71,7 @@ impl Observer {
             let ending = call.send_to(&call.connections(OTHER_USER_ADDRESS), server, 0).await;
             ensure!(ending == Ending::Succeeded, "a get has ended as {ending:?}");
         }
+
         let idle = |pid: &u32| Some((*pid, heap_bytes(*pid)?));
         let mut idle: Vec<(u32, u64)> =
             pids.iter().map(idle).collect::<Option<_>>().context("a server has exited")?;
@@ -110,15 +111,17 @@ async fn observe(observed: Arc<Mutex<Observed>>, probes: &[Arc<Probe>], idle: &m
         for (server, (pid, idle_bytes)) in idle.iter_mut().enumerate() {
             let bytes = heap_bytes(*pid).unwrap_or(*idle_bytes);
             *idle_bytes = bytes.min(*idle_bytes);
-            let grown = bytes - *idle_bytes;
+            let growth_bytes = bytes - *idle_bytes;
             let growth = &mut observed.lock().growth[server];
-            *growth = grown.max(*growth);
+            *growth = growth_bytes.max(*growth);
         }
 
-        let (probe, observed) = (probe.clone(), Arc::downgrade(&observed));
+        let probe = probe.clone();
+        let observed = Arc::downgrade(&observed);
         tokio::spawn(async move {
             let began = Instant::now();
             let ending = probe.call.send_to(&probe.connections, &probe.server, 0).await;
+
             let Some(observed) = observed.upgrade() else { return };
             let mut observed = observed.lock();
             observed.latencies.push(began.elapsed());
@@ -135,12 +138,15 @@ impl Observed {
     }
 
     pub(super) fn promises(&self, case: &str, max_growth: u64, max_p99: Duration) -> [Promise; 3] {
-        let grown = self.growth.into_iter().max().unwrap_or(0);
-        let memory =
-            format!("{case}: a server grows by at most {} MiB ({})", max_growth >> 20, grown >> 20);
+        let growth_bytes = self.growth.into_iter().max().unwrap_or(0);
+        let memory = format!(
+            "{case}: a server grows by at most {} MiB ({})",
+            max_growth >> 20,
+            growth_bytes >> 20
+        );
         let errors = format!("{case}: the other user sees no error ({:?})", self.errors.first());
         [
-            Promise::new(memory, grown <= max_growth),
+            Promise::new(memory, growth_bytes <= max_growth),
             Promise::new(errors, self.errors.is_empty()),
             Promise::strictly_within(&format!("{case}: the other user's p99"), self.p99(), max_p99),
         ]
