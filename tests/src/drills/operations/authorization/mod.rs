@@ -7,31 +7,32 @@
 //!
 //! **Invariant**: [`CALLS`] and [`ROUTES`] list every RPC and HTTP route. An unlisted one fails the drill.
 
-use std::collections::BTreeSet;
+mod grpc;
+mod permissions;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client as Http;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
+use prost_reflect::DescriptorPool;
 use stela_client::secure::{Channel, Credentials, Security};
 use stela_client::{Client, NewTable, Options};
 use stela_common::fs;
-use stela_common::guard::Route;
 use stela_proto::nameserver::ChangeUserRequest;
-use stela_types::code::Code;
 use stela_types::level::Level;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http;
 use tonic::transport::Endpoint;
-use tonic::{Request, Status};
 
+use self::grpc::{build_request, is_denied};
+use self::permissions::Permission::{self, Global, InDb, Login};
+use self::permissions::{CALLS, ROUTES, unlisted_calls};
 use crate::cluster::{Cluster, Role as Server, Setup, stela};
 use crate::drills::compatibility::upgrade::other_version;
 use crate::drills::{Outcome, Plan};
@@ -46,177 +47,6 @@ const ALLOWED_CALL_TIMEOUT: Duration = Duration::from_millis(700);
 const DENIED_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A revoked permission must stop working on every server within this time.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// The permission that a call requires.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Permission {
-    /// The call is open to everyone.
-    None,
-    /// Any authenticated user may make the call.
-    Login,
-    /// A minimum role in the target database: 1 is reader, 2 is writer and 3 is operator.
-    InDb(u8),
-    /// A minimum role in all databases. The ranks are the same, and 4 is admin.
-    Global(u8),
-    /// Only servers may make the call.
-    Server,
-}
-
-use Permission::{Global, InDb, Login};
-
-/// Every RPC, with its required permission and the request field that names the database or table.
-const CALLS: [(&str, Permission, &str); 106] = [
-    ("nameserver.Nameserver/Cluster", Login, ""),
-    ("nameserver.Nameserver/ShowDb", Login, ""),
-    ("nameserver.Nameserver/ShowQuotas", Login, ""),
-    ("nameserver.Nameserver/ShowReplication", Login, ""),
-    ("nameserver.Nameserver/ShowTable", InDb(1), "db"),
-    ("nameserver.Nameserver/UseDb", InDb(1), "name"),
-    ("nameserver.Nameserver/CreateTable", InDb(3), "table.db"),
-    ("nameserver.Nameserver/DropTable", InDb(3), "db"),
-    ("nameserver.Nameserver/SetTable", InDb(3), "db"),
-    ("nameserver.Nameserver/SetTableDefaults", InDb(3), "db"),
-    ("nameserver.Nameserver/AlterTable", InDb(3), "table.db"),
-    ("nameserver.Nameserver/Undrop", InDb(3), "table.db"),
-    ("nameserver.Nameserver/ShowTablet", Global(1), ""),
-    ("nameserver.Nameserver/ShowOpStatus", Global(1), ""),
-    ("nameserver.Nameserver/ConfGet", Global(1), ""),
-    ("nameserver.Nameserver/Candidates", Global(1), ""),
-    ("nameserver.Nameserver/ShowJobs", Global(1), ""),
-    ("nameserver.Nameserver/ShowTimeline", Global(1), ""),
-    ("nameserver.Nameserver/ShowLevel", Global(1), ""),
-    ("nameserver.Nameserver/Members", Global(1), ""),
-    ("nameserver.Nameserver/ShowPlacement", Global(1), ""),
-    ("nameserver.Nameserver/PlanJob", Global(1), ""),
-    ("nameserver.Nameserver/ConfSet", Global(3), ""),
-    ("nameserver.Nameserver/SetQuota", Global(3), ""),
-    ("nameserver.Nameserver/CreateDb", Global(3), ""),
-    ("nameserver.Nameserver/DropDb", Global(3), ""),
-    ("nameserver.Nameserver/ChangeLeader", Global(3), ""),
-    ("nameserver.Nameserver/Elect", Global(3), ""),
-    ("nameserver.Nameserver/AddReplica", Global(3), ""),
-    ("nameserver.Nameserver/DelReplica", Global(3), ""),
-    ("nameserver.Nameserver/Migrate", Global(3), ""),
-    ("nameserver.Nameserver/OfflineEndpoint", Global(3), ""),
-    ("nameserver.Nameserver/RecoverEndpoint", Global(3), ""),
-    ("nameserver.Nameserver/RecoverTable", Global(3), ""),
-    ("nameserver.Nameserver/UpdateTableAlive", Global(3), ""),
-    ("nameserver.Nameserver/SetTablePartition", Global(3), ""),
-    ("nameserver.Nameserver/MakeSnapshot", Global(3), ""),
-    ("nameserver.Nameserver/CancelOp", Global(3), ""),
-    ("nameserver.Nameserver/DeleteOp", Global(3), ""),
-    ("nameserver.Nameserver/SetSdkEndpoint", Global(3), ""),
-    ("nameserver.Nameserver/StartJob", Global(3), ""),
-    ("nameserver.Nameserver/CancelJob", Global(3), ""),
-    ("nameserver.Nameserver/RaiseLevel", Global(3), ""),
-    ("nameserver.Nameserver/HoldLevel", Global(3), ""),
-    ("nameserver.Nameserver/ChangeReplication", Global(3), ""),
-    ("nameserver.Nameserver/ChangeMembers", Global(3), ""),
-    ("nameserver.Nameserver/ForgetTablet", Global(3), ""),
-    ("nameserver.Nameserver/BeginRestore", Global(3), ""),
-    ("nameserver.Nameserver/EndRestore", Global(3), ""),
-    ("nameserver.Nameserver/AdoptTable", Global(3), ""),
-    ("nameserver.Nameserver/SaveMetadata", Global(3), ""),
-    ("nameserver.Nameserver/ShowAccess", Global(4), ""),
-    ("nameserver.Nameserver/SetAccess", Global(4), ""),
-    ("nameserver.Nameserver/ChangeUser", Global(4), ""),
-    ("heartbeat.Registry/Register", Permission::Server, ""),
-    ("heartbeat.Registry/Heartbeat", Permission::Server, ""),
-    ("heartbeat.Registry/ChangeInSync", Permission::Server, ""),
-    ("raft.Raft/AppendEntries", Permission::Server, ""),
-    ("raft.Raft/Vote", Permission::Server, ""),
-    ("raft.Raft/CurrentVote", Permission::Server, ""),
-    ("raft.Raft/InstallSnapshot", Permission::Server, ""),
-    ("raft.Raft/Introduce", Permission::Server, ""),
-    ("raft.Raft/Forward", Permission::Server, ""),
-    ("raft.Raft/ReadIndex", Permission::Server, ""),
-    ("raft.Raft/Reach", Permission::Server, ""),
-    ("raft.Raft/Digest", Permission::Server, ""),
-    ("raft.Raft/State", Permission::Server, ""),
-    ("raft.Raft/Lead", Permission::Server, ""),
-    ("raft.Raft/Hold", Permission::Server, ""),
-    ("replication.Replication/Stream", Permission::Server, ""),
-    ("replication.Replication/Fetch", Permission::Server, ""),
-    ("replication.Replication/Compare", Permission::Server, ""),
-    ("tablet.Tablet/Identity", Login, ""),
-    ("tablet.Tablet/Get", InDb(1), "target.tid"),
-    ("tablet.Tablet/Scan", InDb(1), "target.tid"),
-    ("tablet.Tablet/Count", InDb(1), "target.tid"),
-    ("tablet.Tablet/Traverse", InDb(1), "target.tid"),
-    ("tablet.Tablet/Changes", InDb(1), "target.tid"),
-    ("tablet.Tablet/Aggregate", InDb(1), "target.tid"),
-    ("tablet.Tablet/Put", InDb(2), "target.tid"),
-    ("tablet.Tablet/Delete", InDb(2), "target.tid"),
-    ("tablet.Tablet/PutIfNewest", InDb(2), "put.target.tid"),
-    ("tablet.Tablet/Session", Login, ""),
-    ("tablet.Tablet/GetTableStatus", Global(1), ""),
-    ("tablet.Tablet/GetFollower", Global(1), ""),
-    ("tablet.Tablet/TableSchema", Global(1), ""),
-    ("tablet.Tablet/MakeSnapshot", Global(3), ""),
-    ("tablet.Tablet/MergeRuns", Global(3), ""),
-    ("tablet.Tablet/FillIndex", Global(3), ""),
-    ("tablet.Tablet/LostList", Global(3), ""),
-    ("tablet.Tablet/LostRead", Global(3), ""),
-    ("tablet.Tablet/LostRemove", Global(3), ""),
-    ("tablet.Tablet/LoadTable", Global(3), ""),
-    ("tablet.Tablet/DropReplica", Global(3), ""),
-    ("tablet.Tablet/PauseSnapshot", Global(3), ""),
-    ("tablet.Tablet/RecoverSnapshot", Global(3), ""),
-    ("tablet.Tablet/SendSnapshot", Global(3), ""),
-    ("tablet.Tablet/SetExpire", Global(3), ""),
-    ("tablet.Tablet/Backup", Global(3), ""),
-    ("tablet.Tablet/VerifyStandby", Global(3), ""),
-    ("standby.Sites/Join", Permission::Server, ""),
-    ("standby.Sites/Leave", Permission::Server, ""),
-    ("standby.Sites/Exchange", Permission::Server, ""),
-    ("standby.Source/Fetch", Permission::Server, ""),
-    ("standby.Source/Copy", Permission::Server, ""),
-    ("standby.Source/Checksum", Permission::Server, ""),
-];
-
-/// Every HTTP route, with its required permission and, if only one kind of server has the route, that kind.
-const ROUTES: [(&str, &str, Permission, Option<Server>); 40] = [
-    ("POST", "/write?db={db}", InDb(2), None),
-    ("POST", "/api/v2/write?bucket={db}", InDb(2), None),
-    ("POST", "/query", Login, None),
-    ("GET", "/query", Login, None),
-    ("GET", "/ping", Permission::None, None),
-    ("POST", "/dbs/{db}/features", InDb(1), None),
-    ("GET", "/health", Permission::None, None),
-    ("GET", "/", Permission::None, None),
-    ("GET", "/livez", Permission::None, None),
-    ("GET", "/readyz", Permission::None, None),
-    ("GET", "/openapi.json", Permission::None, None),
-    ("GET", "/metrics", Login, None),
-    ("GET", "/log", Global(1), None),
-    ("PUT", "/log", Global(3), None),
-    ("POST", "/log", Global(3), None),
-    ("GET", "/console", Global(1), Some(Server::Nameserver)),
-    ("GET", "/console/", Global(1), Some(Server::Nameserver)),
-    ("GET", "/console/{file}", Global(1), Some(Server::Nameserver)),
-    ("POST", "/NameServer/ShowTable", Global(1), Some(Server::Nameserver)),
-    ("POST", "/TabletServer/LoadTable", Global(3), Some(Server::Tablet)),
-    ("GET", "/dbs", Login, None),
-    ("POST", "/refresh", Login, None),
-    ("POST", "/dbs", Global(3), None),
-    ("GET", "/dbs/{db}", InDb(1), None),
-    ("PATCH", "/dbs/{db}", InDb(3), None),
-    ("DELETE", "/dbs/{db}", Global(3), None),
-    ("GET", "/dbs/{db}/tables", InDb(1), None),
-    ("POST", "/dbs/{db}/tables", InDb(3), None),
-    ("GET", "/dbs/{db}/tables/{table}", InDb(1), None),
-    ("PUT", "/dbs/{db}/tables/{table}", InDb(2), None),
-    ("PATCH", "/dbs/{db}/tables/{table}", InDb(3), None),
-    ("DELETE", "/dbs/{db}/tables/{table}", InDb(3), None),
-    ("GET", "/dbs/{db}/tables/{table}/rows", InDb(1), None),
-    ("POST", "/dbs/{db}/tables/{table}/rows", InDb(2), None),
-    ("PUT", "/dbs/{db}/tables/{table}/rows", InDb(2), None),
-    ("DELETE", "/dbs/{db}/tables/{table}/rows", InDb(2), None),
-    ("GET", "/dbs/{db}/tables/{table}/count", InDb(1), None),
-    ("GET", "/dbs/{db}/tables/{table}/watch", InDb(1), None),
-    ("GET", "/tables", Global(1), None),
-    ("GET", "/unknown", Permission::Server, None),
-];
 
 /// An identity that sends requests.
 struct Caller {
@@ -250,101 +80,6 @@ impl Caller {
             Permission::Server => false,
         }
     }
-}
-
-/// A gRPC codec that passes messages through as raw bytes.
-#[derive(Clone, Copy, Default)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        *self
-    }
-
-    fn decoder(&mut self) -> Self {
-        *self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
-}
-
-/// The leading status field that most replies have in common.
-#[derive(Clone, PartialEq, prost::Message)]
-struct ReplyPrefix {
-    #[prost(message, optional, tag = "1")]
-    status: Option<stela_proto::common::Status>,
-}
-
-/// Builds a request in which only the possibly nested field at `path` is set, to `tid` or to the database name.
-fn build_request(descriptor: MessageDescriptor, path: &str, tid: u32) -> Result<DynamicMessage> {
-    let mut message = DynamicMessage::new(descriptor.clone());
-    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
-    let field = descriptor
-        .get_field_by_name(name)
-        .with_context(|| format!("no {path} in {descriptor:?}"))?;
-    let value = match field.kind().as_message() {
-        Some(inner) => Value::Message(self::build_request(inner.clone(), rest, tid)?),
-        None if name == "tid" => Value::U32(tid),
-        None => Value::String(DB.to_owned()),
-    };
-    message.set_field(&field, value);
-    Ok(message)
-}
-
-/// Sends a call, and returns whether authentication or authorization denies it.
-async fn is_denied(
-    channel: Channel,
-    path: &str,
-    message: Bytes,
-    time_limit: Duration,
-) -> Result<bool> {
-    let mut client = tonic::client::Grpc::new(channel);
-    let path = http::uri::PathAndQuery::try_from(format!("/stela.{path}"))?;
-    let call = async {
-        client.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
-        client
-            .server_streaming(Request::new(message), path, RawCodec)
-            .await?
-            .into_inner()
-            .message()
-            .await
-    };
-    let Ok(response) = tokio::time::timeout(time_limit, call).await else { return Ok(false) };
-
-    Ok(match response {
-        Ok(reply) => {
-            let decoded = reply
-                .and_then(|reply| ReplyPrefix::decode(reply).ok())
-                .and_then(|decoded| decoded.status);
-            decoded.is_some_and(|status| status.code == Code::NotAllowed as i32)
-        }
-        Err(status) => match status.code() {
-            tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => true,
-            _ => status.message().contains("has not received the access policy"),
-        },
-    })
 }
 
 /// The number of calls checked, and those that were wrongly allowed or denied.
@@ -491,34 +226,6 @@ impl TargetServer<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns the gRPC methods and HTTP routes that are missing from [`CALLS`] and [`ROUTES`].
-fn unlisted_calls() -> Result<Vec<String>> {
-    let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
-    let listed_calls: BTreeSet<String> =
-        CALLS.iter().map(|(path, ..)| format!("stela.{path}")).collect();
-    let calls = pool.services().flat_map(|service| {
-        let name = |method: prost_reflect::MethodDescriptor| {
-            format!("{}/{}", method.parent_service().full_name(), method.name())
-        };
-        service.methods().map(name).collect::<Vec<_>>()
-    });
-    let mut missing: Vec<String> = calls.filter(|call| !listed_calls.contains(call)).collect();
-    // `Restore` has no entry of its own. It requires the same permission as `Backup`.
-    missing.retain(|call| call != "stela.tablet.Tablet/Restore");
-
-    for route in Route::ALL {
-        let method = route.method();
-        let path = route.path();
-        let is_listed = ROUTES.iter().any(|(listed_method, uri, ..)| {
-            *listed_method == method.as_str() && uri.split('?').next() == Some(path)
-        });
-        if !is_listed {
-            missing.push(format!("{method} {path}"));
-        }
-    }
-    Ok(missing)
 }
 
 /// Creates a user with the given roles, and returns credentials with a token for that user.
