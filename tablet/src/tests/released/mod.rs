@@ -349,15 +349,20 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
     }
     if level >= 3 {
         let replacing = Store::new(Arc::new(Table { options: table(3).options, ..table(1) }));
-        let entry = replacing.encode_put(&request, None, Format::Summed, NOW, Level(level)).unwrap();
+        let entry =
+            replacing.encode_put(&request, None, Format::Summed, NOW, Level(level)).unwrap();
         entries.push(("put_replacing", entry));
     }
     if level >= 4 {
         let mut in_seconds = with_schema;
         in_seconds.indexes[0].time_unit = Some(TimeUnit::Seconds);
         let once = pb::DeleteRequest { seq: 0, once: true, ..deletion };
-        let entry =
-            Store::new(Arc::new(in_seconds)).encode_delete(&once, Format::Summed, NOW, Level(level));
+        let entry = Store::new(Arc::new(in_seconds)).encode_delete(
+            &once,
+            Format::Summed,
+            NOW,
+            Level(level),
+        );
         entries.push(("delete_once", entry.unwrap()));
     }
     let named = |(name, entry): (&str, Bytes)| (format!("{name}.{level}"), entry.to_vec());

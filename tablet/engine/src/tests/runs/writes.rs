@@ -153,7 +153,9 @@ impl History<'_> {
 
     fn submit_delete(&mut self, request: pb::DeleteRequest) {
         let request = pb::DeleteRequest { only_there: self.rng.random_ratio(1, 4), ..request };
-        self.apply(&self.oracle.encode_delete(&request, Format::Summed, self.now, RUNS_LEVEL).unwrap());
+        self.apply(
+            &self.oracle.encode_delete(&request, Format::Summed, self.now, RUNS_LEVEL).unwrap(),
+        );
     }
 
     /// Returns a deletion of a time range, which is usually short.
