@@ -149,7 +149,7 @@ fn messages_and_alert_rules_cite_existing_pages() {
 #[test]
 fn links_to_missing_functions_and_headings_are_detected() {
     let page = repository().join("docs/internals/code-tour.md");
-    let check = |name| link_error(&page, (name, "../../tablet/src/write.rs"));
+    let check = |name| link_error(&page, (name, "../../tablet/src/write/client.rs"));
     assert_eq!((check("`drain`"), check("the write path")), (None, None));
     assert!(check("`drains`").is_some());
     assert!(
