@@ -1,8 +1,8 @@
 //! The threads on which gRPC requests handle large messages.
 //!
 //! Decoding, reading or encoding megabytes cannot be interrupted. On a server's own threads, it would delay small
-//! requests, replication and Raft. A request therefore runs as a [`movable`] future, which moves to the bulk threads while
-//! any part of it holds a [`BulkWork`].
+//! requests, replication and Raft. A request therefore runs as a [`movable`] future, which moves to the bulk threads
+//! while any part of it holds a [`BulkWork`].
 //!
 //! These threads use at most half of the cores. They keep the normal priority, because requests lock shards.
 
@@ -38,8 +38,8 @@ pub async fn movable<T: Send + 'static>(work: impl Future<Output = T> + Send + '
     run_aside_while(work, &RUNTIME, move || reasons.load(Relaxed) > 0).await
 }
 
-/// Runs a future on `runtime` while `is_bulk` holds, and otherwise on the current threads. The future moves only when it
-/// waits.
+/// Runs a future on `runtime` while `is_bulk` holds, and otherwise on the current threads. The future moves only when
+/// it waits.
 pub(crate) async fn run_aside_while<T: Send + 'static>(
     mut work: Pin<Box<impl Future<Output = T> + Send + 'static>>,
     runtime: &'static SideRuntime,

@@ -46,8 +46,8 @@ impl IncomingMessages {
         Self { body, max_bytes, unread: Bytes::new(), partial: Vec::new(), length: None }
     }
 
-    /// Returns the bytes of the next message, or `None` at the end of the request. If the future is dropped, no bytes are
-    /// lost.
+    /// Returns the bytes of the next message, or `None` at the end of the request. If the future is dropped, no bytes
+    /// are lost.
     ///
     /// # Errors
     /// Fails if the connection fails, or if a message is compressed, too long or truncated.

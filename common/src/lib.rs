@@ -2,7 +2,8 @@
 //! also re-exports the storage layer and the types shared with clients.
 //!
 //! [`listen`] accepts a connection, [`http`] routes its requests, [`guard`] authorizes them, and [`budget`] limits
-//! their memory. They share the connection's [`activity`]. None of these modules depends on one that is named before it.
+//! their memory. They share the connection's [`activity`]. None of these modules depends on one that is named before
+//! it.
 //!
 //! Dependencies point one way: `proto <- types <- {client, storage} <- common <- rest <- {meta, tablet} <- cli`.
 

@@ -12,14 +12,14 @@
 //! * [`create`] backs up a running cluster, and [`lease`] tracks an unfinished backup. [`restore`] restores a backup as
 //!   new tables. [`point_in_time`] determines the tables and their definitions at a given time, and [`users`] restores
 //!   the access policy.
-//! * [`catalog`] lists, verifies and deletes backups. [`test_restore`] runs a test restore. [`records`] records the latest
-//!   backup and test restore in the cluster's settings.
+//! * [`catalog`] lists, verifies and deletes backups. [`test_restore`] runs a test restore. [`records`] records the
+//!   latest backup and test restore in the cluster's settings.
 //!
 //! **Invariants**
 //! * A backup without `backup.json` is incomplete and is never restored. That file is written last, and lists every
 //!   chunk with its length and checksum.
-//! * All partitions of a backup reflect the same point in cluster time. If a standby had not received a table up to that
-//!   time, [`completeness`] records how far it had.
+//! * All partitions of a backup reflect the same point in cluster time. If a standby had not received a table up to
+//!   that time, [`completeness`] records how far it had.
 //! * Credentials never appear in a file, log or error.
 //! * Files are read and written only in folders that have a valid backup name, whatever paths a manifest or token
 //!   contains.

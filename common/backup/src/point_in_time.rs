@@ -25,8 +25,8 @@ pub(crate) struct RestorePlan {
     pub(crate) omissions: Vec<String>,
 }
 
-/// The reason why the backups cannot provide the requested tables at the requested point in time. Times are in milliseconds
-/// since the Unix epoch.
+/// The reason why the backups cannot provide the requested tables at the requested point in time. Times are in
+/// milliseconds since the Unix epoch.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
     #[error(

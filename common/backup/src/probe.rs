@@ -10,8 +10,8 @@ use crate::{chunk, start};
 /// The maximum number of bytes that are read to check a new backup.
 const READ_BACK_BYTES: u64 = 8 << 20;
 
-/// Starts a backup as [`start::start_or_resume`] does, and returns the location to use for it. If the store rejects the first
-/// upload, the upload is retried with a checksum, because a bucket with object lock requires one.
+/// Starts a backup as [`start::start_or_resume`] does, and returns the location to use for it. If the store rejects the
+/// first upload, the upload is retried with a checksum, because a bucket with object lock requires one.
 pub(crate) async fn begin(
     location: &BackupLocation,
     folders: &[BackupFolder],
@@ -31,7 +31,8 @@ pub(crate) async fn begin(
     Ok((location, lease, checkpoints))
 }
 
-/// Fails if the store does not serve range requests, which a restore depends on. This runs before any rows are uploaded.
+/// Fails if the store does not serve range requests, which a restore depends on. This runs before any rows are
+/// uploaded.
 pub(crate) async fn check_ranges(
     location: &BackupLocation,
     lease: &BackupLease,

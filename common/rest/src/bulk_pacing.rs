@@ -1,7 +1,8 @@
 //! Pauses the threads of bulk requests while a server with few cores also serves small requests.
 //!
-//! A low priority only helps the threads that wait for the same core. Linux often leaves a continuously running thread a
-//! core of its own, while the threads that serve a small request queue for another one. Short pauses let them spread out.
+//! A low priority only helps the threads that wait for the same core. Linux often leaves a continuously running thread
+//! a core of its own, while the threads that serve a small request queue for another one. Short pauses let them spread
+//! out.
 
 use std::cell::Cell;
 use std::pin::Pin;

@@ -55,7 +55,8 @@ const OPENAPI: &str = include_str!("../openapi.json");
 /// Forwards a server's HTTP requests to its cluster.
 pub struct Gateway {
     regular: Arc<Upstream>,
-    /// The client for requests with large bodies. A client has one I/O thread, on which they would delay all other requests.
+    /// The client for requests with large bodies. A client has one I/O thread, on which they would delay all other
+    /// requests.
     bulk: Arc<Upstream>,
     threads: Threads,
     throttled: influx::ThrottledDatabases,

@@ -1,7 +1,7 @@
 //! Draws the memory of a request from its caller's share of the server's budget.
 //!
-//! Every request runs within a [`RequestMemory`]. The client reserves each reply and all state there, and a response with
-//! rows can only be built by a [`RowWriter`](super::row_writer::RowWriter), which reserves each row.
+//! Every request runs within a [`RequestMemory`]. The client reserves each reply and all state there, and a response
+//! with rows can only be built by a [`RowWriter`](super::row_writer::RowWriter), which reserves each row.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -74,13 +74,15 @@ impl RowWriter {
         self.rows
     }
 
-    /// Returns the most rows that a page may have. Nulls are not stored, so the size of the stored rows does not limit it.
+    /// Returns the most rows that a page may have. Nulls are not stored, so the size of the stored rows does not limit
+    /// it.
     pub(crate) fn max_page_rows(&self) -> usize {
         let names: usize = self.fields.iter().map(|name| name.len() + FIELD_SYNTAX_BYTES).sum();
         (MAX_PAGE_NAME_BYTES / names.max(1)).max(1)
     }
 
-    /// Adds the row that `convert` returns, which must serialize as an object. `stored_bytes` is the size of its values.
+    /// Adds the row that `convert` returns, which must serialize as an object. `stored_bytes` is the size of its
+    /// values.
     pub(crate) async fn push<R: Serialize>(
         &mut self,
         stored_bytes: usize,
@@ -149,7 +151,8 @@ fn header_text(message: &str) -> String {
     message.chars().map(printable).take(MAX_WARNING_HEADER_BYTES).collect()
 }
 
-/// Returns the response with the result of a query or a feature request. `fields` has a name for each of a row's values.
+/// Returns the response with the result of a query or a feature request. `fields` has a name for each of a row's
+/// values.
 pub(crate) async fn write_result(
     format: Format,
     fields: &[&str],

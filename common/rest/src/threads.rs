@@ -3,8 +3,8 @@
 //!
 //! Expensive requests have threads of their own for the same reason, at a lower priority:
 //! * A request with a large body runs there from the start, because parsing a body cannot be interrupted.
-//! * Any other request moves to the threads for queries once it has reserved much memory or used much CPU time. Everything
-//!   on those threads yields frequently, so a page of rows does not wait for a body.
+//! * Any other request moves to the threads for queries once it has reserved much memory or used much CPU time.
+//!   Everything on those threads yields frequently, so a page of rows does not wait for a body.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -37,8 +37,8 @@ const MAX_SMALL_CPU_SHARE: f64 = 0.02;
 /// The most CPU time that a request can save up while it is idle.
 const MAX_SAVED_CPU_TIME: Duration = Duration::from_millis(5);
 const REGULAR_THREADS: usize = 2;
-/// Bulk requests and queries each use at most half of the cores. A low priority alone is not enough, because a thread that wakes up may
-/// still have to wait until a running one has used its time slice.
+/// Bulk requests and queries each use at most half of the cores. A low priority alone is not enough, because a thread
+/// that wakes up may still have to wait until a running one has used its time slice.
 static BULK_THREADS: LazyLock<usize> = LazyLock::new(|| (*CORES / 2).clamp(1, REGULAR_THREADS));
 
 /// The class of a request, which selects its threads and its client. Threads inherit their priority, so a bulk request

@@ -2,8 +2,8 @@
 //! the last id when they reconnect (`Last-Event-ID`).
 //!
 //! A watch keeps a request open on each partition, whose reply arrives whether or not the client reads. To bound
-//! memory, the watch is closed when the client or the budget stalls it, or when it has more memory than it still needs. It
-//! is then reopened from its token.
+//! memory, the watch is closed when the client or the budget stalls it, or when it has more memory than it still needs.
+//! It is then reopened from its token.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ use super::{Gateway, TablePath};
 
 /// The maximum number of events queued for a slow client.
 const QUEUED_EVENTS: usize = 64;
-/// After this time without a row, the token is sent if it has moved past rows that the filter skipped. Otherwise a quiet
-/// watch would fall out of the log, and could not resume.
+/// After this time without a row, the token is sent if it has moved past rows that the filter skipped. Otherwise a
+/// quiet watch would fall out of the log, and could not resume.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch gives up the overdraft after this many intervals without a row. Fetching the largest entry takes fewer.
 const MAX_IDLE_OVERDRAWN_INTERVALS: u32 = 10;

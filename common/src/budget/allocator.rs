@@ -1,8 +1,8 @@
 //! Makes the C allocator return large buffers to the system while the budget is exhausted.
 //!
-//! glibc keeps freed buffers of up to 32 MiB in the arena of each thread, which is fast, but under a flood of large responses
-//! doubles the memory that the budget allows. It also keeps the small blocks of a large request, in whichever arena they
-//! were allocated.
+//! glibc keeps freed buffers of up to 32 MiB in the arena of each thread, which is fast, but under a flood of large
+//! responses doubles the memory that the budget allows. It also keeps the small blocks of a large request, in whichever
+//! arena they were allocated.
 #![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};

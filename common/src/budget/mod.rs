@@ -10,8 +10,8 @@
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
 //! * A user that holds almost nothing has capacity for small requests whatever the others hold, until such users
 //!   together hold an eighth of the budget.
-//! * HTTP requests wait for gRPC calls, also to this server. Whatever they hold, gRPC calls therefore have a small budget
-//!   of their own.
+//! * HTTP requests wait for gRPC calls, also to this server. Whatever they hold, gRPC calls therefore have a small
+//!   budget of their own.
 //! * Calls that wait while they hold memory, such as long polls, have a limit of their own, so that they leave room for
 //!   their replies.
 //! * A user's large reservations for different [lanes](Account::in_lane) take turns.
@@ -291,8 +291,8 @@ impl Account {
         Self { large_reads: Some(other.user), ..self }
     }
 
-    /// Returns the user's separate account for calls of a session that have to wait. They would otherwise fill the share
-    /// that their replies, and the user's other calls, need.
+    /// Returns the user's separate account for calls of a session that have to wait. They would otherwise fill the
+    /// share that their replies, and the user's other calls, need.
     #[must_use]
     pub fn for_waiting_calls(&self) -> Self {
         let name = format!("{} (waiting calls)", self.user.name);

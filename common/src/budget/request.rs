@@ -1,5 +1,5 @@
-//! Charges the bodies of requests. A body is reserved as a whole before it is read, so half-read bodies never wait for each
-//! other.
+//! Charges the bodies of requests. A body is reserved as a whole before it is read, so half-read bodies never wait for
+//! each other.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -234,7 +234,8 @@ impl ChargedMessages {
         Some(frame)
     }
 
-    /// Returns the memory that the next bytes of the stream need. Moves to the bulk threads as soon as that proves large.
+    /// Returns the memory that the next bytes of the stream need. Moves to the bulk threads as soon as that proves
+    /// large.
     async fn measure(&mut self, data: &[u8]) -> Needed {
         let mut total = Needed::default();
         let mut pacer = Pacer::default();

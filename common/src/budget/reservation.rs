@@ -159,8 +159,8 @@ impl Reservation {
         self.usage.lock().overdrawn.is_some()
     }
 
-    /// Waits until another user needs the overdraft of this reservation, and returns the error for its request. A request
-    /// that cannot be aborted need not call this.
+    /// Waits until another user needs the overdraft of this reservation, and returns the error for its request. A
+    /// request that cannot be aborted need not call this.
     pub async fn preempted(&self) -> Refusal {
         self.preempted.cancelled().await;
         Refusal::new(

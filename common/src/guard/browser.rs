@@ -140,8 +140,8 @@ impl BrowserPolicy {
         }
 
         let is_mutating = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
-        // A proxy may replace the host that the browser used. A page cannot forge `Sec-Fetch-Site`, and a page of another
-        // origin cannot add `X-Forwarded-Host` without a CORS preflight, which fails.
+        // A proxy may replace the host that the browser used. A page cannot forge `Sec-Fetch-Site`, and a page of
+        // another origin cannot add `X-Forwarded-Host` without a CORS preflight, which fails.
         let forwarded = text("x-forwarded-host").and_then(|hosts| hosts.split(',').next());
         let is_own = |origin| {
             site == Some("same-origin")

@@ -52,8 +52,8 @@ impl InfluxApi {
         name.split('/').next().unwrap_or_default().to_owned()
     }
 
-    /// Converts InfluxDB's forms of credentials to a standard `Authorization` header: `Token TOKEN`, `Token USER:PASSWORD`,
-    /// and the parameters `u` and `p`.
+    /// Converts InfluxDB's forms of credentials to a standard `Authorization` header: `Token TOKEN`,
+    /// `Token USER:PASSWORD`, and the parameters `u` and `p`.
     pub(super) fn normalize_credentials(head: &mut request::Parts) {
         let basic = |pair: &str| format!("Basic {}", STANDARD.encode(pair));
         let from_token_scheme = |header: &HeaderValue| {

@@ -1,9 +1,10 @@
 //! Authenticates the connections between a primary cluster and its standbys, in both directions.
 //!
 //! **Invariants**
-//! * A replication secret permits only the calls between clusters. It gives none of the permissions of a server or a user.
-//! * With `--replication_secrets`, both ends of a connection must prove that they know one. Without that flag, such calls
-//!   are accepted only while the cluster requires no authentication.
+//! * A replication secret permits only the calls between clusters. It gives none of the permissions of a server or a
+//!   user.
+//! * With `--replication_secrets`, both ends of a connection must prove that they know one. Without that flag, such
+//!   calls are accepted only while the cluster requires no authentication.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The HTTP routes of all servers, each with the permission that it needs.
 //!
-//! A handler can only be registered for a [`Route`] (see [`ApiRouter`](crate::http::ApiRouter)), so no route exists without
-//! an explicit permission. A test in `stela-rest` checks that `openapi.json` describes exactly these routes.
+//! A handler can only be registered for a [`Route`] (see [`ApiRouter`](crate::http::ApiRouter)), so no route exists
+//! without an explicit permission. A test in `stela-rest` checks that `openapi.json` describes exactly these routes.
 
 use axum::http::Method;
 use stela_types::access::Role::{self, Operator, Reader, Writer};
@@ -139,8 +139,8 @@ routes! {
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Requirement {
     pub(super) need: RequiredAccess,
-    /// The database that the role applies to. It is empty for tables outside of any database, and `None` if the route is
-    /// not authorized per database.
+    /// The database that the role applies to. It is empty for tables outside of any database, and `None` if the route
+    /// is not authorized per database.
     pub(super) db: Option<String>,
 }
 
@@ -161,7 +161,8 @@ pub(super) fn requirement(method: &Method, path: &str) -> Option<Requirement> {
         .filter(|route| route.paths().any(|pattern| matches(pattern, path)))
         .peekable();
 
-    // If no route has the method, the router answers 405. Callers who may use the first route of the path get that answer.
+    // If no route has the method, the router answers 405. Callers who may use the first route of the path get that
+    // answer.
     let first = *routes.peek()?;
     let need = routes.find(|route| route.method() == method).unwrap_or(first).need();
     if !matches!(need, RequiredAccess::Database(..)) {
@@ -247,7 +248,8 @@ mod tests {
         assert_eq!(required("POST", "/health"), required("GET", "/health"));
     }
 
-    /// The router prefers a literal segment to a parameter, and `requirement` does not. Paths must therefore not overlap.
+    /// The router prefers a literal segment to a parameter, and `requirement` does not. Paths must therefore not
+    /// overlap.
     #[test]
     fn routes_do_not_overlap() {
         let all =

@@ -1,7 +1,7 @@
 //! Discards the rest of a request that was answered early, such as a body that is too long.
 //!
-//! Closing a socket with unread bytes resets the connection. A client that is still sending then sees "broken pipe" instead of
-//! the response.
+//! Closing a socket with unread bytes resets the connection. A client that is still sending then sees "broken pipe"
+//! instead of the response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

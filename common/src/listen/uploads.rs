@@ -1,8 +1,8 @@
 //! Moves the HTTP/1.1 connections of bulk loads to a thread of their own.
 //!
-//! A bulk load has hundreds of connections, whose requests arrive in bursts. On the server's own threads, small requests,
-//! Raft and heartbeats would wait until a whole burst has been read. A connection therefore moves with its first bulk
-//! request, and moves back with its next small one.
+//! A bulk load has hundreds of connections, whose requests arrive in bursts. On the server's own threads, small
+//! requests, Raft and heartbeats would wait until a whole burst has been read. A connection therefore moves with its
+//! first bulk request, and moves back with its next small one.
 //!
 //! The thread keeps the normal priority and parses no rows, because a proxy sends both kinds of request on one
 //! connection.
@@ -37,8 +37,8 @@ pub(super) struct ConnectionPlacement {
 }
 
 impl ConnectionPlacement {
-    /// Records a new request. Returns whether the connection must yield, so that it moves before the request is handled.
-    /// An HTTP/2 connection never moves, because it carries many requests concurrently.
+    /// Records a new request. Returns whether the connection must yield, so that it moves before the request is
+    /// handled. An HTTP/2 connection never moves, because it carries many requests concurrently.
     pub(super) fn on_request(&self, request: &Request<impl Body>) -> bool {
         let is_upload = request.version() < Version::HTTP_2 && is_bulk_request(request);
         self.is_uploading.swap(is_upload, Relaxed) != is_upload

@@ -1,7 +1,8 @@
 //! Markers, and the history that they give a partition's log.
 //!
-//! All clusters store an entry at the same offset, but each has its own epochs, so epochs alone cannot tell where the logs
-//! of two clusters diverge. Markers can, because one leader wrote a marker and all entries up to the next one (X3).
+//! All clusters store an entry at the same offset, but each has its own epochs, so epochs alone cannot tell where the
+//! logs of two clusters diverge. Markers can, because one leader wrote a marker and all entries up to the next one
+//! (X3).
 
 use std::num::NonZeroU64;
 

@@ -105,8 +105,8 @@ impl LeaderView {
     }
 
     /// Returns whether the leader may append a client's write or an entry of its own, such as an expiry, given the last
-    /// marker in its log (X4). Given the last committed marker, it returns whether the leader may answer a retry from an
-    /// entry that it has inherited.
+    /// marker in its log (X4). Given the last committed marker, it returns whether the leader may answer a retry from
+    /// an entry that it has inherited.
     #[must_use]
     pub fn is_writable(&self, last: Option<Marker>) -> bool {
         self.own_marker().is_some_and(|marker| !marker.is_seal && last == Some(marker))

@@ -1,4 +1,5 @@
-//! Translates the environment variables of the Azure CLI, including connection strings, into settings of `object_store`.
+//! Translates the environment variables of the Azure CLI, including connection strings, into settings of
+//! `object_store`.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +26,8 @@ pub(super) enum ConnectionStringError {
     MissingCredential,
 }
 
-/// Replaces the variables of the Azure CLI with their equivalents. They are dropped if `AZURE_STORAGE_ACCOUNT_NAME` names
-/// another account. An invalid connection string stays, so that opening the location reports it.
+/// Replaces the variables of the Azure CLI with their equivalents. They are dropped if `AZURE_STORAGE_ACCOUNT_NAME`
+/// names another account. An invalid connection string stays, so that opening the location reports it.
 pub(super) fn expand(settings: &mut BTreeMap<String, String>) {
     let mut expanded = BTreeMap::new();
     for (variable, name) in [(CLI_ACCOUNT, ACCOUNT), (CLI_KEY, KEY)] {

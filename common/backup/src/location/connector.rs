@@ -69,8 +69,8 @@ impl StoreHttpService {
 }
 
 /// Adds `Content-MD5` to an upload that has a SHA-256 checksum. A bucket with a default retention requires that header
-/// or `x-amz-sdk-checksum-algorithm`, and `object_store` sends neither. The request is already signed at this point, and
-/// S3 accepts unsigned headers only if their names do not start with `x-amz-`.
+/// or `x-amz-sdk-checksum-algorithm`, and `object_store` sends neither. The request is already signed at this point,
+/// and S3 accepts unsigned headers only if their names do not start with `x-amz-`.
 async fn add_content_md5(request: &mut HttpRequest) -> Result<(), HttpError> {
     if request.method() != Method::PUT || !request.headers().contains_key("x-amz-checksum-sha256") {
         return Ok(());

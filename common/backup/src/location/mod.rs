@@ -207,8 +207,8 @@ impl BackupLocation {
         }
     }
 
-    /// Whether deleted files may still use space, because the bucket has versioning, object lock or soft delete. The result
-    /// is reliable after a deletion.
+    /// Whether deleted files may still use space, because the bucket has versioning, object lock or soft delete. The
+    /// result is reliable after a deletion.
     #[must_use]
     pub fn keeps_versions(&self) -> bool {
         self.keeps_versions.load(Ordering::Relaxed)

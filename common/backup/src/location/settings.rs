@@ -63,8 +63,8 @@ const ENDPOINTS: &[&str] = &[
 
 const AZURE_ACCOUNTS: &[&str] = &["azure_storage_account_name", "azure_account_name"];
 
-/// Groups of settings that override each other. If a command sets one of a group, a server ignores its own values for the
-/// whole group.
+/// Groups of settings that override each other. If a command sets one of a group, a server ignores its own values for
+/// the whole group.
 const GROUPS: [&[&str]; 4] = [
     ENDPOINTS,
     &["aws_region", "aws_default_region"],

@@ -1,8 +1,8 @@
 //! Assigns a column to each tag and field.
 //!
 //! Tags and fields have separate names in line protocol, and names may have characters that a column's name must not. A
-//! table therefore records the *source* of each column that line protocol creates. Any other column belongs to the first
-//! tag or field of a request that has its name and fits it.
+//! table therefore records the *source* of each column that line protocol creates. Any other column belongs to the
+//! first tag or field of a request that has its name and fits it.
 //!
 //! **Invariant**: no two sources of a request share a column.
 

@@ -246,7 +246,8 @@ impl Ingestion<'_> {
 
         let outcome = table.merge_points(rows, self.throttling()).await;
 
-        // Without merging, the put ignores `wait_until`, so the caller may have timed out while it waited for the quota.
+        // Without merging, the put ignores `wait_until`, so the caller may have timed out while it waited for the
+        // quota.
         let mut report = self.report.lock();
         report.is_throttled |= !table.merges_points() && self.disconnected.0.is_cancelled();
         match outcome {
@@ -297,7 +298,8 @@ impl Ingestion<'_> {
     }
 }
 
-/// Runs the writes to several tables. An error aborts none of them, because that could leave a row in only some indexes.
+/// Runs the writes to several tables. An error aborts none of them, because that could leave a row in only some
+/// indexes.
 async fn run_concurrently(
     writes: Vec<BoxFuture<'_, Result<(), Refusal>>>,
     limit: usize,

@@ -1,4 +1,5 @@
-//! Maps points to the rows of a table: a measurement is a table, its series is the key, and tags and fields are columns.
+//! Maps points to the rows of a table: a measurement is a table, its series is the key, and tags and fields are
+//! columns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +69,8 @@ impl Target {
         Ok(Self { table, map, series, time, unit, nanos, may_gain_nanos, _memory: memory })
     }
 
-    /// Samples the stored rows to learn which `string` columns without a source hold fields, and reserves them for those.
+    /// Samples the stored rows to learn which `string` columns without a source hold fields, and reserves them for
+    /// those.
     pub(super) async fn infer_fields(&mut self, client: &Client) -> Result<(), Refusal> {
         let Some(series_column) = self.series else { return Ok(()) };
         let schema = self.table.schema();

@@ -144,7 +144,8 @@ impl<'a> Catalog<'a> {
                 return Ok(());
             }
 
-            // A column with a suffix needs its recorded source. For a new table, the level is known only in the next round.
+            // A column with a suffix needs its recorded source. For a new table, the level is known only in the next
+            // round.
             if additions.cells.iter().any(MappedColumn::has_suffix) {
                 match target.as_mut().filter(|target| target.table.format_level() >= MERGE_LEVEL) {
                     Some(target) => {

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! SHOW DATABASES
-//! CREATE DATABASE name [WITH [DURATION d] [REPLICATION n] [SHARD DURATION d] [FUTURE LIMIT d] [PAST LIMIT d] [NAME name]]
+//! CREATE DATABASE name [WITH [DURATION d] [REPLICATION n] [SHARD DURATION d]
+//!     [FUTURE LIMIT d] [PAST LIMIT d] [NAME name]]
 //! ```
 //!
 //! Only `DURATION` has an effect. Scripts say `REPLICATION 1` because InfluxDB runs on one server, so obeying it would
