@@ -1,9 +1,9 @@
 //! Limits the write amplification caused by snapshots.
 //!
-//! A full snapshot contains all live rows of its partition, however few have changed, so such snapshots must become rarer
-//! as the data grows. Flushes and merges count as snapshots too, but only optional merges wait for the budget.
-//! On average, at most [`SNAPSHOT_BYTES_PER_LOG_BYTE`] bytes of snapshots are written per byte appended to the log.
-//! In return, the log grows to about the size of the full snapshots.
+//! A full snapshot contains all live rows of its partition, however few have changed, so such snapshots must become
+//! rarer as the data grows. Flushes and merges count as snapshots too, but only optional merges wait for the budget. On
+//! average, at most [`SNAPSHOT_BYTES_PER_LOG_BYTE`] bytes of snapshots are written per byte appended to the log. In
+//! return, the log grows to about the size of the full snapshots.
 
 use stela_common::log::Position;
 

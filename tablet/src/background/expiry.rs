@@ -2,9 +2,9 @@
 //!
 //! From format level 5, the leader logs [rules](expiry_rules) for entire indexes, and each replica frees their rows.
 //!
-//! Below that level, the leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
-//! [`entry`](stela_engine::entry)). Every replica removes the rows when it applies the entry. Either way, neither clock
-//! skew nor a reverted TTL change makes replicas diverge.
+//! Below that level, the leader scans its indexes and writes a log entry for each range that has expired rows (kind 6
+//! in [`entry`](stela_engine::entry)). Every replica removes the rows when it applies the entry. Either way, neither
+//! clock skew nor a reverted TTL change makes replicas diverge.
 //!
 //! Until format level 2 is active, other tablets may not understand these entries, so each replica removes rows
 //! independently, as in the first release.

@@ -1,7 +1,8 @@
 //! Merges neighboring runs of an index while the partition keeps serving reads and writes.
 //!
-//! The merge reads the runs of the active manifest without holding a lock, and writes its output under a temporary name.
-//! It then writes a manifest at the same offset, in which the output replaces the inputs. Flushes continue meanwhile.
+//! The merge reads the runs of the active manifest without holding a lock, and writes its output under a temporary
+//! name. It then writes a manifest at the same offset, in which the output replaces the inputs. Flushes continue
+//! meanwhile.
 //!
 //! **Invariants**
 //! * The inputs are removed only after the new manifest is active, so a crash or a full disk loses nothing.
@@ -171,7 +172,8 @@ impl Maintenance {
     /// Performs a merge. A replica whose runs turn out to be corrupt is quarantined.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the replica has changed so that the output is obsolete. The inputs then stay active.
+    /// Fails on an I/O error, or if the replica has changed so that the output is obsolete. The inputs then stay
+    /// active.
     pub(crate) async fn merge(self: &Arc<Self>, plan: MergePlan) -> Result<(), SnapshotError> {
         let key = plan.key;
         let plan = Arc::new(plan);
@@ -229,7 +231,8 @@ impl Maintenance {
         Ok(bytes)
     }
 
-    /// Waits until the replica is not in the middle of a long entry, which installing a merge would apply a second time.
+    /// Waits until the replica is not in the middle of a long entry, which installing a merge would apply a second
+    /// time.
     async fn await_long_entry(&self, key: PartitionKey) -> Result<(), SnapshotError> {
         // A corrupt replica never finishes its entry.
         let is_applying = |replica: &LocalReplica| {

@@ -1,4 +1,5 @@
-//! Frees the space of a replica's removed rows at an operator's request, instead of when the policies find it worthwhile.
+//! Frees the space of a replica's removed rows at an operator's request, instead of when the policies find it
+//! worthwhile.
 //!
 //! Flushes mark all expired rows as dead. The runs that exist afterwards are each merged once, so the work ends even
 //! while writes add further runs.

@@ -1,4 +1,5 @@
-//! Corrects the replicas' estimates in the background: their size after rows have been removed, and their number of keys.
+//! Corrects the replicas' estimates in the background: their size after rows have been removed, and their number of
+//! keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

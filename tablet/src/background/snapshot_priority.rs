@@ -2,8 +2,8 @@
 //!
 //! An automatic flush yields the CPU to requests. On a busy machine it then makes little progress, although it blocks
 //! all other snapshots. It therefore works in steps, and continues at the normal priority as soon as memory or another
-//! snapshot depends on it. A thread cannot raise its own priority, so the current step stops, and another thread resumes
-//! or repeats it.
+//! snapshot depends on it. A thread cannot raise its own priority, so the current step stops, and another thread
+//! resumes or repeats it.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

@@ -6,8 +6,9 @@
 //! incoming/<tid>_<pid>_<id>.run                     a run that is ready to be installed
 //! ```
 //!
-//! Downloads have random names, because an abandoned attempt may still be writing. Runs get their final names only after
-//! the manifest is durable. Rebuilds use the same names, so after a crash the manifest identifies the runs of a restore.
+//! Downloads have random names, because an abandoned attempt may still be writing. Runs get their final names only
+//! after the manifest is durable. Rebuilds use the same names, so after a crash the manifest identifies the runs of a
+//! restore.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

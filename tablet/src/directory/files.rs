@@ -346,7 +346,8 @@ impl Files {
         self.store(&self.origin_path(name), origin)
     }
 
-    /// Locks the runs in `lost+found`. They are saved before their manifest, and must not be taken for unused meanwhile.
+    /// Locks the runs in `lost+found`. They are saved before their manifest, and must not be taken for unused
+    /// meanwhile.
     pub(crate) fn lock_saved_runs(&self) -> MutexGuard<'_, ()> {
         self.saved_runs.lock()
     }

@@ -1,7 +1,7 @@
 //! The scrubber periodically reads all data, so that corruption is found while intact replicas still exist.
 //!
-//! A pass reads the log, then each replica's runs, snapshot and entries, and finally the other files. It reads 1 MiB at a
-//! time, with pauses that spread the remaining data over the rest of the configured period. From format level 5, the
+//! A pass reads the log, then each replica's runs, snapshot and entries, and finally the other files. It reads 1 MiB at
+//! a time, with pauses that spread the remaining data over the rest of the configured period. From format level 5, the
 //! tablet saves its [`ScrubPass`], and continues it after a restart. [`pass`] estimates the remaining work, and
 //! [`verify`] does the reading.
 //!
@@ -115,8 +115,8 @@ impl Scrubber {
     }
 }
 
-/// Returns the pause that spreads the remaining steps over the time left. A pass that is late still pauses for as long as
-/// its last step took, which leaves half of the disk's time to requests.
+/// Returns the pause that spreads the remaining steps over the time left. A pass that is late still pauses for as long
+/// as its last step took, which leaves half of the disk's time to requests.
 fn pause(time_left: Duration, remaining_steps: u64, last_step: Duration) -> Duration {
     let pauses = u32::try_from(remaining_steps.saturating_add(1)).unwrap_or(u32::MAX);
     (time_left / pauses).max(last_step)

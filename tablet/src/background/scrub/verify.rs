@@ -16,8 +16,8 @@ use crate::directory::scrub_pass::{Cursor, ScrubPass};
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
-/// Advances a pass until it has read about [`STEP_BYTES`] or the rest of a file, or until it is finished. Returns `false`
-/// if the pass must wait for a replica that is loading.
+/// Advances a pass until it has read about [`STEP_BYTES`] or the rest of a file, or until it is finished. Returns
+/// `false` if the pass must wait for a replica that is loading.
 pub(super) fn next_step(node: &Node, pass: &mut ScrubPass) -> bool {
     let is_loading = |key: PartitionKey| {
         node.shard(key).partitions.get(&key).is_some_and(|replica| replica.loading().is_some())

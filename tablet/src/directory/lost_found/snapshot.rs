@@ -1,7 +1,7 @@
 //! Reads a saved manifest, full snapshot or single run in pages, as far as it is intact.
 //!
-//! Rows appear index by index, each with its key in that index only. Rows with the same key and time are adjacent, in the
-//! order in which they were written. A cursor is the number of an index, followed by the position in that index.
+//! Rows appear index by index, each with its key in that index only. Rows with the same key and time are adjacent, in
+//! the order in which they were written. A cursor is the number of an index, followed by the position in that index.
 
 use std::io;
 use std::sync::Arc;
@@ -111,8 +111,8 @@ impl SavedSnapshot {
         runs + self.file.as_ref().map_or(0, |file| file.bytes())
     }
 
-    /// Returns the number of rows. Among several partitions, each row counts in the one that has its first index, so that
-    /// the counts add up. Otherwise, or if that would hide all rows, the largest index counts.
+    /// Returns the number of rows. Among several partitions, each row counts in the one that has its first index, so
+    /// that the counts add up. Otherwise, or if that would hide all rows, the largest index counts.
     pub(crate) fn rows(&self, table: Option<&Table>) -> u64 {
         let counts: Vec<u64> = match self.full_snapshot() {
             Some(file) => file.header().indexes.iter().map(|section| section.rows).collect(),

@@ -1,5 +1,5 @@
-//! The leader's side: sends a snapshot file, and each of its runs on request. A new snapshot is made first if the log no
-//! longer continues from the last one.
+//! The leader's side: sends a snapshot file, and each of its runs on request. A new snapshot is made first if the log
+//! no longer continues from the last one.
 
 use std::io;
 use std::sync::Arc;
