@@ -44,8 +44,8 @@ pub fn message(input: &[u8]) {
     if let Ok(request) = pb::VoteRequest::decode(bytes()) {
         let sender = request.vote.as_ref().map_or(0, |vote| vote.node);
         if let Ok(vote) = codec::decode_vote_request(&request, sender) {
-            let decoded = codec::vote_request(request.from.unwrap_or_default(), &vote);
-            assert_eq!(codec::decode_vote_request(&decoded, sender), Ok(vote));
+            let encoded = codec::vote_request(request.from.unwrap_or_default(), &vote);
+            assert_eq!(codec::decode_vote_request(&encoded, sender), Ok(vote));
         }
     }
 
@@ -84,8 +84,8 @@ pub fn commands(input: &[u8]) {
 
         let Ok(payload) = Payload::decode(Bytes::copy_from_slice(bytes)) else { continue };
         let batch: std::sync::Arc<Batch> = payload.batch().expect("it was decoded");
-        let decoded = Payload::encode(Batch::clone(&batch)).expect("a batch can be encoded");
-        let decoded = Payload::decode(decoded.bytes().clone()).and_then(|decoded| decoded.batch());
+        let encoded = Payload::encode(Batch::clone(&batch)).expect("a batch can be encoded");
+        let decoded = Payload::decode(encoded.bytes().clone()).and_then(|decoded| decoded.batch());
         assert_eq!(decoded.expect("an encoded batch can be decoded"), batch);
 
         // Copying only the objects that were reported as changed must reproduce the new state.
