@@ -1,6 +1,6 @@
 //! Checks that the files that released nameservers stored alongside their log, and the entries that they exchange, are
-//! still read and written unchanged (`docs/internals/compatibility.md`). For the log, see `raft/log/released.rs`; for commands
-//! and states, see `stela_meta_state`.
+//! still read and written unchanged (`docs/internals/compatibility.md`). For the log, see `raft/log/released.rs`; for
+//! commands and states, see `stela_meta_state`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -50,8 +50,8 @@ pub(super) struct ConsoleData {
     version: String,
     verdict: Verdict,
     nameservers: Vec<NameserverSummary>,
-    /// The largest failure domain whose loss the quorum survives: `zone`, `host`, `server` or `nothing`. It is `null` if
-    /// unknown.
+    /// The largest failure domain whose loss the quorum survives: `zone`, `host`, `server` or `nothing`. It is `null`
+    /// if unknown.
     quorum_survives: Option<&'static str>,
     tablets: TruncatedList<TabletSummary>,
     tables: TruncatedList<TableSummary>,

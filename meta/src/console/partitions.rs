@@ -3,8 +3,8 @@
 //! **Invariants**
 //! * Whether a partition is served is taken from its leader's report to the leading nameserver. Only without a report
 //!   is it inferred from the metadata.
-//! * At most [`MAX_SQUARES`] partitions and [`MAX_REASONS`] reasons are included, unhealthy tables first. All partitions are
-//!   counted.
+//! * At most [`MAX_SQUARES`] partitions and [`MAX_REASONS`] reasons are included, unhealthy tables first. All
+//!   partitions are counted.
 
 use std::collections::BTreeMap;
 

@@ -9,8 +9,8 @@
 //!   state does not outlive the nameserver process, so no recorded stream can have ended because the listener was
 //!   replaced.)
 //! * Liveness is tracked per incarnation.
-//! * A tablet that neither acknowledges an update nor makes progress on it within [`UPDATE_ACK_TIMEOUT`] counts as silent, even
-//!   if it sends heartbeats. It does not know its assignments, and would otherwise appear healthy forever.
+//! * A tablet that neither acknowledges an update nor makes progress on it within [`UPDATE_ACK_TIMEOUT`] counts as
+//!   silent, even if it sends heartbeats. It does not know its assignments, and would otherwise appear healthy forever.
 //!
 //! This module is pure: the time is an input.
 
@@ -138,8 +138,8 @@ impl FailureDetector {
         }
     }
 
-    /// Advances the time. This is called every [`TICK_INTERVAL`], so a longer gap means that this nameserver was paused and
-    /// could not receive heartbeats. Returns whether the grace period of all tablets was restarted (R19).
+    /// Advances the time. This is called every [`TICK_INTERVAL`], so a longer gap means that this nameserver was paused
+    /// and could not receive heartbeats. Returns whether the grace period of all tablets was restarted (R19).
     pub fn tick(&mut self, now: Millis) -> bool {
         let gap = now.since(self.last_tick);
         self.last_tick = now;

@@ -115,7 +115,8 @@ impl LevelCensus {
         (supported > self.level).then_some(supported)
     }
 
-    /// Stops offline tablets and unreachable clusters from blocking the level, for an operator who chooses to ignore them.
+    /// Stops offline tablets and unreachable clusters from blocking the level, for an operator who chooses to ignore
+    /// them.
     #[must_use]
     pub fn without_offline(mut self) -> Self {
         for process in &mut self.processes {

@@ -2,12 +2,13 @@
 //! the tablet's replication peers (R18b).
 //!
 //! **Invariants**
-//! * A tablet is suspected only if it has sent no heartbeat for its timeout, at least one peer reports the same silence,
-//!   and no peer has heard from it. Peers that are silent themselves do not count.
+//! * A tablet is suspected only if it has sent no heartbeat for its timeout, at least one peer reports the same
+//!   silence, and no peer has heard from it. Peers that are silent themselves do not count.
 //! * A suspicion lasts until the tablet's next heartbeat. None starts while most tablets are overdue (R19).
 //! * A tablet's timeout is at least twice its longest recent gap between heartbeats. Each false suspicion doubles the
 //!   minimum for all tablets, because they usually share its cause, such as an overloaded host.
-//! * Silence counts only while this nameserver runs. It is measured up to the last tick, and restarts after a late tick.
+//! * Silence counts only while this nameserver runs. It is measured up to the last tick, and restarts after a late
+//!   tick.
 //!
 //! This module is pure: the time is an input.
 

@@ -1,7 +1,8 @@
 //! The Raft snapshot: a single file, `snapshot`, that holds the entire state at one entry.
 //!
 //! ```text
-//! "STELASNP" | format u32 | length of meta u32 | length of body u64 | crc32c over meta and body u32 | crc32c of these u32
+//! "STELASNP" | format u32 | length of meta u32 | length of body u64 | crc32c over meta and body u32
+//!            | crc32c of these u32
 //! meta: raft.proto SnapshotMeta | body: the state, msgpack by field names
 //! ```
 //!

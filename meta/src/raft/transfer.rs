@@ -59,8 +59,8 @@ impl RaftNode {
         self.hand_over_among(&members, to, reason).await
     }
 
-    /// Like [`hand_over`](Self::hand_over), for a request that may be a retry. It succeeds immediately if leadership has
-    /// already passed from the nameserver at `from` to this one, and this one satisfies the request.
+    /// Like [`hand_over`](Self::hand_over), for a request that may be a retry. It succeeds immediately if leadership
+    /// has already passed from the nameserver at `from` to this one, and this one satisfies the request.
     ///
     /// # Errors
     /// Fails for the same reasons as `hand_over`.
@@ -170,7 +170,8 @@ impl RaftNode {
         has_answered.then_some((endpoint, identity))
     }
 
-    /// Pauses the proposals, and waits until the member `successor` has every entry. Returns `None` if Raft has stopped.
+    /// Pauses the proposals, and waits until the member `successor` has every entry. Returns `None` if Raft has
+    /// stopped.
     async fn replicate_entire_log(&self, successor: u64) -> Option<ProposalPause> {
         let member = self.member()?;
         let pause = member.proposer.pause().await?;
@@ -204,8 +205,8 @@ impl RaftNode {
         (Instant::now() < expires_at).then_some(reason)
     }
 
-    /// Stands for election repeatedly until this nameserver is the leader, the transfer times out, or the caller cancels
-    /// it. Returns whether it is the leader.
+    /// Stands for election repeatedly until this nameserver is the leader, the transfer times out, or the caller
+    /// cancels it. Returns whether it is the leader.
     pub(super) async fn take_lead(&self, reason: String) -> bool {
         let started = Instant::now();
         let scale = |timeout| self.channels().scale_timeout(timeout);

@@ -1,7 +1,7 @@
 //! Tests of interleavings in which other systems lose data or stall, limited to those that the nameserver prevents.
 //!
-//! The numbers refer to docs/internals/interleavings.md. Interleavings that the tests of a rule already cover are not repeated
-//! here.
+//! The numbers refer to docs/internals/interleavings.md. Interleavings that the tests of a rule already cover are not
+//! repeated here.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,8 @@
 //! The controller's part in replication between clusters. `docs/internals/cluster-replication.md` states the rules.
 //!
-//! The controllers of a group exchange their states several times per second, and immediately after a change. Everything
-//! here is level-triggered and volatile, so a new controller continues any step from the metadata and the next exchange.
+//! The controllers of a group exchange their states several times per second, and immediately after a change.
+//! Everything here is level-triggered and volatile, so a new controller continues any step from the metadata and the
+//! next exchange.
 //!
 //! * [`exchange`] sends and receives the states, which [`wire`] converts.
 //! * [`primary`] publishes the catalog, and ends switchovers, whose preconditions [`obstacles`] checks.
@@ -54,7 +55,8 @@ const MIN_PASS_INTERVAL: Duration = Duration::from_millis(10);
 /// How long an admin's consent to become a standby is valid.
 const CONSENT_DURATION: Duration = Duration::from_secs(3600);
 
-/// The controller's state of replication between clusters. Its lock is taken before the volatile and the replicated state.
+/// The controller's state of replication between clusters. Its lock is taken before the volatile and the replicated
+/// state.
 #[derive(Default)]
 pub(super) struct Sites {
     state: Mutex<SitesState>,
@@ -132,8 +134,8 @@ impl Control {
         self.sites.state.lock().consent = Some((consent, Millis::now().plus(CONSENT_DURATION)));
     }
 
-    /// Returns the ID of the group that a first standby joins. An equal request gets the same ID, because an interrupted
-    /// attempt may have used up the standby's consent, after which the standby accepts no other group.
+    /// Returns the ID of the group that a first standby joins. An equal request gets the same ID, because an
+    /// interrupted attempt may have used up the standby's consent, after which the standby accepts no other group.
     pub(crate) fn offer_group(&self, add: &AddStandby) -> u64 {
         // The state of a group that the cluster has just left is cleared first.
         self.with_sites(|_, _, _| ());

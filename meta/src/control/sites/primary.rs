@@ -1,4 +1,5 @@
-//! The primary's controller: publishes the catalog, tracks the log that its standbys need, and ends switchovers (X9, X10).
+//! The primary's controller: publishes the catalog, tracks the log that its standbys need, and ends switchovers (X9,
+//! X10).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

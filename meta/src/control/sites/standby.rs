@@ -1,5 +1,5 @@
-//! The standby's controller: applies the primary's catalog (X12, X13), gives its tablets the primary's routes, and stores
-//! its watermarks (X8).
+//! The standby's controller: applies the primary's catalog (X12, X13), gives its tablets the primary's routes, and
+//! stores its watermarks (X8).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -190,8 +190,8 @@ impl VolatileState {
         offline_deadline.into_iter().chain([rebalance_at]).min()
     }
 
-    /// Marks the tablets that are low on space or slow, and the partitions whose moves are paused. Returns the next time
-    /// at which any of that may change.
+    /// Marks the tablets that are low on space or slow, and the partitions whose moves are paused. Returns the next
+    /// time at which any of that may change.
     fn watch_usage(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let has_reported = |id: &TabletId, incarnation| {
             self.observed.known.get(id).is_some_and(|(reported, _)| *reported == incarnation)
@@ -210,8 +210,8 @@ impl VolatileState {
         let slow = std::mem::take(&mut self.observed.slow);
         let flapping = std::mem::take(&mut self.observed.flapping);
         let next_assessment = self.usage.assess(state, &mut self.observed, now);
-        // Restarting the rebalance delay limits the harm of a move that always fails, and keeps leaders that left a slow
-        // disk from moving back immediately.
+        // Restarting the rebalance delay limits the harm of a move that always fails, and keeps leaders that left a
+        // slow disk from moving back immediately.
         if events.disrupted || slow != self.observed.slow || flapping != self.observed.flapping {
             self.health.changed = now;
         }
