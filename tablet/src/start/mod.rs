@@ -104,7 +104,11 @@ async fn run_tablet(
     stop.cancel();
     // Wait for loading to stop. A panic in that task has already exited the process.
     let _ = loading.await;
-    let closing = tokio::task::spawn_blocking(move || close(&parts.node));
+    let closing = tokio::task::spawn_blocking(move || {
+        close(&parts.node);
+        // Freeing the replicas can take long, and the other parts also refer to the node.
+        drop(parts);
+    });
     let _ = closing.await;
 
     outcome.map_err(|error| match error {
