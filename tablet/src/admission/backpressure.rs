@@ -1,8 +1,9 @@
-//! Slows writes gradually while flushes or merges fall behind, so that memory and the number of runs stay bounded without
-//! a sudden stall. The same applies to committed entries that are applied more slowly than they arrive.
+//! Slows writes gradually while flushes or merges fall behind, so that memory and the number of runs stay bounded
+//! without a sudden stall. The same applies to committed entries that are applied more slowly than they arrive.
 //!
-//! Writes pause for a share of every short period, which leaves that time to the flush or merge. Replicas whose snapshots
-//! are paused or failing do not count, because waiting would not help them. The memory limit still applies to those.
+//! Writes pause for a share of every short period, which leaves that time to the flush or merge. Replicas whose
+//! snapshots are paused or failing do not count, because waiting would not help them. The memory limit still applies to
+//! those.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

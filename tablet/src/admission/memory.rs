@@ -2,9 +2,11 @@
 //!
 //! A table is rejected if it uses more than its max-min fair share of the limit. The other tables continue until they
 //! have together grown by a tenth of the limit. The tables that exceeded their share in the first place do not count
-//! towards that allowance, because they overshoot before a check stops them, and their followers cannot be stopped here.
+//! towards that allowance, because they overshoot before a check stops them, and their followers cannot be stopped
+//! here.
 //!
-//! Once half of the allowance is used, the tables that consumed it are rejected too, and the others get the second half.
+//! Once half of the allowance is used, the tables that consumed it are rejected too, and the others get the second
+//! half.
 
 use std::collections::{BTreeMap, BTreeSet};
 

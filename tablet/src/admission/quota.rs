@@ -16,8 +16,8 @@ use super::token_bucket::TokenBucket;
 /// The nameserver adapts the shares to the demand within about this many seconds.
 const REDISTRIBUTION_SECONDS: f64 = 1.0;
 
-/// A continuation is admitted into a debt that takes this long to repay. New puts wait for all of it, so the average rate
-/// is unchanged.
+/// A continuation is admitted into a debt that takes this long to repay. New puts wait for all of it, so the average
+/// rate is unchanged.
 const CONTINUATION_DEBT_DURATION: Duration = Duration::from_secs(2);
 /// After a database has become full, continuations are admitted for this long, and up to this many bytes.
 const STORAGE_GRACE_PERIOD: Duration = Duration::from_secs(5);

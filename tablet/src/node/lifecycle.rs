@@ -1,5 +1,6 @@
-//! Keeps a rolling restart from interrupting writes. A tablet is ready only once its replicas have rejoined their in-sync
-//! sets, and it hands over its leaders before it stops. The nameserver counts the partitions that are still pending.
+//! Keeps a rolling restart from interrupting writes. A tablet is ready only once its replicas have rejoined their
+//! in-sync sets, and it hands over its leaders before it stops. The nameserver counts the partitions that are still
+//! pending.
 //!
 //! **Invariants**
 //! * A tablet that has been ready stays ready until it stops, so a later failover does not fail its probe. Only an

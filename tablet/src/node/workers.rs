@@ -68,8 +68,8 @@ pub(crate) enum Priority {
     Low,
 }
 
-/// Runs `work`, which may borrow its inputs, at [`Priority::Low`], and blocks until it has finished. Returns `None` if no
-/// thread can be started.
+/// Runs `work`, which may borrow its inputs, at [`Priority::Low`], and blocks until it has finished. Returns `None` if
+/// no thread can be started.
 pub(crate) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
     // A thread cannot raise its priority again, so the work gets a thread of its own.
     let runtime = Handle::try_current().ok();

@@ -1,7 +1,7 @@
 //! The expiry rules at the end of a leader's log, which its store may not have applied yet.
 //!
-//! **Invariant**: the cached rules are those of the last such entry in the log or in the pending batch. They are discarded
-//! whenever the log changes other than by this leader's own appends.
+//! **Invariant**: the cached rules are those of the last such entry in the log or in the pending batch. They are
+//! discarded whenever the log changes other than by this leader's own appends.
 
 use stela_common::log::Log;
 use stela_engine::entry::LoggedRules;

@@ -60,7 +60,8 @@ impl ReadMemory for SmallRead {
     }
 }
 
-/// The keys in which reads have recently found a large value. Each entry has cost the reading of a MiB, so there are few.
+/// The keys in which reads have recently found a large value. Each entry has cost the reading of a MiB, so there are
+/// few.
 #[derive(Default)]
 pub(crate) struct LargeKeys {
     /// When each entry expires, by the table's ID and the key's hash.

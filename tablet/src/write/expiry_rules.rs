@@ -208,8 +208,8 @@ pub(crate) fn log_now(node: &Node, key: PartitionKey) {
     });
 }
 
-/// Frees the rows of a replica's memtables that count as removed. A leader then logs new rules if they would remove more.
-/// Returns the time for which the shard was locked.
+/// Frees the rows of a replica's memtables that count as removed. A leader then logs new rules if they would remove
+/// more. Returns the time for which the shard was locked.
 pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
     let now = node.time.now();
     sample_runs(node, key, now).await;

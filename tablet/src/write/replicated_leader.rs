@@ -155,7 +155,8 @@ fn view(node: &Node, role: Role, epoch: Epoch, consent: Consent) -> LeaderView {
     LeaderView { role, epoch, nonce, consent }
 }
 
-/// Checks that a leader may append a client's write or an entry of its own, and first appends its marker if needed (X4).
+/// Checks that a leader may append a client's write or an entry of its own, and first appends its marker if needed
+/// (X4).
 ///
 /// # Errors
 /// Fails on a standby, during a switchover or a repair, or if the leader cannot append yet.

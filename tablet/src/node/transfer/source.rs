@@ -1,9 +1,9 @@
 //! The data that a leader retains while a follower fetches its snapshot: the files, and the subsequent log (R29).
 //!
 //! An interrupted transfer can resume with the same file for a while, even if a newer snapshot has replaced it. The log
-//! is retained until the follower has joined, or until it has grown by more than twice the snapshot's size, at which point
-//! the follower would lag too far again. The next attempt then retains the log until it finishes, as long as there is
-//! disk space.
+//! is retained until the follower has joined, or until it has grown by more than twice the snapshot's size, at which
+//! point the follower would lag too far again. The next attempt then retains the log until it finishes, as long as
+//! there is disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
