@@ -40,10 +40,10 @@
 //!   known or the timeout expires, so a retry never applies it twice (R32).
 //! * [`WriteError::Refused`] means that nothing of the write was applied. If that is not certain, the error is
 //!   [`WriteError::Unknown`].
-//! * A put that exceeds a write rate quota is retried after the stated delay. If the timeout does not allow that, it fails
-//!   immediately with [`Code::RateLimited`], from which [`retry_after`] extracts the delay.
-//! * Pending requests are bounded: 64 unanswered writes per partition, 64 MiB in flight plus 512 KiB for each table, and a
-//!   timeout for each request.
+//! * A put that exceeds a write rate quota is retried after the stated delay. If the timeout does not allow that, it
+//!   fails immediately with [`Code::RateLimited`], from which [`retry_after`] extracts the delay.
+//! * Pending requests are bounded: 64 unanswered writes per partition, 64 MiB in flight plus 512 KiB for each table,
+//!   and a timeout for each request.
 //!
 //! The client does no disk I/O and holds no lock across an `await`.
 

@@ -33,8 +33,8 @@ package!(standby, "stela.standby");
 /// are backlogged, and while a write is queued. A report is an answer without content.
 pub const PROGRESS_HEADER: &str = "stela-progress";
 
-/// A session with this header carries the large reads of a server's HTTP gateway. The tablet charges it to a share of its
-/// budget apart from that of the gateway's small requests.
+/// A session with this header carries the large reads of a server's HTTP gateway. The tablet charges it to a share of
+/// its budget apart from that of the gateway's small requests.
 pub const LARGE_READS_HEADER: &str = "stela-large-reads";
 /// The call ID that is reserved for progress reports about the whole session.
 pub const PROGRESS_ID: u64 = 0;

@@ -63,8 +63,8 @@ create_exception!(
     "The database exceeds its write rate quota. `retry_after` is the delay before a retry, in seconds."
 );
 
-/// Creates an exception of type `E` with a `code` attribute, and with `retry_after` if the error states a delay. Any thread
-/// can call this, because the Python object is created only when it is raised.
+/// Creates an exception of type `E` with a `code` attribute, and with `retry_after` if the error states a delay. Any
+/// thread can call this, because the Python object is created only when it is raised.
 fn exception_with_code<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
     struct Arguments(fn(String) -> PyErr, Refusal);
     impl PyErrArguments for Arguments {

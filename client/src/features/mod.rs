@@ -86,7 +86,8 @@ impl Client {
     /// struct Risk {
     ///     hour_count: u64,
     /// }
-    /// let definition = r#"{"table": "payments", "windows": [{"name": "hour", "range": "1h", "aggregates": ["count(*)"]}]}"#;
+    /// let definition = r#"{"table": "payments",
+    ///     "windows": [{"name": "hour", "range": "1h", "aggregates": ["count(*)"]}]}"#;
     /// let features = client.features("shop", &definition.parse()?).await?;
     /// let risk: Risk = features.get(&Card { card: "4711" }).await?;
     /// # Ok(()) }

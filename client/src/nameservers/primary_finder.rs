@@ -4,7 +4,8 @@
 //! * The client moves only to a cluster of the same group, and only through an address that the application gave it. A
 //!   client that knows only a standby keeps reading from that standby.
 //! * The client never moves to the primary of an older generation than one that it has seen.
-//! * A client that lists other clusters sends no replicated rows to a standby, which would accept them once it is removed.
+//! * A client that lists other clusters sends no replicated rows to a standby, which would accept them once it is
+//!   removed.
 //! * A client stays with a primary that removes a standby. It stops writing if it cannot tell which cluster is meant.
 
 use std::collections::BTreeSet;

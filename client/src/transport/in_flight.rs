@@ -3,7 +3,8 @@
 //! Invariants:
 //! * Each table has a small allowance that no other table can use. A read that fits in it never waits, and a write
 //!   that fits waits only for the queued requests of its table.
-//! * All other requests share the budget of the client. At most one request per table queues for it, so tables take turns.
+//! * All other requests share the budget of the client. At most one request per table queues for it, so tables take
+//!   turns.
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 

@@ -1,5 +1,5 @@
-//! Aggregate functions. Each is defined once, in the `functions!` list; parsing, type checking, accumulation and the wire
-//! encoding follow from its [`Definition`].
+//! Aggregate functions. Each is defined once, in the `functions!` list; parsing, type checking, accumulation and the
+//! wire encoding follow from its [`Definition`].
 
 use std::fmt;
 
@@ -124,8 +124,8 @@ macro_rules! functions {
         #[non_exhaustive]
         pub enum Function {
             $($(#[$doc])* $variant,)*
-            /// A percentile in millionths, as a `double`: 990,000 is the 99th. The result is exact for up to 2,000 values,
-            /// and an estimate for more.
+            /// A percentile in millionths, as a `double`: 990,000 is the 99th. The result is exact for up to 2,000
+            /// values, and an estimate for more.
             Percentile(u32),
             /// The N greatest values, in the fields `top1` to `topN`.
             Top(u32),
@@ -138,7 +138,8 @@ macro_rules! functions {
         }
 
         impl Function {
-            /// All functions that have a fixed name, which excludes percentiles and those with a number. `to_string` returns the name.
+            /// All functions that have a fixed name, which excludes percentiles and those with a number. `to_string`
+            /// returns the name.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             pub(crate) fn definition(self) -> Definition {
@@ -349,8 +350,9 @@ impl Function {
     /// Decodes the function of a message. Returns `None` if this version does not know it.
     pub(crate) fn from_wire(message: &pb::Aggregate) -> Option<Self> {
         let wire = pb::Function::try_from(message.function).ok()?;
-        // The median is sent as a percentile and `mode` as `frequent1`, so the functions with a parameter are tried first.
-        // Functions that share a wire number also share their partial aggregate, which is all that a tablet computes.
+        // The median is sent as a percentile and `mode` as `frequent1`, so the functions with a parameter are tried
+        // first. Functions that share a wire number also share their partial aggregate, which is all that a tablet
+        // computes.
         let numbered = Self::numbered(message.n).into_iter();
         let mut candidates =
             numbered.chain([Self::Percentile(message.millionths)]).chain(Self::ALL.iter().copied());

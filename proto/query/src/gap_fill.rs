@@ -27,8 +27,8 @@ pub struct GapFill {
 struct FieldRule {
     kind: ColumnType,
     method: Method,
-    /// The number of earlier fields of the same aggregate, such as 1 for `top2`. The fields are filled together, and only
-    /// if the first is null, so that they stay in order.
+    /// The number of earlier fields of the same aggregate, such as 1 for `top2`. The fields are filled together, and
+    /// only if the first is null, so that they stay in order.
     rank: usize,
 }
 

@@ -3,8 +3,8 @@
 //!
 //! A [`Query`] specifies aggregates, time buckets, grouping and a filter, like
 //! `SELECT avg(celsius) .. WHERE .. GROUP BY ..` in SQL. Users write it as a [`QueryText`]. Each tablet feeds its
-//! rows to an [aggregator](Aggregator). The client merges the partial results into one [`QueryResult`], which has its own
-//! result columns. A [`RowFilter`] applies a predicate to reads that return the rows themselves.
+//! rows to an [aggregator](Aggregator). The client merges the partial results into one [`QueryResult`], which has its
+//! own result columns. A [`RowFilter`] applies a predicate to reads that return the rows themselves.
 //!
 //! Apart from [`zones`], this crate is pure: it reads neither files nor clocks.
 

@@ -284,7 +284,8 @@ impl<'a> Lookback<'a> {
         }
     }
 
-    /// Extends each bucket's series back to the newest value before it. `earlier` has the rows before those of `result`.
+    /// Extends each bucket's series back to the newest value before it. `earlier` has the rows before those of
+    /// `result`.
     fn connect(&self, earlier: &mut PartialResult, result: &mut PartialResult) {
         let aggregates = self.query.aggregates.iter().enumerate();
         for (number, _) in aggregates.filter(|(_, aggregate)| spans_buckets(aggregate)) {

@@ -132,7 +132,8 @@ impl PartialAggregate {
         Self::exact_up_to(function, MAX_EXACT_VALUES)
     }
 
-    /// Like [`empty`](Self::empty), with the number of values beyond which percentiles and distinct counts are estimated.
+    /// Like [`empty`](Self::empty), with the number of values beyond which percentiles and distinct counts are
+    /// estimated.
     pub(crate) fn exact_up_to(function: Function, max_values: usize) -> Self {
         match function.definition().accumulator {
             Accumulator::Count => Self::Count(0),

@@ -1,7 +1,7 @@
 //! The UTC offsets of one time zone, as a table that is sent with a query.
 //!
-//! The client looks the zone up and sends the table to the tablets. A query therefore has one result even if the machines
-//! have different versions of the time zone database.
+//! The client looks the zone up and sends the table to the tablets. A query therefore has one result even if the
+//! machines have different versions of the time zone database.
 
 use chrono::{DateTime, Datelike as _, NaiveDate};
 use stela_proto::tablet as pb;

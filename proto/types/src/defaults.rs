@@ -1,8 +1,8 @@
 //! The defaults that a database has for its new tables.
 //!
 //! Invariant: a default never overrides what the creator of a table has specified, and never makes a definition
-//! invalid. Defaults are lowered to the size of the cluster, because a standby or a restored cluster may be smaller than
-//! the one in which they were set.
+//! invalid. Defaults are lowered to the size of the cluster, because a standby or a restored cluster may be smaller
+//! than the one in which they were set.
 
 use std::collections::BTreeMap;
 

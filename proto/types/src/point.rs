@@ -1,7 +1,7 @@
 //! The rules by which rows merge into points, as line protocol requires.
 //!
-//! A point is the row with a given key, timestamp and *identity*. The identity consists of the series and the part of the
-//! time that the timestamp cannot hold. A *patch* is a row whose non-null columns overwrite those of the point.
+//! A point is the row with a given key, timestamp and *identity*. The identity consists of the series and the part of
+//! the time that the timestamp cannot hold. A *patch* is a row whose non-null columns overwrite those of the point.
 
 use crate::level::Level;
 use crate::route::murmur64;

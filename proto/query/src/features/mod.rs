@@ -1,8 +1,8 @@
 //! Features of an entity at a point in time: aggregates over windows of its recent rows, and columns of its newest row
 //! in other tables.
 //!
-//! A [`FeatureDefinition`] is plain data. [`FeaturePlan`] checks it against the tables, and groups the windows by key. A
-//! [`WindowPass`] then computes all windows of one key from a single pass over its rows, which the client fetches.
+//! A [`FeatureDefinition`] is plain data. [`FeaturePlan`] checks it against the tables, and groups the windows by key.
+//! A [`WindowPass`] then computes all windows of one key from a single pass over its rows, which the client fetches.
 //! For a training set, a [`KeyPass`] slides the same windows over those rows for all entities of the key.
 
 mod definition;

@@ -1,6 +1,7 @@
 //! Computes all windows of one key from a single pass over its rows, newest first.
 //!
-//! **Invariant**: each row is fetched once and offered to every window, so a concurrent write is seen by all or by none.
+//! **Invariant**: each row is fetched once and offered to every window, so a concurrent write is seen by all or by
+//! none.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -150,8 +150,8 @@ impl Source {
 }
 
 impl FeaturePlan {
-    /// Sets the entity's time to `now` if it is null. If the time is a separate field, also copies it to the main table's
-    /// time column, unless that has a value.
+    /// Sets the entity's time to `now` if it is null. If the time is a separate field, also copies it to the main
+    /// table's time column, unless that has a value.
     pub fn set_missing_time(&self, entity: &mut [Value], now: Duration) {
         self.set_time_if_null(&mut entity[self.time.0], self.time, now);
         if let Some(column) = self.event_time

@@ -82,8 +82,8 @@ impl TimeBuckets {
         Ok(Self { zone, ..self })
     }
 
-    /// Fixes the boundaries on the wall clock of the zone, which must be set first. A bucket starts at `origin`, such as
-    /// `2026-01-01` or `2026-01-01T06:00:00Z`, and `offset`, such as `-6h`, moves all boundaries.
+    /// Fixes the boundaries on the wall clock of the zone, which must be set first. A bucket starts at `origin`, such
+    /// as `2026-01-01` or `2026-01-01T06:00:00Z`, and `offset`, such as `-6h`, moves all boundaries.
     ///
     /// # Errors
     /// The origin or the offset is invalid, or there is only one bucket.
@@ -165,7 +165,8 @@ impl TimeBuckets {
                 let month = month_number(self.local_date(start)) - distance(months);
                 self.start_of_day(first_day_of_month(month.max(0)))
             }
-            // Buckets differ in length around a clock change, so use the boundary that is nearest to the nominal length.
+            // Buckets differ in length around a clock change, so use the boundary that is nearest to the nominal
+            // length.
             length => {
                 let end = self.bucket_containing(start).end().saturating_add(1);
                 let exact = end.saturating_sub((buckets + 1).saturating_mul(length.nominal_ms()));

@@ -181,7 +181,8 @@ fn start_of_month(month: i64) -> i64 {
     midnight(first_day_of_month(month.max(0)))
 }
 
-/// Parses a date, which is local, or an RFC 3339 time, whose `+` a URL may have turned into a space. Returns its local time.
+/// Parses a date, which is local, or an RFC 3339 time, whose `+` a URL may have turned into a space. Returns its local
+/// time.
 fn parse_origin(text: &str, zone: Zone<'_>) -> Option<i64> {
     let with_plus = || text.rsplit_once(' ').map(|(time, offset)| format!("{time}+{offset}"));
     let parse = |text: &str| DateTime::parse_from_rfc3339(text).ok();

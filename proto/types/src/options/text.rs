@@ -24,8 +24,8 @@ pub struct TableOption {
     pub syntax: &'static str,
     /// The values that `--help` lists, each with its description.
     pub help: &'static [(&'static str, &'static str)],
-    /// Whether `stela table show` lists the option at its default. This is false for new options, because released output
-    /// must not change.
+    /// Whether `stela table show` lists the option at its default. This is false for new options, because released
+    /// output must not change.
     pub is_displayed_at_default: bool,
     /// The format level that a change or a non-default value requires.
     #[doc(hidden)]

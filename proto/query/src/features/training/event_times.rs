@@ -1,7 +1,7 @@
 //! Reads events through an index that is not ordered by their time.
 //!
-//! Such an index can have an event's own row, and those of later events, before the event's time. The time column of each
-//! row tells whether serving can have seen it.
+//! Such an index can have an event's own row, and those of later events, before the event's time. The time column of
+//! each row tells whether serving can have seen it.
 
 use std::collections::BTreeSet;
 
