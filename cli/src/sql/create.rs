@@ -167,7 +167,7 @@ impl NewTable {
                     "{name}='{value}' is ignored: Stela stores all tables in the same way, on disk"
                 ));
             }
-            _ if option.is_some() => {
+            _ if options::is_option(&format!("{name}=")) => {
                 return Ok(Some(format!("{name}={value}")));
             }
             _ => {
