@@ -16,7 +16,8 @@ use stela_types::code::{Code, Refusal};
 pub(super) struct Entry {
     pub(super) index: u32,
     pub(super) key: Bytes,
-    /// The time in this index, or `None` if it is the time of the put, which an index with a time column does not store.
+    /// The time in this index, or `None` if it is the time of the put, which an index with a time column does not
+    /// store.
     pub(super) time: Option<u64>,
     pub(super) value: Bytes,
 }

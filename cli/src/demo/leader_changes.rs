@@ -64,7 +64,8 @@ impl Acks {
         self.pause = Duration::ZERO;
     }
 
-    /// The longest time between two acknowledgements of which the second arrived after [`reset_pause`](Self::reset_pause).
+    /// The longest time between two acknowledgements of which the second arrived after
+    /// [`reset_pause`](Self::reset_pause).
     pub(super) fn longest_pause(&self) -> Duration {
         self.pause
     }

@@ -1,5 +1,6 @@
 //! OpenMLDB's commands for replication between clusters: `addrepcluster`, `showrepcluster`, `removerepcluster`,
-//! `switchmode` and `synctable`. The ZooKeeper addresses and path of the other cluster are its nameservers and its name.
+//! `switchmode` and `synctable`. The ZooKeeper addresses and path of the other cluster are its nameservers and its
+//! name.
 
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::change_replication_request::Change;

@@ -1,4 +1,5 @@
-//! `sql_client`: the statements of OpenMLDB's SQL shell that show and define databases and tables. It is not a query engine.
+//! `sql_client`: the statements of OpenMLDB's SQL shell that show and define databases and tables. It is not a query
+//! engine.
 //!
 //! The parser is written by hand, because general SQL parsers do not know `INDEX(KEY=..., TTL=30d)`.
 //!

@@ -83,7 +83,8 @@ impl SavedFile {
         self.current.as_ref().is_none_or(|table| table.hidden.is_some())
     }
 
-    /// Returns the last offset that the saved replica shared with its table, or `None` if the whole partition was saved.
+    /// Returns the last offset that the saved replica shared with its table, or `None` if the whole partition was
+    /// saved.
     pub(super) fn divergence(&self) -> Option<u64> {
         if !self.is_tail() || self.follows_snapshot || self.is_table_dropped() {
             return None;

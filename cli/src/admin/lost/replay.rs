@@ -1,7 +1,7 @@
 //! Determines what became of some saved rows, by replaying the saved log over them.
 //!
-//! A later entry may have deleted or replaced a row, or may have stored another copy of it. Only the index entries of the
-//! buffer's own rows are tracked, so the memory does not depend on the length of the log.
+//! A later entry may have deleted or replaced a row, or may have stored another copy of it. Only the index entries of
+//! the buffer's own rows are tracked, so the memory does not depend on the length of the log.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;

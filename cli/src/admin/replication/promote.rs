@@ -138,8 +138,8 @@ fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
     warnings
 }
 
-/// Prints the commands that complete the rows of which only some partitions had arrived. The failover has succeeded even
-/// if the tables cannot be listed.
+/// Prints the commands that complete the rows of which only some partitions had arrived. The failover has succeeded
+/// even if the tables cannot be listed.
 async fn suggest_index_checks(admin: &Admin) {
     let rows = admin.show_table("", "", true).await.unwrap_or_default().tables;
     let tables = rows.into_iter().filter_map(|row| row.table);

@@ -418,7 +418,8 @@ pub(super) fn out_of_sync_tablets(partition: &PartitionRow) -> Vec<String> {
     absent.map(|replica| replica.endpoint.clone()).collect()
 }
 
-/// Returns whether a serving leader is hidden from clients. Former leaders are also marked as leaders that are not alive.
+/// Returns whether a serving leader is hidden from clients. Former leaders are also marked as leaders that are not
+/// alive.
 fn is_leader_held(partition: &PartitionRow) -> bool {
     let mut leaders = partition.replicas.iter().filter(|replica| replica.leader).peekable();
     leaders.peek().is_some() && leaders.all(|leader| !leader.alive)
