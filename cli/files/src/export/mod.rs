@@ -391,11 +391,14 @@ impl Target {
 
     /// Syncs the complete file and renames it to its final name. Returns its size, or `None` for standard output.
     fn publish(mut self) -> Result<Option<u64>> {
-        let Some(temp_path) = self.temp_path.take() else { return Ok(None) };
+        let Some(temp_path) = &self.temp_path else { return Ok(None) };
         let disk = fs::Disk::real();
-        let file = disk.open_write(&temp_path)?;
+        let file = disk.open_write(temp_path)?;
         file.sync(fs::SyncReason::Replace)?;
-        disk.rename(&temp_path, &self.path)?;
+        disk.rename(temp_path, &self.path)?;
+
+        // The path is cleared last, so that `drop` removes the partial file after an error.
+        self.temp_path = None;
         Ok(Some(file.len()?))
     }
 }
@@ -453,6 +456,18 @@ mod tests {
         );
         let left = decode_fields(&table(&timed, None), TimeColumn::Omitted, row()).unwrap();
         assert_eq!(left.map(|fields| fields.len()), Some(timed.len()));
+    }
+
+    #[test]
+    fn failed_rename_removes_the_partial_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let temp_path = dir.path().join("rows.partial");
+        fs::write(&temp_path, b"key,time,value").unwrap();
+
+        let path = dir.path().join("missing/rows.csv");
+        let target = Target { path, temp_path: Some(temp_path.clone()) };
+        assert!(target.publish().is_err());
+        assert!(!fs::exists(&temp_path));
     }
 
     #[test]
