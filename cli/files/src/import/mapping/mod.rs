@@ -52,8 +52,6 @@ pub(super) struct Mapping {
     /// The index of the time source that supplies the row's timestamp, as opposed to a column value. It is out of range
     /// if the file has none.
     row_time_index: usize,
-    /// Whether the timestamp of some row appears to name its own time zone.
-    has_zone_in_values: bool,
     /// The names of the columns for which the current time stands in.
     pub(super) stamped_columns: Vec<String>,
     numbers: NumberFormat,
@@ -159,7 +157,6 @@ impl Mapping {
             layout,
             time_sources,
             row_time_index,
-            has_zone_in_values: false,
             stamped_columns,
             numbers: options.numbers.clone(),
             non_numeric_value: None,
@@ -241,10 +238,6 @@ impl Mapping {
             source.observe(record);
         }
         self.observe_numbers(record);
-
-        if self.row_time_text(record).is_some_and(|text| super::time::zones::may_name_zone(&text)) {
-            self.has_zone_in_values = true;
-        }
     }
 
     /// Tracks whether every separator is followed by a space. Quoted and empty fields give no evidence.
@@ -368,7 +361,7 @@ impl Mapping {
     /// [resolved](Self::resolve_time_formats).
     pub(super) fn row_time_has_zone(&self) -> bool {
         let source = self.time_sources.get(self.row_time_index);
-        self.has_zone_in_values || source.is_some_and(|source| source.parser.has_zone())
+        source.is_some_and(|source| source.has_zone_in_values || source.parser.has_zone())
     }
 
     /// Records the time of a row, so that local times repeated by a DST change can be resolved. Call it after the

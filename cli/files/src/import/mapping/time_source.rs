@@ -26,6 +26,8 @@ pub(super) struct TimeSource {
     /// Whether precision is lost: the column's unit is finer than milliseconds, but the file's typed timestamps are
     /// read in milliseconds.
     pub(super) is_truncated: bool,
+    /// Whether some value appears to name its own time zone.
+    pub(super) has_zone_in_values: bool,
     /// The statistics gathered by the survey, from which the format is inferred.
     pub(super) stats: time::TimeColumnStats,
     pub(super) parser: TimeParser,
@@ -137,6 +139,7 @@ impl TimeSource {
             && !text.trim().is_empty()
         {
             self.stats.observe(&text);
+            self.has_zone_in_values |= time::zones::may_name_zone(&text);
         }
     }
 
