@@ -1,7 +1,8 @@
 //! Lets bulk writers slow down under a database's write rate quota instead of failing.
 //!
 //! A put that is rejected as a whole can be retried indefinitely. A put that spans several partitions cannot, once its
-//! timeout has expired with only some parts applied. Writers therefore keep little data in flight while there is a quota.
+//! timeout has expired with only some parts applied. Writers therefore keep little data in flight while there is a
+//! quota.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use stela_types::quota::retry_after;
 /// The time for which a writer waits for the nameservers, which it does not need in order to write.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the write rate quota of a database in bytes per second, or 0 if it has none. Returns `None` if the nameservers
-/// do not report it.
+/// Returns the write rate quota of a database in bytes per second, or 0 if it has none. Returns `None` if the
+/// nameservers do not report it.
 pub async fn write_rate(client: &Client, db: &str) -> Option<u64> {
     let admin = client.admin();
     let reply =

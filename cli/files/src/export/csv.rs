@@ -23,7 +23,8 @@ pub(super) struct Csv<W: Write> {
 /// The marker for null in a key column.
 const NULL_KEY: &[u8] = br"\N";
 
-/// Adds `.0` to a float that is an integer. Programs that infer types from the first rows would otherwise round the column.
+/// Adds `.0` to a float that is an integer. Programs that infer types from the first rows would otherwise round the
+/// column.
 fn with_decimal_point(number: String) -> String {
     if number.bytes().all(|b| b.is_ascii_digit() || b == b'-') { number + ".0" } else { number }
 }

@@ -191,7 +191,8 @@ async fn export(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the rows that `read_rows` supplies. It is called a second time if the file turns out to need a timestamp column.
+/// Writes the rows that `read_rows` supplies. It is called a second time if the file turns out to need a timestamp
+/// column.
 ///
 /// # Errors
 /// Fails if `read_rows` fails or the file cannot be written.

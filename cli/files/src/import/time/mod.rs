@@ -1,7 +1,8 @@
 //! Parses dates and times in common formats. A time without an offset is in UTC, unless a zone is given.
 //!
 //! A single value can be ambiguous: `2026072812` is either an hour or a number of seconds, and `01/02/2024` is in
-//! January or February. A `TimeColumnStats` therefore observes all values of a column and infers one [`TimeParser`] for them.
+//! January or February. A `TimeColumnStats` therefore observes all values of a column and infers one [`TimeParser`] for
+//! them.
 
 mod civil;
 mod column;
