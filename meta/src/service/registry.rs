@@ -2,7 +2,7 @@
 //! proposals from partition leaders (R7).
 //!
 //! Invariants: a registration is answered only after it is committed and applied on this nameserver. A proposal gets a
-//! definite result only if the result is certain ([`Verdict`](stela_meta_state::reply::Verdict)).
+//! definite result only if the result is certain ([`Verdict`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

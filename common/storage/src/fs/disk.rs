@@ -3,7 +3,7 @@
 //! **Invariants**
 //! * Without a hook, the overhead is one branch per call.
 //! * A disk with a [`Hook`] runs the same operation on the same file, if the hook allows it. A recording hook also logs
-//!   the operation (see [`Recorder`](super::Recorder)).
+//!   the operation (see [`Recorder`]).
 
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};

@@ -1,6 +1,6 @@
 //! Snapshots: the state of one partition up to an offset, which makes the earlier log unnecessary.
 //!
-//! A snapshot file is a [`checksummed_file`](self::checksummed_file) whose header is a [`Header`]. From format level 4
+//! A snapshot file is a [`checksummed_file`] whose header is a [`Header`]. From format level 4
 //! it is a [`manifest`] (version 3), and the rows are in [runs](RunFile) that successive manifests share. Below that
 //! level it is a *full snapshot*, which contains all rows:
 //!

@@ -1,4 +1,4 @@
-//! Decides whether a row replaces the stored version of its [point](stela_types::point).
+//! Decides whether a row replaces the stored version of its [point].
 //!
 //! A memtable refers to values in the log, so a replica cannot store a merged row that the log lacks. It reports a
 //! conflict instead, and the writer sends the merged row together with the version that it has read.

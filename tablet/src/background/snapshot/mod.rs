@@ -11,7 +11,7 @@
 //! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
 //! * A flush normally holds only one slice of the separate store in memory, and writes a run for each slice. A full
 //!   snapshot needs twice the partition's memory, so snapshots are made one at a time.
-//! * Entries of a running snapshot are [never truncated](crate::replica::snapshots::Snapshots::forbids_truncation), so
+//! * Entries of a running snapshot are [never truncated](crate::replica::snapshots::SnapshotState::forbids_truncation), so
 //!   a finished file is always valid.
 
 mod error;
