@@ -202,6 +202,7 @@ mod tests {
         let start = Instant::now();
         let mut elapsed = Duration::ZERO;
         let mut largest = 0;
+
         while elapsed < ms(60 * PERIOD_MS) {
             let period = elapsed.as_millis() as u64 / PERIOD_MS;
             let accepted_at = start + elapsed;
@@ -212,6 +213,7 @@ mod tests {
             if is_full {
                 congestion.mark_full();
             }
+
             elapsed += latency(congestion.limit());
             // An occasional write that only the leader acknowledges must make no difference.
             if elapsed.as_millis().is_multiple_of(7) {
@@ -219,6 +221,7 @@ mod tests {
             }
             congestion.on_acknowledged(Ack::All, accepted_at, start + elapsed);
         }
+
         largest
     }
 

@@ -77,20 +77,24 @@ async fn a_power_cut_while_a_snapshot_is_made_loses_nothing() {
     config.log_keep = 128 << 10;
     let running = Running::new(open_on(Disk::recording(recorder.clone()), config));
     running.lead(KEY, 1).await;
+
     for n in 0..40 {
         running.put("k", n, &[n as u8; 4000]).await;
     }
     running.maintenance.make_snapshot(KEY).await.unwrap();
     running.maintenance.compact_log(&mut |_| true).await;
+
     for n in 40..80 {
         running.put("k", n, &[n as u8; 4000]).await;
     }
     let before = observe(&running.node, KEY, &["k"]);
+
     let from = recorder.len();
     running.maintenance.make_snapshot(KEY).await.unwrap();
     let start = running.node.log.start();
     running.maintenance.compact_log(&mut |_| true).await;
     assert!(running.node.log.start() > start, "the log is given back");
+
     let tried = check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
         assert_eq!(snapshots(dir).len(), 1, "a start removes all others: {at}");
         let after = observe_all(node, &["k"]);
@@ -113,16 +117,19 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     running.assign(KEY, 4, TabletId(2), schemaless_table());
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
     let old = observe(&running.node, KEY, &["k"]);
+
     // In the same directory: each has a disk image of its own.
     let plain_file = dir.path().join("plain");
     let new = leader_snapshot(&plain_file, 20, |_| {}).await;
     let file = dir.path().join("snapshots").join(KEY.to_string()).join("incoming");
     stela_common::fs::replace(&disk, &file, stela_common::fs::read(&plain_file).unwrap()).unwrap();
+
     let from = recorder.len();
     running.maintenance.install_snapshot(KEY, file, Some(Offset(3)), |_| true).await.unwrap();
-    let mut was = 0;
-    let mut is = 0;
-    let counts = std::cell::RefCell::new((&mut was, &mut is));
+
+    let mut old_copies = 0;
+    let mut new_copies = 0;
+    let counts = std::cell::RefCell::new((&mut old_copies, &mut new_copies));
     check_every_crash_point(dir.path(), &recorder.ops(), from, |dir, node, at| {
         let after = observe_all(node, &["k"]);
         assert_eq!(after.quarantine, None, "{at}");
@@ -135,10 +142,13 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
             *counts.1 += 1;
             // Entries that the leader does not have are kept (guarantee 6).
             let kept = stela_common::fs::read_dir(dir.join("lost+found")).unwrap();
-            assert!(kept.iter().any(|p| p.to_string_lossy().ends_with("_4-8")), "{at}: {kept:?}");
+            assert!(
+                kept.iter().any(|path| path.to_string_lossy().ends_with("_4-8")),
+                "{at}: {kept:?}"
+            );
         }
     });
-    assert!(was > 20 && is > 20, "{was} {is}");
+    assert!(old_copies > 20 && new_copies > 20, "{old_copies} {new_copies}");
 }
 
 /// A recorded execution of a busy tablet: its disk operations, and the step at which each row was acknowledged.
@@ -245,17 +255,20 @@ fn missing<'a>(
     if !node.shard(KEY).partitions.contains_key(&KEY) {
         return Some("the partition is gone".into());
     }
-    let found = observe_all(&node, &KEYS);
-    if let Some(reason) = found.quarantine {
+
+    let observed = observe_all(&node, &KEYS);
+    if let Some(reason) = observed.quarantine {
         return Some(reason);
     }
-    let there: std::collections::BTreeSet<(&str, u64)> =
-        found.rows.iter().map(|(key, ts, _)| (key.as_str(), *ts)).collect();
-    if there.len() < found.rows.len() {
+
+    let stored_rows: std::collections::BTreeSet<(&str, u64)> =
+        observed.rows.iter().map(|(key, ts, _)| (key.as_str(), *ts)).collect();
+    if stored_rows.len() < observed.rows.len() {
         return Some("a row is there twice".into());
     }
+
     expected
-        .find(|(_, key, ts)| !there.contains(&(key, *ts)))
+        .find(|(_, key, ts)| !stored_rows.contains(&(key, *ts)))
         .map(|(_, key, ts)| format!("{key} at {ts} is lost"))
 }
 

@@ -60,12 +60,15 @@ async fn saving_divergent_data_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let running = with_short_log(dir.path()).await;
     let set_aside = |there: &PeerLog| running.maintenance.save_divergent_data(KEY, there);
+
     assert_eq!(set_aside(&leader(1, 50)).unwrap(), Offset(41));
     assert_eq!(saved(dir.path()), [""; 0], "the leader has all");
+
     for _ in 0..2 {
         assert_eq!(set_aside(&leader(1, 40)).unwrap(), Offset(41));
         assert_eq!(saved(dir.path()), ["7_1_1_41-41"]);
     }
+
     // The logs have nothing in common, and the first entries are only in the snapshot.
     for _ in 0..2 {
         assert_eq!(set_aside(&leader(9, 50)).unwrap(), Offset(41));
@@ -75,6 +78,7 @@ async fn saving_divergent_data_is_idempotent() {
         assert_eq!(names.iter().filter(records).count(), 1, "{names:?}");
         assert!(names.iter().any(|name| name.ends_with("_40.snap")), "{names:?}");
     }
+
     // The replica is unchanged.
     assert_eq!(observe(&running.node, KEY, &["k"]).rows.len(), 41);
     assert_eq!(snapshots(dir.path()).len(), 1);

@@ -105,7 +105,9 @@ impl Running {
 
     /// Returns what changes whenever the replica logs an entry or makes a snapshot.
     fn activity(&self) -> (Offset, Option<u64>) {
-        self.with_replica(|p| (p.last(), p.store.snapshot().map(|snapshot| snapshot.header().id)))
+        self.with_replica(|replica| {
+            (replica.last(), replica.store.snapshot().map(|snapshot| snapshot.header().id))
+        })
     }
 }
 
@@ -124,7 +126,10 @@ async fn one_entry_removes_all_expired_keys_and_their_run() {
     running.maintain().await;
 
     assert_eq!(running.activity().0, last.next());
-    assert_eq!(running.with_replica(|p| (p.store.records(), p.store.keys())), (200, 200));
+    assert_eq!(
+        running.with_replica(|replica| (replica.store.records(), replica.store.keys())),
+        (200, 200)
+    );
     assert!(!run_files(dir.path()).contains(&old_runs[0]));
 }
 
@@ -144,8 +149,14 @@ async fn a_run_is_searched_only_once_an_eighth_of_its_rows_have_expired() {
 
     running.node.time.learn(START + 750 * MINUTE_MS + 10_000);
     running.maintain().await;
-    assert_eq!(running.with_replica(|p| (p.store.records(), p.store.keys())), (501, 501));
-    assert_eq!(running.with_replica(|p| p.store.runs()[0].layers()[0].run().rows()), 501);
+    assert_eq!(
+        running.with_replica(|replica| (replica.store.records(), replica.store.keys())),
+        (501, 501)
+    );
+    assert_eq!(
+        running.with_replica(|replica| replica.store.runs()[0].layers()[0].run().rows()),
+        501
+    );
 }
 
 #[tokio::test]
@@ -399,7 +410,8 @@ async fn a_write_that_was_encoded_in_advance_is_not_used_for_another_ttl() {
     let put = pb::PutRequest { target, rows: vec![row("k", 1, b"value")], ..Default::default() };
     let encoded = write::encode_in_advance(&running.node, &mut put.into());
     let encoded = encoded.unwrap();
-    let body = || running.with_replica(|p| encoded.body_for(&p.store, EXPIRY_RULES_LEVEL));
+    let body =
+        || running.with_replica(|replica| encoded.body_for(&replica.store, EXPIRY_RULES_LEVEL));
     assert!(body().is_ok());
 
     running.set_ttl(latest(10)).await;

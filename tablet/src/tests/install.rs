@@ -51,25 +51,30 @@ async fn leader_snapshot_replaces_local_data() {
     let running = Running::on(Disk::real(), dir.path());
     diverged_follower(&running, 7).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
+
     let installed =
         running.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await;
     assert_eq!(installed, Ok(Offset(20)));
     assert!(!stela_common::fs::exists(&file), "it is the tablet's own now");
     let expected = ObservedState { applied: Offset(20), ..leader };
     assert_eq!(observe(&running.node, KEY, &["k"]), expected);
+
     // Entries that the leader lacks are saved.
     assert_eq!(lost_and_found(dir.path()).len(), 1);
     assert_eq!(snapshots(dir.path()).len(), 1);
     until("its core is rebuilt", || {
         let shard = running.node.shard(KEY);
-        let p = &shard.partitions[&KEY];
-        !p.health.is_suspended() && p.core.last() == Offset(20) && p.core.commit() == Offset(20)
+        let replica = &shard.partitions[&KEY];
+        !replica.health.is_suspended()
+            && replica.core.last() == Offset(20)
+            && replica.core.commit() == Offset(20)
     })
     .await;
     running.kill().await;
 
     let running = Running::on(Disk::real(), dir.path());
     assert_eq!(observe(&running.node, KEY, &["k"]), expected);
+
     // It continues from there, also with a snapshot of its own.
     running.lead(KEY, 3).await;
     assert_eq!(running.request(KEY, (5, 20), vec![row("k", 20, b"again")]).await, 20, "R32");
@@ -78,6 +83,7 @@ async fn leader_snapshot_replaces_local_data() {
     let names: Vec<_> = snapshots(dir.path());
     assert!(names.len() == 1 && names[0].extension().unwrap() == "snap", "{names:?}");
     let before = observe(&running.node, KEY, &["k"]);
+
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe(&node, KEY, &["k"]), before);
@@ -91,9 +97,11 @@ async fn leader_snapshot_repairs_corrupt_replica() {
     let running = Running::on(Disk::real(), dir.path());
     diverged_follower(&running, 7).await;
     running.node.with_shard(KEY, |context| quarantine(context, KEY, "for a test".into()));
+
     running.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     let expected = ObservedState { applied: Offset(20), ..leader };
     assert_eq!(observe(&running.node, KEY, &["k"]), expected);
+
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe(&node, KEY, &["k"]), expected);
@@ -111,8 +119,10 @@ async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
         let file = file.to_owned();
         async move { maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap_err().text }
     };
+
     leader_snapshot(&file, 3, |table| table.created_index += 1).await;
     assert!(refused(&file).await.ends_with("it is of another creation of the table"));
+
     leader_snapshot(&file, 3, |_| {}).await;
     let other = running
         .maintenance
@@ -125,12 +135,14 @@ async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
         .install_snapshot(PartitionKey::new(7, 0), file.clone(), None, |_| true)
         .await;
     assert!(other.unwrap_err().text.ends_with("it is of partition 7_1"));
+
     let good = stela_common::fs::read(&file).unwrap();
     stela_common::fs::write(&file, &good[..good.len() / 2]).unwrap();
     assert!(refused(&file).await.contains("is not a complete snapshot"));
     stela_common::fs::remove_file(&file).unwrap();
     assert!(refused(&file).await.contains("incoming"));
     assert_eq!(observe(&running.node, KEY, &["k"]), before);
+
     // A leader has nothing to fetch.
     stela_common::fs::write(&file, &good).unwrap();
     running.lead(KEY, 3).await;
@@ -144,14 +156,15 @@ async fn invalid_snapshot_is_rejected_and_replica_is_kept() {
 async fn snapshot_with_unknown_index_waits_for_definition() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
-    let two = |table: &mut Table| {
+    let add_index = |table: &mut Table| {
         let added = stela_types::schema::Index { name: "b".into(), ..table.indexes[0].clone() };
         table.indexes.push(added);
     };
-    leader_snapshot(&file, 20, two).await;
+    leader_snapshot(&file, 20, add_index).await;
     let running = Running::on(Disk::real(), dir.path());
     diverged_follower(&running, 7).await;
     let before = observe(&running.node, KEY, &["k"]);
+
     let install = async || {
         running.maintenance.install_snapshot(KEY, file.clone(), Some(Offset(3)), |_| true).await
     };
@@ -159,8 +172,9 @@ async fn snapshot_with_unknown_index_waits_for_definition() {
     assert!(reason.contains("does not know yet of an index"), "{reason}");
     assert!(stela_common::fs::exists(&file), "it is tried again with the same file");
     assert_eq!(observe(&running.node, KEY, &["k"]), before);
+
     let mut table = schemaless_table();
-    two(&mut table);
+    add_index(&mut table);
     running.assign(KEY, 2, LEADER, table);
     assert_eq!(install().await, Ok(Offset(20)));
 }
@@ -174,6 +188,7 @@ async fn missing_installed_snapshot_is_corruption() {
     diverged_follower(&running, 7).await;
     running.maintenance.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     running.stop().await;
+
     let file = snapshots(dir.path()).pop().unwrap();
     let bytes = stela_common::fs::read(&file).unwrap();
     stela_common::fs::write(&file, &bytes[..100]).unwrap();
@@ -183,6 +198,7 @@ async fn missing_installed_snapshot_is_corruption() {
         observe(&node, KEY, &[]).quarantine.unwrap()
     };
     assert!(reason().contains("is not a complete snapshot"));
+
     stela_common::fs::remove_file(&file).unwrap();
     assert_eq!(reason(), "the snapshot that it got is not there any more");
 }
@@ -194,11 +210,12 @@ async fn a_dropped_table_leaves_no_snapshot() {
     running.lead(KEY, 1).await;
     running.put("k", 1, b"v").await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
-    let told = NameserverUpdate {
+
+    let update = NameserverUpdate {
         drops: vec![DropOrder { tid: KEY.tid, created_index: 3 }],
         ..NameserverUpdate::default()
     };
-    assignments::apply(&running.applier, told).unwrap();
+    assignments::apply(&running.applier, update).unwrap();
     until("it is confirmed", || running.node.control().dropped.contains_key(&KEY.tid)).await;
     assert_eq!(
         stela_common::fs::read_dir(dir.path().join("snapshots")).unwrap(),
@@ -206,6 +223,7 @@ async fn a_dropped_table_leaves_no_snapshot() {
     );
     let gone = running.maintenance.make_snapshot(KEY).await.unwrap_err();
     assert_eq!(gone.code, Code::TableNotFound);
+
     running.stop().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert!(node.keys().is_empty() && node.shards().all(|shard| shard.orphans.is_empty()));
@@ -222,16 +240,19 @@ async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
     diverged_follower(&running, 7).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
     let files = snapshots(dir.path());
+
     recorder.slow(true);
     let end = running.node.log.end();
     let maintenance = running.maintenance.clone();
     let installing =
         tokio::spawn(async move { maintenance.install_snapshot(KEY, file, None, |_| true).await });
     until("it is in the log", || running.node.log.end() > end).await;
+
     // Without the wait for the sync, the installation would finish immediately.
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!installing.is_finished() && files.iter().all(stela_common::fs::exists));
     assert_eq!(running.node.shard(KEY).partitions[&KEY].store.base(), Offset(7));
+
     recorder.slow(false);
     assert_eq!(installing.await.unwrap(), Ok(Offset(20)));
     assert_eq!(running.node.shard(KEY).partitions[&KEY].store.base(), Offset(20));
@@ -246,15 +267,17 @@ async fn replica_of_an_older_table_is_not_rebuilt() {
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
     running.put("k", 1, b"kept").await;
+
     let another =
         Table { created_index: schemaless_table().created_index + 1, ..schemaless_table() };
     running.assign(KEY, 2, LEADER, another);
     until("it stands apart", || {
         let shard = running.node.shard(KEY);
-        let p = &shard.partitions[&KEY];
-        p.health.quarantine().is_some() && !p.health.is_suspended()
+        let replica = &shard.partitions[&KEY];
+        replica.health.quarantine().is_some() && !replica.health.is_suspended()
     })
     .await;
+
     let conn = Conn(77);
     let peer = LEADER;
     let incarnation = Incarnation(9);

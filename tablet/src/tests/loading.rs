@@ -52,8 +52,9 @@ async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
         let all = pb::GetTableStatusRequest { tid: None, pid: None };
         service.get_table_status(Call::new(all)).await.unwrap().into_inner().rows.pop().unwrap()
     };
-    let found = state().await;
-    assert_eq!((found.state.as_str(), found.offset), ("kTableLoading", ROWS));
+
+    let status = state().await;
+    assert_eq!((status.state.as_str(), status.offset), ("kTableLoading", ROWS));
     let inventory = report::inventory(&running.node);
     assert_eq!((inventory[0].last_offset, inventory[0].loading), (ROWS, true));
     assert!(!inventory[0].damaged);
@@ -65,8 +66,9 @@ async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
     assert!(report.quarantined && report.loading && !report.serving && !report.leading);
     assert_eq!(code(&put(&running).await.status), Some(Code::TableLoading));
     let make = pb::MakeSnapshotRequest { tid: KEY.tid.0, pid: KEY.pid.0 };
-    let made = service.make_snapshot(Call::new(make)).await.unwrap().into_inner();
-    assert_eq!(code(&made.status), Some(Code::TableLoading));
+    let reply = service.make_snapshot(Call::new(make)).await.unwrap().into_inner();
+    assert_eq!(code(&reply.status), Some(Code::TableLoading));
+
     // A read waits a while, whether it must be answered by the leader or not.
     for from in [pb::ReadFrom::Leader, pb::ReadFrom::Any] {
         let get = pb::GetRequest {
@@ -108,14 +110,15 @@ async fn leader_ack_table_applies_nothing_while_loading() {
     let mut changed = schemaless_table();
     changed.options.ack = stela_types::schema::Ack::Leader;
     running.assign(KEY, 2, ME, changed);
-    let held = |running: &Running| {
+    let applied_and_rows = |running: &Running| {
         let shard = running.node.shard(KEY);
-        let p = &shard.partitions[&KEY];
-        (p.applied, p.store.records())
+        let replica = &shard.partitions[&KEY];
+        (replica.applied, replica.store.records())
     };
-    assert_eq!(held(&running), (Offset(0), 0));
+    assert_eq!(applied_and_rows(&running), (Offset(0), 0));
+
     running.maintenance.load(pending);
-    until("it shows all", || held(&running) == (Offset(ROWS), ROWS)).await;
+    until("it shows all", || applied_and_rows(&running) == (Offset(ROWS), ROWS)).await;
 }
 
 #[tokio::test]

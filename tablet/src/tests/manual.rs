@@ -125,53 +125,60 @@ async fn no_snapshot_is_made_while_they_are_paused() {
     let mut config = config(dir.path());
     config.snapshots.entry_threshold = 5;
     let running = Running::new(open_on(Disk::real(), config));
-    let desk = AdminClient::of(&running);
-    assert_eq!(desk.pause_snapshot(ONE).await, is(100, "table does not exist"));
-    assert_eq!(desk.recover_snapshot(ONE).await, is(100, "table does not exist"));
+    let admin = AdminClient::of(&running);
+    assert_eq!(admin.pause_snapshot(ONE).await, is(100, "table does not exist"));
+    assert_eq!(admin.recover_snapshot(ONE).await, is(100, "table does not exist"));
+
     running.lead(KEY, 1).await;
     for n in 1..=10 {
         running.put("k", n, b"v").await;
     }
+
     for _ in 0..2 {
-        assert_eq!(desk.pause_snapshot(ONE).await, is(OK.0, OK.1));
-        assert_eq!(desk.state().await.state, "kSnapshotPaused");
+        assert_eq!(admin.pause_snapshot(ONE).await, is(OK.0, OK.1));
+        assert_eq!(admin.state().await.state, "kSnapshotPaused");
     }
     let make = pb::MakeSnapshotRequest { tid: 7, pid: 1 };
     assert_eq!(
-        desk.make_snapshot(make).await,
+        admin.make_snapshot(make).await,
         is(105, "snapshots of the table are paused: use recoversnapshot")
     );
     running.maintenance.compact_log(&mut |_| true).await;
     assert!(snapshots(dir.path()).is_empty());
+
     for _ in 0..2 {
-        assert_eq!(desk.recover_snapshot(ONE).await, is(OK.0, OK.1));
-        assert_eq!(desk.state().await.state, "kTableNormal");
+        assert_eq!(admin.recover_snapshot(ONE).await, is(OK.0, OK.1));
+        assert_eq!(admin.state().await.state, "kTableNormal");
     }
     running.maintenance.compact_log(&mut |_| true).await;
     assert_eq!(snapshots(dir.path()).len(), 1);
 
     running.node.shard(KEY).partitions.get_mut(&KEY).unwrap().snapshots.begin(Offset(0));
-    assert_eq!(desk.state().await.state, "kMakingSnapshot");
-    assert_eq!(desk.pause_snapshot(ONE).await, is(106, "table status is kMakingSnapshot"));
+    assert_eq!(admin.state().await.state, "kMakingSnapshot");
+    assert_eq!(admin.pause_snapshot(ONE).await, is(106, "table status is kMakingSnapshot"));
 }
 
 #[tokio::test]
 async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&running);
-    assert_eq!(desk.send_snapshot(send("b:1")).await, is(100, "table does not exist"));
-    let there = Address { endpoint: "b:1".into(), incarnation: Incarnation(9), is_offline: false };
-    running.node.cluster.addresses.write().insert(TabletId(2), there);
+    let admin = AdminClient::of(&running);
+    assert_eq!(admin.send_snapshot(send("b:1")).await, is(100, "table does not exist"));
+
+    let address =
+        Address { endpoint: "b:1".into(), incarnation: Incarnation(9), is_offline: false };
+    running.node.cluster.addresses.write().insert(TabletId(2), address);
     running.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
-    assert_eq!(desk.send_snapshot(send("b:1")).await, is(103, "table is follower"));
+    assert_eq!(admin.send_snapshot(send("b:1")).await, is(103, "table is follower"));
+
     running.lead(KEY, 2).await;
-    assert_eq!(desk.send_snapshot(send("b:1")).await, is(107, "snapshot is not paused"));
+    assert_eq!(admin.send_snapshot(send("b:1")).await, is(107, "snapshot is not paused"));
+
     running.put("k", 1, b"v").await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
-    assert_eq!(desk.pause_snapshot(ONE).await, is(OK.0, OK.1));
+    assert_eq!(admin.pause_snapshot(ONE).await, is(OK.0, OK.1));
     for stranger in ["b:1", "c:1", "127.0.0.1:1"] {
-        let (code, text) = desk.send_snapshot(send(stranger)).await;
+        let (code, text) = admin.send_snapshot(send(stranger)).await;
         assert_eq!(code, 307);
         assert!(text.contains("add it with addreplica first"), "{text}");
     }
@@ -181,9 +188,10 @@ async fn a_snapshot_is_sent_to_a_follower_when_it_has_all_of_it() {
 async fn expired_rows_come_back_while_expiry_is_off() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&running);
+    let admin = AdminClient::of(&running);
     let expire = |on| pb::SetExpireRequest { tid: 7, pid: 1, on };
-    assert_eq!(desk.set_expire(expire(false)).await, is(100, "table does not exist"));
+    assert_eq!(admin.set_expire(expire(false)).await, is(100, "table does not exist"));
+
     let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 0, lat: 2 };
     running.lead_table(KEY, 1, table).await;
@@ -191,14 +199,17 @@ async fn expired_rows_come_back_while_expiry_is_off() {
         running.put("k", ts, b"v").await;
     }
     let rows = || observe(&running.node, KEY, &["k"]).rows.len();
-    let state = desk.state().await;
+    let state = admin.state().await;
     assert_eq!((rows(), state.enable_expire, state.ttl.as_str()), (2, true, "0min||2"));
-    assert_eq!(desk.set_expire(expire(false)).await, is(OK.0, OK.1));
-    assert_eq!((rows(), desk.state().await.enable_expire), (5, false));
+
+    assert_eq!(admin.set_expire(expire(false)).await, is(OK.0, OK.1));
+    assert_eq!((rows(), admin.state().await.enable_expire), (5, false));
+
     // The setting also survives a snapshot, which replaces the live store.
     running.maintenance.make_snapshot(KEY).await.unwrap();
-    assert_eq!((rows(), desk.state().await.enable_expire), (5, false));
-    assert_eq!(desk.set_expire(expire(true)).await, is(OK.0, OK.1));
+    assert_eq!((rows(), admin.state().await.enable_expire), (5, false));
+
+    assert_eq!(admin.set_expire(expire(true)).await, is(OK.0, OK.1));
     assert_eq!(rows(), 2);
 }
 
@@ -206,29 +217,34 @@ async fn expired_rows_come_back_while_expiry_is_off() {
 async fn only_the_leader_is_traversed() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let desk = AdminClient::of(&running);
+    let admin = AdminClient::of(&running);
     let target = Some(pb::Target { tid: 7, pid: 1, epoch: 0 });
     let page = pb::TraverseRequest { target, limit: 2, ..Default::default() };
-    assert_eq!(desk.traverse(page.clone()).await, is(100, "table does not exist"));
+    assert_eq!(admin.traverse(page.clone()).await, is(100, "table does not exist"));
+
     running.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
-    assert_eq!(desk.traverse(page.clone()).await, is(103, "table is follower"));
+    assert_eq!(admin.traverse(page.clone()).await, is(103, "table is follower"));
+
     running.lead(KEY, 2).await;
     for ts in 1..=3 {
         running.put("k", ts, b"v").await;
     }
-    let first = desk.0.traverse(Call::new(page.clone())).await.unwrap().into_inner();
+
+    let first = admin.0.traverse(Call::new(page.clone())).await.unwrap().into_inner();
     assert_eq!(
         (code_and_message(&first.status), first.rows.len(), first.finished),
         (is(0, "ok"), 2, false)
     );
     let next = pb::TraverseRequest { cursor: first.cursor, ..page.clone() };
-    let last = desk.0.traverse(Call::new(next)).await.unwrap().into_inner();
+    let last = admin.0.traverse(Call::new(next)).await.unwrap().into_inner();
     assert_eq!((last.rows[0].ts, last.rows.len(), last.finished), (1, 1, true));
-    let far = pb::TraverseRequest { index: 1, ..page.clone() };
-    assert_eq!(desk.traverse(far).await, is(108, "idx name not found"));
+
+    // An unknown index, a stale epoch and a malformed cursor are each rejected.
+    let unknown_index = pb::TraverseRequest { index: 1, ..page.clone() };
+    assert_eq!(admin.traverse(unknown_index).await, is(108, "idx name not found"));
     let stale = Some(pb::Target { tid: 7, pid: 1, epoch: 1 });
     let stale = pb::TraverseRequest { target: stale, ..page.clone() };
-    assert_eq!(desk.traverse(stale).await.0, 170);
+    assert_eq!(admin.traverse(stale).await.0, 170);
     let invalid = pb::TraverseRequest { cursor: Bytes::from_static(b"x"), ..page };
-    assert_eq!(desk.traverse(invalid).await.0, 180);
+    assert_eq!(admin.traverse(invalid).await.0, 180);
 }

@@ -146,6 +146,7 @@ impl Running {
         let mine = self.node.cluster.incarnation;
         let incarnation_of = |tablet| if tablet == ME { mine } else { Incarnation(9) };
         self.node.lease.extend(Millis::now().plus(Duration::from_secs(3600)));
+
         let member =
             |t: &TabletId| Member { tablet: *t, incarnation: incarnation_of(*t), untrusted: false };
         let mut replicas = in_sync.to_vec();
@@ -166,11 +167,12 @@ impl Running {
             zones: Vec::new(),
             eligibility: Default::default(),
         };
-        let told = NameserverUpdate {
+
+        let update = NameserverUpdate {
             views: vec![(Arc::new(table), view)],
             ..NameserverUpdate::default()
         };
-        assignments::apply(&self.applier, told).unwrap();
+        assignments::apply(&self.applier, update).unwrap();
     }
 
     async fn lead(&self, key: PartitionKey, epoch: u64) {
@@ -179,7 +181,7 @@ impl Running {
 
     async fn lead_table(&self, key: PartitionKey, epoch: u64, table: Table) {
         self.assign(key, epoch, ME, table);
-        let serves = |p: &LocalReplica| p.core.serving() && !p.is_behind();
+        let serves = |replica: &LocalReplica| replica.core.serving() && !replica.is_behind();
         until("it serves", || serves(&self.node.shard(key).partitions[&key])).await;
     }
 
@@ -244,12 +246,12 @@ fn sum(value: &[u8]) -> (usize, u32) {
 fn observe_all(node: &Node, keys: &[&str]) -> ObservedState {
     {
         let mut shard = node.shard(KEY);
-        let p = shard.partitions.get_mut(&KEY).unwrap();
-        let last = p.last();
-        if p.health.is_intact() {
-            let long = Instant::now() + Duration::from_secs(3600);
-            p.advance_committed(last);
-            p.apply(&node.log, KEY, long).unwrap();
+        let replica = shard.partitions.get_mut(&KEY).unwrap();
+        let last = replica.last();
+        if replica.health.is_intact() {
+            let deadline = Instant::now() + Duration::from_secs(3600);
+            replica.advance_committed(last);
+            replica.apply(&node.log, KEY, deadline).unwrap();
         }
     }
     observe(node, KEY, keys)
@@ -257,18 +259,18 @@ fn observe_all(node: &Node, keys: &[&str]) -> ObservedState {
 
 fn observe(node: &Node, key: PartitionKey, keys: &[&str]) -> ObservedState {
     let shard = node.shard(key);
-    let p = &shard.partitions[&key];
+    let replica = &shard.partitions[&key];
     let range = Range { bytes: usize::MAX / 8, ..Range::default() };
     let rows = keys.iter().flat_map(|key| {
-        let rows = p.store.scan(&node.log, 0, key.as_bytes(), range, 0).unwrap().rows;
+        let rows = replica.store.scan(&node.log, 0, key.as_bytes(), range, 0).unwrap().rows;
         rows.into_iter().map(|(ts, value)| ((*key).to_owned(), ts, sum(&value)))
     });
     ObservedState {
         rows: rows.collect(),
-        last: p.last(),
-        applied: p.applied,
-        epochs: p.entries.epochs.iter().collect(),
-        quarantine: p.health.quarantine().map(Into::into),
+        last: replica.last(),
+        applied: replica.applied,
+        epochs: replica.entries.epochs.iter().collect(),
+        quarantine: replica.health.quarantine().map(Into::into),
     }
 }
 

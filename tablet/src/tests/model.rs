@@ -82,9 +82,9 @@ struct Model {
 impl Model {
     /// The rows of a key, newest first; with equal times the newest insert first.
     fn rows(&self, index: usize, key: &str) -> Vec<&Row> {
-        let of_key = |r: &&Row| r.present[index] && r.keys[index].0 == key;
+        let of_key = |row: &&Row| row.present[index] && row.keys[index].0 == key;
         let mut rows: Vec<&Row> = self.rows.iter().rev().filter(of_key).collect();
-        rows.sort_by_key(|r| std::cmp::Reverse(r.keys[index].1));
+        rows.sort_by_key(|row| std::cmp::Reverse(row.keys[index].1));
         rows
     }
 
@@ -93,17 +93,19 @@ impl Model {
         if self.replace == Replace::Time {
             self.rows.retain(|row| !row.present[0] || row.keys[0] != keys[0]);
         }
+
         self.made += 1;
         self.rows.push(Row { id: self.made, keys, value, present: [true; 3] });
-        let over: Vec<usize> = self.rows(2, &key).iter().skip(LATEST).map(|r| r.id).collect();
-        for row in self.rows.iter_mut().filter(|r| over.contains(&r.id)) {
+        let evicted_ids: Vec<usize> =
+            self.rows(2, &key).iter().skip(LATEST).map(|row| row.id).collect();
+        for row in self.rows.iter_mut().filter(|row| evicted_ids.contains(&row.id)) {
             row.present[2] = false;
         }
     }
 
     fn is_there(&self, keys: &[(String, u64); 3], value: &Bytes) -> bool {
         let (key, ts) = &keys[0];
-        self.rows(0, key).iter().any(|r| r.keys[0].1 == *ts && r.value == *value)
+        self.rows(0, key).iter().any(|row| row.keys[0].1 == *ts && row.value == *value)
     }
 
     fn delete(
@@ -127,7 +129,7 @@ impl Model {
                 }
             }
         }
-        self.rows.retain(|r| r.present.contains(&true));
+        self.rows.retain(|row| row.present.contains(&true));
     }
 }
 
@@ -164,6 +166,7 @@ impl Scenario {
             if self.model.replace == Replace::Time {
                 t = time;
             }
+
             self.made += 1;
             #[allow(clippy::cast_possible_wrap)]
             let values = [
@@ -175,6 +178,7 @@ impl Scenario {
             let value = Bytes::from(encode(&table(self.model.replace).columns, &values).unwrap());
             let [a, b, both] = keys(&values);
             let keys = [(a, time), (b, t), (both, time)];
+
             let dimension = |(at, (key, _)): (u32, &(String, u64))| pb::Dimension {
                 index: at,
                 key: key.clone().into(),
@@ -183,6 +187,7 @@ impl Scenario {
             rows.push(pb::Row { time, dimensions, value: value.clone() });
             self.model.put(keys, value);
         }
+
         Request::Put(pb::PutRequest { target: target(), rows, ..Default::default() })
     }
 
@@ -220,6 +225,7 @@ impl Scenario {
             ts = Some(one.max(other));
             end_ts = self.rng.random_bool(0.7).then_some(one.min(other));
         }
+
         let newest = ts.unwrap_or(u64::MAX);
         let mut request =
             pb::DeleteRequest { target: target(), ts, end_ts, only_there, ..Default::default() };
@@ -240,6 +246,7 @@ impl Scenario {
             let dimension = pb::Dimension { index: u32::try_from(index).unwrap(), key: key.into() };
             request.dimensions = vec![dimension];
         }
+
         Request::Delete(request)
     }
 
@@ -274,6 +281,7 @@ impl Scenario {
         let distinct = self.rng.random_bool(0.3);
         let kinds = [Match::Eq, Match::Le, Match::Lt, Match::Gt, Match::Ge];
         let kind = kinds[self.rng.random_range(0..kinds.len())];
+
         let rows = self.model.rows(index, &key);
         let time = |row: &Row| row.keys[index].1;
         let shard = self.running.node.shard(KEY);
@@ -290,10 +298,10 @@ impl Scenario {
             Match::Ge => ts >= st,
         };
         // The first that matches, if it is within the bound.
-        let expected = rows.iter().find(|r| fits(time(r))).filter(|r| time(r) >= et);
-        let found = store.find(log, at, key.as_bytes(), &get, 0);
-        let found = found.ok().map(|f| f.read().unwrap().rows.remove(0));
-        assert_eq!(found, expected.map(|r| (time(r), r.value.clone())), "{key} {get:?}");
+        let expected = rows.iter().find(|row| fits(time(row))).filter(|row| time(row) >= et);
+        let actual = store.find(log, at, key.as_bytes(), &get, 0);
+        let actual = actual.ok().map(|f| f.read().unwrap().rows.remove(0));
+        assert_eq!(actual, expected.map(|row| (time(row), row.value.clone())), "{key} {get:?}");
 
         let limit = if limit != 0 && at_least > limit { at_least } else { limit };
         let range = Range {
@@ -306,8 +314,9 @@ impl Scenario {
             bytes: usize::MAX / 8,
             ..Range::default()
         };
+
         let mut expected = Vec::new();
-        let mut left = skip;
+        let mut rows_to_skip = skip;
         for (n, row) in rows.iter().enumerate() {
             let ts = time(row);
             let doubled = distinct && expected.last().is_some_and(|(last, _)| *last == ts);
@@ -320,16 +329,17 @@ impl Scenario {
             if limit != 0 && expected.len() >= limit as usize {
                 break;
             }
-            if st != 0 && ts == st && left > 0 {
-                left -= 1;
+            if st != 0 && ts == st && rows_to_skip > 0 {
+                rows_to_skip -= 1;
                 continue;
             }
             let _ = n;
             expected.push((ts, row.value.clone()));
         }
-        let found = store.scan(log, at, key.as_bytes(), range, 0).unwrap();
-        assert_eq!(found.rows, expected, "{key} {range:?}");
-        self.rows_read += found.rows.len() as u64;
+
+        let scanned = store.scan(log, at, key.as_bytes(), range, 0).unwrap();
+        assert_eq!(scanned.rows, expected, "{key} {range:?}");
+        self.rows_read += scanned.rows.len() as u64;
 
         let filter = CountFilter {
             newest: st,
@@ -338,8 +348,11 @@ impl Scenario {
             oldest_kind: Match::Gt,
             distinct,
         };
-        let mut times: Vec<u64> =
-            rows.iter().map(|r| time(r)).filter(|ts| *ts > et && (st == 0 || *ts <= st)).collect();
+        let mut times: Vec<u64> = rows
+            .iter()
+            .map(|row| time(row))
+            .filter(|ts| *ts > et && (st == 0 || *ts <= st))
+            .collect();
         if distinct {
             times.dedup();
         }
@@ -352,6 +365,7 @@ impl Scenario {
         let shard = self.running.node.shard(KEY);
         let store = &shard.partitions[&KEY].store;
         let log = &self.running.node.log;
+
         for (index, at) in (0..3).zip(0u32..) {
             let mut seen = BTreeMap::<String, Vec<(u64, Bytes)>>::new();
             let mut cursor = Bytes::new();
@@ -367,19 +381,20 @@ impl Scenario {
                     None => break,
                 }
             }
+
             let keys: std::collections::BTreeSet<&String> = self
                 .model
                 .rows
                 .iter()
-                .filter(|r| r.present[index])
-                .map(|r| &r.keys[index].0)
+                .filter(|row| row.present[index])
+                .map(|row| &row.keys[index].0)
                 .collect();
             assert!(seen.keys().eq(keys.iter().copied()), "keys of index {index}");
-            for (key, found) in &seen {
+            for (key, actual) in &seen {
                 let rows = self.model.rows(index, key);
                 let expected: Vec<_> =
-                    rows.iter().map(|r| (r.keys[index].1, r.value.clone())).collect();
-                assert_eq!(*found, expected, "{key} of index {index}");
+                    rows.iter().map(|row| (row.keys[index].1, row.value.clone())).collect();
+                assert_eq!(*actual, expected, "{key} of index {index}");
             }
             self.rows_read += seen.values().map(|rows| rows.len() as u64).sum::<u64>();
         }

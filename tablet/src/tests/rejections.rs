@@ -45,9 +45,11 @@ async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
 async fn reads_beyond_the_queue_limit_get_busy() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
+
     // The other member never connects: this one leads, and does not serve.
     running.assign_in_sync(KEY, (1, 1), &[ME, TabletId(2)], schemaless_table());
     until("it leads", || running.node.shard(KEY).partitions[&KEY].core.leads()).await;
+
     let service = running.service();
     let get = || {
         let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
@@ -55,8 +57,10 @@ async fn reads_beyond_the_queue_limit_get_busy() {
         let service = service.clone();
         async move { service.get(tonic::Request::new(request)).await }
     };
+
     let mut waiting: FuturesUnordered<_> = (0..MAX_PARKED_READS).map(|_| get()).collect();
     assert!(waiting.next().now_or_never().is_none(), "all of them wait");
+
     let reply = get().now_or_never().expect("it does not wait").unwrap().into_inner();
     let reported = reply.status.and_then(|s| Code::from_number(s.code));
     assert_eq!(reported, Some(Code::Busy));
@@ -101,6 +105,8 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
     let config = Config { segment_bytes: 64 << 20, ..config(dir.path()) };
     let running = Running::new(open_on(Disk::recording(recorder.clone()), config));
     running.lead(KEY, 1).await;
+
+    // While the disk is stalled, no write is acknowledged, so the waiters accumulate.
     recorder.slow(true);
     let mut answers = Vec::new();
     while running.node.shard(KEY).partitions[&KEY].waiting.len() < MAX_WAITING_WRITES {
@@ -112,6 +118,7 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
     }
     let refused = running.submit(put("k", Bytes::from_static(b"v"))).await;
     assert_eq!(code(&refused), Some(Code::Busy));
+
     recorder.slow(false);
     for answer in answers {
         assert!(matches!(code(&answer.await.unwrap()), Some(Code::Ok | Code::Busy)));
@@ -133,8 +140,10 @@ async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
         let reply = service.count(tonic::Request::new(count.clone())).await.unwrap().into_inner();
         Code::from_number(reply.status.unwrap().code)
     };
+
     running.assign_in_sync(KEY, (1, 1), &[TabletId(2)], schemaless_table());
     assert_eq!(code().await, Some(Code::TableLoading));
+
     // A member of the in-sync set has all rows, so here the partition really is empty.
     running.assign_in_sync(KEY, (1, 2), &[TabletId(2), ME], schemaless_table());
     assert_eq!(code().await, Some(Code::Ok));
@@ -147,11 +156,12 @@ async fn unappliable_entry_is_distinguished_from_corruption() {
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
     running.put("k", 1, b"v").await;
+
     running.node.with_shard(KEY, |context| {
-        let p = context.shard.partitions.get_mut(&KEY).unwrap();
+        let replica = context.shard.partitions.get_mut(&KEY).unwrap();
         write::write_internal_entry(
             &running.node,
-            p,
+            replica,
             KEY,
             &mut context.work,
             Bytes::from_static(b"of a later version"),
@@ -161,6 +171,7 @@ async fn unappliable_entry_is_distinguished_from_corruption() {
         running.node.shard(KEY).partitions[&KEY].health.quarantine().is_some()
     })
     .await;
+
     let shard = running.node.shard(KEY);
     let reason = shard.partitions[&KEY].health.quarantine().unwrap();
     assert!(
@@ -178,6 +189,7 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
     running.lead(KEY, 1).await;
     let rows = || vec![row("k", 1, b"v")];
     let offset = running.request(KEY, (7, 1), rows()).await;
+
     let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
     // Nothing drains this inbox.
     let admission = Admission::new(1);
@@ -194,5 +206,6 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
         write::submit(&running.node, &admission, put.into(), Caller::Unary(sender));
         receiver.try_recv().ok().map(|reply| reply.offset)
     };
+
     assert_eq!((retry(1), retry(2)), (Some(offset), None));
 }

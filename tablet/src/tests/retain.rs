@@ -31,12 +31,12 @@ async fn keep_short(running: &Running) {
 fn assert_short(running: &Running) {
     let node = &running.node;
     let snapshots = |shard: LockedShard<'_>| -> u64 {
-        let snapshots = shard.partitions.values().filter_map(|p| p.store.snapshot());
+        let snapshots = shard.partitions.values().filter_map(|replica| replica.store.snapshot());
         snapshots.map(|snapshot| snapshot.bytes()).sum()
     };
     let limit = node.config.log_keep + node.shards().map(snapshots).sum::<u64>();
-    let long = node.log.size().segments as u64 * node.config.segment_bytes;
-    assert!(long <= limit, "{long} of {limit}");
+    let log_bytes = node.log.size().segments as u64 * node.config.segment_bytes;
+    assert!(log_bytes <= limit, "{log_bytes} of {limit}");
 }
 
 #[tokio::test]
@@ -44,25 +44,29 @@ async fn log_is_trimmed_after_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let running = start_with_small_log(dir.path());
     running.lead(KEY, 1).await;
+
     for round in 0..6 {
         write(&running, 400, round * 1000).await;
         keep_short(&running).await;
         assert_short(&running);
     }
     assert!(running.node.log.start() > Position(1 << 20));
+
     // Deleted entries are not looked up any more.
     let floor = running.node.shard(KEY).partitions[&KEY].entries.floor();
     assert!(floor > Offset(300) && floor < running.node.shard(KEY).partitions[&KEY].last());
     {
         let shard = running.node.shard(KEY);
-        let p = &shard.partitions[&KEY];
-        let first = p.entries.position_of(&running.node.log, KEY, floor).unwrap();
+        let replica = &shard.partitions[&KEY];
+        let first = replica.entries.position_of(&running.node.log, KEY, floor).unwrap();
         assert!(first >= running.node.log.start());
-        assert!(p.entries.position_of(&running.node.log, KEY, Offset(floor.0 - 1)).is_err());
+        assert!(replica.entries.position_of(&running.node.log, KEY, Offset(floor.0 - 1)).is_err());
     }
+
     let before = observe(&running.node, KEY, &["k0", "k7"]);
     assert_eq!(before.rows.len(), 120);
     running.kill().await;
+
     let running = start_with_small_log(dir.path());
     // Entries before the snapshot's position that the log still has can be sent to followers.
     let again = running.node.shard(KEY).partitions[&KEY].entries.floor();
@@ -83,6 +87,7 @@ async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
     // An epoch without entries: R2 needs it after a restart.
     running.lead(never, 9).await;
     running.request(OTHER, (3, 1), vec![row("rare", 1, b"one")]).await;
+
     for round in 0..4 {
         write(&running, 800, round * 1000).await;
         keep_short(&running).await;
@@ -90,16 +95,19 @@ async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
     assert_short(&running);
     let rare = observe(&running.node, OTHER, &["rare"]);
     assert_eq!(rare.rows.len(), 1);
+
     running.stop().await;
     let running = start_with_small_log(dir.path());
     assert_eq!(observe(&running.node, OTHER, &["rare"]), rare);
     let epoch = |key| running.node.shard(key).partitions[&key].entries.epoch;
     assert_eq!((epoch(never), epoch(OTHER)), (Epoch(9), Epoch(1)));
     assert_eq!(running.node.shard(never).partitions[&never].health.quarantine(), None);
+
     // It continues from there.
     running.lead(OTHER, 2).await;
     assert_eq!(running.request(OTHER, (3, 1), vec![row("rare", 1, b"one")]).await, 1);
     assert_eq!(running.request(OTHER, (3, 2), vec![row("rare", 2, b"two")]).await, 2);
+
     running.kill().await;
     let running = start_with_small_log(dir.path());
     assert_eq!(running.node.shard(OTHER).partitions[&OTHER].last(), Offset(2));
@@ -117,12 +125,14 @@ async fn corrupt_replica_does_not_pin_the_log() {
         running.request(OTHER, (0, 0), vec![row("rare", n, b"one")]).await;
     }
     running.node.with_shard(OTHER, |context| quarantine(context, OTHER, "for a test".into()));
+
     for round in 0..4 {
         write(&running, 800, round * 1000).await;
         keep_short(&running).await;
     }
     assert_short(&running);
     assert_eq!(observe(&running.node, OTHER, &["rare"]).rows.len(), 5);
+
     running.stop().await;
     let running = start_with_small_log(dir.path());
     let after = observe(&running.node, OTHER, &["rare"]);
@@ -143,16 +153,21 @@ async fn orphaned_replica_does_not_pin_the_log() {
     }
     running.lead(KEY, 1).await;
     running.stop().await;
+
+    // Without its table definition, the replica is an orphan after the restart.
     let files = Files::new(Disk::real(), dir.path().to_owned());
     files.remove_table(TableId(8)).unwrap();
     let running = start_with_small_log(dir.path());
     running.lead(KEY, 2).await;
     assert_eq!(running.node.shard(orphan).orphans[&orphan].last, Offset(5));
+
     for round in 0..4 {
         write(&running, 800, round * 1000).await;
         keep_short(&running).await;
     }
     assert_short(&running);
+
+    // The orphan's entries are saved in lost+found.
     let kept = stela_common::fs::read_dir(files.lost_and_found()).unwrap();
     let raw = stela_common::fs::read(&kept[0]).unwrap();
     assert_eq!(stela_common::log::parse(&raw).filter(Result::is_ok).count(), 5);
@@ -184,11 +199,13 @@ async fn snapshots_are_made_when_they_are_due() {
     let running = Running::new(open_on(Disk::real(), config));
     running.lead(KEY, 1).await;
     let base = || running.node.shard(KEY).partitions[&KEY].store.base();
+
     for n in 1..=9 {
         running.put("k", n, b"v").await;
     }
     keep_short(&running).await;
     assert_eq!(base(), Offset(0));
+
     running.put("k", 10, b"v").await;
     keep_short(&running).await;
     assert_eq!(base(), Offset(10));

@@ -100,6 +100,7 @@ async fn power_cut_during_a_flush_loses_nothing() {
     let recorder = Arc::new(Recorder::new().without_physical_sync());
     let config = Config { log_keep: 128 << 10, ..config(dir.path()) };
     let running = leader_with_runs(Disk::recording(recorder.clone()), config).await;
+
     // The oldest run loses all of its rows, so the flush also removes a file.
     running.delete("k").await;
     running.delete("m").await;
@@ -107,9 +108,11 @@ async fn power_cut_during_a_flush_loses_nothing() {
         running.put("k", n, &[n as u8; 4000]).await;
     }
     let before = observe(&running.node, KEY, &KEYS);
+
     let from = recorder.len();
     running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(run_count(&running.node, 0), 2);
+
     let start = running.node.log.start();
     running.maintenance.compact_log(&mut |_| true).await;
     assert!(running.node.log.start() > start, "the flushed log must be deleted");
@@ -128,6 +131,7 @@ async fn power_cut_during_a_merge_loses_nothing() {
             running.put_batch(3).await;
         }
         let before = observe(&running.node, KEY, &KEYS);
+
         let from = recorder.len();
         running.maintenance.merge(plan).await.unwrap();
         assert!(run_count(&running.node, 0) < 3);
@@ -141,13 +145,16 @@ async fn merge_keeps_the_flushes_and_deletions_since_its_plan() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader_with_runs(Disk::real(), config(dir.path())).await;
     let plan = running.maintenance.plan_merge(KEY, 0, 0..2).unwrap();
+
     running.delete("k").await;
     running.put_batch(3).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
     let before = observe(&running.node, KEY, &KEYS);
+
     running.maintenance.merge(plan).await.unwrap();
     assert_eq!((run_count(&running.node, 0), &observe(&running.node, KEY, &KEYS)), (3, &before));
     assert_no_stray_files(dir.path(), &running.node, "after the merge");
+
     running.kill().await;
     assert_eq!(observe_all(&open_on(Disk::real(), config(dir.path())).node, &KEYS), before);
 }
@@ -176,8 +183,11 @@ async fn full_disk_during_a_flush_or_merge_changes_nothing() {
     let running = leader_with_runs(Disk::recording(recorder.clone()), config(dir.path())).await;
     running.put_batch(3).await;
     let before = observe(&running.node, KEY, &KEYS);
+
     for (is_merge, runs_afterwards) in [(false, 4), (true, 1)] {
         let files = snapshots(dir.path());
+
+        // Each attempt fills the disk one step later, until the operation succeeds.
         let mut failures = 0;
         loop {
             fill_disk_after(&recorder, failures);
@@ -192,9 +202,11 @@ async fn full_disk_during_a_flush_or_merge_changes_nothing() {
             assert_eq!(snapshots(dir.path()), files, "merge: {is_merge}, failure {failures}");
             failures += 1;
         }
+
         assert!(failures >= 5, "{failures}");
         assert_eq!(run_count(&running.node, 0), runs_afterwards);
     }
+
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!(observe_all(&node, &KEYS), before);
@@ -212,12 +224,14 @@ async fn full_snapshot_is_converted_to_runs_in_the_background() {
     running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!((snapshots(dir.path()).len(), run_count(&running.node, 0)), (1, 0));
     let before = observe(&running.node, KEY, &KEYS);
+
     running.node.raise_level(RUNS_LEVEL).unwrap();
     tokio::spawn(log_compaction::run_log_compaction(running.maintenance.clone()));
     until("the rows are in a run", || run_count(&running.node, 0) == 1).await;
     until("the full snapshot is removed", || snapshots(dir.path()).len() == 2).await;
     assert_no_stray_files(dir.path(), &running.node, "after the conversion");
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
+
     running.kill().await;
     assert_eq!(observe_all(&open_on(Disk::real(), config).node, &KEYS), before);
 }
@@ -229,6 +243,7 @@ async fn large_memtable_is_flushed_in_slices() {
     config.runs.flush_slice_bytes = 0;
     let running = start_at(RUNS_LEVEL, Disk::real(), config.clone());
     running.lead(KEY, 1).await;
+
     // A slice has at least 1 MiB of log. Timestamps repeat across slices, and the deletion reaches into earlier ones.
     for n in 0..900 {
         running.put(KEYS[n as usize % KEYS.len()], 1 + n % 50, &[n as u8; 4000]).await;
@@ -237,10 +252,12 @@ async fn large_memtable_is_flushed_in_slices() {
         }
     }
     let before = observe(&running.node, KEY, &KEYS);
+
     running.maintenance.make_snapshot(KEY).await.unwrap();
     assert!(run_count(&running.node, 0) >= 3, "{} runs", run_count(&running.node, 0));
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
     assert_no_stray_files(dir.path(), &running.node, "after the flush");
+
     running.kill().await;
     assert_eq!(observe_all(&open_on(Disk::real(), config).node, &KEYS), before);
 }
@@ -253,12 +270,14 @@ async fn power_cut_during_a_conversion_in_slices_loses_nothing() {
     config.runs.flush_slice_bytes = 0;
     let running = start_at(Level(3), Disk::recording(recorder.clone()), config);
     running.lead(KEY, 1).await;
+
     running.put_batch(0).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
     running.delete("l").await;
     running.put_batch(1).await;
     running.node.raise_level(RUNS_LEVEL).unwrap();
     let before = observe(&running.node, KEY, &KEYS);
+
     let from = recorder.len();
     running.maintenance.make_snapshot(KEY).await.unwrap();
     // Each key of the full snapshot is a slice, and so is the log. The run of the deleted key is dropped.
@@ -278,12 +297,14 @@ async fn conversion_is_not_sliced_before_a_deletion_by_position() {
         table.indexes.push(table.indexes[0].clone());
         table.indexes[1].name = "second".into();
         running.lead_table(KEY, 1, table).await;
+
         running.put_batch(0).await;
         running.maintenance.make_snapshot(KEY).await.unwrap();
         running.put_batch(1).await;
         if has_deletion {
             running.delete("l").await;
         }
+
         running.node.raise_level(RUNS_LEVEL).unwrap();
         running.maintenance.make_snapshot(KEY).await.unwrap();
         assert_eq!(run_count(&running.node, 0), if has_deletion { 1 } else { 4 });
@@ -330,6 +351,7 @@ async fn expired_run_is_deleted_without_rewriting_the_others() {
     let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Absolute, abs: 60, lat: 0 };
     running.lead_table(KEY, 1, table).await;
+
     let now = running.node.time.now();
     let mut kept = Vec::new();
     for ts in [now, now - 120 * MINUTE_MS] {
@@ -340,6 +362,7 @@ async fn expired_run_is_deleted_without_rewriting_the_others() {
         }
     }
     assert_eq!(run_files(dir.path()).len(), 2);
+
     tokio::spawn(expiry::run_expiry_scans(running.node.clone()));
     tokio::spawn(log_compaction::run_log_compaction(running.maintenance.clone()));
     tokio::spawn(merge_scheduler::run(running.maintenance.clone(), merge_scheduler::LANES[0]));
@@ -373,10 +396,12 @@ async fn scrub_finds_a_corrupt_run() {
 #[tokio::test]
 async fn inspect_finds_a_corrupt_run() {
     use rand::{Rng as _, SeedableRng as _};
+
     let dir = tempfile::tempdir().unwrap();
     let config = Config { segment_bytes: 4 << 20, ..config(dir.path()) };
     let running = start_at(RUNS_LEVEL, Disk::real(), config);
     running.lead(KEY, 1).await;
+
     // Only a small run is verified entirely when it is opened, so this one must be large.
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     let mut value = vec![0; 100 << 10];
@@ -386,14 +411,16 @@ async fn inspect_finds_a_corrupt_run() {
     }
     running.maintenance.make_snapshot(KEY).await.unwrap();
     running.stop().await;
+
     let corruption = || -> Vec<String> {
         inspect::inspect(dir.path()).unwrap().into_iter().filter_map(|item| item.damage).collect()
     };
     assert_eq!(corruption(), [""; 0]);
+
     let run = run_files(dir.path()).pop().unwrap();
     corrupt(&run);
-    let found = corruption();
-    assert!(found.iter().any(|text| text.contains(run.to_str().unwrap())), "{found:?}");
+    let reports = corruption();
+    assert!(reports.iter().any(|text| text.contains(run.to_str().unwrap())), "{reports:?}");
 }
 
 /// Copies a leader's manifest and runs to where a rebuild of `follower` receives them. Returns the manifest's path, the
@@ -475,9 +502,11 @@ async fn power_cut_while_runs_are_installed_leaves_the_old_or_the_new_rows() {
     running.maintenance.make_snapshot(KEY).await.unwrap();
     let old = observe(&running.node, KEY, &KEYS);
     let (manifest, _, new) = receive_manifest(&running.node).await;
+
     let from = recorder.len();
     running.maintenance.install_snapshot(KEY, manifest, None, |_| true).await.unwrap();
     let installed = std::cell::Cell::new(0);
+
     // The disk model has no renames between directories, so the files arrive in the partition's directory instead.
     let incoming = running.node.files.incoming_dir();
     let target = running.node.files.snapshots_of(KEY);
@@ -497,6 +526,7 @@ async fn power_cut_while_runs_are_installed_leaves_the_old_or_the_new_rows() {
             _ => {}
         }
     }
+
     let tried = check_every_crash_point(dir.path(), &ops, from, |dir, node, at| {
         let after = observe_all(node, &KEYS);
         let expected = if after.last == old.last { &old } else { &new };

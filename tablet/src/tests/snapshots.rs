@@ -42,16 +42,19 @@ async fn restart_from_snapshot_equals_restart_from_log() {
         Ok(Offset(0)),
         "nothing was written yet"
     );
+
     fill(&running, 0, 100).await;
     assert_eq!(running.request(KEY, (5, 1), vec![row("k1", 500, b"once")]).await, 103);
     let before = observe(&running.node, KEY, &KEYS);
     assert_eq!(running.maintenance.make_snapshot(KEY).await, Ok(Offset(103)));
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
     assert_eq!(base(&running.node), 103);
+
     // Write after the snapshot, then make a second one.
     fill(&running, 100, 200).await;
     assert_eq!(running.maintenance.make_snapshot(KEY).await, Ok(Offset(205)));
     assert_eq!(snapshots(dir.path()).len(), 1, "the one before is gone");
+
     fill(&running, 200, 230).await;
     let before = observe(&running.node, KEY, &KEYS);
     running.kill().await;
@@ -78,24 +81,26 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
     fill(&running, 0, 300).await;
+
     let mut n = 300;
     for _ in 0..5 {
         let began = n;
         let mut making = std::pin::pin!(running.maintenance.make_snapshot(KEY));
         loop {
             tokio::select! {
-                made = &mut making => {
-                    made.unwrap();
+                outcome = &mut making => {
+                    outcome.unwrap();
                     break;
                 }
                 () = fill(&running, n, n + 1) => n += 1,
             }
             let rows = observe(&running.node, KEY, &KEYS).rows;
             let last = sum(format!("v{}", n - 1).as_bytes());
-            assert!(rows.iter().any(|r| r.2 == last), "{n}");
+            assert!(rows.iter().any(|row| row.2 == last), "{n}");
         }
         assert!(base(&running.node) >= began);
     }
+
     // The last call may have been cancelled, but this write is certainly ordered after it.
     running.put("k0", 1, b"last").await;
     let before = observe(&running.node, KEY, &KEYS);
@@ -110,6 +115,7 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
     let table = stela_engine::fixtures::table_with_ts_index();
     let running = Running::on(Disk::real(), dir.path());
     running.lead_table(KEY, 1, table.clone()).await;
+
     let schema = &table.columns;
     for n in 1..40i64 {
         use stela_types::row::{Value, encode};
@@ -122,6 +128,7 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
             .request(KEY, (0, 0), vec![pb::Row { time: n as u64, dimensions, value: value.into() }])
             .await;
     }
+
     let scan_both = |node: &Node| {
         let shard = node.shard(KEY);
         let store = &shard.partitions[&KEY].store;
@@ -129,8 +136,10 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
         (0..2).map(|i| store.scan(&node.log, i, b"a1", range, 0).unwrap().rows).collect::<Vec<_>>()
     };
     let before = scan_both(&running.node);
+
     running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!(scan_both(&running.node), before);
+
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert_eq!((scan_both(&node), base(&node)), (before, 39));
@@ -146,16 +155,18 @@ async fn expired_rows_stay_removed_after_snapshot_and_longer_ttl() {
     for n in 1..=10 {
         running.put("k0", n, &[b'x'; 1000]).await;
     }
+
     running.node.with_shard(KEY, |context| {
-        let p = context.shard.partitions.get_mut(&KEY).unwrap();
+        let replica = context.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
-        writer.expiry_range(&expired_ranges(&p.store, 0)[0]);
-        write_internal_entry(&running.node, p, KEY, &mut context.work, writer.finish());
+        writer.expiry_range(&expired_ranges(&replica.store, 0)[0]);
+        write_internal_entry(&running.node, replica, KEY, &mut context.work, writer.finish());
     });
     until("expired rows are removed", || {
         running.node.shard(KEY).partitions[&KEY].store.records() == 3
     })
     .await;
+
     running.maintenance.make_snapshot(KEY).await.unwrap();
     running
         .node
@@ -185,6 +196,7 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     fill(&running, 100, 110).await;
     let before = observe(&running.node, KEY, &KEYS);
     running.stop().await;
+
     let file = snapshots(dir.path()).pop().unwrap();
     let good = stela_common::fs::read(&file).unwrap();
     let mut bad = good.clone();
@@ -195,6 +207,7 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     assert_eq!(observe_all(&node, &KEYS), before);
     drop(node);
 
+    // Once the log is trimmed, the snapshot is the only copy of the first entries.
     stela_common::fs::write(&file, &good).unwrap();
     config.log_keep = 1;
     let running = Running::new(open_on(Disk::real(), config.clone()));
@@ -202,6 +215,7 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
     running.maintenance.compact_log(&mut |_| false).await;
     assert!(running.node.log.start() > start);
     running.stop().await;
+
     let quarantined = || {
         let node = open_on(Disk::real(), config.clone()).node;
         let reason = observe(&node, KEY, &[]).quarantine.unwrap();
@@ -209,13 +223,16 @@ async fn corrupt_snapshot_is_not_served_as_empty() {
         assert_eq!(may_wait, Err(stela_replica::message::Refusal::Quarantined));
         reason
     };
+
     stela_common::fs::write(&file, &bad).unwrap();
     assert!(
         quarantined().ends_with("is not a complete snapshot: 65536 bytes at byte 0 are corrupt")
     );
     assert_eq!(stela_common::fs::read(&file).unwrap(), bad, "it is kept");
+
     stela_common::fs::remove_file(&file).unwrap();
     assert!(quarantined().starts_with("the log does not have its entries after 0"));
+
     stela_common::fs::write(&file, &good).unwrap();
     let node = open_on(Disk::real(), config.clone()).node;
     assert_eq!(observe_all(&node, &KEYS), before);
@@ -229,10 +246,12 @@ async fn a_snapshot_of_another_creation_is_not_taken() {
     fill(&running, 0, 10).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
     running.stop().await;
+
     let files = Files::new(Disk::real(), dir.path().to_owned());
-    let mut held = files.tables().unwrap().remove(&KEY.tid).unwrap();
-    held.table.created_index += 1;
-    files.set_table(&held).unwrap();
+    let mut stored_table = files.tables().unwrap().remove(&KEY.tid).unwrap();
+    stored_table.table.created_index += 1;
+    files.set_table(&stored_table).unwrap();
+
     let node = open_on(Disk::real(), config(dir.path())).node;
     assert!(
         observe(&node, KEY, &[]).quarantine.unwrap().ends_with("of another creation of the table")
@@ -249,15 +268,19 @@ async fn truncation_below_commit_offset_rebuilds_request_ids() {
     running.maintenance.make_snapshot(KEY).await.unwrap();
     running.request(KEY, (5, 2), vec![row("k0", 2, b"b")]).await;
     running.request(KEY, (5, 3), vec![row("k0", 3, b"c")]).await;
+
     let node = &running.node;
     let mut shard = node.shard(KEY);
-    let p = shard.partitions.get_mut(&KEY).unwrap();
-    p.truncated(&node.log, KEY, Offset(2), node.log.end());
-    assert_eq!((p.applied, p.last(), p.health.quarantine()), (Offset(2), Offset(2), None));
-    assert_eq!(p.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
-    assert_eq!(p.dedup.lookup(5, 2, false), RequestStatus::Committed(Offset(2)));
-    assert_eq!(p.dedup.lookup(5, 3, false), RequestStatus::New);
-    assert_eq!(p.store.stored(0, b"k0"), Ok(2));
+    let replica = shard.partitions.get_mut(&KEY).unwrap();
+    replica.truncated(&node.log, KEY, Offset(2), node.log.end());
+    assert_eq!(
+        (replica.applied, replica.last(), replica.health.quarantine()),
+        (Offset(2), Offset(2), None)
+    );
+    assert_eq!(replica.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
+    assert_eq!(replica.dedup.lookup(5, 2, false), RequestStatus::Committed(Offset(2)));
+    assert_eq!(replica.dedup.lookup(5, 3, false), RequestStatus::New);
+    assert_eq!(replica.store.stored(0, b"k0"), Ok(2));
 }
 
 /// A large store is rebuilt without holding its shard's lock.
@@ -270,14 +293,16 @@ async fn truncation_below_commit_offset_reloads_large_store() {
     running.request(KEY, (5, 1), many).await;
     running.request(KEY, (5, 2), vec![row("kept", 1, b"b")]).await;
     running.request(KEY, (5, 3), vec![row("void", 1, b"c")]).await;
+
     let node = &running.node;
     node.with_shard(KEY, |context| {
-        let p = context.shard.partitions.get_mut(&KEY).unwrap();
-        p.truncated(&node.log, KEY, Offset(2), node.log.end());
-        assert!(p.loading().is_some(), "it is not done here");
+        let replica = context.shard.partitions.get_mut(&KEY).unwrap();
+        replica.truncated(&node.log, KEY, Offset(2), node.log.end());
+        assert!(replica.loading().is_some(), "it is not done here");
         context.shard.needs_rebuild.insert(KEY);
     });
     until("it is loaded", || node.shard(KEY).partitions[&KEY].loading().is_none()).await;
+
     running.lead(KEY, 2).await;
     let seen = observe(node, KEY, &["many", "kept", "void"]);
     assert_eq!((seen.rows.len(), seen.applied, seen.quarantine), (1001, Offset(2), None));
@@ -345,6 +370,7 @@ async fn log_corruption_covered_by_snapshot_is_harmless() {
     running.lead(KEY, 1).await;
     let other = PartitionKey::new(7, 0);
     running.lead(other, 1).await;
+
     running.put("k0", 1, b"in the snapshot").await;
     running.request(other, (0, 0), vec![row("k0", 1, b"in no snapshot")]).await;
     running.maintenance.make_snapshot(KEY).await.unwrap();
@@ -353,6 +379,7 @@ async fn log_corruption_covered_by_snapshot_is_harmless() {
     running.lead(other, 2).await;
     let rows = observe(&running.node, KEY, &KEYS).rows;
     running.kill().await;
+
     let segment = dir.path().join("log/0000000000000001.seg");
     let good = stela_common::fs::read(&segment).unwrap();
     let with_damage = |text: &[u8]| {
@@ -363,6 +390,7 @@ async fn log_corruption_covered_by_snapshot_is_harmless() {
         let node = open_on(Disk::real(), config(dir.path())).node;
         (observe_all(&node, &KEYS), observe(&node, other, &[]).quarantine.is_some())
     };
+
     let (mine, others) = with_damage(b"in the snapshot");
     assert!(mine.quarantine.is_none() && mine.rows == rows && others, "{mine:?}");
     let (mine, others) = with_damage(b"in no snapshot");
@@ -384,27 +412,31 @@ async fn snapshot_excludes_uncommitted_entries() {
         running.node.shard(KEY).partitions[&KEY].core.commit() == Offset(1)
     })
     .await;
+
     // Another member counts now, and is not connected.
     running.assign_in_sync(KEY, (1, 2), &[ME, TabletId(2)], table);
     running.request(KEY, (5, 2), vec![row("k0", 2, b"not committed")]).await;
     running.request(KEY, (5, 3), vec![row("k0", 3, b"not committed")]).await;
     let before = observe(&running.node, KEY, &KEYS);
     assert_eq!((before.rows.len(), before.applied), (3, Offset(3)));
+
     assert_eq!(running.maintenance.make_snapshot(KEY).await, Ok(Offset(1)));
     assert_eq!(observe(&running.node, KEY, &KEYS), before);
+
     let node = &running.node;
     {
         let mut shard = node.shard(KEY);
-        let p = shard.partitions.get_mut(&KEY).unwrap();
-        let snapshot = p.store.snapshot().unwrap().header().clone();
+        let replica = shard.partitions.get_mut(&KEY).unwrap();
+        let snapshot = replica.store.snapshot().unwrap().header().clone();
         assert_eq!(
             Dedup::from(&snapshot.dedup).lookup(5, 1, true),
             RequestStatus::Committed(Offset(1))
         );
         assert_eq!(Dedup::from(&snapshot.dedup).lookup(5, 2, true), RequestStatus::New);
+
         // Uncommitted entries can still be truncated.
-        p.truncated(&node.log, KEY, Offset(2), node.log.end());
-        assert_eq!(p.health.quarantine(), None);
+        replica.truncated(&node.log, KEY, Offset(2), node.log.end());
+        assert_eq!(replica.health.quarantine(), None);
     }
     assert_eq!(observe(node, KEY, &KEYS).rows, before.rows[1..]);
 }
@@ -423,15 +455,17 @@ async fn deletion_through_dropped_index_persists() {
         let dimensions = (0..2).map(|index| pb::Dimension { index, key: key.clone() }).collect();
         running.request(KEY, (0, 0), vec![pb::Row { time: 1, dimensions, value }]).await;
     }
+
     let delete = pb::DeleteRequest {
         target: Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 }),
         dimensions: vec![pb::Dimension { index: 1, key: "a1".into() }],
         ..Default::default()
     };
     assert_eq!(running.submit(Request::Delete(delete)).await.status.unwrap().code, 0);
+
     table.indexes[1].deleted = true;
     running.assign(KEY, 1, ME, table);
-    let left = |node: &Node| {
+    let remaining_rows = |node: &Node| {
         let shard = node.shard(KEY);
         let store = &shard.partitions[&KEY].store;
         (
@@ -440,12 +474,14 @@ async fn deletion_through_dropped_index_persists() {
             store.purge_deleted_indexes_entry(0),
         )
     };
-    until("its rows are gone", || left(&running.node) == (5, 0, None)).await;
+    until("its rows are gone", || remaining_rows(&running.node) == (5, 0, None)).await;
+
     running.maintenance.make_snapshot(KEY).await.unwrap();
-    assert_eq!(left(&running.node), (5, 0, None));
+    assert_eq!(remaining_rows(&running.node), (5, 0, None));
+
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path())).node;
-    assert_eq!(left(&node), (5, 0, None));
+    assert_eq!(remaining_rows(&node), (5, 0, None));
 }
 
 /// Regression test: a stale backfill request ran after deletions were allowed again, and resurrected deleted rows.
@@ -456,6 +492,7 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
     let mut table = table_with_ts_index();
     table.indexes[1].added = stela_types::schema::Added { version: 1, filling: true };
     running.lead_table(KEY, 1, table.clone()).await;
+
     let values = [Value::Varchar("a".into()), Value::BigInt(5)];
     let value = Bytes::from(row::encode(&table.columns, &values).unwrap());
     let put = async |index| {
@@ -470,8 +507,10 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
         };
         running.submit(Request::Put(put)).await.status.unwrap().code
     };
+
     let refused = stela_types::code::Code::AddIndexFailed as i32;
     assert_eq!((put(1).await, put(0).await), (0, refused));
+
     table.indexes[1].added.filling = false;
     running.assign(KEY, 1, ME, table.clone());
     assert_eq!(put(1).await, refused);

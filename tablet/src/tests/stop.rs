@@ -98,10 +98,13 @@ fn fences_keep_log_end_of_first_unregistered_start() {
         let log_end = node.control().fences.log_end;
         (log_end, node.log.synced())
     };
+
     let (first, synced) = start();
     assert!(first.0 > 0 && first <= synced);
+
     let (again, longer) = start();
     assert!(again == first && longer > synced);
+
     // It registers.
     let fences = Fences { log_end: Position(0), ..files.fences().unwrap() };
     files.set_fences(&fences).unwrap();

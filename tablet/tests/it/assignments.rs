@@ -38,13 +38,15 @@ async fn assert_ready_only_after_complete_update(initial_format: UpdateFormat) {
         s.update_format = initial_format;
         s.stream_start_indexes.len()
     });
+
     let (running, mut ready) = home.launch(Disk::real(), home.config());
     until("the tablet reconnects repeatedly", || {
         nameserver.state.lock().stream_start_indexes.len() >= before + 3
     })
     .await;
     assert_eq!(ready.try_recv(), Err(TryRecvError::Empty));
-    assert!(nameserver.state.lock().stream_start_indexes[before..].iter().all(|known| *known == 0));
+    assert!(nameserver.state.lock().stream_start_indexes[before..].iter().all(|index| *index == 0));
+
     nameserver.change(|s| s.update_format = UpdateFormat::Split);
     ready.await.unwrap();
     elect_and_wait(&nameserver).await;

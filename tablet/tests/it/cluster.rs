@@ -102,6 +102,7 @@ impl TabletHome {
         let stopped = stop.clone();
         let killed = kill.clone();
         let (pause, mut paused) = mpsc::unbounded_channel::<PauseRequest>();
+
         // Each tablet gets its own runtime to simulate a process: dropping the runtime aborts all of its tasks without
         // warning.
         let thread = std::thread::spawn(move || {
@@ -114,6 +115,7 @@ impl TabletHome {
                     let _ = resume.recv();
                 }
             });
+
             let server = async {
                 tokio::select! {
                     outcome = stela_tablet::run_on(disk, config, stopped, move |_| ready.send(()).unwrap_or_default()) => Some(outcome),
@@ -126,6 +128,7 @@ impl TabletHome {
                 let _ = outcome_sender.send(outcome);
             }
         });
+
         let endpoint = self.endpoint.clone();
         (RunningTablet { endpoint, stop, kill, pause, thread: Some(thread), outcome }, is_ready)
     }
@@ -284,7 +287,11 @@ impl Client {
     pub async fn rows(&mut self, key: &str, from: pb::ReadFrom) -> Vec<(u64, String)> {
         let reply = self.scan(key, 0, 0, 0, from).await;
         assert_eq!(code_and_text(&reply.status), OK, "{key}");
-        reply.rows.iter().map(|r| (r.ts, String::from_utf8(r.value.to_vec()).unwrap())).collect()
+        reply
+            .rows
+            .iter()
+            .map(|row| (row.ts, String::from_utf8(row.value.to_vec()).unwrap()))
+            .collect()
     }
 
     pub async fn count(&mut self, key: &str) -> u64 {

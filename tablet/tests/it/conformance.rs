@@ -66,7 +66,7 @@ fn scan(key: &str, st: u64, et: u64) -> pb::ScanRequest {
 async fn scan_timestamps(client: &mut Client, request: pb::ScanRequest) -> Vec<u64> {
     let reply = client.0.scan(request).await.unwrap().into_inner();
     assert_eq!(code_and_text(&reply.status), OK);
-    reply.rows.iter().map(|r| r.ts).collect()
+    reply.rows.iter().map(|row| row.ts).collect()
 }
 
 #[tokio::test]
@@ -74,13 +74,16 @@ async fn c1_scan_returns_requested_range_newest_first() {
     let (_nameserver, _home, _running, mut client) = start_leader(table(1, 1)).await;
     let rows = [4, 9, 1, 7, 10, 2, 8, 3, 6, 5].map(|ts| row("k", ts, "v"));
     assert_eq!(code_and_text(&client.put(put(rows.to_vec(), (0, 0))).await.status), OK);
+
     assert!(scan_timestamps(&mut client, scan("k", 0, 0)).await.into_iter().eq((1..=10).rev()));
     assert_eq!(scan_timestamps(&mut client, scan("k", 5, 0)).await, [5, 4, 3, 2, 1]);
     assert_eq!(scan_timestamps(&mut client, scan("k", 5, 3)).await, [5, 4]);
+
     let two = client.scan("k", 0, 0, 2, ReadFrom::Leader).await;
     assert_eq!((two.rows.len(), two.finished), (2, false));
     let backwards = client.scan("k", 2, 5, 0, ReadFrom::Leader).await;
     assert_eq!(code_and_text(&backwards.status), (117, "starttime less than endtime"));
+
     // `min_rows` extends the result to three rows, although the range contains only two.
     let more = pb::ScanRequest { min_rows: 3, ..scan("k", 5, 3) };
     assert_eq!(scan_timestamps(&mut client, more).await, [5, 4, 3]);
@@ -94,15 +97,18 @@ async fn c2_equal_timestamps_are_ordered_newest_insert_first_across_restart() {
     for value in ["a", "b"] {
         client.put(put(vec![row("k", 5, value)], (0, 0))).await;
     }
+
     let rows = [(5, "b".to_owned()), (5, "a".into())];
     assert_eq!(client.rows("k", ReadFrom::Leader).await, rows);
     let distinct = pb::ScanRequest { distinct: true, ..scan("k", 0, 0) };
     assert_eq!(scan_timestamps(&mut client, distinct).await, [5]);
     assert_eq!(client.get("k", 5).await.value, "b");
+
     // The second one-row page starts at the same timestamp and skips the row that was already returned.
     let second = pb::ScanRequest { limit: 1, skip: 1, ..scan("k", 5, 0) };
     let second = client.0.scan(second).await.unwrap().into_inner();
     assert_eq!((second.rows.len(), &second.rows[0].value[..]), (1, &b"a"[..]));
+
     running.stop().await;
     let running = home.start().await;
     nameserver.elect(TID, 1, &[1]);
@@ -116,7 +122,7 @@ async fn c3_get_matches_exact_or_relative_timestamp() {
     let (_nameserver, _home, _running, mut client) = start_leader(table(1, 1)).await;
     let rows = [10, 20, 30].map(|ts| row("k", ts, &ts.to_string()));
     client.put(put(rows.to_vec(), (0, 0))).await;
-    let mut found = async |ts, kind: TimeMatch, et, et_kind: TimeMatch| {
+    let mut get_timestamp = async |ts, kind: TimeMatch, et, et_kind: TimeMatch| {
         let request = pb::GetRequest {
             target: target(0),
             key: bytes("k"),
@@ -130,23 +136,29 @@ async fn c3_get_matches_exact_or_relative_timestamp() {
         let (code, text) = code_and_text(&reply.status);
         if code == 0 { Ok(reply.ts) } else { Err((code, text.to_owned())) }
     };
+
     use TimeMatch::{Default as DefaultMatch, Eq, Ge, Gt, Le, Lt};
     let missing = Err((109, "key not found".to_owned()));
-    assert_eq!(found(15, DefaultMatch, 0, DefaultMatch).await, missing);
-    assert_eq!(found(20, Eq, 0, DefaultMatch).await, Ok(20));
-    assert_eq!(found(15, Le, 0, DefaultMatch).await, Ok(10));
-    assert_eq!(found(20, Le, 0, DefaultMatch).await, Ok(20));
-    assert_eq!(found(20, Lt, 0, DefaultMatch).await, Ok(10));
-    assert_eq!(found(20, Gt, 0, DefaultMatch).await, Ok(30));
-    assert_eq!(found(30, Ge, 0, DefaultMatch).await, Ok(30));
-    assert_eq!(found(30, Gt, 0, DefaultMatch).await, missing);
-    assert_eq!(found(10, Lt, 0, DefaultMatch).await, missing);
-    assert_eq!(found(0, Eq, 0, DefaultMatch).await, Ok(30));
-    assert_eq!(found(15, Le, 10, Gt).await, missing);
-    assert_eq!(found(15, Le, 10, Ge).await, Ok(10));
-    assert_eq!(found(20, Eq, 10, Eq).await, Err((307, "invalid args".into())));
-    assert_eq!(found(20, Eq, 20, Eq).await, Ok(20));
-    assert_eq!(found(20, Eq, 10, Lt).await, Err((307, "st/et sub key type is invalid".into())));
+    assert_eq!(get_timestamp(15, DefaultMatch, 0, DefaultMatch).await, missing);
+    assert_eq!(get_timestamp(20, Eq, 0, DefaultMatch).await, Ok(20));
+    assert_eq!(get_timestamp(15, Le, 0, DefaultMatch).await, Ok(10));
+    assert_eq!(get_timestamp(20, Le, 0, DefaultMatch).await, Ok(20));
+    assert_eq!(get_timestamp(20, Lt, 0, DefaultMatch).await, Ok(10));
+    assert_eq!(get_timestamp(20, Gt, 0, DefaultMatch).await, Ok(30));
+    assert_eq!(get_timestamp(30, Ge, 0, DefaultMatch).await, Ok(30));
+    assert_eq!(get_timestamp(30, Gt, 0, DefaultMatch).await, missing);
+    assert_eq!(get_timestamp(10, Lt, 0, DefaultMatch).await, missing);
+    assert_eq!(get_timestamp(0, Eq, 0, DefaultMatch).await, Ok(30));
+
+    assert_eq!(get_timestamp(15, Le, 10, Gt).await, missing);
+    assert_eq!(get_timestamp(15, Le, 10, Ge).await, Ok(10));
+    assert_eq!(get_timestamp(20, Eq, 10, Eq).await, Err((307, "invalid args".into())));
+    assert_eq!(get_timestamp(20, Eq, 20, Eq).await, Ok(20));
+    assert_eq!(
+        get_timestamp(20, Eq, 10, Lt).await,
+        Err((307, "st/et sub key type is invalid".into()))
+    );
+
     let unknown =
         pb::GetRequest { target: target(0), key: bytes("k"), index: 1, ..Default::default() };
     let unknown = client.0.get(unknown).await.unwrap().into_inner();
@@ -159,6 +171,7 @@ async fn c4_each_ttl_kind_hides_expired_rows() {
     let now = stela_common::clock::wall_ms();
     // The rows are 1 to 6 minutes old.
     let rows: Vec<pb::Row> = (1..=6).map(|age| row("k", now - age * minute - 5000, "v")).collect();
+
     for (kind, abs, lat, visible) in [
         (TtlKind::Absolute, 0, 0, 6),
         (TtlKind::Absolute, 3, 0, 2),
@@ -174,6 +187,7 @@ async fn c4_each_ttl_kind_hides_expired_rows() {
         let (_nameserver, _home, running, mut client) =
             start_leader(table_with_ttl(kind, abs, lat)).await;
         client.put(put(rows.iter().rev().cloned().collect(), (0, 0))).await;
+
         let case = format!("{kind:?} {abs} {lat}");
         assert_eq!(client.rows("k", ReadFrom::Leader).await.len(), visible, "{case}");
         let oldest = now - (visible as u64) * minute - 5000;
@@ -254,12 +268,15 @@ async fn c5_put_if_absent_ignores_existing_row() {
         if_absent: true,
         ..put(vec![row("k", time, value)], (0, 0))
     };
+
     assert_eq!(code_and_text(&client.put(absent("a", 1)).await.status), OK);
     assert_eq!(code_and_text(&client.put(absent("a", 1)).await.status), (0, "exists but ignore"));
     assert_eq!(client.count("k").await, 1);
+
     assert_eq!(code_and_text(&client.put(absent("b", 1)).await.status), OK);
     assert_eq!(code_and_text(&client.put(absent("a", 2)).await.status), OK);
     assert_eq!(client.count("k").await, 3);
+
     // Of many concurrent puts of the same row, exactly one is stored.
     let mut session = Session::open(&mut client).await;
     let many = (0..20).map(|_| call::Kind::Put(absent("new", 9))).collect();
@@ -311,6 +328,7 @@ async fn c7_traverse_returns_each_row_once_during_concurrent_writes() {
         call::Kind::Put(put(rows.collect(), (0, 0)))
     });
     session.call_all(puts.collect()).await;
+
     let mut other = running.client().await;
     let mut seen = Vec::new();
     let mut cursor = Bytes::new();
@@ -320,15 +338,20 @@ async fn c7_traverse_returns_each_row_once_during_concurrent_writes() {
             pb::TraverseRequest { target: target(0), limit: 7, cursor, ..Default::default() };
         let reply = client.0.traverse(request).await.unwrap().into_inner();
         assert!(code_and_text(&reply.status) == OK && reply.rows.len() <= 7);
-        seen.extend(reply.rows.into_iter().map(|r| String::from_utf8(r.value.to_vec()).unwrap()));
+        seen.extend(
+            reply.rows.into_iter().map(|row| String::from_utf8(row.value.to_vec()).unwrap()),
+        );
         if reply.finished {
             break;
         }
+
         cursor = reply.cursor;
         other.store(&format!("new{}", page % 50), page, "x").await;
         other.delete(&format!("new{}", (page + 25) % 50)).await;
         page += 1;
     }
+
+    // Only the rows that existed before the traversal must appear exactly once.
     seen.retain(|value| value != "x");
     let count = seen.len();
     seen.sort();
@@ -357,11 +380,13 @@ async fn c11_corrupt_value_is_never_returned_and_replica_is_quarantined() {
     client.store("k", 1, "a value that gets damaged").await;
     client.store("l", 1, "another one").await;
     assert_eq!(client.get("k", 0).await.value, "a value that gets damaged");
+
     assert!(flip_bit(&home.path().join("log"), b"a value that gets damaged"));
     let reply = client.get("k", 0).await;
     let (code, text) = code_and_text(&reply.status);
     assert!(reply.value.is_empty() && code == 176, "{code} {text}");
     assert!(text.contains("checksum") && text.contains("of the log"), "{text}");
+
     until("the replica is reported as quarantined", || nameserver.report(1, TID, 0).quarantined)
         .await;
     assert_ne!(code_and_text(&client.get("l", 0).await.status), OK);
@@ -379,6 +404,7 @@ async fn c15_partition_statistics_are_accurate() {
     let (_nameserver, _home, running, mut client) =
         start_leader_with(table_with_ttl(TtlKind::Absolute, 1, 0), sweep_often).await;
     let now = stela_common::clock::wall_ms();
+
     // This tablet sweeps frequently, so disable expiry until all rows have been written and counted.
     set_expiry(&mut client, false).await;
     let mut session = Session::open(&mut client).await;
@@ -392,11 +418,13 @@ async fn c15_partition_statistics_are_accurate() {
     session.call_all(new.collect()).await;
     let before = client.status().await;
     assert_eq!((before.record_cnt, before.key_cnt), (6000, 4000));
+
     set_expiry(&mut client, true).await;
     let poller = Poller::start(Duration::from_secs(30), Duration::from_millis(10));
     while client.status().await.record_cnt != 3000 {
         assert!(poller.next_attempt_async().await, "{:?}", client.status().await);
     }
+
     let after = client.status().await;
     assert_eq!(after.key_cnt, 1000);
     assert!(after.mapped > 6000 * 30, "{after:?}");
@@ -489,6 +517,7 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
     nameserver.create(table(1, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1]);
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
+
     let mut follower = following.client().await;
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     let refused = loop {
@@ -499,6 +528,7 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
         }
     };
     assert_eq!(code_and_text(&refused.status), (103, "table is follower"));
+
     let mut client = running.client().await;
     let mut missing = put(vec![row("k", 1, "v")], (0, 0));
     missing.target = Some(pb::Target { tid: 99, pid: 0, epoch: 0 });
@@ -520,6 +550,7 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
         }
         None
     });
+
     let mut other = running.client().await;
     let make = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
     let making = tokio::spawn(async move { other.0.make_snapshot(make).await });
@@ -528,8 +559,10 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
     while client.status().await.state != "kMakingSnapshot" {
         assert!(poller.next_attempt_async().await, "the snapshot did not start");
     }
+
     let dropped = client.0.drop_replica(replica).await.unwrap().into_inner();
     assert_eq!(code_and_text(&dropped.status), (106, "table status is kMakingSnapshot"));
+
     drop(resume);
     assert_eq!(code_and_text(&making.await.unwrap().unwrap().into_inner().status), OK);
 
@@ -541,7 +574,8 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
         session.call_all(vec![call::Kind::Put(put(rows, (0, 0)))]).await;
     }
     running.kill().await;
-    let mut seen = false;
+
+    let mut saw_loading = false;
     for _ in 0..10 {
         let (running, ready) = home.launch(Disk::real(), home.config());
         ready.await.unwrap();
@@ -554,12 +588,12 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
             nameserver.elect(TID, 1, &[1]);
             until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
             assert_eq!(client.count("key7").await, 400);
-            seen = true;
+            saw_loading = true;
             break;
         }
         running.kill().await;
     }
-    assert!(seen, "no put arrived while the table was loading");
+    assert!(saw_loading, "no put arrived while the table was loading");
 }
 
 /// Writes rows sequentially, then simulates power loss at random points. For each point, calls `check` with a
@@ -576,6 +610,7 @@ async fn simulate_power_losses(sync: Sync, mut check: impl FnMut(&str, u64, &[u6
     nameserver.elect(TID, 1, &[1]);
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut client = running.client().await;
+
     let from = recorder.len();
     let mut acknowledged = Vec::new();
     for n in 1..=ROWS {
@@ -590,32 +625,36 @@ async fn simulate_power_losses(sync: Sync, mut check: impl FnMut(&str, u64, &[u6
     let mut random = StdRng::seed_from_u64(seed);
     let mut steps: Vec<usize> = (0..12).map(|_| random.random_range(from..ops.len())).collect();
     steps.sort_unstable();
+
     let dirs = ["", "tables", "log", "lost+found"];
     let image = |name: &&'static str| {
         (*name, Image::with_files(&home.path().join(name), &Default::default()))
     };
     let mut images: Vec<_> = dirs.iter().map(image).collect();
+
+    // Replay the disk operations, and start a tablet on what a power loss leaves at each chosen step.
     let mut steps = steps.into_iter().zip(Cut::ALL.into_iter().cycle()).peekable();
     for (step, op) in ops.iter().enumerate() {
         images.iter_mut().for_each(|(_, image)| image.apply(op));
         while let Some((_, cut)) = steps.next_if(|(at, _)| *at == step) {
-            let left = tempfile::tempdir().unwrap();
+            let crashed_dir = tempfile::tempdir().unwrap();
             for (name, image) in &images {
-                let dir = left.path().join(name);
+                let dir = crashed_dir.path().join(name);
                 stela_common::fs::create_dir_all(&Disk::real(), &dir).unwrap();
                 for (name, bytes) in image.cut(cut, &mut random) {
                     stela_common::fs::write(dir.join(name), bytes).unwrap();
                 }
             }
-            let config = Config { dir: left.path().to_owned(), ..home.config() };
+
+            let config = Config { dir: crashed_dir.path().to_owned(), ..home.config() };
             let running = home.start_with(config).await;
             nameserver.elect(TID, 1, &[1]);
             until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
             let mut client = running.client().await;
-            let mut found = scan_timestamps(&mut client, scan("k", 0, 0)).await;
-            found.reverse();
+            let mut timestamps = scan_timestamps(&mut client, scan("k", 0, 0)).await;
+            timestamps.reverse();
             let acked_rows = acknowledged.iter().filter(|after| **after <= step + 1).count() as u64;
-            check(&format!("{cut:?} after step {step}, {op:?}"), acked_rows, &found);
+            check(&format!("{cut:?} after step {step}, {op:?}"), acked_rows, &timestamps);
             running.kill().await;
         }
     }

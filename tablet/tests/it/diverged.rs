@@ -44,6 +44,8 @@ async fn elected_diverged_replica_serves_and_others_join_it() {
     let committed = |tablet| nameserver.report(tablet, TID, 0).commit;
     until("both followers know the rows are committed", || committed(2) == 3 && committed(3) == 3)
         .await;
+
+    // The leader returns with the stale copy of its directory, which lacks two committed rows.
     first.kill().await;
     fs::remove_dir_all(homes[0].path()).unwrap();
     fs::rename(&stale_dir, homes[0].path()).unwrap();
@@ -64,6 +66,7 @@ async fn elected_diverged_replica_serves_and_others_join_it() {
     until("the leader serves", || nameserver.report(2, TID, 0).serving).await;
     let rows = [(3, "new".to_owned()), (2, "new".into()), (1, "old".into())];
     assert_eq!(chosen.rows("k", pb::ReadFrom::Leader).await, rows);
+
     until("the other replicas join", || nameserver.in_sync(TID, 0).len() == 3).await;
     until("the other replicas have all rows", || committed(1) == 3 && committed(3) == 3).await;
     for tablet in [&first, &others[1]] {

@@ -50,9 +50,10 @@ async fn inspect_lists_every_file_and_reports_corruption() {
         client.store(&format!("k{n}"), 1, "a value").await;
     }
     let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
-    let made = client.0.make_snapshot(request).await.unwrap().into_inner();
-    assert_eq!(code_and_text(&made.status), OK);
+    let reply = client.0.make_snapshot(request).await.unwrap().into_inner();
+    assert_eq!(code_and_text(&reply.status), OK);
     client.store("later", 1, "a value").await;
+
     let busy = inspect(&home.path()).unwrap_err().to_string();
     assert!(busy.contains("is locked by"), "{busy}");
     running.stop().await;
@@ -66,22 +67,24 @@ async fn inspect_lists_every_file_and_reports_corruption() {
     assert!(item_of("table").detail.contains("db.t, partitions 0"));
     assert!(item_of("snapshot").detail.contains("up to offset 200, 200 index entries"));
     assert!(item_of("log").detail.ends_with("stopped cleanly"));
-    for (kind, at) in
+
+    for (kind, position) in
         [("identity", 20), ("fences", 20), ("table", 40), ("snapshot", 3000), ("segment", 6000)]
     {
         let item = item_of(kind);
-        assert!(item.bytes > at, "{item:?}");
-        flip_bit(&item.path, at);
-        let found = inspect(&home.path()).unwrap();
-        let reported = corrupt_items(&found);
+        assert!(item.bytes > position, "{item:?}");
+        flip_bit(&item.path, position);
+        let items_after_flip = inspect(&home.path()).unwrap();
+        let reported = corrupt_items(&items_after_flip);
         let kind = if kind == "segment" { "log" } else { kind };
         assert!(
             reported.iter().any(|(k, reason)| *k == kind && !reason.is_empty()),
             "{kind}: {reported:?}"
         );
-        flip_bit(&item.path, at);
+        flip_bit(&item.path, position);
     }
     assert_eq!(corrupt_items(&inspect(&home.path()).unwrap()), []);
+
     let nothing = inspect(&home.path().join("tables")).unwrap_err().to_string();
     assert!(nothing.contains("has no tablet in it"), "{nothing}");
 }
@@ -93,6 +96,8 @@ async fn unreadable_sector_is_reported_without_crashing() {
     let file = segments[1].clone();
     let next = segments[2].clone();
     let bytes = read(&file).unwrap();
+
+    // Truncating a mapped segment makes its remaining pages unreadable, as a bad sector would.
     let recorder = Arc::new(Recorder::new());
     let mapped = file.clone();
     let kept = bytes[..24 * 4096].to_vec();
@@ -107,6 +112,7 @@ async fn unreadable_sector_is_reported_without_crashing() {
         }
         None
     });
+
     let disk = Disk::recording(recorder);
     let items = inspect_on(disk.clone(), &home.path()).unwrap();
     let reported =
@@ -139,6 +145,7 @@ async fn missing_segment_or_foreign_directory_is_rejected_with_reason() {
             reported.iter().any(|(kind, reason)| *kind == "log" && reason.contains("7_0")),
             "{reported:?}"
         );
+
         let running = home.start_with(config.clone()).await;
         nameserver.elect(TID, 1, &[1]);
         let mut client = running.client().await;
@@ -148,9 +155,11 @@ async fn missing_segment_or_foreign_directory_is_rejected_with_reason() {
             nameserver.report(1, TID, 0).quarantined
         })
         .await;
+
         running.kill().await;
         stela_common::fs::write(&missing, &bytes).unwrap();
     }
+
     // Start a tablet with a different address on the same directory.
     let other = TabletHome::new(&nameserver);
     let config = Config { dir: home.path(), ..other.config() };

@@ -58,6 +58,8 @@ async fn append_unacknowledged(leader: &RunningTablet, row: pb::Row) {
 async fn h9_truncated_entries_are_never_replicated() {
     let (nameserver, homes, running) = start_pair().await;
     let [first, second] = diverge_and_truncate(&nameserver, &homes, running).await;
+
+    // The second tablet loses its data, so it must receive everything from the first.
     second.kill().await;
     stela_common::fs::remove_dir_all(homes[1].path()).unwrap();
     nameserver.elect(TID, 1, &[1]);
@@ -65,6 +67,7 @@ async fn h9_truncated_entries_are_never_replicated() {
     leader.store("k", 4, "later").await;
     let second = homes[1].start().await;
     until("the new replica catches up", || is_fully_replicated(&nameserver, 1, 2)).await;
+
     let rows = [(4, "later".to_owned()), (3, "kept".into()), (1, "both".into())];
     assert_eq!(second.client().await.rows("k", pb::ReadFrom::Any).await, rows);
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await, rows);
@@ -89,12 +92,14 @@ async fn h12_uncommitted_entry_neither_evicts_rows_nor_enters_snapshot() {
     let mut leader = first.client().await;
     leader.store("k", 1, "acknowledged").await;
     until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
+
     nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
     append_unacknowledged(&first, row("k", 2, "not acknowledged")).await;
+
     let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
-    let made = leader.0.make_snapshot(request).await.unwrap().into_inner();
-    assert_eq!((code_and_text(&made.status), made.offset), (OK, 1));
+    let reply = leader.0.make_snapshot(request).await.unwrap().into_inner();
+    assert_eq!((code_and_text(&reply.status), reply.offset), (OK, 1));
     let rows = [(1, "acknowledged".to_owned())];
     assert_eq!(leader.rows("k", pb::ReadFrom::Any).await, rows);
     first.kill().await;
@@ -143,6 +148,7 @@ async fn h26_replica_ignores_leader_of_other_table_with_same_id() {
         let incarnation_of = |tablet| state.tablets[&tablet].incarnation;
         (state.tables[&TID].created_index, [incarnation_of(1), incarnation_of(2)])
     };
+
     let open = rp::Open {
         cluster: crate::nameserver::CLUSTER.into(),
         tablet: 1,
@@ -157,6 +163,7 @@ async fn h26_replica_ignores_leader_of_other_table_with_same_id() {
     let lead_frames = leads.map(|lead| rp::ToFollower { leads: vec![lead], ..Default::default() });
     let frames: Vec<_> = std::iter::once(greeting).chain(lead_frames).collect();
     let frames = futures::stream::iter(frames).chain(futures::stream::pending());
+
     let endpoint = format!("http://{}", second.endpoint);
     let mut client = ReplicationClient::connect(endpoint).await.unwrap();
     let mut answers = client.stream(frames).await.unwrap().into_inner();
@@ -266,18 +273,21 @@ async fn h33_follower_provides_read_your_writes_or_rejects() {
         at_least_uncleans,
         ..Default::default()
     };
+
     for n in 1..=100 {
         let written = leader.store("k", n, &format!("v{n}")).await;
-        let got =
+        let reply =
             follower.0.get(read(written.offset, written.uncleans)).await.unwrap().into_inner();
-        assert_eq!((code_and_text(&got.status), got.ts), (OK, n));
+        assert_eq!((code_and_text(&reply.status), reply.ts), (OK, n));
     }
+
     let refused = follower.0.get(read(101, 0)).await.unwrap().into_inner();
     assert_eq!(
         code_and_text(&refused.status).0,
         Code::Behind as i32,
         "this offset was never written: {refused:?}"
     );
+
     // After an unclean election, the write that the token refers to may be lost.
     nameserver.change(|s| {
         let index = s.index;
@@ -286,6 +296,7 @@ async fn h33_follower_provides_read_your_writes_or_rejects() {
         partition.version = index;
         partition.uncleans = 1;
     });
+
     let mut refused = follower.0.get(read(100, 0)).await.unwrap().into_inner();
     while code_and_text(&refused.status) == OK {
         tokio::time::sleep(Duration::from_millis(5)).await;

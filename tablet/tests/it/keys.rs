@@ -55,11 +55,13 @@ pub async fn start_fixture(definition: &Table) -> Fixture {
     tablets.change(|state| state.level = 3);
     let home = TabletHome::new(&tablets);
     let running = home.start().await;
+
     tablets.create(definition.into(), &[1]);
     tablets.elect(TID, 1, &[1]);
     for pid in 0..definition.partition_num {
         until("the leader serves", || tablets.report(1, TID, pid).serving).await;
     }
+
     let leaders = vec![&*running.endpoint; definition.partition_num as usize];
     let row = table_row(definition.into(), &leaders, &[&running.endpoint]);
     let clients = Nameserver::start(Metadata { tables: vec![row], ..Metadata::default() });
@@ -89,6 +91,7 @@ async fn composite_key_reads_exclude_rows_with_colliding_key() {
     // Add more colliding rows than a single request reads.
     rows.extend((0..600).map(|n| reading(Some("a"), Some("b|c"), "other", 2 + n / 100)));
     table.put_all(&rows).await.unwrap();
+
     let ours = ("a|b", "c");
     let others = ("a", "b|c");
     for index in INDEXES {
@@ -124,11 +127,13 @@ async fn composite_key_reads_exclude_rows_with_colliding_key() {
         let by_columns: Vec<Reading> = table.scan(key).index(&name).await.unwrap();
         assert_eq!(notes(&by_columns), ["null"]);
     }
+
     // Keys as strings, which applications built on released versions use.
     let (name, key) = table.key_by(&[("sensor", "c"), ("site", "a|b")]).unwrap();
     assert_eq!((name.as_str(), key.as_str()), ("old", "a|b|c"));
     let (name, key) = table.key_by(&[("site", "-")]).unwrap();
     assert_eq!((name.as_str(), key.as_str()), ("old site", "-"));
+
     let scan_notes = async |key: GivenKey, index| {
         notes(&table.scan::<Reading>(key).index(index).await.unwrap()).join(" ")
     };
@@ -145,9 +150,9 @@ async fn composite_key_reads_exclude_rows_with_colliding_key() {
 
     let newest: Vec<Result<Reading, _>> = futures::StreamExt::collect(table.newest()).await;
     let newest: Vec<Reading> = newest.into_iter().collect::<Result<_, _>>().unwrap();
-    let mut found = notes(&newest);
-    found.sort_unstable();
-    assert_eq!(found, ["dash", "other", "second"]);
+    let mut newest_notes = notes(&newest);
+    newest_notes.sort_unstable();
+    assert_eq!(newest_notes, ["dash", "other", "second"]);
     let newest = table.newest_where::<Reading>("note in ('first', 'second')");
     assert_eq!(futures::StreamExt::collect::<Vec<_>>(newest).await, [Ok(rows[1].clone())]);
 }
@@ -181,16 +186,19 @@ async fn composite_key_delete_keeps_rows_with_colliding_key() {
             let others: Vec<Reading> = table.scan(("a", "b|c")).index(index).await.unwrap();
             notes(&[ours, others].concat()).join(" ")
         };
+
         table.delete(("a|b", "c")).index(by).until(5).await.unwrap();
         for index in INDEXES {
             assert_eq!(remaining(index).await, "new other", "by {by}, in {index}");
         }
         assert_eq!(table.count("a|b").index("new site").await.unwrap(), 1);
+
         table.delete(("a|b", "c")).index(by).await.unwrap();
         for index in INDEXES {
             assert_eq!(remaining(index).await, "other", "by {by}, in {index}");
         }
         assert_eq!(table.count("a|b").index("old site").await.unwrap(), 0);
+
         // Without escapes, both column combinations have the same stored key, so deleting by that raw key removes all
         // rows.
         table.put_all(&rows).await.unwrap();
@@ -208,9 +216,11 @@ async fn composite_key_watch_skips_rows_with_colliding_key() {
     let other = |at| reading(Some("a"), Some("b|c"), "other", at);
     let ours = |note, at| reading(Some("a|b"), Some("c"), note, at);
     table.put_all(&[other(1), ours("one", 2), other(3), ours("two", 4)]).await.unwrap();
+
     for (watched, index) in both.iter_mut().zip(INDEXES) {
         let first = watched.next().await.unwrap().unwrap();
         assert_eq!(first.row, ours("one", 2), "{index}");
+
         // A watch resumes right after the token's row, even if more rows follow it in the same put request.
         let token = first.token.to_string().parse().unwrap();
         let mut resumed = watch().index(index).after(token).await.unwrap();

@@ -64,16 +64,19 @@ async fn r35_token_of_lost_write_does_not_block_reader() {
     let (nameserver, homes, [first, second]) = start_pair_for(leader_ack_table()).await;
     let mut leader = first.client().await;
     store_on_both(&nameserver, &mut leader).await;
+
     second.kill().await;
     leader.store("k", 2, "lost").await;
     let lost = leader.store("k", 3, "lost").await;
     first.kill().await;
+
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     let mut next = second.client().await;
     assert!(next.store("other", 1, "v").await.offset < lost.offset);
-    let got = next.0.get(read_after(&lost)).await.unwrap().into_inner();
-    assert_eq!((code_and_text(&got.status), got.ts), (OK, 1));
+
+    let reply = next.0.get(read_after(&lost)).await.unwrap().into_inner();
+    assert_eq!((code_and_text(&reply.status), reply.ts), (OK, 1));
 }
 
 /// The old leader has more entries than the uncleanly elected leader, but has not joined it yet. Its entries differ
@@ -83,22 +86,27 @@ async fn r35_replica_rejects_token_until_it_joins_uncleanly_elected_leader() {
     let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     store_on_both(&nameserver, &mut leader).await;
+
     second.kill().await;
     for n in 2..=20 {
         leader.store("k", n, "lost").await;
     }
     first.kill().await;
+
     let second = homes[1].start().await;
     nameserver.elect_unclean(TID, 2);
     let written = second.client().await.store("k", 100, "new").await;
     assert!((written.offset, written.uncleans) < (10, 2) && written.uncleans == 1, "{written:?}");
+
+    // While the new leader is paused, the old one cannot join it and still has its divergent entries.
     let paused = second.pause();
     let first = homes[0].start().await;
     let mut reader = first.client().await;
     let behind = reader.0.get(read_after(&written)).await.unwrap().into_inner();
     assert_eq!(code_and_text(&behind.status).0, Code::Behind as i32, "{behind:?}");
+
     drop(paused);
     until("the old leader rejoins", || nameserver.report(1, TID, 0).offset == written.offset).await;
-    let got = reader.0.get(read_after(&written)).await.unwrap().into_inner();
-    assert_eq!((code_and_text(&got.status), got.ts), (OK, 100));
+    let reply = reader.0.get(read_after(&written)).await.unwrap().into_inner();
+    assert_eq!((code_and_text(&reply.status), reply.ts), (OK, 100));
 }

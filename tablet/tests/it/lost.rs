@@ -63,6 +63,7 @@ async fn truncated_tail_can_be_listed_and_read() {
     assert_eq!((file.entries, file.rows, file.deletes, file.damage.as_str()), (2, 2, 1, ""));
     assert_eq!(file.name, format!("{TID}_0_2_2-3"));
     assert!(file.bytes > 0 && file.saved > 0);
+
     let after = pb::LostListRequest { after: file.name.clone(), ..list.clone() };
     assert_eq!(client.lost_list(after).await.unwrap().into_inner().files, []);
     let other = pb::LostListRequest { pid: Some(1), ..list };
@@ -76,7 +77,7 @@ async fn truncated_tail_can_be_listed_and_read() {
     let rows: Vec<_> = put
         .rows
         .iter()
-        .map(|r| (&r.dimensions[0].key[..], r.dimensions[0].ts, &r.value[..]))
+        .map(|row| (&row.dimensions[0].key[..], row.dimensions[0].ts, &row.value[..]))
         .collect();
     assert_eq!(rows, [(&b"k"[..], 2, &b"lost"[..]), (b"l", 3, b"too")]);
     assert_eq!((delete.offset, delete.session, delete.rows.len()), (3, 6, 0));
@@ -89,6 +90,7 @@ async fn truncated_tail_can_be_listed_and_read() {
         assert_eq!(code_and_text(&refused.status).0, Code::InvalidParameter as i32, "{name}");
         assert!(code_and_text(&refused.status).1.contains("lost+found"), "{name}");
     }
+
     // A file is deleted on request, and a second request fails.
     let copy = homes[0].path().join("lost+found").join(format!("{}.1", file.name));
     stela_common::fs::write(&copy, b"the same").unwrap();
@@ -98,6 +100,7 @@ async fn truncated_tail_can_be_listed_and_read() {
         assert_eq!(code_and_text(&reply.status).0, expected);
     }
     assert!(!stela_common::fs::exists(&copy));
+
     // The listing reports a corrupt file.
     let path = homes[0].path().join("lost+found").join(&file.name);
     let mut raw = stela_common::fs::read(&path).unwrap();

@@ -163,16 +163,19 @@ impl FakeNameserver {
             });
             let members: Vec<_> = members.collect();
             let incarnation = incarnation_of(&leader);
-            for ((_, _), (changed, p)) in s.partitions.iter_mut().filter(|((t, _), _)| *t == tid) {
+
+            for ((_, _), (changed, partition)) in
+                s.partitions.iter_mut().filter(|((t, _), _)| *t == tid)
+            {
                 *changed = index;
-                p.epoch += 1;
-                p.version = index;
-                p.leader = leader;
-                p.leader_incarnation = incarnation;
-                p.in_sync.clone_from(&members);
+                partition.epoch += 1;
+                partition.version = index;
+                partition.leader = leader;
+                partition.leader_incarnation = incarnation;
+                partition.in_sync.clone_from(&members);
                 if unclean {
-                    p.last_unclean = p.epoch;
-                    p.uncleans += 1;
+                    partition.last_unclean = partition.epoch;
+                    partition.uncleans += 1;
                 }
             }
         });
@@ -326,11 +329,12 @@ impl State {
         if self.tablets.get(&up.tablet).is_none_or(|t| t.incarnation != up.incarnation) {
             return Err(Code::StaleEpoch.into());
         }
+
         for report in &up.reports {
             self.reports.insert((up.tablet, report.tid, report.pid), *report);
         }
         self.confirmed_drops.extend(&up.dropped);
-        self.removed.extend(up.removed.iter().map(|r| (up.tablet, r.tid, r.pid)));
+        self.removed.extend(up.removed.iter().map(|replica| (up.tablet, replica.tid, replica.pid)));
         self.known_indexes.insert(up.tablet, up.known_index);
         self.terms.insert(up.tablet, up.known_term);
         self.first_heartbeats.entry(up.tablet).or_insert_with(|| up.clone());
@@ -353,28 +357,33 @@ impl Registry for FakeNameserver {
             ));
             return Ok(Response::new(pb::RegisterReply { status, ..Default::default() }));
         }
+
         let (tablet, index) = self.change(|s| {
-            let known =
+            let existing_id =
                 s.tablets.iter().find(|(_, t)| t.endpoint == request.endpoint).map(|(id, _)| *id);
-            let id = known.unwrap_or(u32::try_from(s.tablets.len()).unwrap() + 1);
+            let id = existing_id.unwrap_or(u32::try_from(s.tablets.len()).unwrap() + 1);
             let tablet = s.tablets.entry(id).or_default();
             tablet.endpoint.clone_from(&request.endpoint);
             tablet.incarnation = *request.starts.last().unwrap();
             tablet.registrations.push(request.clone());
+
             // A trusted replica's in-sync set memberships pass to its new incarnation (R14).
             let index = s.index;
             let incarnation = tablet.incarnation;
-            for (changed, p) in s.partitions.values_mut() {
-                for member in
-                    p.in_sync.iter_mut().filter(|m| m.tablet == id && m.incarnation != incarnation)
+            for (changed, partition) in s.partitions.values_mut() {
+                for member in partition
+                    .in_sync
+                    .iter_mut()
+                    .filter(|m| m.tablet == id && m.incarnation != incarnation)
                 {
                     member.incarnation = incarnation;
-                    p.version = index;
+                    partition.version = index;
                     *changed = index;
                 }
             }
             (id, s.index)
         });
+
         let reply = pb::RegisterReply { status: wire::ok(), tablet, index, ..Default::default() };
         Ok(Response::new(reply))
     }
@@ -387,9 +396,9 @@ impl Registry for FakeNameserver {
         let changes =
             tokio_stream::wrappers::WatchStream::new(self.changed.subscribe()).map(|_| None);
         let inputs = futures::stream::select(request.into_inner().map(Some), changes);
-        let mut known: Option<(u32, u64)> = None;
+        let mut tablet_and_index: Option<(u32, u64)> = None;
         let answers = inputs.flat_map(move |input| {
-            let answer = fake.answer(input, &mut known);
+            let answer = fake.answer(input, &mut tablet_and_index);
             let messages =
                 answer.map(|down| fake.state.lock().split_update(down)).unwrap_or_default();
             futures::stream::iter(messages.into_iter().map(Ok))

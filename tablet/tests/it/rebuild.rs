@@ -94,8 +94,8 @@ fn incoming_files(home: &TabletHome) -> Vec<PathBuf> {
 }
 
 fn installed_snapshot_count(home: &TabletHome) -> usize {
-    let found = files(&home.path().join("snapshots").join(format!("{TID}_0")));
-    found.iter().filter(|p| p.extension().is_some_and(|e| e == "installed")).count()
+    let paths = files(&home.path().join("snapshots").join(format!("{TID}_0")));
+    paths.iter().filter(|path| path.extension().is_some_and(|e| e == "installed")).count()
 }
 
 async fn assert_same_rows(leader: &mut Client, second: &RunningTablet) {
@@ -122,6 +122,7 @@ async fn lagging_follower_catches_up_from_snapshot_during_writes() {
             n += 1;
         }
     });
+
     let second = homes[1].start_with(follower_config(&homes[1])).await;
     until("the follower is in sync again", || nameserver.in_sync(TID, 0).len() == 2).await;
     assert_eq!(
@@ -129,6 +130,7 @@ async fn lagging_follower_catches_up_from_snapshot_during_writes() {
         1,
         "the follower must catch up from a snapshot"
     );
+
     stop.send(()).unwrap();
     writing.await.unwrap();
     until("the follower catches up", || is_fully_replicated(&nameserver)).await;
@@ -182,40 +184,46 @@ async fn check_that_transfer_resumes(level: u32) {
         config.runs.flush_merge_bytes = u64::MAX;
         config
     };
+
     first.stop().await;
     let first = homes[0].start_with(slow()).await;
     nameserver.elect(TID, 1, &[1, 2]);
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
     second.kill().await;
+
     // Random values keep the snapshot large in spite of compression.
     let mut random = StdRng::seed_from_u64(1);
     for n in 2..=2000 {
         leader.store("k", n, &Alphanumeric.sample_string(&mut random, 6000)).await;
     }
+
     // A restarted leader has only its newest snapshot, so the transfer must begin with that one.
     let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
-    let made = leader.0.make_snapshot(request).await.unwrap().into_inner();
-    assert_eq!(code_and_text(&made.status), OK);
+    let reply = leader.0.make_snapshot(request).await.unwrap().into_inner();
+    assert_eq!(code_and_text(&reply.status), OK);
+
     let second = homes[1].start_with(follower_config(&homes[1])).await;
-    let so_far = wait_for_received_bytes(&mut second.client().await, 2 * MIB).await;
+    let received_bytes = wait_for_received_bytes(&mut second.client().await, 2 * MIB).await;
     second.kill().await;
 
     let second = homes[1].start_with(follower_config(&homes[1])).await;
     let mut follower = second.client().await;
     assert!(
-        wait_for_received_bytes(&mut follower, 1).await >= so_far,
+        wait_for_received_bytes(&mut follower, 1).await >= received_bytes,
         "the transfer must resume after a follower restart"
     );
-    let so_far = wait_for_received_bytes(&mut follower, so_far + MIB).await;
+
+    let received_bytes = wait_for_received_bytes(&mut follower, received_bytes + MIB).await;
     first.kill().await;
     let first = homes[0].start_with(slow()).await;
     nameserver.elect(TID, 1, &[1]);
     until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     assert!(
-        wait_for_received_bytes(&mut follower, 1).await >= so_far,
+        wait_for_received_bytes(&mut follower, 1).await >= received_bytes,
         "the transfer must resume after a leader restart"
     );
+
     first.stop().await;
     let first = homes[0].start_with(short_log_config(&homes[0])).await;
     nameserver.elect(TID, 1, &[1]);
@@ -262,6 +270,7 @@ async fn corrupt_replica_is_rebuilt_automatically() {
         leader.store("k", n, "v").await;
     }
     until("both replicas have the data", || is_fully_replicated(&nameserver)).await;
+
     second.stop().await;
     corrupt(&homes[1], b"a value that is damaged");
     let second = homes[1].start_with(follower_config(&homes[1])).await;
@@ -269,6 +278,7 @@ async fn corrupt_replica_is_rebuilt_automatically() {
     until("the follower is in sync again", || is_fully_replicated(&nameserver)).await;
     assert_same_rows(&mut leader, &second).await;
     assert_eq!(installed_snapshot_count(&homes[1]), 1);
+
     // The old corruption has no effect after the rebuild, even across a restart.
     leader.store("k", 100, "after").await;
     second.stop().await;
@@ -286,6 +296,7 @@ async fn snapshot_of_another_table_is_rejected() {
     nameserver.create(other, &[1]);
     nameserver.elect(TID + 1, 1, &[1]);
     until("the other table is served", || nameserver.report(1, TID + 1, 0).serving).await;
+
     let mut leader = first.client().await;
     let target = Some(pb::Target { tid: TID + 1, pid: 0, epoch: 0 });
     for n in 1..=150 {
@@ -293,6 +304,7 @@ async fn snapshot_of_another_table_is_rejected() {
         let foreign = pb::PutRequest { target, ..foreign };
         assert_eq!(code_and_text(&leader.put(foreign).await.status), OK);
     }
+
     // Write two rows, because a restarted tablet does not know that its last entry was committed.
     leader.store("k", 1, "before").await;
     leader.store("k", 2, "before").await;
@@ -300,6 +312,7 @@ async fn snapshot_of_another_table_is_rejected() {
     second.stop().await;
     write_past_retention(&homes[0], &mut leader, 3, &"x".repeat(4000)).await;
 
+    // Plant the other table's snapshot on the follower, named like a transfer of this table.
     let foreign = || files(&homes[0].path().join("snapshots").join(format!("{}_0", TID + 1)));
     until("there is a snapshot of the other table", || !foreign().is_empty()).await;
     let bytes = fs::read(&foreign()[0]).unwrap();

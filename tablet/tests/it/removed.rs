@@ -49,15 +49,18 @@ async fn r44_rows_unique_to_removed_replica_are_saved() {
     for snapshot in [false, true] {
         let (nameserver, homes, running) = start_pair().await;
         let _leader = diverge_replicas(&nameserver, &homes, running, snapshot).await;
+
         // The first tablet returns after its replica has been removed.
         nameserver.remove_replicas(1, TID);
         let first = homes[0].start().await;
         until("the removed replica is deleted", || is_removed(&nameserver, 1)).await;
+
         let mut client = first.client().await.0;
         let listed = client.lost_list(pb::LostListRequest::default()).await.unwrap().into_inner();
         let [file] = &listed.files[..] else { panic!("{listed:?}") };
         assert_eq!((file.tid, file.first, file.last, file.rows), (TID, 2, 4, 3));
         assert_eq!(file.damage, "");
+
         first.kill().await;
         let _first = homes[0].start().await;
         assert_eq!(inventory(&nameserver, 1), [0; 0], "the deleted replica must not reappear");
@@ -72,6 +75,7 @@ async fn r44_removed_follower_is_deleted_only_once_a_leader_serves() {
         leader.store("k", n, "v").await;
     }
     until("the partition is fully replicated", || is_fully_replicated(&nameserver, 1, 2)).await;
+
     // While no leader is serving, the removed replica must be kept, because it may hold the only copy of the data.
     first.kill().await;
     nameserver.remove_replicas(2, TID);
@@ -82,10 +86,12 @@ async fn r44_removed_follower_is_deleted_only_once_a_leader_serves() {
     .await;
     let refused = second.client().await.get("k", 0).await;
     assert_ne!(code_and_text(&refused.status), OK, "a removed replica must not serve reads");
+
     second.kill().await;
     let second = homes[1].start().await;
     assert_eq!(inventory(&nameserver, 2), [20]);
     assert!(!is_removed(&nameserver, 2));
+
     let first = homes[0].start().await;
     nameserver.elect(TID, 1, &[1]);
     until("the removed replica is deleted", || is_removed(&nameserver, 2)).await;
@@ -100,6 +106,8 @@ async fn replica_reassigned_before_deletion_is_kept() {
     let (nameserver, _homes, [first, second]) = start_pair().await;
     first.client().await.store("k", 1, "v").await;
     until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
+
+    // Without a serving leader, the removed replica is not deleted yet.
     first.kill().await;
     nameserver.remove_replicas(2, TID);
     let removal_index = nameserver.state.lock().index;
@@ -107,6 +115,7 @@ async fn replica_reassigned_before_deletion_is_kept() {
         nameserver.state.lock().known_indexes[&2] >= removal_index
     })
     .await;
+
     nameserver.change(|s| {
         s.removals.clear();
         s.partitions.get_mut(&(TID, 0)).unwrap().1.replicas = vec![1, 2];

@@ -101,10 +101,12 @@ async fn send_snapshot_succeeds_only_when_follower_has_the_entries() {
     assert_eq!(leader.0.make_snapshot(make).await.unwrap().into_inner().offset, 20);
     let replica = pb::ReplicaRequest { tid: TID, pid: 0 };
     leader.0.pause_snapshot(replica).await.unwrap();
+
     let endpoint = second.endpoint.clone();
     let send = pb::SendSnapshotRequest { tid: TID, pid: 0, endpoint, wait_ms: 0 };
     let sent = leader.0.send_snapshot(send.clone()).await.unwrap().into_inner();
     assert_eq!(code_and_text(&sent.status), OK);
+
     // Sending fails if the follower is down and lacks entries of the snapshot.
     second.kill().await;
     leader.store("k", 21, "v").await;
@@ -112,6 +114,7 @@ async fn send_snapshot_succeeds_only_when_follower_has_the_entries() {
     leader.0.recover_snapshot(replica).await.unwrap();
     assert_eq!(leader.0.make_snapshot(make).await.unwrap().into_inner().offset, 21);
     leader.0.pause_snapshot(replica).await.unwrap();
+
     let soon = pb::SendSnapshotRequest { wait_ms: 100, ..send };
     let late = leader.0.send_snapshot(soon).await.unwrap().into_inner();
     let (code, text) = code_and_text(&late.status);
@@ -147,6 +150,8 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
     let (nameserver, homes, [first, second]) = start_pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v1").await;
+
+    // Add an index of which only the leader learns.
     nameserver.change(|s| {
         s.withhold_updates_from.insert(2);
         let index = s.index;
@@ -157,6 +162,7 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
         table.indexes.push(added);
         s.partitions.values_mut().for_each(|(changed, _)| *changed = index);
     });
+
     for n in 2..=3 {
         let mut row = row("k", n, &format!("v{n}"));
         row.dimensions.push(pb::Dimension { index: 1, key: "other".into() });
@@ -167,6 +173,7 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
         }
         assert_eq!((code_and_text(&reply.status), reply.offset), (OK, n));
     }
+
     let offset_and_commit = |s: pb::TableStatusRow| (s.offset, s.commit);
     let mut follower = second.client().await;
     let make = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
@@ -182,6 +189,7 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
     until("the follower rejoins", || nameserver.report(2, TID, 0).offset == 3).await;
     assert_eq!(offset_and_commit(follower.status().await), (3, 1));
     assert_eq!(follower.rows("k", pb::ReadFrom::Any).await, [(1, "v1".into())]);
+
     let scan = async |client: &mut Client, index, key: &'static str| {
         let scan = pb::ScanRequest {
             target: target(0),
@@ -192,6 +200,7 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
         };
         client.0.scan(scan).await.unwrap().into_inner()
     };
+
     // Only the leader can say for certain that an index does not exist.
     let refused = scan(&mut follower, 1, "other").await;
     assert_eq!(code_and_text(&refused.status).0, Code::Behind as i32);
@@ -205,11 +214,12 @@ async fn follower_that_learns_of_index_late_still_indexes_its_rows() {
     let timestamps = async |client: &mut Client, index, key: &'static str| {
         let reply = scan(client, index, key).await;
         assert_eq!(code_and_text(&reply.status), OK);
-        reply.rows.iter().map(|r| r.ts).collect::<Vec<_>>()
+        reply.rows.iter().map(|row| row.ts).collect::<Vec<_>>()
     };
     assert_eq!(timestamps(&mut follower, 0, "k").await, [3, 2, 1]);
     assert_eq!(timestamps(&mut follower, 1, "other").await, [3, 2]);
     assert_eq!(follower.0.make_snapshot(make).await.unwrap().into_inner().offset, 3);
+
     second.stop().await;
     let second = homes[1].start().await;
     let mut follower = second.client().await;
@@ -229,9 +239,11 @@ async fn follower_takes_over_after_leader_crash() {
     }
     let id = (9, 1);
     assert_eq!(code_and_text(&leader.put(put(vec![row("k", 500, "once")], id)).await.status), OK);
+
     first.kill().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
+
     // The new leader recognizes a retry of a write that the old leader accepted (H13).
     let mut retry = leader.put(put(vec![row("k", 500, "once")], id)).await;
     while code_and_text(&retry.status) != OK {
@@ -244,6 +256,7 @@ async fn follower_takes_over_after_leader_crash() {
     }
     assert_eq!((retry.offset, retry.epoch), (101, 2));
     assert_eq!(leader.count("k").await, 101);
+
     leader.store("k", 600, "after").await;
     let first = homes[0].start().await;
     until("the partition is fully replicated", || is_fully_replicated(&nameserver, 2, 1)).await;
@@ -260,6 +273,7 @@ async fn divergent_tail_is_saved_to_lost_and_found() {
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
     until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
+
     // The leader cannot remove its follower from the in-sync set, so its next write is never acknowledged.
     nameserver.state.lock().ignore_proposals = true;
     second.kill().await;
@@ -284,9 +298,9 @@ async fn divergent_tail_is_saved_to_lost_and_found() {
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await, rows);
     assert_eq!(follower.rows("k", pb::ReadFrom::Any).await, rows);
 
-    let found = homes[0].lost_and_found();
-    assert_eq!(found.len(), 1);
-    let raw = stela_common::fs::read(&found[0]).unwrap();
+    let saved_files = homes[0].lost_and_found();
+    assert_eq!(saved_files.len(), 1);
+    let raw = stela_common::fs::read(&saved_files[0]).unwrap();
     let records: Vec<_> = stela_common::log::parse(&raw).map(Result::unwrap).collect();
     assert_eq!((records.len(), records[0].offset.0, records[0].epoch.0), (1, 2, 1));
     assert!(records[0].body.ends_with(b"lost"));
@@ -309,6 +323,7 @@ async fn dead_follower_blocks_reads_only_until_it_is_removed() {
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
     assert_eq!(leader.get("k", 0).await.value, "v");
+
     second.kill().await;
     // The leader needs the follower's read permit until the follower has left the in-sync set (R11). Waiting reads are
     // served at that point.
@@ -318,6 +333,7 @@ async fn dead_follower_blocks_reads_only_until_it_is_removed() {
             || code_and_text(&reply.status).0 == Code::LeaseExpired as i32,
         "{reply:?}"
     );
+
     until("the follower leaves the in-sync set", || nameserver.in_sync(TID, 0) == [1]).await;
     let mut reply = leader.get("k", 0).await;
     while code_and_text(&reply.status) != OK {
@@ -365,6 +381,7 @@ async fn full_disk_makes_leader_read_only_until_space_is_freed() {
     nameserver.elect(TID, 1, &[1, 2]);
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
+
     simulate_full_disk(&recorder);
     let full = leader.put(put(vec![row("k", 2, "w")], (4, 1))).await;
     assert_eq!(code_and_text(&full.status).0, Code::DiskFull as i32, "{full:?}");
@@ -375,6 +392,7 @@ async fn full_disk_makes_leader_read_only_until_space_is_freed() {
         "{full:?}"
     );
     assert_eq!(leader.get("k", 0).await.value, "v");
+
     // The rejected write was not applied, so its request id can be used again.
     recorder.heal();
     let stored = leader.put(put(vec![row("k", 2, "w")], (4, 1))).await;
@@ -395,12 +413,14 @@ async fn follower_catches_up_after_full_disk() {
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
     until("both replicas have the data", || is_fully_replicated(&nameserver, 1, 2)).await;
+
     simulate_full_disk(&recorder);
     // The follower cannot keep up and leaves the in-sync set.
     for n in 2..=20 {
         leader.store("k", n, &format!("v{n}")).await;
     }
     assert_eq!(nameserver.in_sync(TID, 0), [1]);
+
     recorder.heal();
     until("the follower catches up", || {
         is_fully_replicated(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 20
@@ -411,6 +431,7 @@ async fn follower_catches_up_after_full_disk() {
         follower.rows("k", pb::ReadFrom::Any).await,
         leader.rows("k", pb::ReadFrom::Leader).await
     );
+
     // Every entry that the follower acknowledged survives a crash.
     second.kill().await;
     let second = homes[1].start().await;
@@ -428,6 +449,7 @@ async fn leader_activation_is_retried_after_disk_error() {
     nameserver.elect(TID, 1, &[1]);
     let mut client = running.client().await;
     client.store("k", 1, "v").await;
+
     // Fail only log writes, so that the tablet can still persist the nameserver's decision.
     recorder.inject(|op| {
         let to_log = matches!(op, Op::Write { bytes, .. } if bytes.starts_with(&0xBA7C_57E1u32.to_le_bytes()));
@@ -435,6 +457,7 @@ async fn leader_activation_is_retried_after_disk_error() {
     });
     nameserver.elect(TID, 1, &[1]);
     until("the leader stops serving", || !nameserver.report(1, TID, 0).serving).await;
+
     recorder.heal();
     until("the tablet leads in the new epoch", || {
         nameserver.report(1, TID, 0).serving && nameserver.report(1, TID, 0).epoch == 2
@@ -465,6 +488,7 @@ async fn corrupt_record_is_not_replicated_and_blocks_no_other_partition() {
     nameserver.create(table(2, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
     until("the leader serves", || (0..2).all(|pid| nameserver.report(1, TID, pid).serving)).await;
+
     second.kill().await;
     let mut leader = first.client().await;
     let [key, other] = [0, 1].map(|pid| key_in_partition(pid, 2));

@@ -22,8 +22,10 @@ async fn the_first_heartbeat_has_locality_and_resources() {
     let locality = Locality::new("eu-1a", "node-7").unwrap();
     let max_memory = 5 << 20;
     let disk_reserve = u64::MAX / 2;
+
     let _running =
         home.start_with(Config { locality, max_memory, disk_reserve, ..home.config() }).await;
+
     let first = nameserver.state.lock().first_heartbeats[&1].clone();
     let locality = first.locality.unwrap();
     let resources = first.resources.unwrap();

@@ -71,6 +71,7 @@ async fn rows_are_put_read_counted_and_deleted() {
     let some = client.scan("k", 3, 1, 1, pb::ReadFrom::Leader).await;
     assert_eq!((some.rows.len(), some.rows[0].ts, some.finished), (1, 3, false));
     assert_eq!(client.count("k").await, 3);
+
     assert_eq!(code_and_text(&client.delete("k").await.status), OK);
     assert_eq!((client.count("k").await, client.count("l").await), (0, 1));
     assert_eq!(code_and_text(&client.delete("none").await.status), OK);
@@ -95,6 +96,7 @@ async fn session_stream_supports_put_get_scan_count_and_delete() {
         let answer::Kind::Put(reply) = answer else { panic!("{answer:?}") };
         assert_eq!((code_and_text(&reply.status), reply.offset), (OK, i));
     }
+
     let key = Bytes::from_static(b"k3");
     let get = pb::GetRequest { target: target(0), key: key.clone(), ts: 0, ..Default::default() };
     let scan =
@@ -105,6 +107,7 @@ async fn session_stream_supports_put_get_scan_count_and_delete() {
         dimensions: vec![pb::Dimension { index: 0, key: key.clone() }],
         ..Default::default()
     };
+
     let answers = session
         .call_all(vec![
             call::Kind::Get(get),
@@ -120,6 +123,7 @@ async fn session_stream_supports_put_get_scan_count_and_delete() {
     assert_eq!((get.ts, &get.value[..]), (500, &b"v500"[..]));
     assert_eq!((scan.rows.len(), scan.finished), (2, false));
     assert_eq!(counted.count, 72);
+
     session.call_all(vec![call::Kind::Delete(delete)]).await;
     let answers = session.call_all(vec![call::Kind::Count(count)]).await;
     assert!(matches!(&answers[..], [answer::Kind::Count(c)] if c.count == 0), "{answers:?}");
@@ -155,13 +159,15 @@ async fn clean_restart_keeps_all_rows() {
     let (nameserver, home, running, mut client) = start_leader().await;
     fill(&mut client).await;
     assert_filled(&mut client).await;
+
     running.stop().await;
     let (running, mut client) = restart_leader(&nameserver, &home).await;
     assert_filled(&mut client).await;
     assert_eq!(client.store("k0", 1000, "new").await.offset, 501);
     running.stop().await;
+
     let registrations = nameserver.state.lock().tablets[&1].registrations.clone();
-    let clean: Vec<bool> = registrations.iter().map(|r| r.clean).collect();
+    let clean: Vec<bool> = registrations.iter().map(|registration| registration.clean).collect();
     assert_eq!(clean, [true, true]);
     // The list of starts includes the previously registered incarnation (R14).
     assert_eq!(registrations[1].starts[0], registrations[0].starts[0]);
@@ -174,6 +180,8 @@ async fn clean_restart_keeps_all_rows() {
 async fn clean_stop_of_unregistered_incarnation_does_not_hide_crash() {
     let (nameserver, home, running, _client) = start_leader().await;
     running.kill().await;
+
+    // The next incarnation reaches no nameserver, so it stops cleanly without having registered.
     let mut config = home.config();
     let closed = stela_test_support::ClosedPort::reserve();
     config.nameservers = vec![closed.endpoint.clone()];
@@ -187,11 +195,13 @@ async fn clean_stop_of_unregistered_incarnation_does_not_hide_crash() {
         "an unregistered tablet must not serve"
     );
     unregistered.stop().await;
+
     let (running, _client) = restart_leader(&nameserver, &home).await;
     running.stop().await;
     let (_running, _client) = restart_leader(&nameserver, &home).await;
+
     let registrations = nameserver.state.lock().tablets[&1].registrations.clone();
-    let clean: Vec<bool> = registrations.iter().map(|r| r.clean).collect();
+    let clean: Vec<bool> = registrations.iter().map(|registration| registration.clean).collect();
     assert_eq!(clean, [true, false, true]);
 }
 
@@ -215,18 +225,22 @@ async fn snapshot_is_created_on_request_and_loaded_after_restart() {
     let request = stela_proto::tablet::MakeSnapshotRequest { tid: TID, pid: 0 };
     let empty = client.0.make_snapshot(request).await.unwrap().into_inner();
     assert_eq!((code_and_text(&empty.status), empty.offset), (OK, 0));
+
     fill(&mut client).await;
-    let made = client.0.make_snapshot(request).await.unwrap().into_inner();
-    assert_eq!((code_and_text(&made.status), made.offset), (OK, 500));
+    let reply = client.0.make_snapshot(request).await.unwrap().into_inner();
+    assert_eq!((code_and_text(&reply.status), reply.offset), (OK, 500));
     assert_filled(&mut client).await;
     assert_eq!(files(&home.path().join("snapshots/7_0")).len(), 1);
+
     let elsewhere = stela_proto::tablet::MakeSnapshotRequest { tid: TID, pid: 5 };
     let elsewhere = client.0.make_snapshot(elsewhere).await.unwrap().into_inner();
     assert_eq!(code_and_text(&elsewhere.status).0, Code::TableNotFound as i32);
+
     running.kill().await;
     let (running, mut client) = restart_leader(&nameserver, &home).await;
     assert_filled(&mut client).await;
     assert_eq!(client.store("k0", 1000, "new").await.offset, 501);
+
     running.stop().await;
     let (_running, mut client) = restart_leader(&nameserver, &home).await;
     assert_eq!(client.get("k0", 0).await.value, "new");
@@ -241,15 +255,17 @@ async fn automatic_snapshots_allow_log_segments_to_be_deleted() {
         config.snapshots.check_interval = std::time::Duration::from_millis(5);
     };
     let (nameserver, home, running, mut client) = start_leader_with(table(2, 1), small_log).await;
+
     let key = key_in_partition(0, 2);
     for n in 1..=800 {
         client.store(&key, n, &"v".repeat(1000)).await;
     }
     let segments = || {
         let log = files(&home.path().join("log"));
-        log.iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).count()
+        log.iter().filter(|path| path.extension().is_some_and(|e| e == "seg")).count()
     };
     until("old segments are deleted", || segments() <= 5).await;
+
     running.kill().await;
     let mut config = home.config();
     small_log(&mut config);
@@ -269,17 +285,19 @@ async fn retried_request_is_applied_once() {
     assert_eq!((code_and_text(&first.status), first.offset), (OK, 1));
     assert_eq!(client.put(request(1, "a")).await.offset, 1);
     assert_eq!(client.put(request(2, "b")).await.offset, 2);
+
     // Retries that arrive in the same frame as the original are deduplicated too.
     let mut session = Session::open(&mut client).await;
     let answers =
         session.call_all((0..5).map(|_| call::Kind::Put(request(3, "c"))).collect()).await;
     for answer in &answers {
         assert!(
-            matches!(answer, answer::Kind::Put(r) if r.offset == 3 && code_and_text(&r.status) == OK),
+            matches!(answer, answer::Kind::Put(reply) if reply.offset == 3 && code_and_text(&reply.status) == OK),
             "{answer:?}"
         );
     }
     assert_eq!(client.count("k").await, 3);
+
     // The outcome is unknown for a sequence number above 1 in an unknown session.
     let unknown = client.put(put(vec![row("k", 1, "x")], (78, 2))).await;
     assert_eq!(code_and_text(&unknown.status).0, Code::UnknownOutcome as i32);
@@ -292,6 +310,8 @@ async fn retried_request_is_applied_once() {
     }
     assert_eq!(client.put(request(4, "d")).await.offset, 4);
     assert_eq!(client.count("k").await, 4);
+
+    // After a jump in the sequence numbers, the outcome of a much older request is no longer known.
     assert_eq!(client.put(request(100, "e")).await.offset, 5);
     assert_eq!(
         code_and_text(&client.put(request(4, "d")).await.status).0,
@@ -371,10 +391,12 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
 async fn malformed_messages_affect_only_their_sender() {
     let (_nameserver, _home, running, mut client) = start_leader().await;
     client.store("k", 1, "v").await;
+
     // Bytes that are not HTTP.
     let mut raw = std::net::TcpStream::connect(&running.endpoint).unwrap();
     raw.write_all(&[0xff; 4096]).unwrap();
     drop(raw);
+
     // A message of the wrong type for the method.
     let channel =
         tonic::transport::Endpoint::from_shared(format!("http://{}", running.endpoint)).unwrap();
@@ -385,16 +407,19 @@ async fn malformed_messages_affect_only_their_sender() {
     let request = tonic::Request::new(pb::GetTableStatusRequest { tid: Some(5), pid: Some(6) });
     let refused = grpc.unary(request, path, codec).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Internal, "{refused}");
+
     // A request that exceeds the size limit.
     let huge = row("k", 1, &"x".repeat(limits::REQUEST + (6 << 20)));
     let refused = client.0.put(put(vec![huge], (0, 0))).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::OutOfRange, "{refused}");
+
     // A call without a kind.
     let mut session = Session::open(&mut client).await;
     session.send_calls(vec![pb::Call { id: 9, kind: None, max_reply_bytes: 0 }]).await;
     let answer = session.receive_answers(1).await.remove(0);
     let Some(answer::Kind::Put(reply)) = answer.kind else { panic!("{answer:?}") };
     assert_eq!((answer.id, code_and_text(&reply.status).0), (9, Code::Malformed as i32));
+
     // A replication stream from a tablet of another cluster.
     let endpoint = format!("http://{}", running.endpoint);
     let mut peer =
@@ -440,15 +465,18 @@ async fn index_from_earlier_cluster_is_reported_only_once() {
         nameserver.state.lock().known_indexes.get(&1) >= Some(&1001)
     })
     .await;
+
     running.stop().await;
     let running = home.start().await;
     let claims = || {
         let registrations = nameserver.state.lock().tablets[&1].registrations.clone();
-        registrations.iter().map(|r| r.known_index).collect::<Vec<_>>()
+        registrations.iter().map(|registration| registration.known_index).collect::<Vec<_>>()
     };
     assert!(claims()[1] >= 1001, "{:?}", claims());
     let term = || nameserver.state.lock().terms[&1];
     until("the tablet learns the term", || term() == 7).await;
+
+    // The nameserver now acts as a new cluster, which has a lower index and does not know this incarnation.
     nameserver.change(|s| {
         s.index = 5;
         s.partitions.clear();
@@ -457,6 +485,7 @@ async fn index_from_earlier_cluster_is_reported_only_once() {
     });
     until("the tablet registers again", || nameserver.registration_count(1) == 3).await;
     until("the tablet resets its known term", || term() == 0).await;
+
     running.stop().await;
     home.start().await.stop().await;
     assert!(claims()[2] >= 1001 && claims()[3] == 0, "{:?}", claims());
@@ -493,6 +522,7 @@ async fn sole_leader_without_lease_neither_reads_nor_acknowledges() {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
     assert_eq!(code_and_text(&client.get("k", 0).await.status).0, Code::LeaseExpired as i32);
+
     nameserver.change(|s| s.lease_ms = 2000);
     // Retrying the failed request applies it exactly once.
     while code_and_text(&client.put(put(vec![row("k", 1, "v")], (5, seq))).await.status) != OK {
@@ -505,10 +535,12 @@ async fn sole_leader_without_lease_neither_reads_nor_acknowledges() {
 async fn tablet_refuses_to_start_with_wrong_cluster_name() {
     let (_nameserver, home, running, _client) = start_leader().await;
     running.stop().await;
+
     let mut config = home.config();
     config.cluster = "other".into();
     let (running, _) = home.launch(Disk::real(), config);
     assert!(matches!(running.wait_for_exit().await, Err(StartError::Foreign { .. })));
+
     // With a new directory, a cluster name that differs from the nameservers' is rejected, and no files are left
     // behind.
     let mut config = home.config();

@@ -77,6 +77,7 @@ async fn leases_and_reports_continue_while_new_table_files_sync() {
     nameserver.create(stela_proto::common::Table { tid: NEW_TID, ..table(1, 1) }, &[1]);
     nameserver.elect(NEW_TID, 1, &[1]);
     until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
+
     // A leader without followers acknowledges only while it has a lease (R9).
     let end = Instant::now() + Duration::from_millis(u64::from(LEASE_MS) * 2);
     let mut last = 1;
@@ -88,6 +89,7 @@ async fn leases_and_reports_continue_while_new_table_files_sync() {
     }
     until("the tablet reports the new rows", || nameserver.report(1, TID, 0).offset == last).await;
     assert_eq!(nameserver.report(1, NEW_TID, 0).epoch, 0, "the new table should still be blocked");
+
     blocker.set_stuck(false);
     until("the new table is served", || nameserver.report(1, NEW_TID, 0).serving).await;
 }
@@ -96,6 +98,7 @@ async fn leases_and_reports_continue_while_new_table_files_sync() {
 #[tokio::test]
 async fn replaced_leader_gets_no_lease_while_slow_disk_delays_decision() {
     let (nameserver, blocker, _home, _running, mut client) = start_leader().await;
+
     blocker.set_stuck(true);
     nameserver.change(|s| {
         let index = s.index;
@@ -107,6 +110,7 @@ async fn replaced_leader_gets_no_lease_while_slow_disk_delays_decision() {
         partition.leader_incarnation = 2;
     });
     until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
+
     let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(10));
     let mut ts = 1;
     while code_and_text(&client.put(put(vec![row("k", ts, "v")], (0, 0))).await.status) == OK {
@@ -116,5 +120,6 @@ async fn replaced_leader_gets_no_lease_while_slow_disk_delays_decision() {
         );
         ts += 1;
     }
+
     blocker.set_stuck(false);
 }

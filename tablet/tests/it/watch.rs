@@ -31,7 +31,9 @@ async fn changes(client: &mut Client, request: pb::ChangesRequest) -> pb::Change
 /// Returns the value of each row in the reply, with its offset relative to `since`.
 fn new_rows_since(since: u64, reply: &pb::ChangesReply) -> Vec<(u64, String)> {
     assert_eq!(code_and_text(&reply.status), OK);
-    let row = |r: &pb::NewRow| (r.offset - since, String::from_utf8(r.value.to_vec()).unwrap());
+    let row = |new_row: &pb::NewRow| {
+        (new_row.offset - since, String::from_utf8(new_row.value.to_vec()).unwrap())
+    };
     reply.rows.iter().map(row).collect()
 }
 
@@ -180,7 +182,8 @@ async fn traverse_pages_through_newest_row_of_each_key() {
         let rows = (0..25).map(|n| row(&format!("k{n}"), time, &format!("v{time}")));
         client.put(put(rows.collect(), (0, 0))).await;
     }
-    let mut found = std::collections::BTreeSet::new();
+
+    let mut keys = std::collections::BTreeSet::new();
     let mut cursor = bytes("");
     loop {
         let target = target(0);
@@ -188,15 +191,17 @@ async fn traverse_pages_through_newest_row_of_each_key() {
             pb::TraverseRequest { target, limit: 10, newest: true, cursor, ..Default::default() };
         let page = client.0.traverse(request).await.unwrap().into_inner();
         assert!(
-            page.rows.len() <= 10 && page.rows.iter().all(|r| (r.ts, &r.value[..]) == (3, b"v3"))
+            page.rows.len() <= 10
+                && page.rows.iter().all(|row| (row.ts, &row.value[..]) == (3, b"v3"))
         );
-        found.extend(page.rows.into_iter().map(|r| r.key));
+        keys.extend(page.rows.into_iter().map(|row| row.key));
         if page.finished {
             break;
         }
         cursor = page.cursor;
     }
-    assert_eq!(found.len(), 25);
+
+    assert_eq!(keys.len(), 25);
 }
 
 #[tokio::test]

@@ -87,6 +87,8 @@ fn a_stalled_partition_blocks_neither_its_table_nor_itself_forever() {
     fixture.push((1, 0), 3, BULK_BYTES);
     fixture.push((1, 1), 2, BULK_BYTES);
     assert_eq!(numbers(&fixture.take(true)), [0]);
+
+    // The first write is never acknowledged, so the table's other partition proceeds without it.
     fixture.elapsed = STALL_TIMEOUT;
     for expected in [3, 4] {
         let taken = fixture.take(true);
@@ -95,6 +97,8 @@ fn a_stalled_partition_blocks_neither_its_table_nor_itself_forever() {
         fixture.acknowledge(taken[0].0);
     }
     assert!(fixture.take(true).is_empty());
+
+    // The stalled partition eventually resumes too.
     fixture.elapsed = STUCK_TIMEOUT;
     assert_eq!(numbers(&fixture.take(true)), [1, 2]);
 }
@@ -148,6 +152,7 @@ proptest! {
         let mut evicted = 0;
         let mut taken = Vec::new();
         let mut in_flight = Vec::new();
+
         for (step, tid, pid, size) in steps {
             match step {
                 0..=2 => fixture.push((tid, pid), 2, size),
@@ -165,6 +170,7 @@ proptest! {
                 _ => fixture.elapsed += ms(size as u64 % 400),
             }
         }
+
         // No further write is acknowledged, and the queue must empty nevertheless.
         for _ in 0..fixture.pushed {
             fixture.elapsed += ms(3_600_000);
@@ -172,6 +178,7 @@ proptest! {
             in_flight.extend(batch.iter().map(|(flight, _)| *flight));
             taken.extend(batch);
         }
+
         prop_assert!(fixture.queue.is_empty() && fixture.queue.backlogs().next().is_none());
         prop_assert_eq!(taken.len() + evicted, fixture.pushed);
         taken.sort_by_key(|(flight, _)| flight.key);

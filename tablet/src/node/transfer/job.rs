@@ -154,13 +154,17 @@ mod tests {
         let mut jobs = FetchJobs::default();
         jobs.want(KEY, want(1), Millis(0));
         assert_eq!(jobs.begin(2, Millis(0)), Some((KEY, want(1))));
+
         jobs.want(KEY, want(2), Millis(10));
         assert_eq!(jobs.begin(2, Millis(10)), None, "it runs");
         assert_eq!(jobs.failed(KEY, Millis(20)), ms(500));
         assert_eq!(jobs.begin(2, Millis(519)), None);
         assert_eq!(jobs.begin(2, Millis(520)), Some((KEY, want(2))));
+
         assert_eq!(jobs.failed(KEY, Millis(600)), ms(1000));
         assert_eq!(jobs.begin(2, Millis(9000)), None, "nobody has asked since");
+
+        // An attempt that makes progress resets the backoff.
         jobs.want(KEY, want(3), Millis(9000));
         jobs.begin(2, Millis(9000)).unwrap();
         jobs.record_progress(KEY, TransferProgress { done: 0, total: 9 });
