@@ -25,17 +25,20 @@ fn main() {
         let dir = tempfile::tempdir().unwrap();
         let (log, _) = open(dir.path());
         let (stores, _) = fill(&log, shape);
+
         // Close the log before measuring, so that temporary allocations of its threads are not attributed to the
         // stores.
         log.close().unwrap();
         drop(log);
+
         let reported: u64 = stores.iter().map(Store::memory).sum();
-        let with = ALLOCATED.current_usage();
+        let bytes_with_stores = ALLOCATED.current_usage();
         drop(stores);
-        let without = ALLOCATED.current_usage();
+        let bytes_without_stores = ALLOCATED.current_usage();
+
         println!(
             "  {keys:>9} keys x {per_key:<3} {:6.1} B  {:6.1} B",
-            (with - without) as f64 / shape.rows() as f64,
+            (bytes_with_stores - bytes_without_stores) as f64 / shape.rows() as f64,
             reported as f64 / shape.rows() as f64,
         );
     }

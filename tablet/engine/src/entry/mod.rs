@@ -386,6 +386,7 @@ mod tests {
             writer.value(b"v");
             writer.finish()
         };
+
         for (writer, now) in [
             (Writer::put(1, 2, 0), 0),
             (Writer::put_at(1, 2, 0, 77), 77),
@@ -398,6 +399,7 @@ mod tests {
             let Content::Rows(mut rows) = entry.content() else { panic!("not a put") };
             assert_eq!(rows.next().map(|row| row.value), Some(&b"v"[..]));
         }
+
         let deletion = Writer::delete(1, 2, 80, true);
         let expiry = Writer::expiry(81);
         assert_eq!(accepted_at(&deletion.finish()), 80);
@@ -431,7 +433,7 @@ mod tests {
             let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
             if let Ok(entry) = Entry::parse(&shaped) {
                 match entry.content() {
-                    Content::Rows(rows) => rows.for_each(|r| r.dimensions.for_each(drop)),
+                    Content::Rows(rows) => rows.for_each(|row| row.dimensions.for_each(drop)),
                     Content::Deletes(deletes) => deletes.for_each(drop),
                     Content::Expiry(expiry) => expiry.for_each(drop),
                     Content::ExpiryRules(rules) => drop(rules.by_index()),
@@ -490,9 +492,9 @@ mod tests {
         let Content::Deletes(mut deletes) = Entry::parse(&delete).unwrap().content() else {
             panic!("not a deletion")
         };
-        let found = deletes.next().unwrap();
+        let deletion = deletes.next().unwrap();
         assert_eq!(
-            (found.index, found.which, deletes.everywhere),
+            (deletion.index, deletion.which, deletes.everywhere),
             (3, RowSelector::Key(b"k"), false)
         );
     }

@@ -115,6 +115,7 @@ mod tests {
             unit: TimeUnit::Nanoseconds,
         };
         let row = Expected::Row { ts: 5, hash: 6 };
+
         for when in [
             PutCondition::Always,
             PutCondition::Absent(77),
@@ -129,17 +130,19 @@ mod tests {
                 writer.value(value);
             }
             let body = writer.finish();
+
             let entry = Entry::parse(&body).unwrap();
             assert_eq!((entry.session(), entry.seq(), accepted_at(&body)), (7, 9, 77));
             let Content::Rows(rows) = entry.content() else { panic!("not a put") };
             let terms = rows.terms().unwrap();
             assert_eq!((rows.when(), terms.now), (when, 77));
             assert!(terms.ttls().eq(ttls));
-            let rows: Vec<_> = rows.map(|r| (r.ttl, r.value)).collect();
+            let rows: Vec<_> = rows.map(|row| (row.ttl, row.value)).collect();
             assert_eq!(rows, [(Some(ttl(9)), &b"v"[..]), (Some(ttl(9)), b"w")]);
-            for cut in 0..body.len() {
+
+            for len in 0..body.len() {
                 assert_eq!(
-                    Entry::parse(&body[..cut]),
+                    Entry::parse(&body[..len]),
                     Err(Malformed("shorter than its declared length"))
                 );
             }

@@ -161,7 +161,7 @@ mod tests {
 
     impl Naive {
         fn insert(&mut self, pointer: RowPointer) {
-            let at = self.0.iter().position(|p| p.ts <= pointer.ts).unwrap_or(self.0.len());
+            let at = self.0.iter().position(|row| row.ts <= pointer.ts).unwrap_or(self.0.len());
             self.0.insert(at, pointer);
         }
     }
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(list.newest(), naive.0[0]);
         assert_eq!(list.iter_from(0).collect::<Vec<_>>(), naive.0);
         assert_eq!(list.iter_from(at).collect::<Vec<_>>(), naive.0[at.min(naive.0.len())..]);
-        assert_eq!(list.newer_than(ts), naive.0.iter().filter(|p| p.ts > ts).count());
+        assert_eq!(list.newer_than(ts), naive.0.iter().filter(|row| row.ts > ts).count());
     }
 
     fn inserted(times: impl IntoIterator<Item = u64>) -> (List, Naive) {
@@ -216,9 +216,11 @@ mod tests {
                 naive.insert(pointer);
             }
             check(&list, &naive, at, span / 2);
+
             list.keep(keep);
             naive.0.truncate(keep.max(1));
             check(&list, &naive, at, span / 2);
+
             let pointer = RowPointer { ts: span / 3, position: 1 };
             list.insert(pointer);
             naive.insert(pointer);
@@ -230,15 +232,17 @@ mod tests {
     fn list_is_rebuilt_from_ordered_rows() {
         for count in [1, 2, 50, 5000] {
             let (list, mut naive) = inserted((0..count).map(|i| i * 7 % 100));
-            let mut again =
+            let mut rebuilt =
                 List::ordered(list.iter_from(0).collect::<Vec<_>>().into_iter()).unwrap();
-            check(&again, &naive, 3, 50);
-            assert!(again.heap() <= list.heap());
+            check(&rebuilt, &naive, 3, 50);
+            assert!(rebuilt.heap() <= list.heap());
+
             let pointer = RowPointer { ts: 51, position: 1 };
-            again.insert(pointer);
+            rebuilt.insert(pointer);
             naive.insert(pointer);
-            check(&again, &naive, 0, 50);
+            check(&rebuilt, &naive, 0, 50);
         }
+
         let pointer = |ts| RowPointer { ts, position: 0 };
         assert!(List::ordered([].into_iter()).is_none());
         assert!(List::ordered([pointer(1), pointer(2)].into_iter()).is_none());

@@ -533,7 +533,7 @@ mod tests {
     /// Newest first; with equal times the newest insert first.
     fn ordered(pointers: &[RowPointer]) -> Vec<RowPointer> {
         let mut pointers: Vec<RowPointer> = pointers.iter().rev().copied().collect();
-        pointers.sort_by_key(|p| std::cmp::Reverse(p.ts));
+        pointers.sort_by_key(|pointer| std::cmp::Reverse(pointer.ts));
         pointers
     }
 
@@ -578,6 +578,7 @@ mod tests {
             let mut index = Memtable::default();
             let mut naive: BTreeMap<Vec<u8>, Vec<RowPointer>> = BTreeMap::new();
             let mut swept = false;
+
             for (position, step) in (0u64..).zip(steps) {
                 match step {
                     Operation::Insert(number, ts) => {
@@ -594,7 +595,7 @@ mod tests {
                         let mut kept = ordered(pointers);
                         let to = to.min(kept.len());
                         kept.drain(from.min(to)..to);
-                        pointers.retain(|p| kept.contains(p));
+                        pointers.retain(|pointer| kept.contains(pointer));
                         naive.retain(|_, pointers| !pointers.is_empty());
                     }
                     Operation::Take(..) => {}
@@ -605,6 +606,7 @@ mod tests {
                     }
                 }
             }
+
             for (key, pointers) in &naive {
                 let list = index.get(key).unwrap();
                 let expected = ordered(pointers);
@@ -627,6 +629,7 @@ mod tests {
         }
         check(&index);
         assert!(index.buckets.len() > 80);
+
         // Another index, which had other keys in between.
         let mut other = Memtable::default();
         for i in (0..10_000u32).rev() {
@@ -635,11 +638,13 @@ mod tests {
         }
         (0..10_000u32).for_each(|i| other.remove(&i.to_le_bytes()));
         check(&other);
+
         let order: Vec<&[u8]> = index.iter_from(b"").map(|(key, _)| key).collect();
         assert!(other.iter_from(b"").map(|(key, _)| key).eq(order.iter().copied()));
         for at in [0, 1, 4999, 9999] {
             assert!(index.iter_from(order[at]).map(|(key, _)| key).eq(order[at..].iter().copied()));
         }
+
         (0..10_000).for_each(|i| other.remove(&key(i)));
         assert_eq!((other.keys(), other.rows(), other.heap()), (0, 0, 0));
     }

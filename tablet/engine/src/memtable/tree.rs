@@ -359,8 +359,10 @@ mod tests {
                     assert!(last.ts <= pair[1].min_ts);
                 }
                 for child in &node.children {
-                    assert!(pointers(&child.tree).iter().all(|p| p.ts >= child.min_ts));
+                    assert!(pointers(&child.tree).iter().all(|pointer| pointer.ts >= child.min_ts));
                 }
+
+                // The sizes that the node caches must match its children.
                 let len = node.len;
                 let heap = node.heap_bytes;
                 let mut again = Node { len: 0, heap_bytes: 0, children: Vec::new() };
@@ -369,6 +371,7 @@ mod tests {
                 let own = node.children.capacity() * size_of::<Child>() + size_of::<Node>();
                 assert_eq!(heap, children_bytes + own);
                 assert_eq!(len, node.children.iter().map(|c| c.tree.len()).sum::<usize>());
+
                 1 + node.children.iter().map(|c| check(&c.tree, false)).max().unwrap_or(0)
             }
         }
@@ -389,13 +392,15 @@ mod tests {
                 tree.insert(RowPointer { ts: *ts, position });
                 naive.push(RowPointer { ts: *ts, position });
             }
-            naive.sort_by_key(|p| p.ts);
+            naive.sort_by_key(|pointer| pointer.ts);
+
             assert!(pointers(&tree) == naive);
             assert!(check(&tree, true) <= 4);
             assert!(pointers(&Tree::new(naive.clone())) == naive);
             for ts in [0, 3, 99, count / 2, count, u64::MAX] {
-                assert_eq!(tree.count_up_to(ts), naive.partition_point(|p| p.ts <= ts));
+                assert_eq!(tree.count_up_to(ts), naive.partition_point(|pointer| pointer.ts <= ts));
             }
+
             for (from, to) in [(0, 1000), (500, 70_000), (3, 4), (0, 25_000), (0, 100_000)] {
                 let to = to.min(naive.len());
                 let from = from.min(to);

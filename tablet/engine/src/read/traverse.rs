@@ -335,9 +335,11 @@ mod tests {
         for bad in [&[CURSOR_VERSION; 12][..], &[3; 13], &[255; 40]] {
             assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
         }
+
         let pointer = |ts| RowPointer { ts, position: 0 };
         let rows = [9, 7, 7, 7, 1].map(pointer);
         let mut list = List::ordered(rows.into_iter()).unwrap();
+
         // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
         // them.
         let bytes = Cursor::for_row(&ExpiryRules::default(), &mut key_rows(&list), 2)
@@ -347,9 +349,11 @@ mod tests {
         let cursor = Cursor::parse(&bytes).unwrap();
         assert_eq!((&cursor.key[..], cursor.ts, cursor.remaining_rows), (&b"key"[..], 7, 2));
         assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);
+
         list.insert(pointer(7));
         list.insert(pointer(8));
         assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 4);
+
         // The older rows expire.
         list.keep(3);
         assert_eq!(cursor.position(&ExpiryRules::default(), &mut key_rows(&list)).unwrap(), 2);

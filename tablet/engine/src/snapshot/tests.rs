@@ -97,50 +97,57 @@ fn value(snapshot: &Snapshot, position: u64) -> Option<&[u8]> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn snapshot_round_trips(made in made()) {
+    fn snapshot_round_trips(content in made()) {
         let (_dir, path) = path();
-        let positions = write(&made, &path);
+        let positions = write(&content, &path);
+
         let snapshot = Snapshot::open(&Disk::real(), &path).unwrap();
-        let found = Header { values_end: 0, indexes: vec![], ..snapshot.header().clone() };
-        prop_assert_eq!(found, header());
-        for (value, position) in made.values.iter().zip(&positions) {
+        let stored_header = Header { values_end: 0, indexes: vec![], ..snapshot.header().clone() };
+        prop_assert_eq!(stored_header, header());
+        for (value, position) in content.values.iter().zip(&positions) {
             prop_assert_eq!(self::value(&snapshot, *position), Some(&value[..]));
         }
-        for (at, index) in made.indexes.iter().enumerate() {
+
+        for (at, index) in content.indexes.iter().enumerate() {
             let keys: Index = snapshot.keys(at).map(|key| {
                 let (key, rows) = key.unwrap();
-                let at = |position| positions.iter().position(|p| *p == position).unwrap();
-                (key.to_vec(), rows.iter().map(|p| (p.ts, at(p.position))).collect())
+                let at = |position| positions.iter().position(|written| *written == position).unwrap();
+                (key.to_vec(), rows.iter().map(|row| (row.ts, at(row.position))).collect())
             }).collect();
             prop_assert_eq!(&keys, index);
         }
-        prop_assert_eq!(snapshot.keys(made.indexes.len()).count(), 0);
+        prop_assert_eq!(snapshot.keys(content.indexes.len()).count(), 0);
         snapshot.verify().unwrap();
     }
 
     /// Flips bits, zeroes pages and truncates the file at arbitrary positions.
     #[test]
     fn corruption_is_rejected_with_its_position(
-        made in made(), at in any::<prop::sample::Index>(), bit in 0u8..8, more in prop::collection::vec(any::<u8>(), 1..50),
+        content in made(), at in any::<prop::sample::Index>(), bit in 0u8..8, more in prop::collection::vec(any::<u8>(), 1..50),
     ) {
         let (_dir, path) = path();
-        write(&made, &path);
+        write(&content, &path);
         let good = stela_storage::fs::read(&path).unwrap();
         let at = at.index(good.len());
         let mut flipped = good.clone();
         flipped[at] ^= 1 << bit;
+
         // The mapping keeps the old content, like the page cache after the disk loses data.
         let open = Snapshot::open(&Disk::real(), &path).unwrap();
         open.read_back(&Disk::real()).unwrap();
         stela_storage::fs::remove_file(&path).unwrap();
         prop_assert_eq!(open.read_back(&Disk::real()).unwrap_err().kind(), io::ErrorKind::NotFound);
+
         stela_storage::fs::write(&path, &flipped).unwrap();
-        let lost = open.read_back(&Disk::real()).unwrap_err();
-        prop_assert_eq!(lost.kind(), io::ErrorKind::InvalidData);
-        prop_assert!(lost.to_string().contains("1_9.snap: "), "{}", lost);
+        let error = open.read_back(&Disk::real()).unwrap_err();
+        prop_assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        prop_assert!(error.to_string().contains("1_9.snap: "), "{}", error);
+
         let text = open_error(&path, &flipped);
         prop_assert!(text.contains("byte") || text.contains("format"), "{}", text);
         open_error(&path, &good[..at]);
+
+        // One page is zeroed.
         let mut zeroed = good.clone();
         let page = at / 4096 * 4096;
         let end = (page + 4096).min(good.len());
@@ -148,8 +155,10 @@ proptest! {
         if zeroed != good {
             open_error(&path, &zeroed);
         }
+
         open_error(&path, &[&good[..], &more].concat());
         open_error(&path, &more);
+
         // A range in the middle is missing or duplicated.
         open_error(&path, &[&good[..at], &good[(at + 1).min(good.len())..]].concat());
         if at > 0 {
@@ -172,7 +181,7 @@ proptest! {
         if let Ok(snapshot) = Snapshot::open(&Disk::real(), &path) {
             for at in 0..4 {
                 for key in snapshot.keys(at) {
-                    let _ = key.map(|(_, rows)| rows.iter().filter_map(|p| value(&snapshot, p.position)).count());
+                    let _ = key.map(|(_, rows)| rows.iter().filter_map(|row| value(&snapshot, row.position)).count());
                 }
             }
             for position in 0..sealed.len() as u64 + 20 {
@@ -197,6 +206,7 @@ fn seal_as(format: u32, body: &[u8], header: &Header) -> Vec<u8> {
     let sums_at = file.len() as u64;
     let sums: Vec<u8> =
         file.chunks(CHECKSUM_CHUNK_BYTES).flat_map(|c| crc32c::crc32c(c).to_le_bytes()).collect();
+
     let mut foot = [0; FILE_FOOTER_BYTES];
     foot[..8].copy_from_slice(&KIND.magic);
     foot[8..12].copy_from_slice(&format.to_le_bytes());
@@ -205,6 +215,7 @@ fn seal_as(format: u32, body: &[u8], header: &Header) -> Vec<u8> {
     foot[32..36].copy_from_slice(&crc32c::crc32c(&sums).to_le_bytes());
     let crc = foot_crc(&foot);
     foot[12..16].copy_from_slice(&crc.to_le_bytes());
+
     [file, sums, foot.to_vec()].concat()
 }
 
@@ -214,10 +225,13 @@ fn refused_header(change: impl FnOnce(&mut serde_json::Value)) -> String {
     let good = Header { values_end: PREAMBLE_BYTES as u64, ..header() };
     let mut json = serde_json::to_value(&good).unwrap();
     change(&mut json);
+
     let bytes = seal(&[], &good);
     let at = bytes.len() - FILE_FOOTER_BYTES - 4 - serde_json::to_vec(&good).unwrap().len();
     let mut file = bytes[..at].to_vec();
     file.extend(serde_json::to_vec(&json).unwrap());
+
+    // Valid checksums ensure that only the header can cause the rejection.
     let sums_at = file.len() as u64;
     let sum = crc32c::crc32c(&file).to_le_bytes();
     let mut foot: [u8; FILE_FOOTER_BYTES] = *bytes.last_chunk().unwrap();
@@ -265,18 +279,22 @@ fn newer_format_is_reported() {
 fn the_first_format_is_read() {
     use crate::read::query::Range;
     use crate::store::Store;
+
     let (_dir, path) = path();
     let mut body = Vec::new();
     let sized = |body: &mut Vec<u8>, bytes: &[u8]| {
         body.extend(u32::try_from(bytes.len()).unwrap().to_le_bytes());
         body.extend_from_slice(bytes);
     };
+
+    // The first format stores all values, followed by each key with its rows.
     let keys: Vec<String> = (0..100).map(|n| format!("k{n:03}")).collect();
     let mut positions = Vec::new();
     for key in &keys {
         positions.push((PREAMBLE_BYTES + body.len()) as u64);
         sized(&mut body, format!("value of {key}").as_bytes());
     }
+
     let values_end = (PREAMBLE_BYTES + body.len()) as u64;
     for (key, position) in keys.iter().zip(&positions) {
         sized(&mut body, key.as_bytes());
@@ -284,10 +302,12 @@ fn the_first_format_is_read() {
         body.extend(7u64.to_le_bytes());
         body.extend(position.to_le_bytes());
     }
+
     let to = (PREAMBLE_BYTES + body.len()) as u64;
     let indexes = vec![Section { from: values_end, to, keys: 100, rows: 100 }];
     let file = seal_as(1, &body, &Header { values_end, indexes, ..header() });
     stela_storage::fs::write(&path, &file).unwrap();
+
     let snapshot = std::sync::Arc::new(Snapshot::open(&Disk::real(), &path).unwrap());
     let table = std::sync::Arc::new(crate::fixtures::schemaless_table());
     let store = Store::load(table, snapshot).unwrap();
@@ -303,43 +323,52 @@ fn the_first_format_is_read() {
 fn newest_intact_snapshot_is_chosen() {
     let dir = tempfile::tempdir().unwrap();
     let key = PartitionKey::new(7, 1);
-    let of = dir.path().join(key.to_string());
+    let partition_dir = dir.path().join(key.to_string());
     let disk = Disk::real();
-    stela_storage::fs::create_dir_all(&disk, &of).unwrap();
-    let made = SnapshotContent { values: vec![vec![1]], indexes: vec![] };
-    let local = |at| files::local(&of, &Header { replay_from: Position(at), ..header() });
+    stela_storage::fs::create_dir_all(&disk, &partition_dir).unwrap();
+    let content = SnapshotContent { values: vec![vec![1]], indexes: vec![] };
+    let local =
+        |at| files::local(&partition_dir, &Header { replay_from: Position(at), ..header() });
+
     for at in [7, 1 << 30, 1 << 50] {
-        write(&made, &local(at));
+        write(&content, &local(at));
     }
-    write(&made, &files::installed(&of, 0xab));
-    write(&made, &of.join("other"));
+    write(&content, &files::installed(&partition_dir, 0xab));
+    write(&content, &partition_dir.join("other"));
     stela_storage::fs::write(files::temp_path_for(&local(u64::MAX)), b"half").unwrap();
-    stela_storage::fs::write(files::installed(&of, 0xcd), b"").unwrap();
+    stela_storage::fs::write(files::installed(&partition_dir, 0xcd), b"").unwrap();
+
     let find = || {
         let listed = files::list(dir.path()).unwrap();
         assert_eq!(listed.len(), 1);
         files::FoundSnapshots::open(&disk, key, &listed[&key])
     };
-    let found = find();
-    assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 50));
-    assert!(found.local_error.is_none() && found.installed[&0xab].is_ok());
+    let snapshots = find();
+    assert_eq!(snapshots.local.as_ref().unwrap().path(), local(1 << 50));
+    assert!(snapshots.local_error.is_none() && snapshots.installed[&0xab].is_ok());
     assert!(
-        found.installed[&0xcd]
+        snapshots.installed[&0xcd]
             .as_ref()
             .is_err_and(|e| e.to_string().contains("00000000000000cd.installed"))
     );
-    let cut = stela_storage::fs::read(local(1 << 50)).unwrap();
-    stela_storage::fs::write(local(1 << 50), &cut[1..]).unwrap();
-    let found = find();
-    assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 30));
-    assert!(found.local_error.unwrap().contains("is not a complete snapshot"));
+
+    // If the newest snapshot is corrupt, the previous one is chosen.
+    let bytes = stela_storage::fs::read(local(1 << 50)).unwrap();
+    stela_storage::fs::write(local(1 << 50), &bytes[1..]).unwrap();
+    let snapshots = find();
+    assert_eq!(snapshots.local.as_ref().unwrap().path(), local(1 << 30));
+    assert!(snapshots.local_error.unwrap().contains("is not a complete snapshot"));
+
     // Files with other names are ignored.
     let kept = Snapshot::open(&disk, &local(7)).unwrap();
-    let (others, runs) = files::list_except(&of, Some(&kept)).unwrap();
+    let (others, runs) = files::list_except(&partition_dir, Some(&kept)).unwrap();
     assert!(runs.is_empty());
     assert!(
-        others.len() == 5 && !others.contains(&local(7)) && !others.contains(&of.join("other"))
+        others.len() == 5
+            && !others.contains(&local(7))
+            && !others.contains(&partition_dir.join("other"))
     );
+
     let other = files::FoundSnapshots::open(&disk, PartitionKey::new(7, 2), &[local(7)]);
     assert!(other.local.is_none() && other.local_error.unwrap().ends_with("is of partition 7_1"));
 }

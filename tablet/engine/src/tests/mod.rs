@@ -136,9 +136,9 @@ impl LogFixture {
     fn ready(&self) -> LoadedStore {
         let mut loaded = self.loaded();
         let pending = vec![PendingLoad::new(KEY, Arc::new(schemaless_table()), &mut loaded)];
-        let mut made = None;
-        load_group(pending, &self.log, || true, |_, _, ready| made = Some(ready));
-        made.unwrap()
+        let mut store = None;
+        load_group(pending, &self.log, || true, |_, _, ready| store = Some(ready));
+        store.unwrap()
     }
 
     /// Returns the header of a snapshot of all entries.
@@ -179,14 +179,14 @@ fn scan(
     limit: u32,
 ) -> (Vec<(u64, String)>, bool) {
     let range = Range { newest: st, oldest: et, limit, bytes: 1 << 20, ..Range::default() };
-    let found = store.scan(log, 0, key.as_bytes(), range, 0).unwrap();
+    let page = store.scan(log, 0, key.as_bytes(), range, 0).unwrap();
     let text = |v: Bytes| String::from_utf8(v.to_vec()).unwrap();
-    (found.rows.into_iter().map(|(ts, v)| (ts, text(v))).collect(), found.finished)
+    (page.rows.into_iter().map(|(ts, v)| (ts, text(v))).collect(), page.finished)
 }
 
 fn get(store: &Store, log: &Log, key: &str, ts: u64) -> Result<(u64, String), Code> {
-    let found = store.get(log, 0, key.as_bytes(), ts, 0).map_err(|r| r.code)?;
-    Ok((found.0, String::from_utf8(found.1.to_vec()).unwrap()))
+    let row = store.get(log, 0, key.as_bytes(), ts, 0).map_err(|refusal| refusal.code)?;
+    Ok((row.0, String::from_utf8(row.1.to_vec()).unwrap()))
 }
 
 #[test]
@@ -197,6 +197,7 @@ fn rows_in_a_range_are_read_newest_first() {
     }
     scene.put(1, 0, "k", 4, "again");
     let store = scene.store(schemaless_table());
+
     let row = |ts: u64| (ts, format!("v{ts}"));
     let all = vec![row(5), (4, "again".into()), row(4), row(3), row(2), row(1)];
     assert_eq!(scan(&store, &scene.log, "k", 0, 0, 0), (all.clone(), true));
@@ -204,6 +205,7 @@ fn rows_in_a_range_are_read_newest_first() {
     assert_eq!(scan(&store, &scene.log, "k", 0, 0, 2), (all[..2].to_vec(), false));
     assert_eq!(scan(&store, &scene.log, "k", 2, 0, 2), (all[4..].to_vec(), true));
     assert_eq!(scan(&store, &scene.log, "other", 0, 0, 0), (vec![], true));
+
     let backwards = Range { newest: 2, oldest: 5, ..Range::default() };
     assert_eq!(
         store.scan(&scene.log, 0, b"k", backwards, 0).unwrap_err().code,
@@ -230,23 +232,24 @@ fn size_limited_scan_resumes_below_its_last_timestamp() {
         scene.put(1, 0, "k", 1 + i / 3, &"x".repeat(100));
     }
     let store = scene.store(schemaless_table());
-    let mut st = 0;
-    let mut seen = 0;
+
+    let mut newest = 0;
+    let mut rows_read = 0;
     loop {
-        let range = Range { newest: st, bytes: 2000, ..Range::default() };
-        let found = store.scan(&scene.log, 0, b"k", range, 0).unwrap();
+        let range = Range { newest, bytes: 2000, ..Range::default() };
+        let page = store.scan(&scene.log, 0, b"k", range, 0).unwrap();
         assert!(
-            found.rows.len() <= 24,
+            page.rows.len() <= 24,
             "the page must be close to the requested size: {}",
-            found.rows.len()
+            page.rows.len()
         );
-        seen += found.rows.len();
-        if found.finished {
+        rows_read += page.rows.len();
+        if page.finished {
             break;
         }
-        st = found.rows.last().unwrap().0 - 1;
+        newest = page.rows.last().unwrap().0 - 1;
     }
-    assert_eq!(seen, 300);
+    assert_eq!(rows_read, 300);
 }
 
 #[test]
@@ -255,16 +258,19 @@ fn pages_resume_after_their_last_row_despite_inserts() {
     for (ts, value) in [(4, "a"), (5, "b"), (5, "c"), (5, "d"), (5, "e"), (6, "f")] {
         scene.put(1, 0, "k", ts, value);
     }
+
     let page = |scene: &LogFixture, range: Range| {
         let store = scene.store(schemaless_table());
         let mut rows = String::new();
-        let found = store.find_range(&scene.log, 0, b"k", range, 0).unwrap();
+        let selection = store.find_range(&scene.log, 0, b"k", range, 0).unwrap();
         let add = |_, value: &[u8]| rows += std::str::from_utf8(value).unwrap();
-        let ScanRemainder { finished, left } = found.visit(add).unwrap();
+        let ScanRemainder { finished, left } = selection.visit(add).unwrap();
         (rows, finished, left)
     };
+
     let two = |bytes| Range { limit: 2, bytes, ..Range::default() };
     assert_eq!(page(&scene, two(1 << 20)), ("fe".into(), false, 3));
+
     scene.put(1, 0, "k", 5, "new");
     let next = Range { newest: 5, left: Some(3), limit: 2, bytes: 1 << 20, ..Range::default() };
     assert_eq!(page(&scene, next), ("dc".into(), false, 1));
@@ -305,6 +311,7 @@ fn expired_rows_are_hidden_and_ttl_changes_apply_immediately() {
     }
     let mut table = schemaless_table();
     let mut store = scene.store(table.clone());
+
     let now = 11 * 60_000;
     let mut live = |kind, abs, lat| {
         table.indexes[0].ttl = Ttl { kind, abs, lat };
@@ -321,6 +328,7 @@ fn expired_rows_are_hidden_and_ttl_changes_apply_immediately() {
         assert!(seen == 10 || store.get(&scene.log, 0, b"k", oldest - 60_000, now).is_err());
         seen
     };
+
     assert_eq!(live(TtlKind::Absolute, 0, 0), 10);
     assert_eq!(live(TtlKind::Absolute, 4, 0), 3);
     assert_eq!(live(TtlKind::Latest, 0, 4), 4);
@@ -340,6 +348,7 @@ fn recovery_keeps_only_live_entries() {
     scene.put(2, 1, "k", 2, "b");
     scene.session = (5, 3);
     scene.put(2, 2, "k", 3, "void");
+
     scene.truncate(2, 2);
     scene.record(Kind::EpochStart, KEY, 3, 4, 0, &[0]);
     scene.session = (6, 1);
@@ -355,6 +364,7 @@ fn recovery_keeps_only_live_entries() {
     assert!(loaded.damage.is_none() && !loaded.purged);
     let positions: Vec<u64> = loaded.entries.iter().map(|e| e.at.0).collect();
     assert_eq!(positions, scene.entries.iter().map(|e| e.1).collect::<Vec<_>>());
+
     let ready = scene.ready();
     assert_eq!((ready.applied, ready.tail.len(), ready.corruption), (Offset(2), 1, None));
     assert_eq!(ready.dedup.lookup(5, 1, false), RequestStatus::Committed(Offset(1)));
@@ -398,6 +408,7 @@ fn the_log_is_the_same_after_a_restart() {
         scene.put(1, 0, &format!("k{}", i % 7), i, &"v".repeat(100));
     }
     let before = scene.loaded();
+
     scene.log.close().unwrap();
     let (log, recovery) = open(scene.dir.path());
     assert!(recovery.clean);
@@ -408,6 +419,7 @@ fn the_log_is_the_same_after_a_restart() {
         (before.entries, before.offset_index, before.epochs)
     );
     assert_eq!((after.dedup, after.damage), (before.dedup, None));
+
     let store = scene.store(schemaless_table());
     // 493 is the largest timestamp that is 3 modulo 7.
     assert_eq!(scan(&store, &log, "k3", 0, 0, 1), (vec![(493, "v".repeat(100))], false));
@@ -444,9 +456,11 @@ fn snapshot_stores_a_shared_value_once() {
     writer.value(&[b'v'; 10_000]);
     scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "a", 9, "other");
+
     let (_dir, loaded) = snapshot_round_trip(&scene, &scene.store(table_with_ts_index()));
     let bytes = loaded.snapshot().unwrap().bytes();
     assert!((10_000..12_000).contains(&bytes), "{bytes}");
+
     let rows = |index, key: &[u8]| {
         let range = Range { bytes: 1 << 20, ..Range::default() };
         let rows = loaded.scan(&scene.log, index, key, range, 0).unwrap().rows;
@@ -474,15 +488,18 @@ fn expiry_depends_only_on_the_log() {
         scene.put(1, 0, "k", minute * 60_000, "v");
         scene.put(1, 0, &format!("k{minute}"), minute * 60_000, "v");
     }
+
     scene.entry(1, 0, expiry(absolute, 10 * 60_000));
     // This row is older than the removed ones, but stays because it is written after the expiry entry.
     scene.put(1, 0, "k", 30_000, "late");
+
     let store_with_ttl = |scene: &LogFixture, ttl: Ttl| {
         let mut table = schemaless_table();
         table.indexes[0].ttl = ttl;
         scene.store(table)
     };
     let rows = |store: &Store| (store.stored(0, b"k"), store.stored(0, b"k10"), store.records());
+
     // The result is the same for any TTL in the replica's table definition, and after loading a snapshot.
     for ttl in [Ttl::default(), absolute, latest] {
         let store = store_with_ttl(&scene, ttl);
@@ -490,6 +507,7 @@ fn expiry_depends_only_on_the_log() {
         let (_dir, loaded) = snapshot_round_trip(&scene, &store);
         assert_eq!(rows(&loaded), (Ok(4), Ok(1), 7), "{ttl:?}");
     }
+
     scene.entry(1, 0, expiry(latest, 0));
     for ttl in [Ttl::default(), absolute, latest] {
         assert_eq!(rows(&store_with_ttl(&scene, ttl)), (Ok(2), Ok(1), 5), "{ttl:?}");
@@ -562,28 +580,30 @@ proptest! {
                 LogOperation::Noise(bytes) => scene.noise(bytes),
             }
         }
+
         prop_assert_eq!(&scene.loaded().offset_index, &positions);
         let last = scene.entries.len() as u64;
         for (from, count, budget) in asked {
             let to = from + count - 1;
-            let found = read_entries(&scene.log, &positions, KEY, Offset(from), Offset(to), budget);
+            let records = read_entries(&scene.log, &positions, KEY, Offset(from), Offset(to), budget);
             if from > last {
-                prop_assert!(matches!(found, Err(LookupError::Missing(_) | LookupError::Gone(_))));
+                prop_assert!(matches!(records, Err(LookupError::Missing(_) | LookupError::Gone(_))));
                 continue;
             }
             // If more entries are requested than exist, all existing ones are returned unless the byte budget runs out
             // first.
-            let Ok(found) = found else {
+            let Ok(records) = records else {
                 prop_assert!(to > last);
                 continue;
             };
+
             let expected = &scene.entries[usize::try_from(from).unwrap() - 1..];
-            prop_assert!(!found.is_empty() && found.len() <= expected.len());
-            for (record, (epoch, at, body)) in found.iter().zip(expected) {
+            prop_assert!(!records.is_empty() && records.len() <= expected.len());
+            for (record, (epoch, at, body)) in records.iter().zip(expected) {
                 prop_assert_eq!((record.epoch(), record.position().0, record.body()), (*epoch, *at, &body[..]));
             }
-            let bytes: usize = found.iter().map(|r| r.raw().len()).sum();
-            prop_assert!(bytes <= budget || found.len() == 1);
+            let bytes: usize = records.iter().map(|record| record.raw().len()).sum();
+            prop_assert!(bytes <= budget || records.len() == 1);
         }
     }
 
@@ -606,11 +626,13 @@ proptest! {
                 naive.entry(key).or_default().insert(0, (ts, value));
             }
         }
+
         let store = scene.store(schemaless_table());
         let (_dir, loaded) = snapshot_round_trip(&scene, &store);
         // The rows also survive a second snapshot, which is taken from the loaded store.
         let (_dir, again) = snapshot_round_trip(&scene, &loaded);
         let (_dir, plain) = snapshot_round_trip_as(Format::Plain, &scene, &again);
+
         for key in ["k0", "k1", "k2", "k3"] {
             let mut expected = naive.remove(key).unwrap_or_default();
             expected.sort_by_key(|(ts, _)| std::cmp::Reverse(*ts));
@@ -672,16 +694,19 @@ fn inserts_during_a_traversal_cause_no_duplicates_or_omissions() {
         scene.put(1, 0, &format!("k{}", n % 3), 5, &format!("v{n}"));
     }
     let mut store = scene.store(schemaless_table());
+
     let mut later = Vec::new();
     for n in 0..60u64 {
         scene.put(1, 0, &format!("k{}", n % 7), 5 + n % 2, &format!("new{n}"));
         later.push(scene.entries.last().unwrap().clone());
     }
+
     let mut later = later.into_iter();
     let rows = pages(&mut store, &scene.log, 2, 0, |store| {
         let (_, at, body) = later.next().unwrap();
         store.apply(&scene.log, Position(at), &body).unwrap();
     });
+
     let mut seen: Vec<_> = rows.iter().map(|row| row.2.clone()).collect();
     assert_eq!(seen.iter().filter(|v| v.starts_with('v')).count(), 30);
     let count = seen.len();
@@ -699,8 +724,10 @@ fn page_is_bounded_and_omits_expired_rows() {
     let mut table = schemaless_table();
     table.indexes[0].ttl = Ttl { kind: TtlKind::Absolute, abs: 3, lat: 0 };
     let mut store = scene.store(table);
+
     let now = 10 * 60_000;
     assert_eq!(pages(&mut store, &scene.log, 1, now, |_| {}).len(), 3);
+
     // While expiry is disabled, reads return all rows and none is removed.
     store.set_expires(false);
     remove_expired(&mut store, now);
@@ -709,16 +736,19 @@ fn page_is_bounded_and_omits_expired_rows() {
     assert!(store.get(&scene.log, 0, b"k1", 0, now).is_ok());
     let range = Range { bytes: 1 << 20, ..Range::default() };
     assert_eq!(store.scan(&scene.log, 0, b"k1", range, now).unwrap().rows.len(), 1);
+
     store.set_expires(true);
     remove_expired(&mut store, now);
     assert_eq!(store.records(), 3);
 
+    // Large rows end a page before the key is exhausted.
     let mut scene = LogFixture::new();
     for ts in 1..=30 {
         scene.put(1, 0, "k", ts, &"x".repeat(100 << 10));
     }
     let page = scene.store(schemaless_table()).traverse(&scene.log, 0, 0, b"", 0).unwrap();
     assert_eq!((page.rows.len(), page.next.is_some()), (11, true));
+
     let store = scene.store(schemaless_table());
     assert_eq!(store.traverse(&scene.log, 1, 0, b"", 0).unwrap_err().code, Code::IndexNotFound);
     assert_eq!(store.traverse(&scene.log, 0, 0, b"x", 0).unwrap_err().code, Code::Malformed);
@@ -735,21 +765,25 @@ fn deleted_index_is_purged_by_an_entry_and_keeps_its_number() {
         writer.value(b"v");
         writer.finish()
     };
+
     scene.entry(1, 0, two(1));
     let mut table = table_with_ts_index();
     let mut store = scene.store(table.clone());
     assert_eq!(store.purge_deleted_indexes_entry(0), None);
+
     let memory = store.memory();
     table.indexes[0].deleted = true;
     store.set_table(Arc::new(table.clone()));
     let row_counts = |store: &Store| (store.stored(0, b"a"), store.stored(1, b"b"));
     let gone = Err(Code::IndexNotFound.into());
+
     // The index cannot be read. Entries that refer to it are still applied to it, because other replicas may not know
     // of the deletion yet.
     let at = scene.entry(1, 0, two(2));
     store.apply(&scene.log, at, &two(2)).unwrap();
     assert_eq!((row_counts(&store), store.records()), ((gone.clone(), Ok(2)), 2));
     assert!(store.memory() >= memory);
+
     let emptying = store.purge_deleted_indexes_entry(0).unwrap();
     let at = scene.entry(1, 0, emptying.clone());
     store.apply(&scene.log, at, &emptying).unwrap();
@@ -758,6 +792,7 @@ fn deleted_index_is_purged_by_an_entry_and_keeps_its_number() {
         (row_counts(&store), store.purge_deleted_indexes_entry(0)),
         ((gone.clone(), Ok(2)), None)
     );
+
     let (_dir, mut loaded) = snapshot_round_trip(&scene, &store);
     assert_eq!((row_counts(&loaded), loaded.purge_deleted_indexes_entry(0)), ((gone, Ok(2)), None));
 
@@ -781,6 +816,7 @@ fn entry_waits_for_the_definition_of_its_index() {
     writer.value(b"v");
     let at = scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "a", 3, "v");
+
     let mut writer = entry::Writer::delete(0, 0, 0, true);
     writer.deletion(1, RowSelector::Key(b"b"), &Ttl::default().into());
     let deletion = scene.entry(1, 0, writer.finish());
@@ -791,10 +827,12 @@ fn entry_waits_for_the_definition_of_its_index() {
         assert_eq!(store.apply(&scene.log, at, &body(entry)), Ok(Applied::NotYet));
     }
     assert_eq!((store.records(), store.bytes_since_snapshot()), (0, 0));
+
     // Loading at startup also stops before such an entry, and keeps the entries after it.
     let mut ready = scene.ready();
     assert_eq!((ready.applied, ready.tail.len(), ready.corruption), (Offset(1), 3, None));
     assert_eq!(ready.store.stored(0, b"a"), Ok(1));
+
     ready.store.set_table(Arc::new(table_with_ts_index()));
     assert_eq!(ready.store.apply(&scene.log, at, &body(1)), Ok(Applied::Done));
     assert_eq!(ready.store.stored(1, b"b"), Ok(1));
@@ -827,6 +865,7 @@ fn backfilled_row_is_deleted_from_all_indexes() {
             first,
             schema::Index { added: schema::Added { version: 1, filling: false }, ..added },
         ];
+
         for by in 0..2 {
             let mut scene = LogFixture::new();
             let mut put = |index: u16, key: &str, ts: u64, value: &[u8]| {
@@ -840,20 +879,23 @@ fn backfilled_row_is_deleted_from_all_indexes() {
                 let text = |s: &str| Value::Varchar(s.into());
                 row::encode(&table.columns, &[text("a"), Value::BigInt(t), text(b)]).unwrap()
             };
+
             // Put three rows with the same key, and backfill each. One of them has a different key in the added index.
             for (t, b) in [(5i64, "b"), (6, "b"), (7, "c")] {
                 let time = if request_time { 100 + t } else { t };
                 put(0, "a", time.unsigned_abs(), &value(b, t));
                 put(1, b, time.unsigned_abs(), &value(b, t));
             }
+
             let mut writer = entry::Writer::delete(0, 0, 0, true);
             let key: &[u8] = if by == 0 { b"a" } else { b"b" };
             writer.deletion(by, RowSelector::Key(key), &Ttl::default().into());
             scene.entry(1, 0, writer.finish());
+
             let store = scene.store(table.clone());
-            let left = (store.stored(0, b"a"), store.stored(1, b"b"), store.stored(1, b"c"));
+            let row_counts = (store.stored(0, b"a"), store.stored(1, b"b"), store.stored(1, b"c"));
             let expected = if by == 0 { (Ok(0), Ok(0), Ok(0)) } else { (Ok(1), Ok(0), Ok(1)) };
-            assert_eq!(left, expected, "{:?}, deleted by {by}", table.indexes);
+            assert_eq!(row_counts, expected, "{:?}, deleted by {by}", table.indexes);
         }
     }
 }
@@ -872,12 +914,15 @@ fn deletion_is_replayed_after_its_index_is_deleted() {
     writer.value(&value.unwrap());
     scene.entry(1, 0, writer.finish());
     let (_dir, before) = snapshot_round_trip(&scene, &scene.store(table.clone()));
+
     let mut writer = entry::Writer::delete(0, 0, 0, true);
     writer.deletion(1, RowSelector::Key(b"a"), &Ttl::default().into());
     let deletion = writer.finish();
     let at = scene.entry(1, 0, deletion.clone());
+
     table.indexes[1].deleted = true;
     assert_eq!(scene.store(table.clone()).stored(0, b"a"), Ok(0), "from the log");
+
     let snapshot = before.snapshot().unwrap().clone();
     let mut store = Store::load(Arc::new(table), snapshot).unwrap();
     assert_eq!(store.stored(0, b"a"), Ok(1));
@@ -891,9 +936,11 @@ fn deletion_is_replayed_after_its_index_is_deleted() {
 fn batched_inserts_match_sequential_inserts() {
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
+
     let seed = rand::random();
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
+
     let mut scene = LogFixture::new();
     for n in 0..5000u64 {
         let key = format!("k{}", random.random_range(0..40));
@@ -914,13 +961,14 @@ fn batched_inserts_match_sequential_inserts() {
             _ => _ = scene.put(1, 0, &key, ts, &(n % 9).to_string()),
         }
     }
+
     let ready = scene.ready();
     let one_by_one = scene.store(schemaless_table());
     assert_eq!((ready.applied, ready.corruption), (Offset(5000), None));
     for key in (0..40).map(|k| format!("k{k}")) {
         let rows = |store: &Store| {
             let all = Range { bytes: usize::MAX / 8, ..Range::default() };
-            store.scan(&scene.log, 0, key.as_bytes(), all, 0).map(|found| found.rows)
+            store.scan(&scene.log, 0, key.as_bytes(), all, 0).map(|page| page.rows)
         };
         assert_eq!(rows(&ready.store), rows(&one_by_one), "{key}");
     }

@@ -12,6 +12,7 @@ fn run_query(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, 
     let min = Aggregate { function: Function::Min, column: Some(0) };
     let every = TimeBuckets::parse("1ms").unwrap();
     let query = Query::new(&columns, vec![rows, min], vec![], every, None).unwrap();
+
     let mut answer = QueryResult::new(&query, &columns);
     let mut cursor = Bytes::new();
     let mut requests = 0;
@@ -27,6 +28,7 @@ fn run_query(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, 
             break;
         }
     }
+
     let rows = answer.rows().map(Result::unwrap).map(|(time, values)| match values[0] {
         Value::BigInt(count) => (time, count),
         _ => panic!("{values:?}"),
@@ -47,6 +49,7 @@ fn query_resumes_among_rows_with_equal_timestamps() {
         scene.entry(1, 0, writer.finish());
     }
     let store = scene.store(table_with_ts_index());
+
     let between =
         |key, start, end| store.view_key(0, key, 0).unwrap().count_between(start, end).ok();
     assert_eq!(
@@ -58,6 +61,7 @@ fn query_resumes_among_rows_with_equal_timestamps() {
         ],
         [150, 6, 0, 0].map(Some)
     );
+
     let times =
         |times: std::ops::RangeInclusive<u64>| times.map(|time| (time, 3)).collect::<Vec<_>>();
     assert_eq!(run_query(&store, &scene.log, Some(b"a")), (times(1..=50), 2));
@@ -82,11 +86,13 @@ fn request_ends_at_a_timestamp_boundary_if_possible() {
             scene.entry(1, 0, writer.finish());
         }
         let store = scene.store(table_with_ts_index());
+
         let columns = &store.table().columns;
-        let all = Aggregate { function: Function::Count, column: Some(0) };
+        let count = Aggregate { function: Function::Count, column: Some(0) };
         let query =
-            Query::new(columns, vec![all; 64], vec![], TimeBuckets::parse("1d").unwrap(), None)
+            Query::new(columns, vec![count; 64], vec![], TimeBuckets::parse("1d").unwrap(), None)
                 .unwrap();
+
         let mut counts = Vec::new();
         let mut cursor = Bytes::new();
         while counts.is_empty() || !cursor.is_empty() {
@@ -100,6 +106,7 @@ fn request_ends_at_a_timestamp_boundary_if_possible() {
         }
         counts
     };
+
     assert_eq!(requests(110, 1), [100, 10]);
     assert_eq!(requests(210, 100 << 10), [200, 10]);
     assert_eq!(requests(710, 100 << 10), [656, 44, 10]);

@@ -71,12 +71,12 @@ impl Readings {
     /// Returns the timestamp and number of each row of a key, newest first.
     fn rows(&self, index: u32, key: &str) -> Vec<(u64, i64)> {
         let range = Range { bytes: 1 << 20, ..Range::default() };
-        let found = self.store.scan(&self.scene.log, index, key.as_bytes(), range, 0).unwrap();
+        let page = self.store.scan(&self.scene.log, index, key.as_bytes(), range, 0).unwrap();
         let number = |value: &[u8]| match row::decode(&self.table.columns, value).unwrap()[2] {
             Value::BigInt(n) => n,
             _ => panic!("not a reading"),
         };
-        found.rows.into_iter().map(|(ts, value)| (ts, number(&value))).collect()
+        page.rows.into_iter().map(|(ts, value)| (ts, number(&value))).collect()
     }
 
     /// Asserts that a store rebuilt from the log alone has the same rows.
@@ -84,14 +84,14 @@ impl Readings {
         let again = self.scene.store(self.table.clone());
         let mut loaded = self.scene.loaded();
         let pending = vec![PendingLoad::new(KEY, Arc::new(self.table.clone()), &mut loaded)];
-        let mut made = None;
+        let mut store = None;
         load_group(
             pending,
             &self.scene.log,
             || true,
-            |_, _, ready: LoadedStore| made = Some(ready.store),
+            |_, _, ready: LoadedStore| store = Some(ready.store),
         );
-        let others = [again, made.unwrap()];
+        let others = [again, store.unwrap()];
         for at in 0..u32::try_from(self.table.indexes.len()).unwrap() {
             if self.store.check_index(at).is_err() {
                 continue;
@@ -106,14 +106,17 @@ impl Readings {
 fn corrected_reading_replaces_the_original() {
     let mut readings = Readings::new(readings(0, false));
     readings.put(&[(("a", "Rome", 1), 5), (("b", "Rome", 2), 5), (("a", "Rome", 3), 6)]);
+
     // The reading of another sensor with the same city and timestamp is kept.
     readings.put(&[(("a", "Rome", 4), 5)]);
     assert_eq!(readings.rows(0, "a"), [(6, 3), (5, 4)]);
     assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 4), (5, 2)]);
+
     // The correction moves the sensor to another city.
     readings.put(&[(("a", "Oslo", 5), 5)]);
     assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 2)]);
     assert_eq!(readings.rows(1, "Oslo"), [(5, 5)]);
+
     // Rows of one request replace each other as well.
     readings.put(&[(("a", "Rome", 6), 5), (("a", "Oslo", 7), 5), (("c", "Oslo", 8), 5)]);
     assert_eq!(
@@ -162,6 +165,7 @@ fn conditional_puts_check_the_current_row() {
     let table = readings.table.clone();
     let row = |n| reading(&table, ("a", "Rome", n), 5, &[0, 1]);
     readings.put(&[(("a", "Rome", 4), 5)]);
+
     // A put that is conditional on the newest row also replaces that row.
     let newest = entry::Expected::Row { ts: 5, hash: entry::hash(&row(4).value) };
     let request = pb::PutRequest { rows: vec![row(6)], ..Default::default() };
@@ -174,6 +178,7 @@ fn conditional_puts_check_the_current_row() {
         assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(applied));
         assert_eq!(readings.rows(0, "a"), [(5, n)]);
     }
+
     // An identical row is not stored again, but a row with a different value replaces the existing one.
     let absent = |n| pb::PutRequest { rows: vec![row(n)], if_absent: true, ..Default::default() };
     assert_eq!(readings.apply_put(&absent(6)), Applied::Existed);
@@ -193,16 +198,19 @@ fn backfill_does_not_resurrect_a_replaced_row() {
         filling,
         ..Default::default()
     };
+
     // Some clients send the key for the new index separately, and it may arrive first. The leader adds that key to the
     // put with the other keys.
     assert_eq!(readings.apply_put(&filled(1, false)), Applied::Existed);
     readings.put(&[(("a", "Rome", 1), 5)]);
     assert_eq!(readings.apply_put(&filled(1, true)), Applied::Existed);
+
     readings.put(&[(("a", "Rome", 2), 5)]);
     for filling in [true, false] {
         assert_eq!(readings.apply_put(&filled(1, filling)), Applied::Existed);
         assert_eq!(readings.apply_put(&filled(2, filling)), Applied::Existed);
     }
+
     readings.table.indexes[2].added.filling = false;
     readings.store.set_table(Arc::new(readings.table.clone()));
     assert_eq!((readings.rows(2, "1"), readings.rows(2, "2")), (vec![], vec![(5, 2)]));

@@ -92,13 +92,13 @@ impl Prices {
     /// Returns the product and the price of each row of the shop, the latest insert first.
     fn of_shop(&self) -> Vec<(i64, i64)> {
         let range = Range { bytes: 1 << 30, ..Range::default() };
-        let found = self.store.scan(&self.fixture.log, BY_SHOP, b"shop", range, 0).unwrap();
+        let page = self.store.scan(&self.fixture.log, BY_SHOP, b"shop", range, 0).unwrap();
         let columns = &self.store.table().columns;
         let decode = |value: &[u8]| match row::decode(columns, value).unwrap()[..] {
             [Value::BigInt(product), _, Value::BigInt(price)] => (product, price),
             _ => panic!("the row is not a price"),
         };
-        found.rows.iter().map(|(_, value)| decode(value)).collect()
+        page.rows.iter().map(|(_, value)| decode(value)).collect()
     }
 }
 

@@ -84,18 +84,21 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
     let mut scene = large_log();
     let table = by_two_columns();
     let mut store = populated_store(&mut scene, &table);
+
     let even = pb::Dimension { index: 0, key: Bytes::from_static(b"even") };
     let body = deletion(&store, pb::DeleteRequest { dimensions: vec![even], ..Default::default() });
     let at = scene.entry(1, 0, body.clone());
     let all_or_none = |store: &Store| {
-        let left = store.stored(0, b"even").unwrap_or(0);
-        assert!([0, ROWS_PER_KEY].contains(&left), "{left}");
+        let remaining_rows = store.stored(0, b"even").unwrap_or(0);
+        assert!([0, ROWS_PER_KEY].contains(&remaining_rows), "{remaining_rows}");
     };
+
     // Apply one step, and then restart the entry from the beginning.
     assert_eq!(store.apply_step(&scene.log, at, &body, DiskAccess::Wait), Ok(Applied::Partly));
     assert!(store.is_partly_applied() && rows_in_second_index(&store) < 2 * ROWS_PER_KEY);
     store.progress = None;
     assert!(apply_in_steps(&scene, &mut store, &body, at, all_or_none) > 1);
+
     assert!(!store.is_partly_applied());
     assert_eq!(store.stored(0, b"even").unwrap_or(0), 0);
     assert_eq!(
@@ -127,6 +130,7 @@ fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
     let mut scene = large_log();
     let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
+
     const ROWS: u64 = 10_000;
     let rows: Vec<pb::Row> = (0..ROWS).map(|n| row(&table, "a", &format!("b{n}"), 1)).collect();
     let named = |row: &pb::Row| pb::DeletedRow {
@@ -136,10 +140,12 @@ fn deleting_rows_with_equal_timestamps_is_not_quadratic() {
         value: row.value.clone(),
     };
     let named = rows.iter().skip(1).map(named).collect();
+
     let request = pb::PutRequest { rows, ..Default::default() };
     let body = store.encode_put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
     store.apply(&scene.log, at, &body).unwrap();
+
     let body = deletion(&store, pb::DeleteRequest { rows: named, ..Default::default() });
     let at = scene.entry(1, 0, body.clone());
     let started = std::time::Instant::now();
@@ -206,17 +212,20 @@ fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
     let mut scene = large_log();
     let table = by_two_columns();
     let mut store = Store::new(Arc::new(table.clone()));
+
     const KEYS: u64 = 3000;
     let row = |n: u64| row(&table, &format!("a{}", n % KEYS), "b", 1 + n / KEYS);
     let request = pb::PutRequest { rows: (0..2 * KEYS).map(row).collect(), ..Default::default() };
     let body = store.encode_put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
     store.apply(&scene.log, at, &body).unwrap();
+
     // Delete the newer of the two rows of each key.
     let newer = pb::DeleteRequest { ts: Some(2), end_ts: Some(1), ..Default::default() };
     let body = deletion(&store, newer);
     let at = scene.entry(1, 0, body.clone());
     assert!(apply_in_steps(&scene, &mut store, &body, at, |_| ()) > 1);
+
     assert_eq!((store.keys(), store.records(), store.stored(1, b"b")), (KEYS, KEYS, Ok(KEYS)));
     let old = store.find_range(&scene.log, 0, b"a17", Range::default(), 0);
     let times: Vec<u64> = old.unwrap().read().unwrap().rows.iter().map(|(ts, _)| *ts).collect();

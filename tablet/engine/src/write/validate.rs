@@ -543,9 +543,11 @@ mod tests {
             rejection(&table, &request(vec![dimension(0, b"k"), dimension(0, b"l")], "v")),
             invalid
         );
-        let mut none = request(vec![], "v");
-        none.rows.clear();
-        assert_eq!(rejection(&table, &none).0, Code::Malformed);
+
+        let mut without_rows = request(vec![], "v");
+        without_rows.rows.clear();
+        assert_eq!(rejection(&table, &without_rows).0, Code::Malformed);
+
         let mut unnumbered = request(vec![dimension(0, b"k")], "v");
         unnumbered.session = 3;
         assert_eq!(rejection(&table, &unnumbered).0, Code::Malformed);
@@ -605,6 +607,7 @@ mod tests {
         table.indexes[1].deleted = true;
         let times: Vec<_> = table.indexes.iter().map(|_| None).collect();
         let row = || row::encode(&table.columns, &[Value::Varchar("a".into()), Value::Null]);
+
         let both = request(vec![dimension(0, b"a"), dimension(1, b"b")], row().unwrap());
         let body = put(&table, &times, &both, None, Format::Summed, 0, false).unwrap();
         let Content::Rows(mut rows) = Entry::parse(&body).unwrap().content() else {
@@ -612,6 +615,7 @@ mod tests {
         };
         let indexes: Vec<_> = rows.next().unwrap().dimensions.map(|d| d.index).collect();
         assert_eq!(indexes, [0]);
+
         // This partition's share of a row may have no other dimension. Rejecting it would leave the outcome of the
         // entire row unknown.
         let only = request(vec![dimension(1, b"b")], row().unwrap());
@@ -621,10 +625,11 @@ mod tests {
         };
         assert_eq!(rows.count(), 0);
         assert_eq!(rejection(&table, &request(vec![], row().unwrap())).0, Code::InvalidDimension);
+
         let dimensions = vec![dimension(1, b"b")];
-        let gone = pb::DeleteRequest { dimensions, ..Default::default() };
+        let deletion = pb::DeleteRequest { dimensions, ..Default::default() };
         assert_eq!(
-            delete(&table, &gone, Format::Summed, 0, Level::KNOWN).unwrap_err().code,
+            delete(&table, &deletion, Format::Summed, 0, Level::KNOWN).unwrap_err().code,
             Code::IndexNotFound
         );
     }
@@ -640,9 +645,11 @@ mod tests {
             kind: stela_types::schema::ColumnType::Int,
             not_null,
         };
+
         table.columns.push(added("c", false));
         let times = [None, Some(1)];
         assert!(put(&table, &times, &before, None, Format::Summed, 0, false).is_ok());
+
         let wide: Vec<Value> = values.into_iter().chain([Value::Int(3)]).collect();
         let wide = row::encode(&table.columns, &wide).unwrap();
         assert!(
@@ -657,6 +664,8 @@ mod tests {
             )
             .is_ok()
         );
+
+        // A row must not omit a column that is `NOT NULL`.
         table.columns.push(added("d", true));
         assert!(put(&table, &times, &before, None, Format::Summed, 0, false).is_err());
     }

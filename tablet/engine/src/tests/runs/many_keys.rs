@@ -39,10 +39,12 @@ fn skipped_keys_are_aggregated_exactly_once() {
     let mut history = History::new(TableKind::Plain, 1, &mut coverage);
     history.schema.indexes[0].ttl = Ttl::default();
     history.publish_schema();
+
     history.put_rows(24_000, KEYS);
     history.put_rows(1000, 2);
     history.flush();
     history.compare_table_queries("one run");
+
     history.put_rows(6, 2 * KEYS);
     history.flush();
     history.put_rows(6, 2 * KEYS);

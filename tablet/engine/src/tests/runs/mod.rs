@@ -120,6 +120,7 @@ impl<'a> History<'a> {
     fn apply(&mut self, body: &Bytes) {
         let at = self.fixture.entry(1, 0, body.clone());
         let expected = self.apply_to_oracle(at, body);
+
         let log = &self.fixture.log;
         let applied = loop {
             // Some steps have no faults, so that a step with many residency checks eventually succeeds.
@@ -136,6 +137,7 @@ impl<'a> History<'a> {
                 (applied, Some(read)) => panic!("{applied:?} with a pending read: {read:?}"),
             }
         };
+
         assert_eq!(applied, expected);
         assert_eq!(self.subject.take_skipped_rows(), self.oracle.take_skipped_rows());
         assert!(!self.subject.is_partly_applied() && !self.subject.is_put_interrupted());
@@ -152,11 +154,13 @@ impl<'a> History<'a> {
             create_run(dir, self.rng.random(), fill)
         };
         let runs = self.subject.flush(log, max_merged_bytes, &mut create).unwrap();
+
         for (index, (runs, memtable)) in runs.iter().zip(&self.oracle.memtables).enumerate() {
             if self.is_trimmed(index) {
                 assert_eq!((runs.keys, runs.rows()), (memtable.keys(), memtable.rows()));
             }
         }
+
         let mut header = self.fixture.header();
         header.expiry = self.subject.expiry_to_save();
         let path = files::installed(dir, id);
@@ -209,14 +213,17 @@ impl<'a> History<'a> {
         let runs = &mut self.subject.runs[index];
         let ids = |layers: &[Layer]| layers.iter().map(|layer| layer.file.id()).collect::<Vec<_>>();
         let mut layers = runs.layers().to_vec();
-        let Some(start) = layers.windows(inputs.len()).position(|it| ids(it) == ids(&inputs))
+        let Some(start) =
+            layers.windows(inputs.len()).position(|candidates| ids(candidates) == ids(&inputs))
         else {
             return;
         };
+
         let replaced = start..start + inputs.len();
         let dead = rows_removed_during_merge(&inputs, &layers[replaced.clone()]).unwrap();
         self.coverage.merges += 1;
         self.coverage.rows_removed_during_merges += dead.len();
+
         layers.splice(replaced, [Layer { file: Arc::new(output), dead }]);
         *runs = IndexRuns::new(layers, runs.keys);
         self.subject.same_time_rows = None;
@@ -272,6 +279,7 @@ fn check_histories(kind: TableKind, level: Level) {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first_seed = number("STELA_SEED").unwrap_or_else(rand::random);
     let histories = number("STELA_HISTORIES").unwrap_or(4);
+
     let mut coverage = Coverage::default();
     let is_covered = |coverage: &Coverage| {
         let Coverage { page_faults, rows_removed_during_merges, unmet_conditions, .. } = coverage;
@@ -283,6 +291,8 @@ fn check_histories(kind: TableKind, level: Level) {
         }
         counts.iter().all(|count| **count > 0)
     };
+
+    // Additional histories run until every path has been covered.
     let mut done = 0;
     while done < histories || !is_covered(&coverage) {
         assert!(done < histories + 60, "the histories miss a path: {coverage:?}");

@@ -55,7 +55,7 @@ impl History<'_> {
         let oldest_kind = self.pick(&[Eq, Gt, Ge, Ge]);
         let get = Get { ts: newest, kind, oldest, oldest_kind };
         _ = self.compare((context, get), |store, log| {
-            store.find(log, index, &key, &get, now).map(|found| found.read().unwrap())
+            store.find(log, index, &key, &get, now).map(|selection| selection.read().unwrap())
         });
 
         let range = Range {
@@ -70,9 +70,9 @@ impl History<'_> {
             bytes: self.pick(&[200, 1 << 20, 1 << 20]),
         };
         let scanned = self.compare((context, range), |store, log| {
-            let found = store.find_range(log, index, &key, range, now).ok()?;
+            let selection = store.find_range(log, index, &key, range, now).ok()?;
             let mut rows = vec![];
-            let rest = found.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))));
+            let rest = selection.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))));
             Some((rows, rest.unwrap()))
         });
         self.coverage.rows_read += scanned.map_or(0, |(rows, _)| rows.len() as u64);
@@ -187,6 +187,7 @@ impl History<'_> {
                 cursor = reply.cursor;
             }
         };
+
         let context = format!("{context} {index} {query:?} {range:?}");
         match (run(&self.subject), run(&self.oracle)) {
             (Ok(rows), Ok(expected)) => {

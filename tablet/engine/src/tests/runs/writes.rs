@@ -79,8 +79,8 @@ impl History<'_> {
             Value::Timestamp(self.time().try_into().unwrap()),
         ];
         // Some clients do not know of the newest column yet.
-        let known = self.schema.columns.len() - usize::from(self.rng.random_ratio(1, 8));
-        for at in values.len()..known {
+        let column_count = self.schema.columns.len() - usize::from(self.rng.random_ratio(1, 8));
+        for at in values.len()..column_count {
             values.push(self.value(self.schema.columns[at].kind));
         }
         let dimension = |(at, index): (usize, &schema::Index)| pb::Dimension {
@@ -88,7 +88,7 @@ impl History<'_> {
             key: self.schema.key(index, &values),
         };
         let dimensions = self.schema.live_indexes().map(dimension).collect();
-        let value = row::encode(&self.schema.columns[..known], &values).unwrap().into();
+        let value = row::encode(&self.schema.columns[..column_count], &values).unwrap().into();
         pb::Row { time: self.time(), dimensions, value }
     }
 
@@ -217,6 +217,7 @@ impl History<'_> {
     /// Adds a column, adds an index, or deletes an index other than the first.
     pub(super) fn change_schema(&mut self) {
         use ColumnType::{BigInt, Bool, Float, Varchar};
+
         let columns = self.schema.columns.len();
         let indexes = self.schema.indexes.len();
         match self.rng.random_range(0..5) {
@@ -237,6 +238,7 @@ impl History<'_> {
             }
         }
         self.publish_schema();
+
         let purge = self.oracle.purge_deleted_indexes_entry(self.now);
         if self.rules.is_none() {
             assert_eq!(self.subject.purge_deleted_indexes_entry(self.now), purge);
