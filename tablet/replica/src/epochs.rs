@@ -139,8 +139,8 @@ mod tests {
     #[test]
     fn epoch_at_returns_the_epoch_of_each_entry() {
         let epochs = epochs_of(&[1, 1, 3, 3, 3, 7]);
-        let found: Vec<u64> = (0..=7).map(|n| epochs.epoch_at(Offset(n)).0).collect();
-        assert_eq!(found, [0, 1, 1, 3, 3, 3, 7, 7]);
+        let epoch_by_offset: Vec<u64> = (0..=7).map(|n| epochs.epoch_at(Offset(n)).0).collect();
+        assert_eq!(epoch_by_offset, [0, 1, 1, 3, 3, 3, 7, 7]);
         assert_eq!(epochs.last(), Some((Epoch(7), Offset(6))));
     }
 
@@ -184,16 +184,16 @@ mod tests {
     proptest! {
         #[test]
         fn common_point_is_the_naive_one(a in log(), b in log()) {
-            let found = epochs_of(&a).common_point(last(&a), &epochs_of(&b), last(&b));
-            prop_assert_eq!(found, naive(&a, &b));
-            prop_assert_eq!(found, epochs_of(&b).common_point(last(&b), &epochs_of(&a), last(&a)));
+            let common_point = epochs_of(&a).common_point(last(&a), &epochs_of(&b), last(&b));
+            prop_assert_eq!(common_point, naive(&a, &b));
+            prop_assert_eq!(common_point, epochs_of(&b).common_point(last(&b), &epochs_of(&a), last(&a)));
         }
 
         /// The epochs of a history from another process may not ascend.
         #[test]
         fn common_point_is_total(a in prop::collection::vec(1_u64..4, 0..10), b in prop::collection::vec(1_u64..4, 0..10)) {
-            let found = epochs_of(&a).common_point(last(&a), &epochs_of(&b), last(&b));
-            prop_assert_eq!(found, naive(&a, &b));
+            let common_point = epochs_of(&a).common_point(last(&a), &epochs_of(&b), last(&b));
+            prop_assert_eq!(common_point, naive(&a, &b));
         }
     }
 }

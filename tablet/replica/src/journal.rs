@@ -216,19 +216,22 @@ mod tests {
 
     #[test]
     fn truncation_waits_for_its_sync_and_removed_entries_are_never_durable() {
-        let mut j = journal(0);
-        let cut = j.append_all([Epoch(1), Epoch(1)].into_iter());
-        let truncate = j.truncate(Offset(4));
-        let after = j.append(Epoch(2));
-        assert!(!j.is_settled());
-        j.mark_synced(cut);
-        assert_eq!(stable(&j), (4, 5));
-        assert!(!j.is_settled());
-        j.mark_synced(truncate);
-        assert!(j.is_settled());
-        assert_eq!(stable(&j), (4, 5));
-        j.mark_synced(after);
-        assert_eq!(stable(&j), (5, 5));
+        let mut journal = journal(0);
+        let before = journal.append_all([Epoch(1), Epoch(1)].into_iter());
+        let truncate = journal.truncate(Offset(4));
+        let after = journal.append(Epoch(2));
+        assert!(!journal.is_settled());
+
+        journal.mark_synced(before);
+        assert_eq!(stable(&journal), (4, 5));
+        assert!(!journal.is_settled());
+
+        journal.mark_synced(truncate);
+        assert!(journal.is_settled());
+        assert_eq!(stable(&journal), (4, 5));
+
+        journal.mark_synced(after);
+        assert_eq!(stable(&journal), (5, 5));
     }
 
     #[test]

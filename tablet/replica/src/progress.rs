@@ -156,11 +156,11 @@ mod tests {
     use super::*;
 
     fn joined(acked: u64) -> FollowerProgress {
-        let mut p = FollowerProgress::new(TabletId(2), Offset(0), Millis(0));
-        p.connected(Conn(1), Incarnation(7), Millis(0));
-        p.connection.as_mut().unwrap().handshake =
+        let mut progress = FollowerProgress::new(TabletId(2), Offset(0), Millis(0));
+        progress.connected(Conn(1), Incarnation(7), Millis(0));
+        progress.connection.as_mut().unwrap().handshake =
             Some(Handshake { nonce: 1, acked: Some(Offset(acked)) });
-        p
+        progress
     }
 
     fn member(incarnation: u64) -> Member {
@@ -169,38 +169,43 @@ mod tests {
 
     #[test]
     fn only_the_named_incarnation_counts_until_it_leaves() {
-        let mut p = joined(5);
-        assert_eq!(p.counted_offset(&member(7)), Some(Offset(5)));
-        assert_eq!(p.counted_offset(&member(8)), None);
-        assert_eq!(p.joined_connection(Incarnation(7)), Some(Conn(1)));
-        p.connection.as_mut().unwrap().left = true;
-        assert_eq!(p.counted_offset(&member(7)), None);
-        assert_eq!(p.joined_connection(Incarnation(7)), None);
+        let mut progress = joined(5);
+        assert_eq!(progress.counted_offset(&member(7)), Some(Offset(5)));
+        assert_eq!(progress.counted_offset(&member(8)), None);
+        assert_eq!(progress.joined_connection(Incarnation(7)), Some(Conn(1)));
+
+        progress.connection.as_mut().unwrap().left = true;
+        assert_eq!(progress.counted_offset(&member(7)), None);
+        assert_eq!(progress.joined_connection(Incarnation(7)), None);
     }
 
     #[test]
     fn a_new_connection_starts_from_nothing() {
-        let mut p = joined(5);
-        p.disconnected(Offset(5), Millis(10));
-        assert_eq!((p.acked(), p.disconnected_at), (None, Some(Millis(10))));
-        p.connected(Conn(2), Incarnation(7), Millis(20));
-        assert_eq!((p.acked(), p.disconnected_at), (None, None));
-        assert_eq!(p.behind_since(), Some(Millis(0)));
+        let mut progress = joined(5);
+        progress.disconnected(Offset(5), Millis(10));
+        assert_eq!((progress.acked(), progress.disconnected_at), (None, Some(Millis(10))));
+
+        progress.connected(Conn(2), Incarnation(7), Millis(20));
+        assert_eq!((progress.acked(), progress.disconnected_at), (None, None));
+        assert_eq!(progress.behind_since(), Some(Millis(0)));
     }
 
     #[test]
     fn lag_is_measured_from_the_oldest_missing_entry() {
-        let mut p = joined(0);
-        p.update_lag(Some(Offset(5)), Offset(5), Millis(10));
-        assert_eq!(p.behind_since(), None);
-        p.update_lag(Some(Offset(5)), Offset(8), Millis(20));
-        p.update_lag(Some(Offset(7)), Offset(9), Millis(30));
-        assert_eq!(p.behind_since(), Some(Millis(20)), "it still lacks 8");
-        p.update_lag(Some(Offset(8)), Offset(9), Millis(40));
-        assert_eq!(p.behind_since(), Some(Millis(40)), "it has 8 and lacks 9");
-        p.update_lag(None, Offset(9), Millis(50));
-        assert_eq!(p.behind_since(), Some(Millis(40)));
-        p.update_lag(Some(Offset(9)), Offset(9), Millis(60));
-        assert_eq!(p.behind_since(), None);
+        let mut progress = joined(0);
+        progress.update_lag(Some(Offset(5)), Offset(5), Millis(10));
+        assert_eq!(progress.behind_since(), None);
+
+        progress.update_lag(Some(Offset(5)), Offset(8), Millis(20));
+        progress.update_lag(Some(Offset(7)), Offset(9), Millis(30));
+        assert_eq!(progress.behind_since(), Some(Millis(20)), "it still lacks 8");
+
+        progress.update_lag(Some(Offset(8)), Offset(9), Millis(40));
+        assert_eq!(progress.behind_since(), Some(Millis(40)), "it has 8 and lacks 9");
+        progress.update_lag(None, Offset(9), Millis(50));
+        assert_eq!(progress.behind_since(), Some(Millis(40)));
+
+        progress.update_lag(Some(Offset(9)), Offset(9), Millis(60));
+        assert_eq!(progress.behind_since(), None);
     }
 }

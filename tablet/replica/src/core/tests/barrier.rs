@@ -11,10 +11,13 @@ fn leader_serves_once_the_commit_set_confirms_its_log() {
         b.connect(follower);
         b.hello(follower, 2, 1, &[1, 1]);
     }
+
+    // Follower 3 still lacks the last entry.
     assert_eq!(b.ack(2, 2, 1, 3), []);
     assert_eq!(b.ack(3, 2, 1, 2), []);
     assert_eq!(b.accept_write(), Err(Refusal::NotServing));
     assert_eq!(b.may_read(), Err(Refusal::NotServing));
+
     let serving = Output::Serving { epoch: Epoch(2), start: Offset(3) };
     let commits = [commit_of(2, 2, 3), commit_of(3, 2, 3)];
     let mut expected = vec![serving, Output::Committed(Offset(3))];
@@ -62,13 +65,16 @@ fn leader_waits_for_its_last_grant_as_follower() {
     let mut b = Harness::new(stored(1, &[1]));
     b.follow(2, 2, 1);
     b.grants.grant(TabletId(2), Millis(LATER + 100));
+
     b.now = Millis(LATER + 150);
     let left = sent_to_leader(2, ToLeader::Left { epoch: Epoch(3) });
     assert_eq!(b.decide(view(8, 3, 3, &[1, 3])), [left]);
+
     // The two tablets lead other partitions, so they keep granting each other permits.
     b.grants.grant(TabletId(2), Millis(LATER + 390));
     b.now = Millis(LATER + 400);
     assert!(!serves(&b.elect(9, 4, &[1])));
+
     b.now = Millis(LATER + 100 + 329);
     assert_eq!(b.step(Input::Tick), []);
     b.now = Millis(LATER + 100 + 330);

@@ -9,8 +9,10 @@ fn a_write_is_committed_when_the_leader_and_all_members_have_it_on_disk() {
     let first = b.accept_write().unwrap();
     let second = b.accept_write().unwrap();
     assert_eq!((first.offset, second.offset), (Offset(1), Offset(2)));
+
     assert_eq!(b.ack(2, 2, 1, 2), []);
     assert_eq!(b.ack(3, 2, 1, 2), [], "its own disk is not done");
+
     let out = b.step(Input::Synced(first.write));
     let expected = [
         Output::Committed(Offset(1)),
@@ -19,6 +21,7 @@ fn a_write_is_committed_when_the_leader_and_all_members_have_it_on_disk() {
         Output::Acknowledged(Offset(1)),
     ];
     assert_eq!(out, expected);
+
     assert_eq!(acknowledged(&b.step(Input::Synced(second.write))), Some(2));
     assert_eq!(b.ack(3, 2, 1, 1), [], "it never goes back");
     assert_eq!(b.replica.commit(), Offset(2));
@@ -99,6 +102,8 @@ fn member_that_lost_acknowledged_entries_is_untrusted() {
     b.elect(5, 2, &[1, 2, 3]);
     b.write();
     b.ack(2, 2, 1, 1);
+
+    // Follower 2 returns with an empty log.
     let out = b.hello(2, 2, 2, &[]);
     assert_eq!(proposed(&out), [vec![1, 2, 3]]);
     let mut marked = view(6, 2, ME, &[1, 2, 3]);
@@ -107,10 +112,12 @@ fn member_that_lost_acknowledged_entries_is_untrusted() {
         out.iter()
             .any(|o| matches!(o, Output::Propose { in_sync, .. } if *in_sync == marked.in_sync))
     );
+
     b.ack(2, 2, 2, 1);
     assert_eq!(acknowledged(&b.ack(3, 2, 1, 1)), None);
     assert_eq!(proposed(&b.decide(marked)), [vec![1, 3]]);
     assert_eq!(acknowledged(&b.decide(view(7, 2, ME, &[1, 3]))), Some(1));
+
     // The mark disappears with the removal.
     b.hello(2, 2, 3, &[2]);
     b.ack(2, 2, 3, 1);
@@ -123,12 +130,15 @@ fn lone_leader_needs_a_lease_to_acknowledge_and_read() {
     let mut b = Harness::new(stored(1, &[1]));
     assert!(serves(&b.elect(5, 2, &[1])));
     assert_eq!(b.replica.commit(), Offset(1));
+
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
     assert_eq!(b.replica.may_acknowledge(b.now), Err(Refusal::LeaseExpired));
     assert_eq!(b.write(), []);
+
     assert_eq!(b.lease(2000), [Output::Committed(Offset(2)), Output::Acknowledged(Offset(2))]);
     assert_eq!(b.may_read(), Ok(()));
     assert_eq!(acknowledged(&b.write()), Some(3));
+
     b.now = b.now.plus(ms(2000));
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
     assert_eq!(b.write(), []);
@@ -152,15 +162,19 @@ fn stalled_leader_without_lease_fails_writes() {
     b.write();
     assert!(!b.elapse_with_permits(950, &[2]).contains(&Output::FailWaiting));
     assert!(b.accept_write().is_ok());
+
     let out = b.elapse_with_permits(500, &[2]);
     assert_eq!(out.iter().filter(|o| **o == Output::FailWaiting).count(), 1, "{out:?}");
     assert_eq!(b.accept_write(), Err(Refusal::LeaseExpired));
+
     b.lease(100);
     assert!(b.accept_write().is_ok());
     assert!(
         b.elapse_with_permits(150, &[2]).contains(&Output::FailWaiting),
         "the lease came and went"
     );
+
+    // Once its writes commit, the leader accepts new ones without a lease.
     b.sync();
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 3)), Some(3));
     assert!(b.accept_write().is_ok());

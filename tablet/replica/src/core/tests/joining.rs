@@ -141,9 +141,9 @@ fn lead_is_resent_to_a_follower_that_does_not_join() {
     let mut b = Harness::new(stored(1, &[1]));
     b.elect(5, 2, &[1, 2]);
     b.connect(3);
-    let told = sent_to_follower(3, ToFollower::Lead { epoch: Epoch(2) });
+    let lead = sent_to_follower(3, ToFollower::Lead { epoch: Epoch(2) });
     assert_eq!(b.elapse_with_permits(450, &[2]), []);
-    assert_eq!(b.elapse_with_permits(50, &[2]), std::slice::from_ref(&told));
+    assert_eq!(b.elapse_with_permits(50, &[2]), std::slice::from_ref(&lead));
     b.left(3, 3);
     assert_eq!(b.elapse_with_permits(600, &[2]), []);
 }

@@ -240,11 +240,13 @@ fn follower_is_added_once_it_reaches_the_commit_offset() {
     let mut b = leader(&[1, 2]);
     b.write();
     b.ack(2, 2, 1, 2);
+
     let incarnation = Incarnation(301);
     b.step(Input::Connected { conn: conn(3), peer: TabletId(3), incarnation });
     b.hello(3, 2, 1, &[1]);
     b.permit(3);
     assert_eq!(b.ack(3, 2, 1, 1), [], "behind");
+
     let added = Member { tablet: TabletId(3), incarnation, untrusted: false };
     let in_sync = vec![member(1), member(2), added];
     let propose = Output::Propose {
@@ -256,13 +258,14 @@ fn follower_is_added_once_it_reaches_the_commit_offset() {
     assert_eq!(b.ack(3, 2, 1, 2), [propose]);
 
     let mut b = leader(&[1, 2]);
-    let mut held = view(6, 2, ME, &[1, 2]);
-    held.held = vec![TabletId(3)];
-    b.decide(held);
+    let mut view_with_hold = view(6, 2, ME, &[1, 2]);
+    view_with_hold.held = vec![TabletId(3)];
+    b.decide(view_with_hold);
     b.connect(3);
     b.permit(3);
     b.hello(3, 2, 1, &[1]);
     assert_eq!(b.ack(3, 2, 1, 1), [], "held");
+
     b.decide(view(7, 2, ME, &[1, 2]));
     b.hello(3, 2, 2, &[1]);
     assert_eq!(proposed(&b.ack(3, 2, 2, 1)), [vec![1, 2, 3]]);
@@ -355,6 +358,7 @@ fn a_leader_alone_is_idle() {
 fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
     let mut b = leader(&[1, 2, 3]);
     let mut out = Vec::new();
+
     // Follower 3 takes 100 ms for each write, and follower 2 responds immediately.
     let mut writes = |b: &mut Harness, count: u64, slow: u64, nonce: u64| {
         for _ in 0..count {
@@ -368,13 +372,16 @@ fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
         }
         proposed(&std::mem::take(&mut out))
     };
+
     assert_eq!(writes(&mut b, 50, 100, 1), [[0; 0]; 0], "it may be a moment");
     assert_eq!(writes(&mut b, 20, 100, 1).first(), Some(&vec![1, 2]));
+
     b.decide(view(6, 2, ME, &[1, 2]));
     let entries: Vec<u64> = (0..b.replica.last().0).map(|at| 1 + at.min(1)).collect();
     b.hello(3, 2, 2, &entries);
     assert_eq!(writes(&mut b, 50, 100, 2), [[0; 0]; 0], "it is still slow");
     assert_eq!(writes(&mut b, 30, 0, 2).first(), Some(&vec![1, 2, 3]));
+
     // The slow member stays if its removal would leave a single replica.
     let mut b = leader(&[1, 3]);
     assert_eq!(writes(&mut b, 90, 100, 1), [[0; 0]; 0]);

@@ -13,15 +13,19 @@ fn r34_the_leader_alone_acknowledges_what_it_has_synced_while_its_lease_holds() 
     b.elect(5, 2, &[1, 2]);
     assert_eq!(b.replica.accept_write(Ack::Leader, b.now), Err(Refusal::LeaseExpired));
     assert_eq!(b.replica.leader_ack_offset(b.now), None);
+
     b.lease(2000);
     let accepted = b.replica.accept_write(Ack::Leader, b.now).unwrap();
     assert_eq!(b.replica.leader_ack_offset(b.now), Some(Offset(0)), "it is not synced");
+
     b.step(Input::Synced(accepted.write));
     assert_eq!(b.replica.leader_ack_offset(b.now), Some(Offset(1)));
     assert_eq!(b.replica.commit(), Offset(0), "nobody else has it");
+
     // Reads need the lease, but no permit.
     b.elapse(400);
     assert_eq!(b.may_read(), Ok(()));
+
     b.elapse(2000);
     assert_eq!(b.replica.leader_ack_offset(b.now), None);
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));

@@ -45,16 +45,19 @@ fn r38_confirmed_read_needs_permits_requested_after_its_arrival() {
     b.step(Input::Options(Options { read: Read::Confirm, ..Options::default() }));
     b.permit(2);
     b.permit(3);
-    let came = b.now;
-    assert_eq!(b.may_read_since(came), Err(Refusal::LeaseExpired));
+
+    let arrival = b.now;
+    assert_eq!(b.may_read_since(arrival), Err(Refusal::LeaseExpired));
+
     b.now = b.now.plus(ms(1));
     b.permit(2);
-    assert_eq!(b.may_read_since(came), Err(Refusal::LeaseExpired), "3 has not been asked");
+    assert_eq!(b.may_read_since(arrival), Err(Refusal::LeaseExpired), "3 has not been asked");
     b.permit(3);
-    assert_eq!(b.may_read_since(came), Ok(()));
+    assert_eq!(b.may_read_since(arrival), Ok(()));
+
     // Unlike a lease, this permit does not expire.
     b.now = b.now.plus(ms(10_000));
-    assert_eq!(b.may_read_since(came), Ok(()));
+    assert_eq!(b.may_read_since(arrival), Ok(()));
     assert_eq!(b.may_read_since(b.now), Err(Refusal::LeaseExpired), "the next read asks again");
 }
 
@@ -100,11 +103,14 @@ fn reads_need_permits_from_proposed_members() {
     b.permit(3);
     b.hello(3, 2, 1, &[1]);
     assert_eq!(proposed(&b.ack(3, 2, 1, 1)), [vec![1, 2, 3]]);
+
     b.now = b.now.plus(ms(300));
     b.permit(2);
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
     b.permit(3);
     assert_eq!(b.may_read(), Ok(()));
+
+    // A member's permit is also needed until its removal is decided.
     let mut b = leader();
     assert_eq!(proposed(&b.disconnect(3)), [vec![1, 2]]);
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));

@@ -71,15 +71,19 @@ fn member_is_removed_before_it_is_rebuilt() {
     let floor = Offset(2);
     let mut b = Harness::new(Stored { floor, snapshot: floor, ..stored(2, &[1, 1, 2, 2]) });
     b.elect(9, 4, &[1, 2, 3]);
+
     let out = request_rebuild(&mut b, 2, 7, &[1, 1, 2]);
     assert_eq!(proposed(&out), [vec![1, 2, 3]], "with a mark on it");
     assert_eq!(out[0], stop_ship(2));
     assert_eq!(out.len(), 2, "{out:?}");
+
     let mut marked = view(10, 4, ME, &[1, 2, 3]);
     marked.in_sync[1].untrusted = true;
     assert_eq!(proposed(&b.decide(marked)), [vec![1, 3]]);
+
     // The removal is pending: it may never take effect.
     assert_eq!(request_rebuild(&mut b, 2, 8, &[1, 1, 2]), [stop_ship(2)]);
+
     b.decide(view(11, 4, ME, &[1, 3]));
     let out = request_rebuild(&mut b, 2, 9, &[1, 1, 2]);
     assert_eq!(out, [stop_ship(2), sent_to_follower(2, need_snapshot(4, 9, 3, 2))]);
@@ -122,20 +126,22 @@ fn after_hello(stored: Stored) -> (Harness, u64) {
 fn follower_fetches_a_snapshot_on_need_snapshot() {
     let (mut b, nonce) = after_hello(stored(2, &[1, 2, 2]));
     assert!(!b.replica.awaits_snapshot());
+
     assert_eq!(b.receive_from_leader(2, need_snapshot(3, nonce, 1, 9)), [fetch(2, 1, 9)]);
     assert!(b.replica.awaits_snapshot());
     assert_eq!(b.receive_from_leader(2, need_snapshot(3, nonce, 1, 9)), [], "said once");
     assert_eq!(b.records(2, 3, (3, 2), &[3], 3), [], "it has not joined");
     assert_eq!(b.replica.last(), Offset(3), "nothing is cut");
+
     // The leader resends `Lead`, and then replies to the new `Hello`.
-    let again = nonce_of(&b.lead(2, 3)).unwrap();
+    let new_nonce = nonce_of(&b.lead(2, 3)).unwrap();
     assert!(!b.replica.awaits_snapshot());
     assert_eq!(
         b.receive_from_leader(2, need_snapshot(3, nonce, 1, 9)),
         [],
         "of the joining before"
     );
-    assert_eq!(b.receive_from_leader(2, need_snapshot(3, again, 1, 12)), [fetch(2, 1, 12)]);
+    assert_eq!(b.receive_from_leader(2, need_snapshot(3, new_nonce, 1, 12)), [fetch(2, 1, 12)]);
     assert!(b.replica.awaits_snapshot());
 }
 
@@ -235,15 +241,18 @@ fn corrupt_replica_requests_a_rebuild() {
     let store =
         Output::StoreEpoch { write: Write(1), epoch: Epoch(3), first: Offset(4), leads: false };
     assert_eq!(b.lead(2, 3), [store]);
+
     let out = b.sync();
     let [Output::SendLeader(_, ToLeader::Hello { nonce, rebuild: true, .. })] = out.as_slice()
     else {
         panic!("{out:?}");
     };
     let nonce = *nonce;
+
     assert_eq!(b.common_point(2, 3, nonce, 3), [], "it neither joins nor acknowledges");
     assert_eq!(b.records(2, 3, (3, 2), &[3], 3), []);
     assert!(!b.replica.awaits_snapshot());
+
     assert_eq!(b.receive_from_leader(2, need_snapshot(3, nonce, 3, 0)), [fetch(2, 3, 0)]);
     assert!(b.replica.awaits_snapshot());
 }

@@ -51,6 +51,7 @@ fn restarted_leader_needs_a_new_epoch() {
     assert_eq!(b.decide(former.clone()), []);
     assert!(!b.replica.leads());
     assert_eq!(b.replica.leader(), None, "it would be this tablet, and is not");
+
     // These views are late or duplicates: the epoch is already stored, or the view names an earlier incarnation.
     former.version = Version(10);
     former.leader_incarnation = incarnation_of(ME);
@@ -59,6 +60,7 @@ fn restarted_leader_needs_a_new_epoch() {
     other.leader_incarnation = Incarnation(7);
     assert_eq!(b.decide(other), []);
     assert!(!b.replica.leads());
+
     assert_eq!(b.decide(view(12, 7, ME, &[1, 2])), [store(1, 7, 2, true)]);
 }
 
