@@ -234,9 +234,10 @@ mod tests {
             for (killed, probe, skipped) in steps {
                 let shared = dead.clone();
                 let shared_len = dead.len();
-                let newly = killed.clone().filter(|row| !std::mem::replace(&mut flags[*row as usize], true)).count();
-                prop_assert_eq!(dead.insert(killed), newly as u64);
+                let newly_dead = killed.clone().filter(|row| !std::mem::replace(&mut flags[*row as usize], true)).count();
+                prop_assert_eq!(dead.insert(killed), newly_dead as u64);
                 prop_assert_eq!(shared.count_live(0..ROWS), ROWS - shared_len);
+
                 let live = || probe.clone().filter(|row| !flags[*row as usize]);
                 prop_assert_eq!(dead.count_live(probe.clone()), live().count() as u64);
                 prop_assert_eq!(dead.first_live(probe.clone()), live().next().unwrap_or(probe.end));
@@ -244,6 +245,7 @@ mod tests {
                 let first_dead = probe.clone().find(|row| flags[*row as usize]);
                 prop_assert_eq!(dead.first_dead(probe.clone()), first_dead.unwrap_or(probe.end));
             }
+
             let decoded = DeadRows::decode(&dead.encode(), ROWS).unwrap();
             prop_assert!(decoded.ranges().flatten().eq((0..ROWS).filter(|row| flags[*row as usize])));
         }

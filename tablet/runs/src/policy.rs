@@ -193,12 +193,14 @@ mod tests {
         let mut runs = Vec::<RunStats>::new();
         let mut most = 0;
         let mut written = 0;
+
         for now in 0..flushes {
             let rules = rules(now);
             runs.insert(0, run(size(now), now..=now));
             runs.retain(|run| {
                 rules.retained_times.as_ref().is_none_or(|t| *run.times.end() >= t.start)
             });
+
             while let Some(merge) = choose_merge(&runs, &rules) {
                 let inputs = &runs[merge.runs.clone()];
                 let times = *inputs[inputs.len() - 1].times.start()..=*inputs[0].times.end();

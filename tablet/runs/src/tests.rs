@@ -61,11 +61,13 @@ fn random_rows(seed: u64, count: usize) -> Vec<Row> {
     let max_time = [3, 1000, u64::MAX][random.random_range(0..3)];
     let has_short_rows = random.random_bool(0.3);
     let has_junk = random.random_bool(0.2);
+
     let row = |_| {
         // Some keys are much more frequent than others.
         let rank = random.random_range(0..keys);
         let key = format!("k{}", random.random_range(0..=rank));
         let time = random.random_range(0..=max_time);
+
         let mut values: Vec<Value> = TYPES
             .iter()
             .zip(styles)
@@ -77,12 +79,14 @@ fn random_rows(seed: u64, count: usize) -> Vec<Row> {
         if has_short_rows {
             values.truncate(random.random_range(7..=10));
         }
+
         let mut value = encode_row(&TYPES, &values);
         if has_junk && random.random_ratio(1, 300) {
             value.resize(random.random_range(0..100_000), 2);
         }
         (key.into_bytes(), time, value)
     };
+
     (0..count).map(row).collect()
 }
 
@@ -93,16 +97,19 @@ fn check_searches(run: &Run, rows: &[Row]) {
         let key = &of_key[0].0;
         let entry = reader.find(key_hash(key), key).unwrap().unwrap();
         assert_eq!(entry.rows, first..first + of_key.len() as u64);
+
         let probes = of_key.iter().step_by(37).flat_map(|row| [row.1, row.1.saturating_sub(1)]);
         for time in probes.chain([0, u64::MAX]) {
             let newer = of_key.partition_point(|row| row.1 > time) as u64;
             assert_eq!(reader.first_row_up_to(&entry, time), Ok(first + newer), "time {time}");
         }
         assert_eq!(reader.key_of(entry.rows.end - 1).as_ref(), Ok(&entry));
+
         let absent = [&key[..], b"?"].concat();
         assert_eq!(reader.find(key_hash(&absent), &absent), Ok(None));
         let successor = reader.seek(entry.hash, &absent).unwrap();
         assert_eq!(successor, reader.next_key(&entry).unwrap());
+
         first = entry.rows.end;
     }
 }
