@@ -71,18 +71,21 @@ mod tests {
     fn a_follower_catches_up_although_writes_exceed_the_limit() {
         const APPENDED_PER_ROUND: u64 = 500;
         const LIMIT_PER_ROUND: usize = 100;
+
         let mut backlog = Backlog::new(1000);
         let mut unshipped = 1000;
         let mut rounds = 0;
         while !backlog.is_empty() {
             backlog.on_throttled_batch(LIMIT_PER_ROUND, LIMIT_PER_ROUND * ENTRY_BYTES);
             unshipped = unshipped + APPENDED_PER_ROUND - LIMIT_PER_ROUND as u64;
+
             let exempt = (backlog.exempt_bytes(unshipped) / ENTRY_BYTES).min(unshipped as usize);
             assert_eq!(exempt as u64, APPENDED_PER_ROUND);
             unshipped -= exempt as u64;
             backlog.on_exempt_batch(exempt, exempt * ENTRY_BYTES, unshipped);
             rounds += 1;
         }
+
         assert_eq!((rounds, unshipped), (10, 0));
     }
 }

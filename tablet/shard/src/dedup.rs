@@ -431,8 +431,8 @@ mod tests {
                 return RequestStatus::New;
             }
             if seq == 0 {
-                let found = self.log.iter().rposition(|entry| *entry == (session, 0));
-                return found.map_or(RequestStatus::New, |at| verdict(at + 1));
+                let position = self.log.iter().rposition(|entry| *entry == (session, 0));
+                return position.map_or(RequestStatus::New, |at| verdict(at + 1));
             }
             let Some((_, seqs)) = sessions.known.get(&session) else {
                 let new = seq == 1 && !(again && sessions.forgotten);
@@ -477,6 +477,7 @@ mod tests {
                 naive.log.push((session, seq));
                 dedup.appended(Offset(naive.log.len() as u64), session, seq);
             };
+
             for step in steps {
                 match step {
                     Operation::Append(session, seq) => {
@@ -497,15 +498,17 @@ mod tests {
                         dedup.committed(Offset(naive.committed as u64));
                     }
                 }
+
                 let sessions = naive.sessions();
                 for (session, seq) in asked.iter().copied().chain([(120, 1), (300, 1), (300, 2)]) {
                     for again in [false, true] {
-                        let found = dedup.lookup(session, seq, again);
+                        let status = dedup.lookup(session, seq, again);
                         let expected = naive.look(&sessions, session, seq, again);
-                        prop_assert_eq!(found, expected, "{} {} {}", session, seq, again);
+                        prop_assert_eq!(status, expected, "{} {} {}", session, seq, again);
                     }
                 }
             }
+
             // Reading the same log again gives the same state.
             let mut replayed = Dedup::default();
             for (i, (session, seq)) in naive.log.iter().enumerate() {
@@ -515,18 +518,20 @@ mod tests {
             for (session, seq) in &asked {
                 prop_assert_eq!(replayed.lookup(*session, *seq, true), dedup.lookup(*session, *seq, true));
             }
+
             // Replaying the remainder of the log after a snapshot also gives the same state.
             let mut early = Dedup::default();
-            let (before, behind) = naive.log.split_at(naive.committed);
+            let (before, after) = naive.log.split_at(naive.committed);
             for (i, (session, seq)) in before.iter().enumerate() {
                 early.appended(Offset(i as u64 + 1), *session, *seq);
             }
             early.committed(Offset(naive.committed as u64));
-            let kept = serde_json::to_vec(&early.to_snapshot()).unwrap();
-            let kept: DedupSnapshot = serde_json::from_slice(&kept).unwrap();
-            prop_assert_eq!(kept.check(Offset(naive.committed as u64)), Ok(()));
-            let mut later = Dedup::from(&kept);
-            for (i, (session, seq)) in behind.iter().enumerate() {
+            let snapshot = serde_json::to_vec(&early.to_snapshot()).unwrap();
+            let snapshot: DedupSnapshot = serde_json::from_slice(&snapshot).unwrap();
+            prop_assert_eq!(snapshot.check(Offset(naive.committed as u64)), Ok(()));
+
+            let mut later = Dedup::from(&snapshot);
+            for (i, (session, seq)) in after.iter().enumerate() {
                 later.appended(Offset((before.len() + i) as u64 + 1), *session, *seq);
             }
             for (session, seq) in asked {

@@ -258,14 +258,17 @@ mod tests {
         let key = PartitionKey::new(7, 1);
         let mut queue = FollowerOutbox { commits_wait: true, ..FollowerOutbox::default() };
         let commits = |at| ToFollower::Commit { epoch: Epoch(1), commit: Offset(at) };
+
         queue.message(key, 3, commits(5));
         assert!(queue.is_empty(), "it waits");
+
         queue.dirty(key);
-        let mut taken = queue.take_batch();
+        let mut batch = queue.take_batch();
         // The records may have been shipped already.
-        taken.dirty.clear();
-        assert!(!taken.is_empty(), "it goes alone then");
-        assert_eq!(taken.into_message(Vec::new(), Level::FIRST).commits[0].commit, 5);
+        batch.dirty.clear();
+        assert!(!batch.is_empty(), "it goes alone then");
+        assert_eq!(batch.into_message(Vec::new(), Level::FIRST).commits[0].commit, 5);
+
         queue.message(key, 3, commits(6));
         assert!(queue.is_empty(), "the next one waits, too");
         queue.commits_wait = false;
@@ -277,7 +280,7 @@ mod tests {
         const MANY: u32 = 12_000;
         let mut history = Epochs::default();
         (1..=64).for_each(|n| history.push(Epoch(n << 20), Offset(n << 40)));
-        let mut gathered = LeaderOutbox { granted: 9, ..LeaderOutbox::default() };
+        let mut outbox = LeaderOutbox { granted: 9, ..LeaderOutbox::default() };
         for pid in 0..MANY {
             let hello = ToLeader::Hello {
                 epoch: Epoch(64 << 20),
@@ -286,21 +289,24 @@ mod tests {
                 last: Offset(65 << 40),
                 rebuild: false,
             };
-            gathered.message(PartitionKey::new(7, pid), hello);
-            gathered.message(PartitionKey::new(8, pid), ToLeader::Left { epoch: Epoch(1) });
+            outbox.message(PartitionKey::new(7, pid), hello);
+            outbox.message(PartitionKey::new(8, pid), ToLeader::Left { epoch: Epoch(1) });
         }
-        let mut said = Vec::new();
-        while !gathered.is_empty() {
-            said.push(gathered.take_batch().into_message());
+
+        let mut messages = Vec::new();
+        while !outbox.is_empty() {
+            messages.push(outbox.take_batch().into_message());
         }
-        let (first, others) = said.split_first().unwrap();
+
+        let (first, others) = messages.split_first().unwrap();
         assert_eq!((first.lefts.len(), first.granted), (MANY as usize, 9));
         assert!(
             others.iter().all(|m| m.lefts.is_empty() && m.granted == 0 && !m.hellos.is_empty())
         );
-        let joins: Vec<u32> = said.iter().flat_map(|m| &m.hellos).map(|h| h.pid).collect();
+
+        let joins: Vec<u32> = messages.iter().flat_map(|m| &m.hellos).map(|h| h.pid).collect();
         assert!(joins.into_iter().eq(0..MANY), "each once, in order");
-        let largest = said.iter().map(|m| m.encoded_len()).max().unwrap();
+        let largest = messages.iter().map(|m| m.encoded_len()).max().unwrap();
         assert!(largest < 4 << 20, "{largest} bytes");
     }
 }

@@ -152,36 +152,43 @@ mod tests {
         let epoch = Epoch(3);
         let nonce = 9;
         let offset = Offset(5);
-        let all = [
+        let messages = [
             ToFollower::Lead { epoch },
             ToFollower::CommonPoint { epoch, nonce, offset, unclean: true },
             ToFollower::Commit { epoch, commit: offset },
         ];
-        let mut gathered = FollowerOutbox::default();
+
+        let mut outbox = FollowerOutbox::default();
         // A message that a later one supersedes is not sent.
         let common = Offset(2);
         let need = ToFollower::NeedSnapshot { epoch, nonce: 8, common, offset, unclean: false };
-        for message in [&[need][..], &all].concat() {
-            gathered.message(at, 4, message);
+        for message in [&[need][..], &messages].concat() {
+            outbox.message(at, 4, message);
         }
-        let frame = gathered.into_message(Vec::new(), Level::FIRST);
-        let heard: Vec<LeaderMessage> =
+
+        let frame = outbox.into_message(Vec::new(), Level::FIRST);
+        let received: Vec<LeaderMessage> =
             before_records(&frame).chain(after_records(&frame)).collect();
         let created = [Some(4), None, None];
-        let want = all.into_iter().zip(created);
-        let want =
-            want.map(|(message, created_index)| LeaderMessage { key: at, created_index, message });
-        assert!(heard.into_iter().eq(want));
+        let expected = messages.into_iter().zip(created);
+        let expected = expected.map(|(message, created_index)| LeaderMessage {
+            key: at,
+            created_index,
+            message,
+        });
+        assert!(received.into_iter().eq(expected));
 
         let mut history = Epochs::default();
         history.push(Epoch(1), Offset(1));
         history.push(epoch, offset);
         let hello = ToLeader::Hello { epoch, nonce, history, last: offset, rebuild: true };
-        let all = [ToLeader::Left { epoch }, hello, ToLeader::Ack { epoch, nonce, offset }];
-        let mut gathered = LeaderOutbox::default();
-        all.iter().for_each(|message| gathered.message(at, message.clone()));
-        let mut message = gathered.into_message();
-        assert_eq!(from_follower(&message), Some(all.map(|message| (at, message)).to_vec()));
+        let messages = [ToLeader::Left { epoch }, hello, ToLeader::Ack { epoch, nonce, offset }];
+
+        let mut outbox = LeaderOutbox::default();
+        messages.iter().for_each(|message| outbox.message(at, message.clone()));
+        let mut message = outbox.into_message();
+        assert_eq!(from_follower(&message), Some(messages.map(|message| (at, message)).to_vec()));
+
         message.hellos[0].history.reverse();
         assert_eq!(from_follower(&message), None, "its epochs do not ascend");
     }
