@@ -74,15 +74,18 @@ impl Default for Http {
         ];
         typed.indexes = vec![Index { ts: Some("b".into()), ..Index::new("a", &["a"]) }];
         let plain = Table { tid: 1.into(), ..Table::new("plain", 1, 1) };
+
         let tablet = Tablet::start(canned_reply);
         let row = |table: &Table| table_row(table.into(), &[&tablet.endpoint], &[&tablet.endpoint]);
         let tables = vec![row(&plain), row(&typed)];
         let nameserver = Nameserver::start(Metadata { tables, ..Metadata::default() });
+
         let endpoint = nameserver.endpoint.clone();
         let gateway: Arc<Gateway> = Gateway::new(move || Options {
             timeout: Duration::from_millis(50),
             ..Options::new(vec![endpoint.clone()])
         });
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         Self {
             runtime: runtime.expect("a runtime"),

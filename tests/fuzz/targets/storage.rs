@@ -16,8 +16,9 @@ thread_local! {
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((which, input)) = input.split_first() else { return };
     let on_tablet = |check: fn(&FuzzHarness, &[u8])| {
-        TABLET
-            .with(|p| check(p.get_or_init(|| FuzzHarness::new(&stela_fuzz::dir("tablet"))), input));
+        TABLET.with(|harness| {
+            check(harness.get_or_init(|| FuzzHarness::new(&stela_fuzz::dir("tablet"))), input)
+        });
     };
     let backups = |check: fn(&Backups, &[u8])| {
         let new = || Backups::new(&stela_fuzz::dir("backups"));

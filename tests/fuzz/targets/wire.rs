@@ -25,8 +25,9 @@ thread_local! {
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((which, input)) = input.split_first() else { return };
     let on_tablet = |check: fn(&FuzzHarness, &[u8])| {
-        TABLET
-            .with(|p| check(p.get_or_init(|| FuzzHarness::new(&stela_fuzz::dir("tablet"))), input));
+        TABLET.with(|harness| {
+            check(harness.get_or_init(|| FuzzHarness::new(&stela_fuzz::dir("tablet"))), input)
+        });
     };
     match which % 10 {
         0 => check_rows(input),
@@ -61,6 +62,7 @@ fn check_rows(input: &[u8]) {
         Column { name: "c".into(), kind, not_null: false }
     };
     let columns: Vec<Column> = kinds.iter().map(column).collect();
+
     let Ok(values) = row::decode(&columns, bytes) else { return };
     let encoded = row::encode(&columns, &values).expect("decoded values must be encodable");
     let decoded = row::decode(&columns, &encoded).expect("an encoded row must be decodable");
@@ -70,6 +72,7 @@ fn check_rows(input: &[u8]) {
         Ok(&encoded),
         "a row must survive a round trip"
     );
+
     for (column, value) in columns.iter().zip(&values) {
         let text = value.text();
         let parsed = Value::parse(&text, column);
@@ -95,15 +98,17 @@ fn check_frames(input: &[u8]) {
     let mut frame = vec![0x0a];
     prost::encoding::encode_varint(input.len() as u64, &mut frame);
     frame.extend_from_slice(input);
-    let found = tablet::SessionAnswer::decode(&frame[..]).map(|frame| frame.answers);
+    let answers = tablet::SessionAnswer::decode(&frame[..]).map(|frame| frame.answers);
     let expected = tablet::Answer::decode(input);
-    assert_eq!(found.ok(), expected.ok().map(|answer| vec![answer]));
+    assert_eq!(answers.ok(), expected.ok().map(|answer| vec![answer]));
+
     for bytes in [input, &frame] {
         if let Ok(calls) = tablet::SessionFrame::decode(bytes) {
             let decoded = tablet::SessionFrame::decode(&calls.encode_to_vec()[..]);
             assert_eq!(decoded.expect("an encoded frame must be decodable").calls, calls.calls);
         }
     }
+
     let mut link = Vec::from([0]);
     link.extend_from_slice(&u32::try_from(input.len()).expect("a short input").to_be_bytes());
     link.extend_from_slice(input);
