@@ -379,11 +379,14 @@ mod tests {
         disk.append(&batch[..4]).unwrap();
         disk.sync(4);
         disk.append(&batch[4..]).unwrap();
+
         let mut snapshot = disk.snapshot();
         assert_eq!((snapshot.written(KEY).last(), snapshot.end()), (Offset(4), 4));
+
         assert_eq!(snapshot.corrupt_random_entry(&mut Random::new(1)), Some(KEY));
         assert!(snapshot.is_corrupt(KEY) && snapshot.written(KEY).last() < Offset(4));
         assert_eq!(disk.written(KEY).last(), Offset(5));
+
         snapshot.rebuild(KEY).unwrap();
         assert!(!snapshot.is_corrupt(KEY) && snapshot.written(KEY).last() == Offset(0));
     }

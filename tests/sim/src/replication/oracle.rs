@@ -492,6 +492,7 @@ mod tests {
         assert_violation("truncates its log to 2", |oracle| {
             oracle.check_truncation(1, KEY, Offset(2), Offset(3), &log(1, 1..=4))
         });
+
         assert_violation("the agreed one is of epoch 1", |oracle| {
             oracle.check_commit(1, (KEY, Epoch(2)), Offset(0), Offset(3), &log(2, 1..=3));
         });
@@ -501,6 +502,7 @@ mod tests {
         assert_violation("there twice", |oracle| {
             oracle.check_commit(0, (KEY, Epoch(1)), Offset(3), Offset(4), &log(1, [1, 2, 3, 1]));
         });
+
         assert_violation("two leaders acknowledge in epoch 1", |oracle| {
             oracle.check_acknowledgement(KEY, Epoch(1), other, Offset(3), entry(1, 3).id);
         });
@@ -516,6 +518,7 @@ mod tests {
             oracle.check_zones(&write, &["a", "b"].into());
             oracle.check_zones(&write, &["a"].into());
         });
+
         assert_violation("but 2 was acknowledged or read before", |oracle| {
             oracle.check_leader_read(1, (KEY, Epoch(2)), Offset(1), None);
         });
@@ -530,6 +533,7 @@ mod tests {
         assert_violation("its reader has seen", |oracle| {
             oracle.check_follower_read(KEY, PROCESS, position(1), position(2));
         });
+
         assert_violation("after one in epoch 1", |oracle| {
             oracle.check_sent_epoch(0, KEY, Epoch(0))
         });

@@ -43,15 +43,19 @@ fn move_to_a_disk_that_fills_fails_immediately_and_blocks_no_job() -> Verdict {
     let mut cluster = start(&hosts(3))?;
     cluster.add_table(12, 2, LARGE)?;
     let before = cluster.placement();
+
     let target = cluster.add_tablet(Machine::new(NO_ZONE, 4))?;
     cluster.run_until_copying()?;
     cluster.step()?;
     let copies: Vec<_> = cluster.running_copies().map(|(id, _)| id).collect();
     assert!(!copies.is_empty(), "{cluster}");
+
     cluster.tablet_mut(target).fill_disk(0);
     cluster.step()?;
     assert!(copies.iter().all(|id| cluster.state.ops[id].status == OpStatus::Failed), "{cluster}");
     assert_eq!(cluster.placement(), before);
+
+    // The full disk must not block later jobs.
     cluster.complete_job(JobKind::PreUpgrade, &[TabletId(1)])?;
     cluster.complete_job(JobKind::PostUpgrade, &[TabletId(1)])?;
     cluster.complete_job(JobKind::ScaleIn, &[TabletId(1)])?;

@@ -141,7 +141,8 @@ impl Cluster {
     /// Returns the sorted tablets of each partition.
     fn placement(&self) -> BTreeMap<PartitionKey, Vec<TabletId>> {
         let partitions = self.state.partitions.iter().map(|(key, partition)| {
-            let mut tablets: Vec<TabletId> = partition.replicas.iter().map(|r| r.tablet).collect();
+            let mut tablets: Vec<TabletId> =
+                partition.replicas.iter().map(|replica| replica.tablet).collect();
             tablets.sort_unstable();
             (*key, tablets)
         });
