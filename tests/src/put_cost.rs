@@ -34,6 +34,7 @@ pub fn run(puts: u64) -> Result<()> {
     let (follower, _) = open(&dir.path().join("follower"));
     let (table, mut parts, mut costs) = (table(), Partitions::new(), PutCosts::default());
     let shape = Shape { keys: 100, per_key: puts.div_ceil(100) };
+
     for first in (0..puts).step_by(PUTS_PER_BATCH as usize) {
         let rows = first..puts.min(first + PUTS_PER_BATCH);
         let requests: Vec<_> = rows.map(|n| parts.next_request(shape.row(&table, n))).collect();
@@ -41,6 +42,7 @@ pub fn run(puts: u64) -> Result<()> {
         let acked = replicate(&leader, &follower, &positions)?;
         ensure!(acked == requests.len(), "{acked} of {} puts are acknowledged", requests.len());
     }
+
     let stored: u64 = parts.offsets.iter().sum();
     ensure!(stored == puts, "{stored} of {puts} rows are stored");
     Ok(())

@@ -392,8 +392,8 @@ mod tests {
         #[test]
         fn agrees_with_brute_force(operations in small()) {
             let expected = brute_force(&operations, 0, None);
-            let found = linearize(&operations, u64::MAX);
-            prop_assert_eq!(found == Linearization::Exists, expected, "{:?}", found);
+            let linearization = linearize(&operations, u64::MAX);
+            prop_assert_eq!(linearization == Linearization::Exists, expected, "{:?}", linearization);
         }
     }
 
@@ -405,6 +405,8 @@ mod tests {
         let mut free = vec![0u64; clients];
         let mut moments = Vec::new();
         let mut operations = Vec::new();
+
+        // Each operation takes effect at a random time between its invocation and its end.
         for number in 0..count {
             let client = (0..clients).min_by_key(|c| free[*c]).unwrap();
             let invoked = free[client] + random.random_range(0..20);
@@ -418,6 +420,8 @@ mod tests {
                 act: RegisterAction::Read(0),
             });
         }
+
+        // Executing the operations in that order makes the history linearizable.
         moments.sort_unstable();
         let mut value = 0;
         for (_, number) in moments {
@@ -430,6 +434,7 @@ mod tests {
                     RegisterAction::Cas(from, fresh, Some(from == value))
                 }
             };
+
             let operation = &mut operations[number];
             operation.act = act;
             if unknown > 0
@@ -441,6 +446,7 @@ mod tests {
                     operation.act = RegisterAction::Cas(from, to, None);
                 }
             }
+
             value = match act {
                 RegisterAction::Write(to) | RegisterAction::Cas(_, to, Some(true)) => to,
                 _ => value,
@@ -452,8 +458,9 @@ mod tests {
     #[test]
     fn a_long_history_is_decided_in_few_steps() {
         for (seed, unknown) in [(1, 0), (2, 0), (3, 200), (4, 100)] {
-            let found = linearize(&generate_history(seed, 8, 5000, unknown), MAX_SEARCH_STEPS >> 7);
-            assert_eq!(found, Linearization::Exists, "seed {seed}");
+            let linearization =
+                linearize(&generate_history(seed, 8, 5000, unknown), MAX_SEARCH_STEPS >> 7);
+            assert_eq!(linearization, Linearization::Exists, "seed {seed}");
         }
     }
 
@@ -517,14 +524,18 @@ mod tests {
         script.add(5, 6, Op::Read { key: "a".into() }, Completion::Ok, got("true"));
         script.add(5, 6, Op::Read { key: "b".into() }, Completion::Ok, got("true"));
         script.add(7, u64::MAX, Op::Read { key: "b".into() }, Completion::Info, Answer::default());
+
         let good = check(&script.stored());
         assert_eq!(good.outcome, Outcome::Pass, "{good}");
+
+        // A read returns a value that has already been overwritten.
         let mut script = Script::default();
         script.add(1, 2, write("b", "true"), Completion::Ok, Answer::default());
         script.add(3, 4, write("b", "false"), Completion::Ok, Answer::default());
         script.add(5, 6, Op::Read { key: "b".into() }, Completion::Ok, got("true"));
         let bad = check(&script.stored());
         assert_eq!(bad.outcome, Outcome::Fail, "{bad}");
+
         assert_eq!(check(&Script::default().stored()).outcome, Outcome::Unknown);
     }
 }

@@ -293,9 +293,9 @@ mod tests {
 
     /// Returns the verdict and the kind of the first error.
     fn verdict(script: Script) -> (Outcome, String) {
-        let found = check(&script.stored());
-        let about = found.examples.first().and_then(|e| e.split(':').next()).unwrap_or_default();
-        (found.outcome, about.to_owned())
+        let verdict = check(&script.stored());
+        let about = verdict.examples.first().and_then(|e| e.split(':').next()).unwrap_or_default();
+        (verdict.outcome, about.to_owned())
     }
 
     fn with(scans: impl FnOnce(&mut Script)) -> (Outcome, String) {
@@ -308,6 +308,7 @@ mod tests {
     fn valid_histories_pass() {
         let pass = (Outcome::Pass, String::new());
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[2, 1])), pass);
+
         // A row with an unknown outcome may exist, and may appear late.
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[3, 2, 1])), pass);
         assert_eq!(
@@ -318,6 +319,7 @@ mod tests {
             }),
             pass
         );
+
         // A row may or may not be visible while its write is in flight. A read with a limit proves nothing about older
         // rows.
         assert_eq!(
@@ -333,34 +335,40 @@ mod tests {
 
     #[test]
     fn each_violation_is_found() {
-        let whole = |s: &mut Script| scan(s, (200, 210), 0, None, &[2, 1]);
+        let scan_all = |s: &mut Script| scan(s, (200, 210), 0, None, &[2, 1]);
         let fails = |about: &str| (Outcome::Fail, about.to_owned());
+
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[1])), fails("lost"));
         let at_a_replica = with(|s| {
-            whole(s);
+            scan_all(s);
             scan(s, (200, 220), 0, Some("b"), &[2]);
         });
         assert_eq!(at_a_replica, fails("lost"));
+
         let stale = with(|s| {
             scan(s, (41, 45), 1, None, &[1]);
-            whole(s);
+            scan_all(s);
         });
         assert_eq!(stale, fails("stale"));
+
         let shown_and_gone = with(|s| {
             scan(s, (100, 110), 0, None, &[3, 2, 1]);
-            whole(s);
+            scan_all(s);
         });
         assert_eq!(shown_and_gone, fails("lost"));
+
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[2, 2, 1])), fails("doubled"));
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[9, 2, 1])), fails("phantom"));
         assert_eq!(with(|s| scan(s, (100, 110), 0, None, &[4, 2, 1])), fails("phantom"));
+
         let too_early = with(|s| {
             scan(s, (22, 25), 0, None, &[2, 1]);
-            whole(s);
+            scan_all(s);
         });
         assert_eq!(too_early, fails("phantom"));
+
         let other_bytes = with(|s| {
-            whole(s);
+            scan_all(s);
             if let Some(rows) = s.0.last_mut().and_then(|d| d.answer.rows.as_mut()) {
                 rows[0].1 = "x".into();
             }

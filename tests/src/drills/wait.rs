@@ -36,7 +36,10 @@ pub async fn await_out_of_sync(client: &Client, endpoint: &str) -> Result<()> {
     until_ok("the tablet has left the in-sync sets", REMOVAL_TIMEOUT, async || {
         let tables = client.admin().show_table("", "", true).await?.tables;
         for partition in tables.iter().flat_map(|table| &table.partitions) {
-            let is_member = partition.replicas.iter().any(|r| r.in_sync && r.endpoint == endpoint);
+            let is_member = partition
+                .replicas
+                .iter()
+                .any(|replica| replica.in_sync && replica.endpoint == endpoint);
             ensure!(partition.serving && !is_member, "{partition:?}");
         }
         Ok(())

@@ -380,47 +380,51 @@ mod tests {
 
     #[test]
     fn only_synced_changes_survive() {
-        let (place, disk) = TestDirs::new();
-        let path = place.dir().join("log");
+        let (dirs, disk) = TestDirs::new();
+        let path = dirs.dir().join("log");
         let file = disk.create_new(&path).unwrap();
         file.write_at(b"one two three", 0).unwrap();
         file.sync(SyncReason::Commit).unwrap();
-        disk.sync_dir(&place.dir(), SyncReason::Commit).unwrap();
+        disk.sync_dir(&dirs.dir(), SyncReason::Commit).unwrap();
+
         file.write_at(b"TWO", 4).unwrap();
         file.write_at(b" four", 13).unwrap();
-        disk.create_new(&place.dir().join("new")).unwrap().write_at(b"x", 0).unwrap();
-        assert_eq!(place.cut(Cut::Drop, 1), (4, 4));
+        disk.create_new(&dirs.dir().join("new")).unwrap().write_at(b"x", 0).unwrap();
+
+        assert_eq!(dirs.cut(Cut::Drop, 1), (4, 4));
         assert_eq!(fs::read(&path).unwrap(), b"one two three");
-        assert_eq!(fs::read_dir(place.dir()).unwrap(), [path]);
+        assert_eq!(fs::read_dir(dirs.dir()).unwrap(), [path]);
     }
 
     #[test]
     fn a_replaced_file_is_the_old_or_the_new_one() {
         for seed in 0..50 {
-            let (place, disk) = TestDirs::new();
-            let path = place.dir().join("fences");
+            let (dirs, disk) = TestDirs::new();
+            let path = dirs.dir().join("fences");
             fs::replace(&disk, &path, b"one").unwrap();
             fs::replace(&disk, &path, b"two").unwrap();
-            assert_eq!(place.cut(Cut::Drop, seed), (0, 0));
+            assert_eq!(dirs.cut(Cut::Drop, seed), (0, 0));
             assert_eq!(fs::read(&path).unwrap(), b"two");
+
             // Again, but without a sync of the directory at the end.
-            let disk = place.disk();
-            let diverged = place.dir().join("aside");
-            let file = disk.create_new(&diverged).unwrap();
+            let disk = dirs.disk();
+            let temp_path = dirs.dir().join("aside");
+            let file = disk.create_new(&temp_path).unwrap();
             file.write_at(b"three", 0).unwrap();
             file.sync(SyncReason::Replace).unwrap();
-            disk.rename(&diverged, &path).unwrap();
-            place.cut(Cut::Some, seed);
-            let found = fs::read(&path).unwrap();
-            assert!(found == b"two" || found == b"three", "{found:?}");
+            disk.rename(&temp_path, &path).unwrap();
+
+            dirs.cut(Cut::Some, seed);
+            let content = fs::read(&path).unwrap();
+            assert!(content == b"two" || content == b"three", "{content:?}");
         }
     }
 
     #[test]
     fn a_sync_does_not_cover_what_was_written_while_it_ran() {
-        let place = TestDirs::empty();
-        let mut undo = UndoLog::begin(&place.undo()).unwrap();
-        let path = place.dir().join("log");
+        let dirs = TestDirs::empty();
+        let mut undo = UndoLog::begin(&dirs.undo()).unwrap();
+        let path = dirs.dir().join("log");
         fs::write(&path, b"....").unwrap();
         let handle = Handle(1);
         undo.run(&Op::Open { handle, path: path.clone() }, &mut || Ok(())).unwrap();
@@ -429,11 +433,13 @@ mod tests {
             let file = Disk::real().open_write(&path).unwrap();
             undo.run(&op, &mut || file.write_at(bytes, at)).unwrap();
         };
+
         write(&mut undo, b"a", 0);
         let started = undo.next_record_number();
         write(&mut undo, b"b", 1);
         undo.synced(&Synced::File(handle), started).unwrap();
-        assert_eq!(place.cut(Cut::Drop, 1), (1, 1));
+
+        assert_eq!(dirs.cut(Cut::Drop, 1), (1, 1));
         assert_eq!(fs::read(&path).unwrap(), b"a...");
     }
 

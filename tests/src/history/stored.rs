@@ -124,6 +124,7 @@ pub(crate) mod tests {
     fn history_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let history = History::begin(fs::lock_dir(dir.path()).unwrap(), "D0", 7).unwrap();
+
         let put = Op::Put { table: "t".into(), key: "k".into(), ts: 5, value: "v".into() };
         let first = history.invoke(1, put.clone());
         let second = history.invoke(2, write("a"));
@@ -132,10 +133,13 @@ pub(crate) mod tests {
         history.ok(first, Answer { pid: Some(3), epoch: Some(9), ..Answer::default() });
         history.fail(second, "no");
         history.info(third, "perhaps");
+
         let scan = Op::Scan { table: "t".into(), key: "k".into(), limit: 0, at: None };
         let fourth = history.invoke(1, scan.clone());
         let rows = Answer { rows: Some(vec![(5, "v".into())]), ..Answer::default() };
         history.ok(fourth, rows.clone());
+
+        // This operation is still in flight when the history ends.
         let open = history.invoke(2, Op::Read { key: "a".into() });
         history.finish().unwrap();
         drop(open);
@@ -147,6 +151,7 @@ pub(crate) mod tests {
             ends,
             [Completion::Ok, Completion::Fail, Completion::Info, Completion::Ok, Completion::Info]
         );
+
         assert_eq!(stored.done[0].op, put);
         assert_eq!(stored.done[0].answer.epoch, Some(9));
         assert_eq!(stored.done[3].op, scan);

@@ -34,6 +34,7 @@ impl Echo {
                 });
             }
         });
+
         let port = ClosedPort::reserve_for_server();
         let public = port.endpoint.parse().unwrap();
         let net = Net::start().unwrap();
@@ -104,15 +105,18 @@ fn a_cut_ends_connections_and_refuses_new_ones_until_it_heals() {
     let mut stream = echo.connect();
     stream.write_all(b"x").unwrap();
     expect_bytes(&mut stream, b"x");
+
     echo.net.set([((A, S), Flow::Cut)]);
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     assert!(
         matches!(read_available(&mut stream), Ok(bytes) if bytes.is_empty())
             || read_available(&mut stream).is_err()
     );
+
     let mut new = echo.connect();
     new.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     assert!(read_available(&mut new).map_or(true, |bytes| bytes.is_empty()));
+
     echo.net.heal();
     let mut again = echo.connect();
     again.write_all(b"y").unwrap();

@@ -81,14 +81,14 @@ fn link_error(from: &Path, (name, target): (&str, &str)) -> Option<String> {
         if path.is_file() { fs::read_to_string(&path).unwrap_or_default() } else { String::new() };
     if !heading.is_empty() {
         let mut headings = prose_lines(&text).filter_map(|line| line.strip_prefix('#'));
-        let found = headings.any(|line| anchor(line.trim_start_matches('#')) == heading)
+        let has_heading = headings.any(|line| anchor(line.trim_start_matches('#')) == heading)
             || text.contains(&format!("id=\"{heading}\""));
-        return (!found).then(|| format!("{target}: there is no such heading"));
+        return (!has_heading).then(|| format!("{target}: there is no such heading"));
     }
     let function = name.strip_prefix('`').and_then(|name| name.strip_suffix('`'));
     let function = function.filter(|name| target.ends_with(".rs") && !name.contains('.'))?;
-    let found = ["(", "<"].iter().any(|next| text.contains(&format!("fn {function}{next}")));
-    (!found).then(|| format!("{target}: there is no function {function}"))
+    let has_function = ["(", "<"].iter().any(|next| text.contains(&format!("fn {function}{next}")));
+    (!has_function).then(|| format!("{target}: there is no function {function}"))
 }
 
 /// Returns the path and the prose of every Markdown file.
@@ -107,8 +107,8 @@ fn documentation_has_no_broken_links() {
     let (mut errors, mut checked) = (Vec::new(), 0);
     for (path, text) in pages() {
         checked += links(&text).count();
-        let found = links(&text).filter_map(|link| link_error(&path, link));
-        errors.extend(found.map(|error| format!("{}: {error}", path.display())));
+        let link_errors = links(&text).filter_map(|link| link_error(&path, link));
+        errors.extend(link_errors.map(|error| format!("{}: {error}", path.display())));
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(checked > 300, "only {checked} links were found");

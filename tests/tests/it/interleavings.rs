@@ -115,7 +115,7 @@ fn every_cited_test_and_rule_exists() {
         for cited in cited {
             assert!(exists(&document, cited), "{name}: there is no {cited}");
         }
-        for rule in cited_rules.split(", ").filter(|r| *r != "-") {
+        for rule in cited_rules.split(", ").filter(|rule| *rule != "-") {
             assert!(known_rules.contains(&rule), "{name}: there is no rule {rule}");
         }
     }

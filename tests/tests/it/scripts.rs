@@ -106,9 +106,9 @@ impl Deployment {
 
     /// Asserts that a script exits with status 1 and prints all of `words` to standard error.
     fn assert_fails(&self, command: &mut Command, words: &[&str]) {
-        let said = run_and_capture(command);
-        assert_eq!(said.status, Some(1));
-        assert!(words.iter().all(|word| said.err.contains(word)), "{words:?}: {}", said.err);
+        let output = run_and_capture(command);
+        assert_eq!(output.status, Some(1));
+        assert!(words.iter().all(|word| output.err.contains(word)), "{words:?}: {}", output.err);
     }
 
     fn run_ns_client(&self, words: &str) -> String {
@@ -134,13 +134,16 @@ fn a_cluster_is_started_stopped_and_recovered() {
     for server in ["nameserver6527", "tablet9527"] {
         fs::create_dir_all(&Disk::real(), deployment.path(server).join("lost+found")).unwrap();
     }
+
     let out = deployment.run_ok("start-all.sh", &[]);
     assert_eq!(out.matches(" is ready").count(), 6);
     assert!(out.contains("recoverdata") && out.contains("kDone"));
     let pid = fs::read_to_string(deployment.path("tablet9527.pid")).unwrap();
     assert!(pid.trim_end().parse::<u32>().is_ok(), "{pid}");
+
     deployment.write("hosts", &deployment.hosts());
     assert_eq!(deployment.run_ok("start-all.sh", &[]).matches("runs already").count(), 6);
+
     assert!(deployment.run_ns_client("createdb db").contains("ok"));
     assert!(deployment.run_ns_client("create t 0 4 3").contains("ok"));
     assert!(deployment.run_ns_client("put t k 1 v").contains("Put ok"));
@@ -155,6 +158,7 @@ fn a_cluster_is_started_stopped_and_recovered() {
     kill_process(Pid::from_child(&recovery), Signal::TERM).unwrap();
     assert!(lines.any(|line| line.contains(" ops show ") && line.contains(" --wait ")));
     assert_eq!(recovery.wait().unwrap().code(), Some(130));
+
     // Simulate a log rotation, which removes the servers' startup messages.
     for port in 6527..6530 {
         deployment.write(&format!("nameserver{port}.log"), "");
@@ -165,6 +169,7 @@ fn a_cluster_is_started_stopped_and_recovered() {
 
     assert_eq!(deployment.run_ok("stop-all.sh", &[]).matches(" is stopped").count(), 6);
     assert_eq!(deployment.run_ok("stop-all.sh", &[]).matches(" does not run").count(), 6);
+
     // During `exec`, a process briefly has no command line, but must still count as running.
     deployment.write_wrapper(
         "[ \"${n:=0}\" -ge 200 ] || { export n=$((n + 1)); exec \"$0\" \"$@\"; }\nunset n",
@@ -179,7 +184,7 @@ fn a_cluster_is_started_stopped_and_recovered() {
 fn errors_state_the_problem_and_the_remedy() {
     let deployment = Deployment::new();
     let [start, stop, recover] = ["start-all.sh", "stop-all.sh", "recoverdata.sh"]
-        .map(|name| move |p: &Deployment| p.command(name));
+        .map(|name| move |deployment: &Deployment| deployment.command(name));
 
     // Problems with the binary.
     let unset = "openmldb_bin_path";
@@ -263,12 +268,15 @@ fn debug_symbols_are_split_into_a_separate_file() {
     let program = root.path().join("stela");
     let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_stela-tests")).arg(&program).status();
     assert!(copied.unwrap().success());
+
     let size = || std::fs::metadata(&program).unwrap().len();
     let before = size();
     let split = || run_and_capture(Command::new(script("split-symbols.sh")).arg(&program));
     assert_eq!(split().status, Some(0));
     let symbols = std::fs::metadata(root.path().join("stela.debug")).unwrap().len();
     assert!(size() < before && symbols > 0);
+
+    // A second split must leave the symbols intact.
     let again = split();
     assert!(again.status == Some(0) && again.err.contains("already"), "{}", again.err);
     assert_eq!(std::fs::metadata(root.path().join("stela.debug")).unwrap().len(), symbols);
