@@ -172,8 +172,8 @@ mod tests {
                 for partitions in [1, 2, 5, 8, 30] {
                     let (world, ids) = world(tablets);
                     let rows = place(&world.state, partitions, replicas).unwrap();
-                    let leads = |t: &TabletId| rows.iter().filter(|r| r[0] == *t).count();
-                    let holds = |t: &TabletId| rows.iter().filter(|r| r.contains(t)).count();
+                    let leads = |t: &TabletId| rows.iter().filter(|row| row[0] == *t).count();
+                    let holds = |t: &TabletId| rows.iter().filter(|row| row.contains(t)).count();
                     let spread = |count: &dyn Fn(&TabletId) -> usize| {
                         let counts: Vec<usize> = ids.iter().map(count).collect();
                         counts.iter().max().unwrap() - counts.iter().min().unwrap()

@@ -19,6 +19,7 @@ fn table_creation_is_atomic() {
     let mut w = World::new();
     let t = ["a:1", "b:1"].map(|e| w.register(e));
     let create = |table, placement: Vec<Vec<_>>| Command::CreateTable { table, placement };
+
     w.refused(create(table("t", 2, 2), vec![]), Code::TooFewTablets);
     w.refused(create(table("t", 2, 2), vec![t.to_vec()]), Code::InvalidParameter);
     w.refused(create(table("t", 1, 2), vec![vec![t[0]]]), Code::InvalidParameter);
@@ -27,9 +28,11 @@ fn table_creation_is_atomic() {
     w.refused(create(table("a/b", 1, 1), vec![vec![t[0]]]), Code::InvalidParameter);
     let stray = stela_types::schema::Table { db: "nowhere".into(), ..table("t", 1, 1) };
     w.refused(create(stray, vec![vec![t[0]]]), Code::DatabaseNotFound);
+
     let tid = w.create("t", &[&t, &[t[1], t[0]]]);
     assert_eq!(w.state.partitions_of(tid).map(|(_, p)| p.leader).collect::<Vec<_>>(), t);
     assert_eq!(w.state.tables[&tid].created_index, w.state.applied);
+
     w.refused(create(table("t", 1, 1), vec![vec![t[0]]]), Code::TableExists);
     w.offline(t[1]);
     w.refused(create(table("u", 1, 2), vec![t.to_vec()]), Code::TabletNotHealthy);
@@ -39,14 +42,17 @@ fn table_creation_is_atomic() {
 fn a_dropped_table_is_remembered_until_all_of_its_tablets_have_confirmed() {
     let (mut w, key, t) = three();
     w.refused(Command::ConfirmDropped { tid: key.tid, tablet: t[0] }, Code::TableExists);
+
     w.done(drop_table("t"));
     assert!(w.state.partitions.is_empty());
     w.refused(drop_table("t"), Code::TableNotFound);
     assert_eq!(w.state.tombstones[&key.tid].waiting, BTreeSet::from(t));
+
     for tablet in [t[0], t[0], t[2]] {
         w.apply(Command::ConfirmDropped { tid: key.tid, tablet });
     }
     assert_eq!(w.state.tombstones[&key.tid].waiting, BTreeSet::from([t[1]]));
+
     let before = State { applied: w.state.applied + 1, ..w.state.clone() };
     // The last confirmation removes the tombstone.
     w.apply(Command::ConfirmDropped { tid: key.tid, tablet: t[1] });
@@ -59,14 +65,17 @@ fn databases() {
     let mut w = World::new();
     let create = |name: &str| Command::CreateDatabase { name: name.into() };
     let drop = |name: &str| Command::DropDatabase { name: name.into() };
+
     w.refused(create("db"), Code::DatabaseExists);
     for bad in ["", "a b", "a/b", &"x".repeat(256)] {
         w.refused(create(bad), Code::InvalidParameter);
     }
+
     let t = w.register("a:1");
     w.create("t", &[&[t]]);
     w.refused(drop("db"), Code::DatabaseNotEmpty);
     w.refused(drop("none"), Code::DatabaseNotFound);
+
     w.done(drop_table("t"));
     w.done(drop("db"));
     w.refused(drop("db"), Code::DatabaseNotFound);
@@ -104,11 +113,14 @@ fn retried_request_gets_the_first_reply_and_is_applied_once() {
     assert_eq!(w.request(7, 1, create.clone()), Reply::Done);
     // Rejections are cached too.
     let refused = w.request(7, 2, create.clone());
-    assert_eq!(refused.refusal().map(|r| r.code), Some(Code::DatabaseExists));
+    assert_eq!(refused.refusal().map(|refusal| refusal.code), Some(Code::DatabaseExists));
     w.done(Command::DropDatabase { name: "new".into() });
     assert_eq!(w.request(7, 2, create.clone()), refused);
     assert_eq!(w.request(7, 3, create.clone()), Reply::Done);
-    assert_eq!(w.request(7, 1, create).refusal().map(|r| r.code), Some(Code::UnknownOutcome));
+    assert_eq!(
+        w.request(7, 1, create).refusal().map(|refusal| refusal.code),
+        Some(Code::UnknownOutcome)
+    );
 }
 
 #[test]
@@ -145,7 +157,7 @@ fn raft_index_is_applied_once() {
     };
     let before = w.state.clone();
     let reply = w.state.apply(before.applied, &batch("x")).remove(0);
-    assert_eq!(reply.refusal().map(|r| r.code), Some(Code::UnknownOutcome));
+    assert_eq!(reply.refusal().map(|refusal| refusal.code), Some(Code::UnknownOutcome));
     assert_eq!(w.state, before);
     assert!(w.state.apply(before.applied + 5, &Batch::default()).is_empty());
     assert_eq!(w.state.applied, before.applied + 5);

@@ -17,7 +17,8 @@ use crate::state::LEADERS_TOGETHER;
 fn spread(partitions: usize) -> (World, [TabletId; 3]) {
     let mut w = World::new();
     let t = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
-    let rows: Vec<_> = (0..partitions).map(|n| [0, 1, 2].map(|r| t[(n + r) % 3])).collect();
+    let rows: Vec<_> =
+        (0..partitions).map(|n| [0, 1, 2].map(|replica| t[(n + replica) % 3])).collect();
     w.create("t", &rows.iter().map(|row| &row[..]).collect::<Vec<_>>());
     w.done(Command::SetLevel { level: Level(3) });
     w.done(set(LEADERS_TOGETHER, "true"));
@@ -30,7 +31,10 @@ fn observed(w: &World, loads: [(TabletId, u32); 3]) -> Observed {
 
 fn led(w: &World) -> BTreeMap<TabletId, usize> {
     let mut led = BTreeMap::new();
-    w.state.partitions.values().for_each(|p| *led.entry(p.leader).or_default() += 1);
+    w.state
+        .partitions
+        .values()
+        .for_each(|partition| *led.entry(partition.leader).or_default() += 1);
     led
 }
 

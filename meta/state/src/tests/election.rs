@@ -14,11 +14,15 @@ fn the_next_epoch_drops_the_offline_and_the_untrusted_and_marks_the_former_leade
     w.offline(a);
     let elect = w.elect(key, b);
     w.done(Command::Elect(elect));
-    let p = w.of(key);
-    assert_eq!((p.epoch, p.leader, p.leader_incarnation), (Epoch(2), b, w.incarnation(b)));
+    let partition = w.of(key);
+    assert_eq!(
+        (partition.epoch, partition.leader, partition.leader_incarnation),
+        (Epoch(2), b, w.incarnation(b))
+    );
     assert_eq!(w.in_sync(key), [b, c]);
-    assert!(p.replica(a).unwrap().was_leader && !w.state.is_alive(p, a));
+    assert!(partition.replica(a).unwrap().was_leader && !w.state.is_alive(partition, a));
     assert_eq!(w.ops(), [("kChangeLeaderOP", b)]);
+
     // Once back in sync, the former leader is an ordinary follower.
     w.online(a);
     let change = w.change(key, &[], &[a]);
@@ -32,7 +36,7 @@ fn offline_and_the_elections_that_follow_are_one_batch() {
     let (mut w, key, [a, b, c]) = three();
     let offline = Command::Offline { tablet: a, incarnation: w.incarnation(a), auto: true };
     let replies = w.propose(vec![offline, Command::Elect(w.elect(key, c))]);
-    assert!(replies.iter().all(|r| r.refusal().is_none()), "{replies:?}");
+    assert!(replies.iter().all(|reply| reply.refusal().is_none()), "{replies:?}");
     assert_eq!((w.of(key).leader, w.in_sync(key)), (c, vec![b, c]));
 }
 
@@ -42,16 +46,18 @@ fn restarted_leader_needs_a_new_epoch_even_as_the_only_member() {
     w.shrink(key, &[b]);
     w.offline(c);
     w.shrink(key, &[c]);
+
     let before = w.of(key).clone();
     w.restart(a);
-    let p = w.of(key);
-    assert_ne!(p.leader_incarnation, w.incarnation(a));
-    assert!(p.version > before.version, "a decision about the former run must be refused");
+    let partition = w.of(key);
+    assert_ne!(partition.leader_incarnation, w.incarnation(a));
+    assert!(partition.version > before.version, "a decision about the former run must be refused");
+
     let elect = w.elect(key, a);
     w.done(Command::Elect(elect));
-    let p = w.of(key);
+    let partition = w.of(key);
     assert_eq!(
-        (p.epoch, p.leader_incarnation, w.in_sync(key)),
+        (partition.epoch, partition.leader_incarnation, w.in_sync(key)),
         (before.epoch.next(), w.incarnation(a), vec![a])
     );
 }
@@ -62,13 +68,16 @@ fn replica_that_may_lack_writes_is_not_elected() {
     w.shrink(key, &[c]);
     let elect = w.elect(key, c);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
+
     // The command names an incarnation that is no longer registered.
     let late = w.elect(key, b);
     w.restart(b);
     w.refused(Command::Elect(Elect { expected: w.of(key).version, ..late }), Code::StaleEpoch);
+
     w.offline(b);
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::TabletNotHealthy);
+
     // The replica is not proven intact.
     let mut registration = w.registration("a:1");
     registration.dir_uuid = "a new disk".into();
@@ -101,6 +110,7 @@ fn automatic_elections_stop_with_auto_failover() {
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect.clone()), Code::AutoFailoverEnabled);
     w.done(Command::Elect(Elect { auto: false, ..elect }));
+
     // An incarnation that starts while `auto_failover` is off is held, and can neither lead nor join the set.
     w.restart(c);
     assert!(w.of(key).is_held(c) && !w.state.is_alive(w.of(key), c));
@@ -109,10 +119,11 @@ fn automatic_elections_stop_with_auto_failover() {
     w.restart(a);
     let change = w.change(key, &[], &[a]);
     w.refused(Command::ChangeInSync(change), Code::InvalidParameter);
+
     // Turning `auto_failover` on releases all replicas, and makes earlier proposals about them stale.
     let before = w.of(key).version;
     w.done(set("auto_failover", "TRUE"));
-    assert!(w.of(key).replicas.iter().all(|r| !r.held) && w.of(key).version > before);
+    assert!(w.of(key).replicas.iter().all(|replica| !replica.held) && w.of(key).version > before);
     let change = w.change(key, &[], &[a]);
     w.done(Command::ChangeInSync(change));
 }
@@ -138,9 +149,9 @@ fn a_history_keeps_the_latest_epochs() {
         let elect = w.elect(key, if n % 2 == 0 { b } else { a });
         w.done(Command::Elect(elect));
     }
-    let p = w.of(key);
+    let partition = w.of(key);
     assert_eq!(
-        (p.epoch, p.history.len(), p.history[0].epoch),
+        (partition.epoch, partition.history.len(), partition.history[0].epoch),
         (Epoch(201), crate::state::MAX_HISTORY_EPOCHS, Epoch(138))
     );
 }

@@ -96,6 +96,7 @@ fn dropped_table_is_purged_after_retention_or_when_space_is_low() {
         w.done(drop_table(name));
         tid
     };
+
     let one = drop_at(&mut w, "one", 1_000, &t[..1]);
     let two = drop_at(&mut w, "two", 2_000, &t[..2]);
     let shown = w.create("shown", &[&t]);
@@ -103,10 +104,12 @@ fn dropped_table_is_purged_after_retention_or_when_space_is_low() {
     let gone = |w: &World, time, short: &BTreeSet<TabletId>| {
         expired(&w.state, time, DAY, short).into_iter().collect::<Vec<_>>()
     };
+
     assert_eq!(gone(&w, DAY + 999, &none), []);
     assert_eq!(gone(&w, DAY + 1_000, &none), [one]);
     assert_eq!(gone(&w, DAY + 2_000, &none), [one, two]);
     assert_eq!(expired(&w.state, 2_000, 0, &none), BTreeSet::from([one, two]));
+
     assert_eq!(gone(&w, 2_000, &BTreeSet::from([t[0]])), [one], "the first one may be enough");
     assert_eq!(gone(&w, 2_000, &BTreeSet::from([t[0], t[1]])), [one, two]);
     assert_eq!(gone(&w, 2_000, &BTreeSet::from([t[2]])), [], "it has none of them");

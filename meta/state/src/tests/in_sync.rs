@@ -35,11 +35,14 @@ fn rejected_addition_never_takes_effect_later() {
     let (mut w, key, [_, _, c]) = three();
     w.shrink(key, &[c]);
     w.offline(c);
+
     let change = w.change(key, &[], &[c]);
     let copy = change.clone();
     assert_eq!(w.apply(Command::ChangeInSync(change)).verdict(), Verdict::Rejected);
+
     w.online(c);
     w.refused(Command::ChangeInSync(copy), Code::StaleEpoch);
+
     // This also holds for an incarnation that has exited.
     let mut change = w.change(key, &[], &[c]);
     w.restart(c);
@@ -55,11 +58,14 @@ fn only_the_leader_adds_members_and_it_cannot_be_removed() {
     w.shrink(key, &[c]);
     let by =
         |change: ChangeInSync, by, by_incarnation| ChangeInSync { by, by_incarnation, ..change };
+
     let add = w.change(key, &[], &[c]);
     w.refused(Command::ChangeInSync(by(add.clone(), b, w.incarnation(b))), Code::TableIsFollower);
     w.refused(Command::ChangeInSync(by(add, a, Incarnation(1))), Code::TableIsFollower);
+
     let remove = w.change(key, &[a], &[]);
     w.refused(Command::ChangeInSync(remove), Code::TableIsLeader);
+
     // Any other member may be removed by any tablet that holds a replica.
     let remove = by(w.change(key, &[b], &[]), c, w.incarnation(c));
     w.now += SHRINK_REJECTION_INTERVAL_MS;
@@ -73,15 +79,19 @@ fn invalid_in_sync_set_is_rejected() {
     let (mut w, key, [_, _, c]) = three();
     let change = w.change(key, &[], &[]);
     w.refused(Command::ChangeInSync(change), Code::InvalidParameter);
+
     let mut twice = w.change(key, &[c], &[]);
     twice.in_sync.push(twice.in_sync[1]);
     w.refused(Command::ChangeInSync(twice), Code::InvalidParameter);
+
     let mut stranger = w.change(key, &[], &[]);
     stranger.in_sync[1].tablet = TabletId(77);
     w.refused(Command::ChangeInSync(stranger), Code::PidNotFound);
+
     let mut other_run = w.change(key, &[c], &[]);
     other_run.in_sync[1].incarnation = Incarnation(5);
     w.refused(Command::ChangeInSync(other_run), Code::InvalidParameter);
+
     let mut nobody = w.change(key, &[], &[]);
     nobody.in_sync.clear();
     w.refused(Command::ChangeInSync(nobody), Code::TableIsLeader);
@@ -95,10 +105,12 @@ fn member_stays_untrusted_until_it_leaves_the_set() {
     w.register_as(registration);
     let marked = *w.of(key).member(c).unwrap();
     assert!(marked.untrusted && marked.incarnation != w.incarnation(c));
+
     let mut clean = w.change(key, &[b], &[]);
     clean.in_sync[1].untrusted = false;
     w.done(Command::ChangeInSync(clean));
     assert_eq!(w.of(key).member(c), Some(&marked), "saying so does not make it trusted");
+
     // The only other member is untrusted and cannot be elected, so the shrink is accepted.
     w.shrink(key, &[c]);
     let change = w.change(key, &[], &[c]);
@@ -114,10 +126,12 @@ fn removing_all_healthy_followers_is_rejected_once() {
     let before = w.of(key).version;
     let reply = w.apply(Command::ChangeInSync(alone.clone()));
     assert_eq!(reply.verdict(), Verdict::Rejected);
-    let p = w.of(key);
-    assert_eq!((p.version, p.refused_shrink_epoch), (before, p.epoch));
+    let partition = w.of(key);
+    assert_eq!((partition.version, partition.refused_shrink_epoch), (before, partition.epoch));
+
     w.now += SHRINK_REJECTION_DURATION_MS - 1;
     assert_eq!(w.apply(Command::ChangeInSync(alone.clone())).verdict(), Verdict::Rejected);
+
     // No other replica was elected, so the leader succeeds now.
     w.now += 1;
     w.done(Command::ChangeInSync(alone));
@@ -163,11 +177,13 @@ fn r20b_follower_that_lost_acknowledged_writes_does_not_replace_the_leader() {
     let (mut w, key, [a, b, c]) = three();
     w.offline(c);
     w.shrink(key, &[c]);
+
     let marks = mark(&w, key, b);
     w.done(Command::ChangeInSync(marks));
     assert_eq!(w.of(key).doubt(b), Some(Doubt::Lost));
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
+
     // The follower is healthy but R20b does not protect it. It rejoins like any other replica.
     w.shrink(key, &[b]);
     assert_eq!(w.in_sync(key), [a]);
@@ -197,11 +213,13 @@ fn only_the_leader_marks_members_and_a_mark_keeps_the_rejected_shrink() {
     w.refused(Command::ChangeInSync(by), Code::TableIsFollower);
     let itself = mark(&w, key, a);
     w.refused(Command::ChangeInSync(itself), Code::TableIsLeader);
+
     let alone = w.change(key, &[b, c], &[]);
     w.apply(Command::ChangeInSync(alone));
     let marks = mark(&w, key, b);
     w.done(Command::ChangeInSync(marks.clone()));
     assert_eq!(w.of(key).refused_shrink_epoch, w.of(key).epoch);
+
     assert_eq!(w.apply(Command::ChangeInSync(marks)).verdict(), Verdict::Unknown, "sent twice");
     let again = mark(&w, key, b);
     w.refused(Command::ChangeInSync(again), Code::InvalidParameter);

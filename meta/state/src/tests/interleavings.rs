@@ -22,12 +22,14 @@ fn h4_a_wiped_member_is_not_elected_when_the_last_intact_one_dies() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
     on_an_empty_disk(&mut w, "b:1");
+
     let mut o = all_alive(&w);
     refused(&mut o, a);
     report(&w, &mut o, key, b, 0, 0);
     assert_eq!(elected(&apply_plan(&mut w, &o)), []);
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
+
     // The intact replica returns and is elected, which removes the wiped one from the set.
     w.restart(a);
     let o = all_alive(&w);
@@ -46,9 +48,9 @@ fn h15_two_of_three_tablets_die_and_the_third_leads_everything() {
     refused(&mut o, b);
     apply_plan(&mut w, &o);
     for pid in 0..3 {
-        let p = w.of(PartitionKey::new(tid.0, pid));
-        assert_eq!(p.leader, c);
-        assert!(p.member(c).is_some());
+        let partition = w.of(PartitionKey::new(tid.0, pid));
+        assert_eq!(partition.leader, c);
+        assert!(partition.member(c).is_some());
     }
     assert_eq!(plan(&w.state, &o), []);
 }
@@ -80,6 +82,7 @@ fn h19_the_last_member_stays_whatever_happens_to_it() {
     for t in [b, c] {
         w.online(t);
     }
+
     let nobody = |by: TabletId, w: &World| {
         let change = w.change(key, &[a], &[]);
         ChangeInSync { by, by_incarnation: w.incarnation(by), ..change }
@@ -88,14 +91,17 @@ fn h19_the_last_member_stays_whatever_happens_to_it() {
     w.refused(Command::ChangeInSync(change), Code::TableIsLeader);
     let change = nobody(b, &w);
     w.refused(Command::ChangeInSync(change), Code::TableIsLeader);
+
     // Another member cannot take its place either.
     let mut change = nobody(b, &w);
     let incarnation = w.incarnation(b);
     change.in_sync.push(Member { tablet: b, incarnation, untrusted: false });
     w.refused(Command::ChangeInSync(change), Code::TableIsLeader);
+
     w.offline(a);
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
+
     on_an_empty_disk(&mut w, "a:1");
     assert_eq!(w.in_sync(key), [a], "marked, and still there: an operator can see what is lost");
     let o = all_alive(&w);
@@ -140,11 +146,13 @@ fn h21_election_planned_before_auto_failover_is_turned_off_is_rejected() {
 fn l8_the_longest_log_outside_the_set_is_not_elected() {
     let (mut w, key, [a, b, c]) = three();
     w.shrink(key, &[c]);
+
     let mut o = all_alive(&w);
     refused(&mut o, a);
     report(&w, &mut o, key, b, 1, 10);
     report(&w, &mut o, key, c, 1, 1_000_000);
     assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
+
     let mut o = all_alive(&w);
     for t in [a, b] {
         refused(&mut o, t);

@@ -29,13 +29,16 @@ fn only_new_indexes_get_escapes_and_only_from_level_3_on() {
     w.done(Command::SetLevel { level: Level(2) });
     let t = w.register("a:1");
     let rows: &[&[_]] = &[&[t]];
+
     // The client's value is ignored, because it may be copied from another table's definition.
     w.create_as(wide("old", true), rows);
     assert_eq!(marks(&w, "old"), [false]);
+
     w.done(Command::SetLevel { level: Level(3) });
     w.create_as(wide("new", false), rows);
     w.create("plain", rows);
     assert_eq!((marks(&w, "new"), marks(&w, "plain")), (vec![true], vec![false]));
+
     let index = Index::new("a", &["a"]);
     w.done(Command::Order(Order::Alter { table: named("old"), change: Alter::AddIndex(index) }));
     assert_eq!(marks(&w, "old"), [false, true]);
@@ -65,9 +68,9 @@ fn restored_and_adopted_tables_keep_their_key_escaping() {
         assert_eq!((index.escaped, index.added.version), (escaped, 3), "its rows need both");
 
         let name = if escaped { "new" } else { "old" };
-        let found = Table { tid: (tid.0 + 10).into(), created_index: 1, ..wide(name, escaped) };
+        let adopted = Table { tid: (tid.0 + 10).into(), created_index: 1, ..wide(name, escaped) };
         let partitions = vec![AdoptedReplicas { epoch: 1.into(), endpoints: vec!["a:1".into()] }];
-        let adopt = Command::Order(Order::Adopt { table: found, partitions });
+        let adopt = Command::Order(Order::Adopt { table: adopted, partitions });
         assert_eq!(adopt.level(), Level(if escaped { 3 } else { 2 }));
         w.done(adopt);
         assert_eq!(marks(&w, name), [escaped]);

@@ -17,16 +17,16 @@ fn switch(key: PartitionKey, target: Option<TabletId>) -> Command {
 
 /// Adds the leader's report.
 fn leads(w: &World, o: &mut Observed, key: PartitionKey, surrendered: bool) {
-    let p = w.of(key);
+    let partition = w.of(key);
     let report = Report {
-        incarnation: p.leader_incarnation,
-        epoch: p.epoch,
+        incarnation: partition.leader_incarnation,
+        epoch: partition.epoch,
         leading: true,
         serving: !surrendered,
-        surrendered: if surrendered { p.epoch } else { Epoch(0) },
+        surrendered: if surrendered { partition.epoch } else { Epoch(0) },
         ..Report::default()
     };
-    o.replicas.insert((key, p.leader), report);
+    o.replicas.insert((key, partition.leader), report);
 }
 
 fn op(w: &World) -> (OpStatus, &str) {
@@ -40,10 +40,12 @@ fn a_switch_drains_then_elects_the_target_and_is_an_op_until_then() {
     w.auto_failover("false");
     w.done(switch(key, Some(c)));
     assert_eq!(op(&w), (OpStatus::Doing, "kSelectLeader"));
+
     let mut o = all_alive(&w);
     leads(&w, &mut o, key, false);
     assert_eq!(drains(&w.state, &o), [Drain { key, leader: a, epoch: Epoch(1) }]);
     assert_eq!(plan(&w.state, &o), [], "it leads until it has surrendered");
+
     leads(&w, &mut o, key, true);
     assert_eq!(drains(&w.state, &o), [], "it is drained");
     let commands = apply_plan(&mut w, &o);
@@ -65,11 +67,13 @@ fn h11_surrendered_leader_is_replaced_or_reelected_without_an_open_switch() {
     leads(&w, &mut o, key, true);
     let commands = plan(&w.state, &o);
     assert!(matches!(&commands[..], [Command::Elect(e)] if e.surrendered == Some(a)));
+
     // As the only member of the set, the old leader is re-elected.
     for t in [b, c] {
         w.offline(t);
     }
     w.shrink(key, &[b, c]);
+
     let mut o = all_alive(&w);
     for t in [b, c] {
         o.tablets.get_mut(&t).expect("seen").alive = false;
@@ -102,12 +106,14 @@ fn switch_fails_on_timeout_or_when_another_replica_is_elected() {
     let (mut w, key, [_, b, c]) = three();
     w.done(switch(key, Some(c)));
     let op_id = w.of(key).switch.expect("a requested switch").op;
+
     let mut o = all_alive(&w);
     leads(&w, &mut o, key, false);
     o.overdue.insert(op_id);
     let commands = apply_plan(&mut w, &o);
     assert!(matches!(&commands[..], [Command::EndSwitch { .. }]));
     assert_eq!((op(&w).0, w.of(key).switch), (OpStatus::Failed, None));
+
     w.done(switch(key, Some(c)));
     let elect = w.elect(key, b);
     w.done(Command::Elect(elect));
@@ -158,18 +164,22 @@ fn r16_an_unclean_election_needs_an_operator_and_a_partition_that_nobody_can_lea
     for t in [b, c] {
         w.online(t);
     }
+
     let elect = unclean(&w, key, b);
     w.refused(Command::Elect(elect.clone()), Code::InvalidParameter);
+
     w.offline(a);
     w.refused(Command::Elect(Elect { auto: true, ..elect.clone() }), Code::InvalidParameter);
     w.refused(Command::Elect(Elect { unclean: None, ..elect.clone() }), Code::InvalidParameter);
     assert_eq!(plan(&w.state, &all_alive_but(&w, a)), [], "nobody is elected by himself");
+
     w.done(Command::Elect(unclean(&w, key, b)));
-    let p = w.of(key);
-    assert_eq!((p.leader, w.in_sync(key)), (b, vec![b]));
-    assert_eq!((p.last_unclean, p.uncleans), (Epoch(2), 1));
-    assert!(p.history.last().is_some_and(|l| l.unclean));
+    let partition = w.of(key);
+    assert_eq!((partition.leader, w.in_sync(key)), (b, vec![b]));
+    assert_eq!((partition.last_unclean, partition.uncleans), (Epoch(2), 1));
+    assert!(partition.history.last().is_some_and(|l| l.unclean));
     assert_eq!(op(&w), (OpStatus::Done, "unclean: b 7 of epoch 1"));
+
     // The mark remains in later epochs.
     w.offline(b);
     w.online(b);

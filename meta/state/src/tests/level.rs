@@ -109,8 +109,8 @@ fn the_cluster_id_is_set_once_and_keeps_foreign_directories_out() {
 
     assert!(w.state.accepts_directory("", "new") && w.state.accepts_directory(&ours, "forgotten"));
     assert!(!w.state.accepts_directory(&theirs, "unknown"));
-    let known = w.register("a:1");
-    assert!(w.state.accepts_directory(&theirs, &w.state.tablets[&known].dir_uuid));
+    let tablet = w.register("a:1");
+    assert!(w.state.accepts_directory(&theirs, &w.state.tablets[&tablet].dir_uuid));
 }
 
 #[test]

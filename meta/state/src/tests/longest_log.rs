@@ -68,10 +68,18 @@ fn h17_longest_log_is_elected_uncleanly_when_all_tails_are_lost() {
         matches!(&commands[..], [Command::Elect(Elect { leader, auto: true, unclean: Some(text), .. })] if *leader == b && text == shown),
         "{commands:?}"
     );
-    let p = w.of(key);
-    assert_eq!((w.in_sync(key), p.last_unclean, p.uncleans), (vec![b], Epoch(2), 1));
-    assert!(!p.in_sync[0].untrusted && p.history.last().is_some_and(|l| l.unclean));
-    assert!(p.replicas.iter().all(|r| r.doubt.is_none()), "doubts go with the memberships");
+
+    let partition = w.of(key);
+    assert_eq!(
+        (w.in_sync(key), partition.last_unclean, partition.uncleans),
+        (vec![b], Epoch(2), 1)
+    );
+    assert!(!partition.in_sync[0].untrusted && partition.history.last().is_some_and(|l| l.unclean));
+    assert!(
+        partition.replicas.iter().all(|replica| replica.doubt.is_none()),
+        "doubts go with the memberships"
+    );
+
     let op = w.state.ops.values().next_back().expect("an op");
     assert_eq!(
         (op.status, op.reason.clone()),
@@ -89,6 +97,7 @@ fn h17_nobody_is_elected_before_all_are_back_and_have_reported() {
         lose_power(&mut w, t);
     }
     w.offline(c);
+
     let mut o = all_alive(&w);
     o.tablets.get_mut(&c).expect("seen").alive = false;
     for t in [a, b] {
@@ -96,13 +105,16 @@ fn h17_nobody_is_elected_before_all_are_back_and_have_reported() {
     }
     assert_eq!(plan(&w.state, &o), []);
     assert_eq!(why(&w, &o), "waits for c:1");
+
     // The state machine also rejects the election, because a member may still return intact.
     let early = Elect { unclean: Some(String::new()), ..w.elect(key, a) };
     w.refused(Command::Elect(early), Code::InvalidParameter);
+
     lose_power(&mut w, c);
     let mut o = Observed { replicas: o.replicas, ..all_alive(&w) };
     assert_eq!(plan(&w.state, &o), [], "it has not said what it has");
     assert_eq!(why(&w, &o), "waits for c:1");
+
     report_log_end(&w, &mut o, key, c, (1, 101));
     apply_plan(&mut w, &o);
     assert_eq!(w.of(key).leader, c);
@@ -171,6 +183,7 @@ fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
         } else {
             Register { dir_uuid: "new".into(), boot_id: "next".into(), ..registration }
         });
+
         let mut o = all_alive(&w);
         for t in t {
             report_log_end(&w, &mut o, key, t, (1, 100));
@@ -183,6 +196,7 @@ fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
                 "no copy is known to be intact (a:1: {lost}; b:1: {lost}; c:1: {what}): see stela ops elect --unclean"
             )
         );
+
         let elect = |w: &World, t| Elect { unclean: Some(String::new()), ..w.elect(key, t) };
         w.refused(Command::Elect(elect(&w, a)), Code::InvalidParameter);
         w.done(Command::Elect(Elect { auto: false, ..elect(&w, a) }));
@@ -193,18 +207,21 @@ fn r15_a_wiped_or_corrupt_member_is_never_elected_without_an_operator() {
 fn r15_a_doubt_never_becomes_smaller_while_the_membership_lasts() {
     let (mut w, key, [a, ..]) = on_interval();
     let doubt = |w: &World| w.of(key).doubt(a);
+
     lose_power(&mut w, a);
     assert_eq!(doubt(&w), Some(Doubt::Tail));
     w.restart(a);
     assert_eq!(doubt(&w), Some(Doubt::Tail), "a clean restart finds nothing again");
+
     let corrupt = Register { corrupt: vec![key], ..w.registration("a:1") };
     w.register_as(corrupt);
     assert_eq!(doubt(&w), Some(Doubt::Damage));
     lose_power(&mut w, a);
     assert_eq!(doubt(&w), Some(Doubt::Damage));
+
     // An old mark without a recorded reason counts as the worst doubt.
-    let p = w.state.partitions.get_mut(&key).expect("there");
-    p.replicas[0].doubt = None;
+    let partition = w.state.partitions.get_mut(&key).expect("there");
+    partition.replicas[0].doubt = None;
     assert_eq!(doubt(&w), Some(Doubt::Disk));
 }
 
@@ -216,15 +233,17 @@ fn r15_election_waits_for_the_longest_log() {
     unreachable.tablets.get_mut(&c).expect("seen").alive = false;
     assert_eq!(plan(&w.state, &unreachable), []);
     assert_eq!(why(&w, &unreachable), "waits for c:1");
+
     let mut bad = o.clone();
     bad.replicas.get_mut(&(key, c)).expect("reported").quarantined = true;
     assert_eq!(plan(&w.state, &bad), []);
-    let mut held = World { state: w.state.clone(), ..World::new() };
-    held.state.partitions.get_mut(&key).expect("there").replicas[2].held = true;
-    assert_eq!(plan(&held.state, &o), []);
-    assert_eq!(why(&held, &o), "c:1 is held back: updatetablealive releases it");
-    let elect = Elect { unclean: Some(String::new()), ..held.elect(key, c) };
-    held.refused(Command::Elect(elect), Code::InvalidParameter);
+
+    let mut with_hold = World { state: w.state.clone(), ..World::new() };
+    with_hold.state.partitions.get_mut(&key).expect("there").replicas[2].held = true;
+    assert_eq!(plan(&with_hold.state, &o), []);
+    assert_eq!(why(&with_hold, &o), "c:1 is held back: updatetablealive releases it");
+    let elect = Elect { unclean: Some(String::new()), ..with_hold.elect(key, c) };
+    with_hold.refused(Command::Elect(elect), Code::InvalidParameter);
 }
 
 #[test]

@@ -47,12 +47,15 @@ fn the_replicas_of_a_tablet_that_is_gone_are_rebuilt_on_another() {
     w.shrink(key, &[b]);
     let unreachable = all_but(&w, b);
     assert_eq!(maintained(&w, &unreachable), [], "it may come back");
+
     let gone = Observed { gone: [b].into(), ..unreachable };
     let work = maintained(&w, &gone);
     assert_eq!(work, [Work { kind: OpKind::Migrate, key, tablet: b, to: Some(c) }]);
+
     w.auto_failover("false");
     assert_eq!(maintained(&w, &gone), []);
     w.refused(Command::Maintain { work: work.clone() }, Code::AutoFailoverEnabled);
+
     w.auto_failover("true");
     w.done(Command::Maintain { work });
     assert_eq!(maintained(&w, &gone), [], "it goes on");
@@ -64,6 +67,8 @@ fn leaders_are_spread_after_a_failover_and_stay_where_an_operator_put_them() {
     let [a, b] = ["a:1", "b:1"].map(|e| w.register(e));
     let tid = w.create("t", &[&[a, b], &[b, a], &[a, b], &[b, a]]);
     w.done(Command::SetLevel { level: Level(2) });
+
+    // A failover leaves all leaders on `a`, and `b` returns as a follower.
     w.offline(b);
     for pid in [1, 3] {
         let key = PartitionKey { tid, pid: pid.into() };
@@ -75,6 +80,7 @@ fn leaders_are_spread_after_a_failover_and_stay_where_an_operator_put_them() {
         let back = w.change(PartitionKey { tid, pid: pid.into() }, &[], &[b]);
         w.done(Command::ChangeInSync(back));
     }
+
     let settled = Observed { settled: true, ..all_alive(&w) };
     assert_eq!(maintained(&w, &all_alive(&w)), []);
     let work = maintained(&w, &settled);
@@ -82,6 +88,8 @@ fn leaders_are_spread_after_a_failover_and_stay_where_an_operator_put_them() {
         work.iter().map(|w| (w.kind, w.to)).collect::<Vec<_>>(),
         [(OpKind::ChangeLeader, Some(b)); 2]
     );
+
+    // A tablet gets no leaders between its pre-upgrade and post-upgrade jobs.
     for job in [JobKind::PreUpgrade, JobKind::PostUpgrade] {
         let endpoints = vec!["b:1".to_owned()];
         let order = Order::StartJob { kind: job, endpoints, allow_single_replica: false };
@@ -90,6 +98,7 @@ fn leaders_are_spread_after_a_failover_and_stay_where_an_operator_put_them() {
         let expected = if job == JobKind::PreUpgrade { 0 } else { 2 };
         assert_eq!(maintained(&w, &settled).len(), expected, "{job:?}");
     }
+
     // A planned switch: the leader surrendered.
     for pid in 0..4 {
         let key = PartitionKey { tid, pid: pid.into() };
@@ -107,6 +116,7 @@ fn a_tablet_that_is_gone_is_emptied_and_forgotten() {
     w.offline(b);
     w.shrink(key, &[b]);
     w.refused(forget(), Code::InvalidParameter);
+
     // An operator adds a replica, so the partition exceeds its replication factor.
     w.done(Command::Order(Order::AddReplica {
         table: TableRef::Id(key.tid),
@@ -118,6 +128,7 @@ fn a_tablet_that_is_gone_is_emptied_and_forgotten() {
     }
     let grown = w.change(key, &[], &[c]);
     w.done(Command::ChangeInSync(grown));
+
     let kind = JobKind::ScaleIn;
     let endpoints = vec!["b:1".to_owned()];
     w.done(Command::Order(Order::StartJob { kind, endpoints, allow_single_replica: false }));
@@ -127,8 +138,9 @@ fn a_tablet_that_is_gone_is_emptied_and_forgotten() {
         }
     }
     assert!(w.state.jobs.values().all(|job| job.status == OpStatus::Done), "{:?}", w.state.jobs);
-    assert_eq!(w.of(key).replicas.iter().map(|r| r.tablet).collect::<Vec<_>>(), [a, c]);
+    assert_eq!(w.of(key).replicas.iter().map(|replica| replica.tablet).collect::<Vec<_>>(), [a, c]);
     assert!(!w.state.removals.is_empty(), "its copy may still be there");
+
     w.done(forget());
     assert!(w.state.removals.is_empty() && w.state.tablet("b:1").is_none());
 }
@@ -152,8 +164,8 @@ fn settle(w: &mut World, tablets: [TabletId; 3]) -> [(usize, usize); 3] {
     }
     let partitions = || w.state.partitions.values();
     tablets.map(|t| {
-        let held = partitions().filter(|p| p.replica(t).is_some()).count();
-        (held, partitions().filter(|p| p.leader == t).count())
+        let replica_count = partitions().filter(|partition| partition.replica(t).is_some()).count();
+        (replica_count, partitions().filter(|partition| partition.leader == t).count())
     })
 }
 
@@ -180,6 +192,7 @@ fn no_rebalancing_while_it_is_disabled_or_a_job_runs() {
     w.done(Command::Maintain { work });
     let open = |w: &World| w.state.ops.values().filter(|op| !op.status.is_final()).count();
     assert_eq!(open(&w), 2);
+
     for key in ["auto_balance", "auto_failover"] {
         w.done(set(key, "false"));
         assert_eq!((open(&w), maintained(&w, &settled)), (0, Vec::new()), "{key}");
@@ -187,6 +200,7 @@ fn no_rebalancing_while_it_is_disabled_or_a_job_runs() {
         assert_eq!(maintained(&w, &settled).len(), 2, "{key}");
     }
     w.refused(set("auto_balance", "maybe"), Code::InvalidParameter);
+
     let order = Order::StartJob {
         kind: JobKind::RecoverData,
         endpoints: Vec::new(),
@@ -209,7 +223,10 @@ fn a_tablet_with_a_slow_disk_leads_nothing_as_long_as_others_can() {
             break;
         }
     }
-    assert!(w.state.partitions.values().all(|p| p.leader == b), "it gets none back");
+    assert!(
+        w.state.partitions.values().all(|partition| partition.leader == b),
+        "it gets none back"
+    );
     // If all tablets are slow, no leader moves.
     assert_eq!(maintained(&w, &Observed { slow: [a, b, c].into(), ..reports(&w) }), []);
 }

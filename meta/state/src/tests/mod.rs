@@ -113,12 +113,12 @@ impl World {
 
     /// Returns the registration of a tablet's next incarnation after a `kill -9`: same directory, same boot.
     pub(crate) fn registration(&mut self, endpoint: &str) -> Register {
-        let known = self.state.tablet(endpoint).map(|(_, t)| t.incarnation);
+        let registered = self.state.tablet(endpoint).map(|(_, t)| t.incarnation);
         let log_end = self.state.tablet(endpoint).map(|(_, t)| t.synced).unwrap_or_default();
         let own = self.run();
         Register {
             endpoint: endpoint.into(),
-            starts: known.into_iter().chain([own]).collect(),
+            starts: registered.into_iter().chain([own]).collect(),
             dir_uuid: format!("dir of {endpoint}"),
             boot_id: "boot".into(),
             clean: false,

@@ -57,11 +57,13 @@ fn add_caught_up_replicas(w: &mut World) -> bool {
         .partitions
         .iter()
         .filter(|(_, p)| w.state.is_leader_running(p))
-        .flat_map(|(key, p)| p.replicas.iter().map(|r| (*key, *r)))
-        .filter(|(key, r)| {
-            w.of(*key).member(r.tablet).is_none() && !r.held && w.state.is_healthy(r.tablet)
+        .flat_map(|(key, partition)| partition.replicas.iter().map(|replica| (*key, *replica)))
+        .filter(|(key, replica)| {
+            w.of(*key).member(replica.tablet).is_none()
+                && !replica.held
+                && w.state.is_healthy(replica.tablet)
         })
-        .map(|(key, r)| (key, r.tablet))
+        .map(|(key, replica)| (key, replica.tablet))
         .collect();
     for (key, tablet) in &wanted {
         let change = w.change(*key, &[], &[*tablet]);
@@ -118,7 +120,7 @@ fn ended(w: &World) -> Vec<(&'static str, &'static str)> {
 }
 
 fn holders(w: &World, key: PartitionKey) -> Vec<TabletId> {
-    w.of(key).replicas.iter().map(|r| r.tablet).collect()
+    w.of(key).replicas.iter().map(|replica| replica.tablet).collect()
 }
 
 fn add(endpoint: &str) -> Command {
@@ -152,14 +154,17 @@ fn addreplica_ends_when_in_sync_and_delreplica_when_the_data_is_deleted() {
     w.done(add("d:1"));
     assert_eq!(ended(&w), [("kAddReplicaOP", "kInited")], "copies are for the planner to begin");
     w.refused(add("d:1"), Code::PidExists);
+
     pass(&mut w);
     assert_eq!((holders(&w, key), w.in_sync(key).contains(&d)), (vec![a, b, c, d], true));
     settle(&mut w);
     w.refused(add("d:1"), Code::PidExists);
+
     w.done(del("d:1"));
     assert_eq!((holders(&w, key), w.in_sync(key)), (vec![a, b, c], vec![a, b, c]));
     assert_eq!(w.state.ops.values().next_back().unwrap().task, "kDropTable");
     assert!(w.state.removals[&key].contains_key(&d));
+
     // The new replica is not created before the old one is deleted.
     w.done(add("d:1"));
     assert!(plan(&w.state, &all_alive(&w)).is_empty());
@@ -175,10 +180,12 @@ fn invalid_replica_additions_and_removals_are_rejected() {
     w.refused(add("e:1"), Code::TabletNotHealthy);
     let nowhere = Order::AddReplica { table: t(), pids: vec![0, 7], endpoint: "d:1".into() };
     w.refused(order(nowhere), Code::InvalidParameter);
+
     w.refused(del("a:1"), Code::TableIsLeader);
     w.refused(del("d:1"), Code::PidNotFound);
     w.offline(b);
     w.refused(del("b:1"), Code::TabletNotHealthy);
+
     let other = TableRef::Name { db: "db".into(), name: "none".into() };
     let unknown = Order::DelReplica { table: other, pids: vec![0], endpoint: "c:1".into() };
     w.refused(order(unknown), Code::TableNotFound);
@@ -192,12 +199,14 @@ fn addreplica_is_rolled_back_when_its_tablet_dies() {
     let commands = plan(&w.state, &all_alive(&w));
     w.propose(commands);
     assert_eq!(holders(&w, key), [a, b, c, d]);
+
     w.offline(d);
     pass(&mut w);
     assert_eq!(ended(&w), [("kAddReplicaOP", "kFailed")]);
     assert_eq!(w.state.ops.values().next().unwrap().task, "kSendSnapshot", "the task that failed");
     assert_eq!(holders(&w, key), [a, b, c]);
     assert!(w.state.removals.contains_key(&key), "it is told when it comes back");
+
     w.online(d);
     settle(&mut w);
     assert!(w.state.removals.is_empty());
@@ -208,25 +217,30 @@ fn migration_moves_a_replica_and_fails_if_the_source_is_elected() {
     let (mut w, key, [a, b, c]) = three();
     let d = w.register("d:1");
     w.refused(migrate("b:1", "d:1"), Code::AutoFailoverEnabled);
+
     w.auto_failover("false");
     w.refused(migrate("x:1", "d:1"), Code::SourceNotHealthy);
     w.refused(migrate("b:1", "x:1"), Code::DestinationNotHealthy);
     w.refused(migrate("a:1", "d:1"), Code::MigrateFailed);
     w.refused(migrate("b:1", "c:1"), Code::MigrateFailed);
+
     w.done(migrate("b:1", "d:1"));
     settle(&mut w);
     assert_eq!((holders(&w, key), w.in_sync(key)), (vec![a, c, d], vec![a, c, d]));
     assert_eq!(ended(&w), [("kMigrateOP", "kDone")]);
+
     // The leader fails during a migration, and the source replica is elected.
     w.done(migrate("c:1", "b:1"));
     let commands = plan(&w.state, &all_alive(&w));
     w.propose(commands);
     assert_eq!(holders(&w, key), [a, c, d, b]);
+
     w.offline(a);
     w.auto_failover("true");
     let elect = w.elect(key, c);
     w.done(Command::Elect(elect));
     settle(&mut w);
+
     let op = w.state.ops.values().find(|op| op.tablet == c && op.kind == OpKind::Migrate).unwrap();
     assert_eq!(
         (op.status, op.reason.as_str()),
@@ -243,10 +257,12 @@ fn operations_are_serialized_per_partition_only() {
     w.done(order(Order::AddReplica { table: t(), pids: vec![0, 1], endpoint: "d:1".into() }));
     w.done(order(Order::MakeSnapshot { table: t(), pid: 0 }));
     w.done(order(Order::MakeSnapshot { table: t(), pid: 1 }));
+
     let commands = plan(&w.state, &all_alive(&w));
     assert_eq!(commands, [Command::StartOp { op: OpId(1) }, Command::StartOp { op: OpId(2) }]);
     w.propose(commands);
     assert_eq!(w.state.ops[&OpId(3)].status, OpStatus::Inited);
+
     let [first, second] = [0, 1].map(|pid| PartitionKey::new(tid.0, pid));
     let change = w.change(second, &[], &[TabletId(4)]);
     w.done(Command::ChangeInSync(change));
@@ -280,6 +296,7 @@ fn offlineendpoint_and_recoverendpoint_round_trip() {
         need_restore,
         concurrency: 0,
     };
+
     w.refused(order(off(0)), Code::AutoFailoverEnabled);
     w.refused(order(back(false)), Code::AutoFailoverEnabled);
     w.auto_failover("false");
@@ -288,18 +305,21 @@ fn offlineendpoint_and_recoverendpoint_round_trip() {
         order(Order::OfflineEndpoint { endpoint: "x:1".into(), concurrency: 0 }),
         Code::EndpointNotFound,
     );
+
     w.offline(a);
     w.refused(order(back(false)), Code::TabletNotHealthy);
     w.done(order(off(2)));
     settle(&mut w);
-    let p = w.of(key);
-    assert_ne!(p.leader, a);
-    assert_eq!((w.in_sync(key), p.replica(a).unwrap().was_leader), (vec![b, c], true));
-    assert!(p.is_held(a) && ended(&w).contains(&("kChangeLeaderOP", "kDone")));
+    let partition = w.of(key);
+    assert_ne!(partition.leader, a);
+    assert_eq!((w.in_sync(key), partition.replica(a).unwrap().was_leader), (vec![b, c], true));
+    assert!(partition.is_held(a) && ended(&w).contains(&("kChangeLeaderOP", "kDone")));
+
     // A new incarnation is held too, and nothing happens automatically.
     w.restart(a);
     settle(&mut w);
     assert_eq!(w.in_sync(key), [b, c]);
+
     w.done(order(back(true)));
     let kinds =
         |w: &World| -> Vec<&str> { w.state.ops.values().map(|op| op.kind.word()).collect() };
@@ -337,12 +357,15 @@ fn partition_with_all_replicas_down_is_recovered_manually() {
     }
     settle(&mut w);
     assert!(!w.state.is_leader_running(w.of(key)), "with the switch off nobody is elected");
+
     for endpoint in ["a:1", "b:1", "c:1"] {
         w.done(alive(None, endpoint, false));
     }
     assert_eq!(w.in_sync(key).len(), 3, "H19: nobody leaves the set for that");
+
     w.done(alive(Some(0), "b:1", true));
     assert_eq!((w.of(key).leader, w.state.is_leader_running(w.of(key))), (b, true));
+
     for endpoint in ["a:1", "c:1"] {
         w.done(recover(endpoint));
         settle(&mut w);
@@ -357,16 +380,20 @@ fn r22_updatetablealive_elects_only_replicas_that_lose_nothing() {
     w.auto_failover("false");
     w.refused(alive(None, "x:1", true), Code::EndpointNotFound);
     w.refused(alive(Some(9), "a:1", true), Code::NoPidUpdated);
+
     w.done(alive(None, "c:1", false));
     assert_eq!(w.in_sync(key), [a, b], "it leaves the set of a leader that serves");
+
     w.offline(a);
     w.offline(b);
     w.refused(alive(None, "c:1", true), Code::InvalidParameter);
     assert!(w.of(key).is_held(c), "a refused order changes nothing");
     w.refused(alive(None, "b:1", true), Code::InvalidParameter);
+
     w.online(b);
     w.done(alive(None, "b:1", true));
     assert_eq!(w.of(key).leader, b);
+
     w.done(alive(None, "c:1", true));
     assert_eq!(w.in_sync(key), [b], "it never adds to the set");
 }
@@ -382,6 +409,7 @@ fn a_leader_is_changed_and_changed_again() {
     let nowhere =
         Order::ChangeLeader { table: t(), pid: 9, candidate: Candidate::Auto, always: false };
     w.refused(order(nowhere), Code::PidNotFound);
+
     // OpenMLDB rejects the third change in a row, because it loses the former leader.
     for leader in [b, c, a, b] {
         let endpoint = w.state.endpoint(leader);
@@ -389,14 +417,17 @@ fn a_leader_is_changed_and_changed_again() {
         settle(&mut w);
         assert_eq!((w.of(key).leader, w.in_sync(key).len()), (leader, 3));
     }
+
     w.done(change_leader(Candidate::Auto));
     settle(&mut w);
     assert_ne!(w.of(key).leader, b);
+
     let leader = w.of(key).leader;
     w.offline(leader);
     w.done(change_leader(Candidate::IfNobodyLeads));
     settle(&mut w);
     assert!(w.state.is_leader_running(w.of(key)));
+
     for tablet in [a, b, c] {
         if w.state.is_healthy(tablet) {
             w.offline(tablet);
@@ -426,8 +457,10 @@ fn a_single_replica_is_held_and_leads_again() {
     let tid = w.create("t", &[&[a]]);
     let key = PartitionKey { tid, pid: 0.into() };
     w.auto_failover("false");
+
     w.done(order(Order::OfflineEndpoint { endpoint: "a:1".into(), concurrency: 0 }));
     assert!(!w.state.is_alive(w.of(key), a));
+
     w.restart(a);
     let back =
         Order::RecoverEndpoint { endpoint: "a:1".into(), need_restore: false, concurrency: 0 };
@@ -444,14 +477,17 @@ fn operations_are_canceled_and_deleted() {
     w.register("d:1");
     w.done(add("d:1"));
     w.refused(order(Order::CancelOp(OpId(1))), Code::AutoFailoverEnabled);
+
     w.auto_failover("false");
     let commands = plan(&w.state, &all_alive(&w));
     w.propose(commands);
     assert_eq!(w.of(key).replicas.len(), 4);
+
     w.done(order(Order::CancelOp(OpId(1))));
     assert_eq!((w.of(key).replicas.len(), ended(&w)), (3, vec![("kAddReplicaOP", "kCanceled")]));
     w.refused(order(Order::CancelOp(OpId(1))), Code::OpNotOpen);
     w.refused(order(Order::CancelOp(OpId(7))), Code::OpNotOpen);
+
     w.refused(order(Order::DeleteOps(Which::Id(OpId(7)))), Code::OpNotFound);
     let elsewhere = Which::Ended { status: OpStatus::Canceled, db: "other".into() };
     w.done(order(Order::DeleteOps(elsewhere)));
@@ -459,6 +495,7 @@ fn operations_are_canceled_and_deleted() {
     let all = Which::Ended { status: OpStatus::Canceled, db: String::new() };
     w.done(order(Order::DeleteOps(all)));
     assert!(w.state.ops.is_empty());
+
     w.done(order(Order::MakeSnapshot { table: t(), pid: 0 }));
     w.done(order(Order::DeleteOps(Which::Id(OpId(2)))));
     assert!(w.state.ops.is_empty() && w.of(key).queue.is_empty());
@@ -489,11 +526,13 @@ fn settablepartition_sets_the_leader_and_holds() {
         };
         order(Order::SetPartition { table: t(), pid: 0, rows: rows.iter().map(row).collect() })
     };
+
     let rows = [("a:1", false, false), ("b:1", true, true), ("c:1", false, true)];
     w.refused(set(&rows), Code::AutoFailoverEnabled);
     w.auto_failover("false");
     w.refused(set(&rows[..2]), Code::InvalidParameter);
     w.refused(set(&[rows[0], rows[1], ("x:1", false, true)]), Code::EndpointNotFound);
+
     w.done(set(&rows));
     settle(&mut w);
     assert_eq!(w.of(key).leader, b);
@@ -528,28 +567,34 @@ fn alter_changes_ttl_columns_and_indexes() {
     };
     let tid = w.create_as(table, &[&[a]]);
     let alter = |change| order(Order::Alter { table: t(), change });
+
     let ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 3 };
     w.done(alter(Alter::Ttl { ttl, index: String::new() }));
     assert_eq!(w.state.tables[&tid].indexes[0].ttl, ttl);
     w.refused(alter(Alter::Ttl { ttl, index: "none".into() }), Code::IndexNotFound);
     let long = Ttl { kind: TtlKind::Latest, abs: 0, lat: 2_000 };
     w.refused(alter(Alter::Ttl { ttl: long, index: String::new() }), Code::LevelTooLow);
+
     w.refused(alter(Alter::AddColumn(column("x", ColumnType::Int))), Code::ColumnExists);
     w.done(alter(Alter::AddColumn(column("mcc", ColumnType::Varchar))));
     assert_eq!(w.state.tables[&tid].added_columns, 1);
+
     w.refused(alter(Alter::AddIndex(index("x"))), Code::InvalidParameter);
     w.refused(alter(Alter::AddIndex(index("card"))), Code::IndexExists);
     w.done(alter(Alter::AddIndex(index("mcc"))));
     w.refused(alter(Alter::AddIndex(index("mcc"))), Code::IndexExists);
     w.refused(alter(Alter::AddIndex(Index { name: "two".into(), ..index("mcc") })), Code::OpExists);
+
     w.refused(alter(Alter::DeleteIndex("card".into())), Code::IndexIsNeeded);
     w.done(alter(Alter::DeleteIndex("mcc".into())));
     w.refused(alter(Alter::DeleteIndex("mcc".into())), Code::IndexNotFound);
+
     // An index position is never reused, because a client that is unaware of the change would mix up the rows.
     w.done(alter(Alter::AddIndex(index("mcc"))));
     let deleted =
         |w: &World| w.state.tables[&tid].indexes.iter().map(|i| i.deleted).collect::<Vec<_>>();
     assert_eq!(deleted(&w), [false, true, false]);
+
     // If all indexes have a ts column, request timestamps are not available.
     let at = |name: &str| Index { ts: Some("at".into()), ..index(name) };
     let timed = stela_types::schema::Table {
@@ -557,6 +602,7 @@ fn alter_changes_ttl_columns_and_indexes() {
         indexes: vec![at("card")],
         ..super::table("timed", 1, 1)
     };
+
     let tid = w.create_as(timed, &[&[a]]);
     let timed = TableRef::Name { db: "db".into(), name: "timed".into() };
     let other = Index { name: "other".into(), ..index("card") };
@@ -624,10 +670,13 @@ fn job(w: &mut World, kind: JobKind, endpoints: &[&str]) -> JobId {
 
 fn spread(w: &World) -> (Vec<usize>, Vec<usize>) {
     let count = |of: &dyn Fn(&crate::state::Partition, TabletId) -> bool| {
-        let on = |id| w.state.partitions.values().filter(|p| of(p, id)).count();
+        let on = |id| w.state.partitions.values().filter(|partition| of(partition, id)).count();
         w.state.tablets.keys().map(|id| on(*id)).collect()
     };
-    (count(&|p, id| p.replica(id).is_some()), count(&|p, id| p.leader == id))
+    (
+        count(&|partition, id| partition.replica(id).is_some()),
+        count(&|partition, id| partition.leader == id),
+    )
 }
 
 #[test]
@@ -637,6 +686,7 @@ fn scaleout_balances_and_scalein_drains_a_tablet() {
     w.create("t", &[&[a, b, c], &[b, c, a], &[c, a, b], &[a, b, c], &[b, c, a], &[c, a, b]]);
     w.create("single", &[&[a], &[b]]);
     w.register("d:1");
+
     let id = job(&mut w, JobKind::ScaleOut, &[]);
     w.refused(
         order(Order::StartJob {
@@ -646,6 +696,7 @@ fn scaleout_balances_and_scalein_drains_a_tablet() {
         }),
         Code::OpExists,
     );
+
     settle(&mut w);
     assert_eq!(w.state.jobs[&id].status, OpStatus::Done, "{:?}", w.state.jobs);
     let (replicas, leaders) = spread(&w);
@@ -653,15 +704,18 @@ fn scaleout_balances_and_scalein_drains_a_tablet() {
     for count in [replicas, leaders] {
         assert!(count.iter().max().unwrap() - count.iter().min().unwrap() <= 1, "{count:?}");
     }
+
     let id = job(&mut w, JobKind::ScaleIn, &["a:1"]);
     settle(&mut w);
     assert_eq!(w.state.jobs[&id].status, OpStatus::Done, "{:?}", w.state.jobs);
     assert_eq!(spread(&w).0[0], 0);
     assert!(w.state.removals.is_empty() && w.state.tablets[&a].leaving);
+
     let placed =
         crate::placement::place(&w.state, &Observed::default(), &super::table("new", 4, 3))
             .unwrap();
     assert!(placed.iter().flatten().all(|t| *t != a), "nothing new comes to where all left");
+
     w.refused(
         order(Order::StartJob {
             kind: JobKind::ScaleIn,
@@ -678,6 +732,7 @@ fn pre_upgrade_moves_leaders_and_post_upgrade_moves_them_back() {
     let [a, b, c] = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
     w.create("t", &[&[a, b, c], &[b, c, a], &[a, c, b]]);
     w.create("single", &[&[a], &[b]]);
+
     w.refused(
         order(Order::StartJob {
             kind: JobKind::PostUpgrade,
@@ -686,11 +741,13 @@ fn pre_upgrade_moves_leaders_and_post_upgrade_moves_them_back() {
         }),
         Code::InvalidParameter,
     );
+
     let before = spread(&w);
     let id = job(&mut w, JobKind::PreUpgrade, &["a:1"]);
     settle(&mut w);
     assert_eq!((w.state.jobs[&id].status, spread(&w).1[0]), (OpStatus::Done, 0));
     assert_eq!(w.state.jobs[&id].moved.len(), 3);
+
     w.restart(a);
     settle(&mut w);
     let id = job(&mut w, JobKind::PostUpgrade, &["a:1"]);
@@ -710,14 +767,17 @@ fn recoverdata_works_with_auto_failover_off() {
     }
     settle(&mut w);
     assert!(!w.state.is_leader_running(w.of(key)));
+
     let id = job(&mut w, JobKind::RecoverData, &[]);
     settle(&mut w);
     assert!(w.state.is_leader_running(w.of(key)) && w.in_sync(key).len() == 2);
     assert_eq!(w.state.jobs[&id].status, OpStatus::Doing, "one is not there yet");
+
     w.restart(c);
     settle(&mut w);
     assert_eq!((w.state.jobs[&id].status, w.in_sync(key).len()), (OpStatus::Done, 3));
     assert!(!w.state.auto_failover(), "the switch is as it was");
+
     // A failed job records the reason.
     w.offline(c);
     let id = job(&mut w, JobKind::RecoverData, &[]);
@@ -742,6 +802,6 @@ fn a_job_is_cancelled() {
     w.done(order(Order::CancelJob(id)));
     w.refused(order(Order::CancelJob(id)), Code::OpNotOpen);
     settle(&mut w);
-    assert!(w.state.partitions.values().all(|p| p.queue.is_empty()));
+    assert!(w.state.partitions.values().all(|partition| partition.queue.is_empty()));
     assert_eq!(w.state.jobs[&id].status, OpStatus::Canceled);
 }

@@ -275,6 +275,7 @@ fn h16_leaders_that_never_serve_are_passed_over_round_robin() {
     for (t, offset) in [(a, 100), (b, 50), (c, 99)] {
         report(&w, &mut o, key, t, 1, offset);
     }
+
     let mut turns = Vec::new();
     for turn in 1..=4 {
         let leader = w.of(key).leader;
@@ -287,6 +288,7 @@ fn h16_leaders_that_never_serve_are_passed_over_round_robin() {
         turns.push(w.of(key).leader);
     }
     assert_eq!(turns, [c, b, a, c]);
+
     // A new incarnation no longer counts as passed over.
     w.restart(a);
     report(&w, &mut o, key, a, 1, 100);
@@ -301,6 +303,7 @@ fn r23_stalled_leader_without_a_replacement_keeps_leading() {
     for t in [b, c] {
         w.offline(t);
     }
+
     let mut o = all_alive(&w);
     for t in [b, c] {
         o.tablets.get_mut(&t).unwrap().alive = false;
@@ -308,9 +311,11 @@ fn r23_stalled_leader_without_a_replacement_keeps_leading() {
     o.stalled = BTreeSet::from([(key, Epoch(1))]);
     assert_eq!(plan(&w.state, &o), []);
     assert_eq!(obstacles(&w.state, &o), [(key, "waits for b:1, c:1".to_owned())]);
+
     w.shrink(key, &[b, c]);
     let alone = "a:1 does not come to serve, and no other replica can lead";
     assert_eq!(obstacles(&w.state, &o), [(key, alone.to_owned())]);
+
     w.auto_failover("false");
     let mut o = all_alive(&w);
     o.stalled = BTreeSet::from([(key, Epoch(1))]);
@@ -351,13 +356,16 @@ fn r18b_suspected_leader_is_replaced_unless_its_table_relies_on_the_lease() {
     unreplicated.options.ack = Ack::Leader;
     let leased = PartitionKey { tid: w.create_as(unreplicated, &[&[a, b, c]]), pid: 0.into() };
     let partitions = |commands: &[Command]| Vec::from_iter(elected(commands).iter().map(|e| e.0));
+
     let mut observed = all_alive(&w);
     let seen = observed.tablets.get_mut(&a).unwrap();
     (seen.alive, seen.suspected) = (false, true);
     assert_eq!(partitions(&apply_plan(&mut w, &observed)), [key]);
     assert!(!w.state.is_healthy(a));
+
     observed.tablets.get_mut(&a).unwrap().suspected = false;
     assert_eq!(partitions(&plan(&w.state, &observed)), [], "a new controller waits too");
+
     silent(&mut observed, a);
     assert_eq!(partitions(&apply_plan(&mut w, &observed)), [leased]);
 }

@@ -100,7 +100,8 @@ impl Outline {
             }
             23 => {
                 let key = pick(&keys, self.at)?;
-                let replicas: Vec<TabletId> = w.of(key).replicas.iter().map(|r| r.tablet).collect();
+                let replicas: Vec<TabletId> =
+                    w.of(key).replicas.iter().map(|replica| replica.tablet).collect();
                 Command::Switch { key, target: pick(&replicas, self.who).filter(|_| !odd) }
             }
             24 => {
@@ -235,7 +236,8 @@ impl Outline {
     }
 
     fn election(self, w: &World, key: PartitionKey) -> Command {
-        let replicas: Vec<TabletId> = w.of(key).replicas.iter().map(|r| r.tablet).collect();
+        let replicas: Vec<TabletId> =
+            w.of(key).replicas.iter().map(|replica| replica.tablet).collect();
         let leader = pick(&replicas, self.who).unwrap_or_default();
         let mut elect = Elect { auto: self.twist.is_multiple_of(2), ..w.elect(key, leader) };
         match self.twist % 16 {
@@ -249,7 +251,8 @@ impl Outline {
 
     fn change(self, w: &World, key: PartitionKey) -> ChangeInSync {
         let partition = w.of(key);
-        let replicas: Vec<TabletId> = partition.replicas.iter().map(|r| r.tablet).collect();
+        let replicas: Vec<TabletId> =
+            partition.replicas.iter().map(|replica| replica.tablet).collect();
         let who = pick(&replicas, self.who).unwrap_or_default();
         let mut change = match partition.member(who) {
             Some(_) => w.change(key, &[who], &[]),
@@ -337,6 +340,7 @@ proptest! {
         settle_in_time(&mut w);
         let open = w.state.ops.values().find(|op| !op.status.is_final());
         prop_assert!(open.is_none(), "it does not end: {open:?}");
+
         let mut passes = 0;
         loop {
             let commands = plan(&w.state, &all_reported(&w));
@@ -350,13 +354,15 @@ proptest! {
                 prop_assert_eq!(reply.refusal(), None);
             }
         }
-        for (key, p) in &w.state.partitions {
-            let trusted = p.in_sync.iter().any(|m| !m.untrusted);
-            let led = w.incarnation(p.leader) == p.leader_incarnation && w.state.is_healthy(p.leader);
-            let tails = p.in_sync.iter().all(|m| p.doubt(m.tablet) == Some(Doubt::Tail));
-            prop_assert!(led || !(trusted || tails), "{key} could be led: {p:?}");
-            let said = obstacles(&w.state, &all_reported(&w)).iter().any(|(of, _)| of == key);
-            prop_assert_eq!(led, !said, "{}", key);
+
+        for (key, partition) in &w.state.partitions {
+            let trusted = partition.in_sync.iter().any(|m| !m.untrusted);
+            let led = w.incarnation(partition.leader) == partition.leader_incarnation
+                && w.state.is_healthy(partition.leader);
+            let tails = partition.in_sync.iter().all(|m| partition.doubt(m.tablet) == Some(Doubt::Tail));
+            prop_assert!(led || !(trusted || tails), "{key} could be led: {partition:?}");
+            let has_obstacle = obstacles(&w.state, &all_reported(&w)).iter().any(|(of, _)| of == key);
+            prop_assert_eq!(led, !has_obstacle, "{}", key);
         }
     }
 }

@@ -47,7 +47,8 @@ fn comes_back(w: &mut World, tablet: TabletId, run: Incarnation) {
 fn the_longest_log_leads_once_all_replicas_are_back() {
     let (mut w, key, [a, b, c]) = three();
     w.done(Command::SetLevel { level: Level(2) });
-    let known = w.state.clone();
+    let old_state = w.state.clone();
+
     // These changes will be lost: the election of another leader, and its restart.
     w.offline(a);
     let elect = w.elect(key, b);
@@ -55,9 +56,10 @@ fn the_longest_log_leads_once_all_replicas_are_back() {
     w.restart(b);
     let runs = [a, b, c].map(|t| w.incarnation(t));
 
-    w.state = known.recovered(1 << 30, 5);
+    w.state = old_state.recovered(1 << 30, 5);
     check::state(&w.state).unwrap();
     assert!(w.of(key).epoch > Epoch(1000) && w.in_sync(key).len() == 3);
+
     w.done(adopt(&w, key, &[]));
     let logs = [(a, 7), (b, 9), (c, 8)];
     let mut observed = all_alive(&w);
@@ -66,6 +68,7 @@ fn the_longest_log_leads_once_all_replicas_are_back() {
         comes_back(&mut w, tablet, run);
         observed = reported(&w, key, &logs[..=at]);
     }
+
     let commands = plan(&w.state, &observed);
     let Some(Command::Elect(elect)) = commands.iter().find(|c| elects(c)) else {
         panic!("{commands:?}")
@@ -86,6 +89,7 @@ fn unlisted_replica_is_adopted_before_an_empty_one_can_lead() {
         comes_back(&mut w, tablet, run);
     }
     let e = w.register("e:1");
+
     let empty = [(a, 0), (b, 0), (c, 0)];
     let observed = reported(&w, key, &empty);
     assert!(!plan(&w.state, &observed).iter().any(elects));
@@ -103,11 +107,13 @@ fn unlisted_replica_is_adopted_before_an_empty_one_can_lead() {
         !plan(&w.state, &reported(&w, key, &empty)).iter().any(elects),
         "two have not reported"
     );
+
     let all = [(a, 0), (b, 0), (c, 0), (d, 90), (e, 100)];
     let commands = plan(&w.state, &reported(&w, key, &all));
     let elect = commands.iter().find(|c| elects(c)).expect("an election");
     assert!(matches!(elect, Command::Elect(elect) if elect.leader == e));
     w.done(elect.clone());
+
     // Once the partition is served, later adoptions change nothing.
     let before = w.of(key).clone();
     w.done(adopt(&w, key, &["a:1"]));
@@ -140,7 +146,7 @@ fn unclean_election_count_is_never_reused() {
     w.done(Command::SetLevel { level: Level(3) });
     w.auto_failover("false");
     w.shrink(key, &[b, c]);
-    let known = w.state.clone();
+    let old_state = w.state.clone();
     let visible_count = |w: &World| w.state.view(key).unwrap().uncleans;
     let unclean = |w: &World, leader| {
         let unclean = Some("shown".into());
@@ -153,7 +159,7 @@ fn unclean_election_count_is_never_reused() {
     }
     assert_eq!(visible_count(&w), 2);
 
-    w.state = known.recovered(1 << 30, 5);
+    w.state = old_state.recovered(1 << 30, 5);
     check::state(&w.state).unwrap();
     let initial = visible_count(&w);
     assert!(initial > 2);
@@ -180,6 +186,7 @@ fn table_that_was_being_restored_has_no_leader_until_it_is_undropped() {
     let tid = w.create_as(Table { hidden, ..table("t", 1, 1) }, &[&[a]]);
     let named = TableRef::Name { db: "db".into(), name: "t".into() };
     assert_eq!(w.state.dropped(&named), None, "it goes on");
+
     let run = w.incarnation(a);
     w.state = w.state.clone().recovered(1 << 30, 5);
     check::state(&w.state).unwrap();
@@ -187,8 +194,9 @@ fn table_that_was_being_restored_has_no_leader_until_it_is_undropped() {
     let key = PartitionKey { tid, pid: 0.into() };
     w.done(adopt(&w, key, &[]));
     assert_eq!(plan(&w.state, &reported(&w, key, &[(a, 7)])), [], "nobody leads half of a table");
-    let found = w.state.dropped(&named).expect("it can be brought back");
-    assert!(w.state.may_be_restored(found));
+
+    let dropped = w.state.dropped(&named).expect("it can be brought back");
+    assert!(w.state.may_be_restored(dropped));
     w.done(Command::Order(Order::Undrop { table: named, name: String::new() }));
     let commands = plan(&w.state, &reported(&w, key, &[(a, 7)]));
     assert!(commands.iter().any(elects), "{commands:?}");

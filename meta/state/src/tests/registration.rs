@@ -12,21 +12,24 @@ fn restart_after_a_kill_stays_in_sync_as_the_new_incarnation() {
     let (mut w, key, [a, b, _]) = three();
     let before = w.of(key).version;
     w.restart(b);
-    let p = w.of(key);
-    assert_eq!(p.member(b).map(|m| (m.incarnation, m.untrusted)), Some((w.incarnation(b), false)));
-    assert!(p.version > before);
-    assert_eq!(p.leader, a);
+    let partition = w.of(key);
+    assert_eq!(
+        partition.member(b).map(|m| (m.incarnation, m.untrusted)),
+        Some((w.incarnation(b), false))
+    );
+    assert!(partition.version > before);
+    assert_eq!(partition.leader, a);
 }
 
 #[test]
 fn incarnations_with_lost_registrations_count_as_superseded() {
     let (mut w, key, [_, b, _]) = three();
     // The registrations of two starts were lost. The third one arrives and lists them all.
-    let known = w.incarnation(b);
+    let registered = w.incarnation(b);
     let lost = [w.run(), w.run()];
     let mut registration = w.registration("b:1");
     registration.starts.splice(1..1, lost);
-    assert_eq!(registration.starts[0], known);
+    assert_eq!(registration.starts[0], registered);
     w.register_as(registration.clone());
     assert!(!w.of(key).member(b).unwrap().untrusted);
     // The lost registrations arrive late.
@@ -92,11 +95,14 @@ fn power_loss_causes_distrust_only_with_sync_interval() {
         let (_, p) = w.state.partitions_of(tid).next().unwrap();
         p.member(t[1]).unwrap().untrusted
     };
+
     w.restart(t[1]);
     assert!(!untrusted(&w, interval), "a kill -9 on the same boot loses nothing that was written");
+
     let clean = Register { boot_id: "next boot".into(), clean: true, ..w.registration("b:1") };
     w.register_as(clean);
     assert!(!untrusted(&w, interval));
+
     let power_cut = Register { boot_id: "third boot".into(), ..w.registration("b:1") };
     w.register_as(power_cut);
     assert!(untrusted(&w, interval) && !untrusted(&w, commit));

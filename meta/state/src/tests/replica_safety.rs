@@ -33,6 +33,7 @@ fn r45_order_that_removes_a_replica_waits_for_a_serving_leader() {
     let rows = vec![row("a:1", true), row("b:1", false)];
     let file = Order::SetPartition { table: t(), pid: 0, rows };
     w.auto_failover("false");
+
     for order in [del("b:1"), hold, off, file] {
         assert_eq!(removal_blocker(&w.state, &reports(&w), &order), None, "{order:?}");
         let reason = removal_blocker(&w.state, &corrupt_leader(&w, key), &order).unwrap();
@@ -40,6 +41,7 @@ fn r45_order_that_removes_a_replica_waits_for_a_serving_leader() {
         let reason = removal_blocker(&w.state, &Observed::default(), &order).unwrap();
         assert!(reason.contains("a:1 does not serve yet"), "{reason}");
     }
+
     // The state machine rejects these orders with its own reasons.
     assert_eq!(removal_blocker(&w.state, &corrupt_leader(&w, key), &del("a:1")), None);
     assert_eq!(removal_blocker(&w.state, &corrupt_leader(&w, key), &del("x:1")), None);
@@ -56,7 +58,9 @@ fn r45_planner_deletes_no_replica_while_the_leader_is_corrupt() {
     let (mut w, key, [a, b, c]) = three();
     w.auto_failover("false");
     let d = w.register("d:1");
-    let holders = |w: &World| w.of(key).replicas.iter().map(|r| r.tablet).collect::<Vec<_>>();
+    let holders =
+        |w: &World| w.of(key).replicas.iter().map(|replica| replica.tablet).collect::<Vec<_>>();
+
     // The new replica of a migration is in sync, but the old one stays, even after the timeout.
     let from = "b:1".into();
     let to = "d:1".into();
@@ -65,10 +69,12 @@ fn r45_planner_deletes_no_replica_while_the_leader_is_corrupt() {
     w.propose(begin);
     let joined = w.change(key, &[], &[d]);
     w.done(Command::ChangeInSync(joined));
+
     let mut observed = corrupt_leader(&w, key);
     observed.overdue = w.state.ops.keys().copied().collect();
     assert_eq!(plan(&w.state, &observed), []);
     assert_eq!(holders(&w), [a, b, c, d]);
+
     settle(&mut w);
     assert_eq!((holders(&w), open(&w)), (vec![a, c, d], vec![]));
 
@@ -93,6 +99,7 @@ fn r45_surplus_replica_stays_while_the_leader_is_corrupt() {
     let endpoint = "c:1".to_owned();
     w.done(Command::Order(Order::AddReplica { table: self::t(), pids: vec![0], endpoint }));
     settle(&mut w);
+
     let [_, b, _] = t;
     w.offline(b);
     w.shrink(key, &[b]);
@@ -101,6 +108,7 @@ fn r45_surplus_replica_stays_while_the_leader_is_corrupt() {
         let commands = plan(&w.state, &gone);
         commands.iter().any(|c| matches!(c, Command::Maintain { work } if gone_from(work) == [b]))
     };
+
     // The planner only elects another leader now.
     assert!(!planned(corrupt_leader(&w, key), &w));
     assert!(!planned(Observed { replicas: Default::default(), ..reports(&w) }, &w));

@@ -171,8 +171,10 @@ proptest! {
                 }
                 _ => {}
             }
+
             prop_assert!(follow(&mut standby, &primary, READY).is_current);
             prop_assert_eq!(visible(&standby), visible(&primary));
+
             if event == 2 {
                 let successor = ALIASES[standby.state.site_id().unwrap().0 as usize - 1];
                 let sealed = generation(&primary);

@@ -97,6 +97,7 @@ fn stale_replica_waits_for_an_intact_one_and_names_it() {
     for tablet in [a, b, c] {
         w.offline(tablet);
     }
+
     return_with(&mut w, "a:1", 40);
     let mut o = all_alive(&w);
     for tablet in [b, c] {
@@ -105,6 +106,7 @@ fn stale_replica_waits_for_an_intact_one_and_names_it() {
     report(&w, &mut o, a, (1, 5), true);
     assert_eq!(elected(&apply_plan(&mut w, &o)), []);
     assert_eq!(why(&w, &o), "waits for b:1, c:1");
+
     return_with(&mut w, "b:1", 100);
     let mut o = all_alive(&w);
     o.tablets.get_mut(&c).unwrap().alive = false;
@@ -139,11 +141,19 @@ fn manual_recovery_of_a_stale_replica_elects_an_intact_leader() {
         return_with(&mut w, "a:1", 40);
         settle(&mut w);
         assert!(!w.state.is_leader_running(w.of(key)));
+
         w.done(command.clone());
         settle(&mut w);
-        let p = w.of(key);
-        assert!(w.state.is_leader_running(p) && [b, c].contains(&p.leader), "{command:?}: {p:?}");
-        assert!([a, b, c].iter().all(|t| w.state.is_alive(p, *t) && p.doubt(*t).is_none()));
+        let partition = w.of(key);
+        assert!(
+            w.state.is_leader_running(partition) && [b, c].contains(&partition.leader),
+            "{command:?}: {partition:?}"
+        );
+        assert!(
+            [a, b, c]
+                .iter()
+                .all(|t| w.state.is_alive(partition, *t) && partition.doubt(*t).is_none())
+        );
     }
 }
 
@@ -155,11 +165,13 @@ fn recovery_of_a_stale_replica_yields_to_that_of_an_intact_one() {
     for (endpoint, log_end) in [("a:1", 40), ("b:1", 100), ("c:1", 100)] {
         return_with(&mut w, endpoint, log_end);
     }
+
     w.done(recover("a:1"));
     settle(&mut w);
     assert!(!w.state.is_leader_running(w.of(key)), "the others are still held");
     let waits = w.state.ops.values().find(|op| op.kind == OpKind::ReAddReplica).unwrap();
     assert_eq!(waits.status, OpStatus::Doing);
+
     w.done(recover("b:1"));
     settle(&mut w);
     assert_eq!(w.of(key).leader, b);
@@ -188,21 +200,26 @@ fn replica_that_lacks_committed_entries_is_distrusted_and_not_elected() {
         w.offline(tablet);
     }
     return_with(&mut w, "a:1", 100);
+
     let mut o = all_alive(&w);
     for tablet in [b, c] {
         o.tablets.get_mut(&tablet).unwrap().alive = false;
     }
     o.committed.insert(key, (Epoch(1), Offset(15)));
     assert_eq!(plan(&w.state, &o), [], "what it has is not known yet");
+
     report(&w, &mut o, a, (1, 15), true);
     assert_eq!(elected(&plan(&w.state, &o)), [(key, a)], "it has everything");
+
     report(&w, &mut o, a, (1, 5), true);
     o.known.insert(a, (w.incarnation(a), 1));
     assert_eq!(plan(&w.state, &o), [], "the report may be older than the loss of the leader");
+
     o.known.insert(a, (w.incarnation(a), w.state.applied));
     let commands = apply_plan(&mut w, &o);
     assert!(matches!(commands[..], [Command::Distrust { tablet, .. }] if tablet == a));
     assert_eq!(w.of(key).doubt(a), Some(Doubt::Lost));
+
     // The tablet has applied this decision too.
     o.known.insert(a, (w.incarnation(a), w.state.applied));
     assert_eq!(plan(&w.state, &o), []);
@@ -287,10 +304,12 @@ fn entries_discarded_by_an_unclean_election_are_ignored() {
     for endpoint in ["a:1", "b:1", "c:1"] {
         return_with(&mut w, endpoint, 40);
     }
+
     let elect =
         crate::command::Elect { auto: false, unclean: Some("shown".into()), ..w.elect(key, b) };
     w.done(Command::Elect(elect));
     assert_eq!(w.in_sync(key), [b]);
+
     return_with(&mut w, "b:1", 50);
     let mut o = all_alive(&w);
     // The former leader has more entries, but from an epoch before the unclean election.
