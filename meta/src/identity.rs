@@ -307,11 +307,13 @@ mod tests {
             identity.write(&Disk::real(), dir.path()).unwrap();
             Identity::read(dir.path()).unwrap().unwrap().hold
         };
-        let held = Hold { decided: 1_000, holds: true };
-        let released = held.followed_by(false, 2_000);
-        assert_eq!((store(held), store(released)), (held, released));
+
+        let hold = Hold { decided: 1_000, holds: true };
+        let released = hold.followed_by(false, 2_000);
+        assert_eq!((store(hold), store(released)), (hold, released));
         let lines = fs::read_to_string(dir.path().join(FILE)).unwrap();
         assert!(lines.contains("\nhold_decided 2000\n") && !lines.contains(HOLD_LINE), "{lines}");
+
         let before = wall_ms() - 1_000; // the file system's clock is coarse
         let kept = store(Hold::UNDATED);
         assert!(kept.holds && kept.decided >= before, "{kept:?}");
@@ -328,18 +330,22 @@ mod tests {
             "c".into(),
         );
         assert_eq!(Identity::read(dir.path()).unwrap(), None);
+
         let mut id = Identity::generate(&config);
         id.node = 3;
         id.write(&Disk::real(), dir.path()).unwrap();
         assert_eq!(Identity::read(dir.path()).unwrap(), Some(id.clone()));
+
         id.check(&config).unwrap();
         let other = Config { cluster: "d".into(), ..config.clone() };
         assert!(id.check(&other).unwrap_err().to_string().contains("belongs to cluster 'c'"));
         id.check(&Config { endpoint: "b:2".into(), ..config }).unwrap();
+
         let path = dir.path().join(FILE);
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("node 3", "node 4").as_bytes()).unwrap();
         assert!(matches!(Identity::read(dir.path()), Err(StartError::Corrupt { .. })));
+
         fs::write(&path, text.replace("nameserver 1", "nameserver 9").as_bytes()).unwrap();
         assert!(matches!(Identity::read(dir.path()), Err(StartError::Newer { found: 9, .. })));
     }

@@ -57,21 +57,24 @@ mod tests {
     #[tokio::test]
     async fn requests_within_ttl_share_one_response() {
         let cache = ResponseCache::new(ms(1000));
-        let made = Cell::new(0);
+        let builds = Cell::new(0);
         let time = Cell::new(0);
         let now = || Millis(time.get());
         let send_request = || {
             cache.get(now, async {
                 time.set(time.get() + 5_000);
                 tokio::task::yield_now().await;
-                made.set(made.get() + 1);
-                (Bytes::from(made.get().to_string()), 100)
+                builds.set(builds.get() + 1);
+                (Bytes::from(builds.get().to_string()), 100)
             })
         };
+
         let (first, second) = tokio::join!(send_request(), send_request());
-        assert_eq!((&first, made.get()), (&second, 1));
+        assert_eq!((&first, builds.get()), (&second, 1));
+
         time.set(6_004);
         assert_eq!(send_request().await, first);
+
         time.set(6_005);
         assert_eq!(send_request().await, "2");
     }

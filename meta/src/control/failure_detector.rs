@@ -474,14 +474,17 @@ mod tests {
         detector.on_probe_refused(T, RUN, ms(0));
         assert!(!seen(&detector, 10).refused, "its stream is open");
         assert!(detector.suspects().is_empty());
+
         assert!(detector.on_stream_closed(T, StreamId(1)));
         assert!(!detector.on_stream_closed(T, StreamId(1)));
         assert_eq!(detector.suspects(), [(T, RUN)]);
         assert!(!seen(&detector, 10).alive && !seen(&detector, 10).refused);
+
         detector.on_probe_refused(T, NEXT, ms(0));
         assert!(!seen(&detector, 10).refused);
         detector.on_probe_refused(T, RUN, ms(0));
         assert!(seen(&detector, 10).refused && detector.suspects().is_empty());
+
         // The tablet reconnects.
         detector.on_stream_opened(T, RUN, StreamId(2), ms(20));
         assert!(seen(&detector, 20).alive && !seen(&detector, 20).refused);
@@ -497,14 +500,16 @@ mod tests {
             detector.on_stream_opened(T, RUN, StreamId(at), ms(at));
             detector.on_update_sent(T, RUN, 70 + at, ms(at));
             detector.on_heartbeat(T, StreamId(at), ms(at));
-            let it = seen(&detector, at);
-            assert_eq!(it.alive, at <= ACK_TIMEOUT_MS + 1_000, "at {at}");
-            assert_eq!(it.silent, at > ACK_TIMEOUT_MS + 2_200, "at {at}");
+            let liveness = seen(&detector, at);
+            assert_eq!(liveness.alive, at <= ACK_TIMEOUT_MS + 1_000, "at {at}");
+            assert_eq!(liveness.silent, at > ACK_TIMEOUT_MS + 2_200, "at {at}");
+
             detector.on_update_acked(T, RUN, 69);
             detector.on_update_acked(T, NEXT, 100_000);
             detector.on_stream_closed(T, StreamId(at));
         }
         assert!(detector.is_stuck(T, ms(14_000)));
+
         detector.on_stream_opened(T, RUN, StreamId(14_001), ms(14_050));
         detector.on_update_acked(T, RUN, 70);
         detector.on_heartbeat(T, StreamId(14_001), ms(14_050));
@@ -549,9 +554,11 @@ mod tests {
         detector.on_probe_refused(T, RUN, ms(0));
         detector.tick(ms(200));
         assert!(seen(&detector, 200).refused);
+
         detector.tick(ms(401));
         assert!(!seen(&detector, 401).refused);
         assert_eq!(detector.suspects(), [(T, RUN)]);
+
         detector.on_probe_refused(T, RUN, ms(400));
         assert!(!seen(&detector, 401).refused, "it was begun before (R18)");
         detector.on_probe_refused(T, RUN, ms(401));

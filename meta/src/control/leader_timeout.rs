@@ -210,13 +210,16 @@ mod tests {
         let state = state();
         let mut o = observed();
         let mut timeouts = LeaderTimeouts::default();
+
         assert_eq!(timeouts.watch(&state, &mut o, Millis(100)), Some(Millis(2100)));
         assert!(!stalled(&mut timeouts, &state, &mut o, 2099));
         assert!(stalled(&mut timeouts, &state, &mut o, 2100));
         let passed = o.passed_over[&(KEY, TabletId(1))];
         assert_eq!((passed.turn, passed.times, passed.epoch), (1, 1, Epoch(1)));
+
         assert!(stalled(&mut timeouts, &state, &mut o, 9999), "and it stays so");
         assert_eq!(o.passed_over[&(KEY, TabletId(1))], passed, "it is counted once");
+
         o.replicas.insert((KEY, TabletId(1)), Report { serving: true, ..report(1) });
         assert!(!stalled(&mut timeouts, &state, &mut o, 9999), "until it serves");
         assert!(o.passed_over.is_empty());
@@ -239,15 +242,18 @@ mod tests {
         let mut o = observed();
         let mut timeouts = LeaderTimeouts::default();
         let leader = (KEY, TabletId(1));
+
         timeouts.watch(&state, &mut o, Millis(0));
         o.replicas.insert(leader, Report { waits_for_others: true, ..report(1) });
         assert!(!stalled(&mut timeouts, &state, &mut o, 60_000));
+
         o.replicas.insert(leader, report(1));
         assert!(
             !stalled(&mut timeouts, &state, &mut o, 61_000),
             "its time begins when it is its turn"
         );
         assert!(stalled(&mut timeouts, &state, &mut o, 63_000));
+
         let mut timeouts = LeaderTimeouts::default();
         o.tablets.get_mut(&TabletId(1)).unwrap().alive = false;
         timeouts.watch(&state, &mut o, Millis(0));
@@ -255,6 +261,7 @@ mod tests {
             !stalled(&mut timeouts, &state, &mut o, 60_000),
             "the failure detector handles silent tablets"
         );
+
         // A report about another epoch is ignored.
         o.tablets.get_mut(&TabletId(1)).unwrap().alive = true;
         o.replicas.insert(leader, Report { serving: true, ..report(0) });
@@ -268,6 +275,7 @@ mod tests {
         let mut o = observed();
         let mut timeouts = LeaderTimeouts::default();
         let mut now = 0;
+
         for (turn, timeout) in [2000, 4000, 8000, 16_000, 32_000, 32_000].into_iter().enumerate() {
             state.partitions.get_mut(&KEY).unwrap().epoch = Epoch(1 + turn as u64);
             timeouts.watch(&state, &mut o, Millis(now));
@@ -275,6 +283,7 @@ mod tests {
             assert!(stalled(&mut timeouts, &state, &mut o, now + timeout), "turn {turn}");
             now += timeout;
         }
+
         // A new incarnation starts with the initial timeout.
         let next = Incarnation(9);
         state.partitions.get_mut(&KEY).unwrap().leader_incarnation = next;

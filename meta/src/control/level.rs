@@ -320,15 +320,19 @@ mod tests {
             silent.describe_blockers()
         );
         let holds = Process { holds: true, ..process("nameserver", Some(2)) };
-        let held = census(vec![process("nameserver", Some(2)), holds]);
-        assert_eq!(held.next(), None);
-        assert!(held.describe_blockers().contains("holds it back"), "{}", held.describe_blockers());
+        let with_hold = census(vec![process("nameserver", Some(2)), holds]);
+        assert_eq!(with_hold.next(), None);
+        assert!(
+            with_hold.describe_blockers().contains("holds it back"),
+            "{}",
+            with_hold.describe_blockers()
+        );
     }
 
     #[test]
     fn another_cluster_blocks_the_level_and_only_an_unreachable_one_can_be_excluded() {
-        let beside = |known: Option<u32>| {
-            let other = Process::cluster("west".into(), known.map(Level));
+        let beside = |max_level: Option<u32>| {
+            let other = Process::cluster("west".into(), max_level.map(Level));
             census(vec![process("nameserver", Some(2)), other])
         };
 

@@ -234,14 +234,17 @@ mod tests {
         let mut scene = Fixture::of(5);
         let lost = [1, 2, 3];
         assert_eq!(scene.mass_failure.next_cross_check(Millis(0)), None, "nothing is in doubt");
+
         scene.silent(&lost, 0);
         let asked = scene.mass_failure.next_cross_check(Millis(10)).expect("a question");
         assert_eq!(asked, lost.map(TabletId).into());
         assert_eq!(scene.mass_failure.next_cross_check(Millis(509)), None);
         assert!(scene.mass_failure.next_cross_check(Millis(510)).is_some());
+
         assert!(scene.silent(&[1, 2, 3, 4], 600).is_empty());
         scene.mass_failure.confirm_unreachable(&asked);
         assert!(scene.silent(&[1, 2, 3, 4], 700).is_empty(), "nobody was asked about the fourth");
+
         let asked = scene.mass_failure.next_cross_check(Millis(1100)).expect("a question");
         scene.mass_failure.confirm_unreachable(&asked);
         assert_eq!(scene.silent(&[1, 2, 3, 4], 1100), [1, 2, 3, 4]);

@@ -268,21 +268,28 @@ mod tests {
 
     #[test]
     fn refusing_port_counts_as_silent_until_reached() {
-        let mut it = Reachability::default();
-        it.record_probe(A, RUN, ProbeResult::Alive, Millis(0));
-        it.record_probe(B, RUN, ProbeResult::Gone, Millis(0));
-        it.record_probe(B, RUN, ProbeResult::Gone, Millis(900));
-        assert!(it.tablets_to_cross_check(Millis(900)).is_empty());
-        it.record_probe(B, RUN, ProbeResult::Gone, Millis(1_000));
-        assert_eq!(it.tablets_to_cross_check(Millis(1_000)), [B].into());
-        assert!(seen(&it, B).alive, "another nameserver may reach it");
-        assert!(it.failure_reason(A, RUN).is_none());
-        it.confirm(B);
-        assert!(seen(&it, B).silent && !seen(&it, B).alive && seen(&it, A).alive);
-        assert!(it.failure_reason(B, RUN).unwrap().contains("--listen"));
-        assert_eq!(it.failure_reason(B, Incarnation(6)), None);
-        it.record_probe(B, RUN, ProbeResult::Alive, Millis(2_000));
-        assert!(seen(&it, B).alive && it.failure_reason(B, RUN).is_none());
+        let mut reachability = Reachability::default();
+        reachability.record_probe(A, RUN, ProbeResult::Alive, Millis(0));
+        reachability.record_probe(B, RUN, ProbeResult::Gone, Millis(0));
+        reachability.record_probe(B, RUN, ProbeResult::Gone, Millis(900));
+        assert!(reachability.tablets_to_cross_check(Millis(900)).is_empty());
+
+        reachability.record_probe(B, RUN, ProbeResult::Gone, Millis(1_000));
+        assert_eq!(reachability.tablets_to_cross_check(Millis(1_000)), [B].into());
+        assert!(seen(&reachability, B).alive, "another nameserver may reach it");
+        assert!(reachability.failure_reason(A, RUN).is_none());
+
+        reachability.confirm(B);
+        assert!(
+            seen(&reachability, B).silent
+                && !seen(&reachability, B).alive
+                && seen(&reachability, A).alive
+        );
+        assert!(reachability.failure_reason(B, RUN).unwrap().contains("--listen"));
+        assert_eq!(reachability.failure_reason(B, Incarnation(6)), None);
+
+        reachability.record_probe(B, RUN, ProbeResult::Alive, Millis(2_000));
+        assert!(seen(&reachability, B).alive && reachability.failure_reason(B, RUN).is_none());
     }
 
     #[test]

@@ -104,6 +104,7 @@ mod tests {
         state.level = Level(3);
         let [a, b] = [1, 2].map(|n| (TabletId(n), Incarnation(n.into())));
         assert_eq!(logs.pending_command(&state, Millis(50)), None);
+
         logs.record_position(a.0, a.1, Position(100));
         logs.record_position(b.0, b.1, Position(70));
         let first = logs.pending_command(&state, Millis(60)).expect("it need not wait");
@@ -112,17 +113,21 @@ mod tests {
             Some(first.clone()),
             "until it is applied"
         );
+
         apply(&mut state, first);
         assert_eq!([a, b].map(|(t, _)| state.tablets[&t].synced), [Position(100), Position(70)]);
         assert_eq!(logs.pending_command(&state, Millis(70)), None);
+
         logs.record_position(a.0, a.1, Position(200));
         assert_eq!(logs.pending_command(&state, Millis(1_069)), None);
         let second = logs.pending_command(&state, Millis(1_070)).unwrap();
         let grown = SyncedLog { tablet: a.0, incarnation: a.1, upto: Position(200) };
         assert_eq!(second, Command::NoteSynced { logs: vec![grown] });
+
         apply(&mut state, second);
         assert_eq!(logs.pending_command(&state, Millis(1_071)), None);
         assert_eq!(logs.pending_command(&state, Millis(99_000)), None, "nothing grows");
+
         logs.record_position(a.0, a.1, Position(201));
         assert!(logs.pending_command(&state, Millis(99_001)).is_some(), "at once after a rest");
     }

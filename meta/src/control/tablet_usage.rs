@@ -268,9 +268,9 @@ mod tests {
             };
             let verdicts: Vec<(TabletId, BTreeMap<TabletId, bool>)> =
                 reports.iter().map(verdicts_of).collect();
-            let found =
+            let flapping =
                 find_flapping(verdicts.iter().map(|(leader, verdicts)| (*leader, verdicts)));
-            found.into_iter().map(|tablet| tablet.0).collect::<Vec<u32>>()
+            flapping.into_iter().map(|tablet| tablet.0).collect::<Vec<u32>>()
         };
 
         assert_eq!(flapping(&[(1, &[3]), (2, &[3]), (3, &[1, 2])]), [3]);

@@ -359,7 +359,7 @@ mod tests {
             table.indexes[0].columns = (0..columns.min(1)).map(|n| column(n).name).collect();
             match self.apply(Command::CreateTable {
                 table,
-                placement: rows.iter().map(|r| r.to_vec()).collect(),
+                placement: rows.iter().map(|row| row.to_vec()).collect(),
             }) {
                 Reply::Created(tid) => tid.0,
                 other => panic!("{other:?}"),
@@ -412,7 +412,11 @@ mod tests {
     }
 
     fn sent_partitions(news: &TabletUpdate) -> Vec<(u32, u32)> {
-        news.views.iter().filter_map(|v| v.partition.as_ref()).map(|p| (p.tid, p.pid)).collect()
+        news.views
+            .iter()
+            .filter_map(|v| v.partition.as_ref())
+            .map(|partition| (partition.tid, partition.pid))
+            .collect()
     }
 
     #[test]
@@ -436,19 +440,26 @@ mod tests {
         let tid = meta.create("t", &[&[a, b], &[b, a]]);
         let mut tracker = first_version(b, meta.state.applied);
         assert!(meta.news(&mut tracker).is_empty(), "it had confirmed all of it before");
+
         meta.create("u", &[&[a]]);
         let news = meta.news(&mut tracker);
         assert!(news.is_empty() && news.index == meta.state.applied);
+
         let key = PartitionKey::new(tid, 0);
         let expected = meta.state.partitions[&key].version;
         let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
         let news = meta.news(&mut tracker);
         assert_eq!(sent_partitions(&news), [(tid, 0)]);
-        assert_eq!(news.views[0].partition.as_ref().map(|p| (p.epoch, p.leader)), Some((2, b.0)));
+        assert_eq!(
+            news.views[0].partition.as_ref().map(|partition| (partition.epoch, partition.leader)),
+            Some((2, b.0))
+        );
+
         // A change that only affects display is not sent to tablets.
         meta.apply(Command::Started { key, epoch: Epoch(2), start: 0.into() });
         assert!(meta.news(&mut tracker).is_empty());
+
         meta.apply(Command::Offline { tablet: a, incarnation: Incarnation(1), auto: true });
         assert_eq!(
             meta.news(&mut tracker).tablets.iter().map(|t| (t.id, t.healthy)).collect::<Vec<_>>(),
@@ -463,12 +474,15 @@ mod tests {
         let tid = meta.create("t", &[&[a, b]]);
         let created = meta.state.applied;
         let mut tracker = [a, b, c].map(|t| first_version(t, meta.state.applied));
+
         meta.apply(Command::DropTable { db: String::new(), name: "t".into() });
         let drops = tracker.each_mut().map(|t| meta.news(t).drops);
         let expected = vec![pb::Dropped { tid, created_index: created, ..Default::default() }];
         assert_eq!(drops, [expected.clone(), expected.clone(), vec![]]);
+
         meta.apply(Command::ConfirmDropped { tid: tid.into(), tablet: a });
         assert!(tracker.iter_mut().all(|t| meta.news(t).is_empty()), "b was told on this stream");
+
         // A new stream of a tablet that has confirmed nothing.
         assert_eq!(meta.news(&mut first_version(b, 0)).drops, expected);
         assert_eq!(meta.news(&mut first_version(a, 0)).drops, []);
@@ -484,6 +498,7 @@ mod tests {
         let key = PartitionKey::new(tid, 0);
         let table = TableRef::Id(tid.into());
         let mut tracker = UpdateTracker::new(c, meta.state.applied, MULTI_MESSAGE_LEVEL);
+
         let endpoint = "c:1".to_owned();
         meta.apply(Command::Order(Order::DelReplica { table, pids: vec![0], endpoint }));
         let leads = |news: TabletUpdate| -> Vec<_> {
@@ -491,10 +506,12 @@ mod tests {
         };
         assert_eq!(leads(meta.news(&mut tracker)), [(Some(0), true, a.0, 1)]);
         assert!(meta.news(&mut tracker).is_empty());
+
         let expected = meta.state.partitions[&key].version;
         let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
         assert_eq!(leads(meta.news(&mut tracker)), [(Some(0), true, b.0, 2)]);
+
         meta.apply(Command::ConfirmRemoved { key, tablet: c });
         assert!(meta.news(&mut tracker).is_empty());
     }
@@ -536,12 +553,14 @@ mod tests {
         assert!(parts.len() >= 4, "{} parts", parts.len());
         assert!(parts.iter().rev().skip(1).all(|news| news.more && !news.is_empty()));
         assert_eq!(parts.iter().map(|news| news.tables.len()).sum::<usize>(), 60);
+
         // A tablet of the first version gets the same in one message.
         let whole = meta.news(&mut first_version(a, 0));
         assert!(!whole.more && whole.tables.is_empty() && whole.views.len() == 180);
         assert!(whole.views.iter().all(|v| v.table.is_some()));
         assert_eq!(taken(&parts), taken(std::slice::from_ref(&whole)));
         assert!(message(whole).encoded_len() > 10 * TARGET_MESSAGE_BYTES);
+
         for news in parts {
             let counted = news.bytes;
             let size = message(news).encoded_len();
@@ -555,6 +574,7 @@ mod tests {
     fn split_update_includes_concurrent_changes() {
         let (mut meta, [a, b]) = large();
         let mut tracker = UpdateTracker::new(a, 0, MULTI_MESSAGE_LEVEL);
+
         let mut round = 0;
         let parts = parts(&mut meta, &mut tracker, |meta| {
             round += 1;
@@ -568,10 +588,12 @@ mod tests {
             meta.create("new", &[&[a, b]]);
             meta.apply(Command::DropTable { db: String::new(), name: "new".into() });
         });
+
         assert!(round >= 3);
         let last = parts.last().unwrap();
         assert_eq!((last.more, last.index), (false, meta.state.applied));
         assert!(parts.is_sorted_by_key(|news| news.index), "the fences of a tablet only grow");
+
         let dropped: BTreeSet<u32> = parts.iter().flat_map(|n| &n.drops).map(|d| d.tid).collect();
         let mut taken = taken(&parts);
         taken.retain(|(tid, _), _| !dropped.contains(tid));
@@ -602,11 +624,12 @@ mod tests {
             name: "t".into(),
             changes: OptionChanges { ack: Some(ack), ..Default::default() },
         };
+
         for (ack, leader) in [(Ack::Leader, true), (Ack::All, false)] {
             meta.apply(change(ack));
             let [news, elsewhere] = streams.each_mut().map(|tracker| meta.news(tracker));
-            let tracker: Vec<_> = news.tables.iter().map(|t| (t.tid, t.ack_leader)).collect();
-            assert_eq!(tracker, [(tid, leader)]);
+            let sent_tables: Vec<_> = news.tables.iter().map(|t| (t.tid, t.ack_leader)).collect();
+            assert_eq!(sent_tables, [(tid, leader)]);
             assert!(news.views.is_empty() && elsewhere.is_empty());
             assert_eq!(meta.news(&mut old).views.len(), 2);
         }

@@ -304,12 +304,15 @@ mod tests {
 
     #[test]
     fn detects_host_name_resolving_to_another_nameserver() {
-        let known = ["a:1", "b:1", "127.0.0.1:1"].map(String::from).into();
-        assert!(is_misresolved("a:1", "b:1", &known));
-        assert!(!is_misresolved("a:1", "a:1", &known));
-        assert!(!is_misresolved("a:1", "", &known), "an earlier version does not say its name");
-        assert!(!is_misresolved("a:1", "inside:1", &known), "this may be the only way to it");
-        assert!(!is_misresolved("127.0.0.1:1", "b:1", &known), "an address leads where it leads");
+        let endpoints = ["a:1", "b:1", "127.0.0.1:1"].map(String::from).into();
+        assert!(is_misresolved("a:1", "b:1", &endpoints));
+        assert!(!is_misresolved("a:1", "a:1", &endpoints));
+        assert!(!is_misresolved("a:1", "", &endpoints), "an earlier version does not say its name");
+        assert!(!is_misresolved("a:1", "inside:1", &endpoints), "this may be the only way to it");
+        assert!(
+            !is_misresolved("127.0.0.1:1", "b:1", &endpoints),
+            "an address leads where it leads"
+        );
     }
 
     #[test]

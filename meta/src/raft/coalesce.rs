@@ -72,6 +72,7 @@ mod tests {
                 }
             }))
         };
+
         let first = {
             let rounds = rounds.clone();
             tokio::spawn(async move { rounds.join().await })
@@ -79,10 +80,13 @@ mod tests {
         while started.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
+
+        // These callers join while the first round is blocked at the gate.
         let mut late: Vec<_> = (0..50).map(|_| Box::pin(rounds.join())).collect();
         for caller in &mut late {
             assert!(futures::poll!(caller.as_mut()).is_pending());
         }
+
         gate.add_permits(1);
         assert_eq!(first.await.unwrap(), Some(1));
         gate.add_permits(1);

@@ -299,11 +299,13 @@ mod tests {
     fn golden_bytes() {
         let blank = Entry { log_id: id(3, 1, 300), payload: EntryPayload::Blank };
         assert_eq!(entry_bytes(&blank), [10, 7, 8, 3, 16, 1, 24, 172, 2, 16, 1]);
+
         let batch = Payload::encode(Batch::default()).unwrap();
         let normal = Entry { log_id: id(0, 2, 1), payload: EntryPayload::Normal(batch) };
         let bytes = entry_bytes(&normal);
         assert_eq!(bytes[..8], [10, 4, 16, 2, 24, 1, 26, 11]);
         assert_eq!(entry_from_bytes(bytes.into()).unwrap(), normal);
+
         let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
         let m = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)]));
         let member = Entry { log_id: id(0, 0, 0), payload: EntryPayload::Membership(m) };

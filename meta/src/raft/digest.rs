@@ -104,17 +104,21 @@ mod tests {
         let mut state = State::default();
         let mut digest = Digest::from_state(&state, 0);
         let named = |name: String| Command::CreateDatabase { name };
+
         for n in 0..10 {
             apply(&mut state, &mut digest, named(format!("d{n}")));
             assert_eq!(digest.last(), Digest::from_state(&state, state.applied).last());
         }
+
         let StateChecksum { index: before, sum } = digest.last();
         apply(&mut state, &mut digest, Command::DropDatabase { name: "d3".into() });
         assert_eq!(digest.last(), Digest::from_state(&state, state.applied).last());
         assert_eq!(digest.at(before), Some(sum));
         assert_ne!(digest.at(before + 1), Some(sum));
+
         // A later entry that changes nothing, such as the first one of a new leader.
         assert_eq!(digest.at(before + 9), Some(digest.last().sum));
+
         let another = State::default();
         let mut other = Digest::from_state(&State::default(), before);
         assert_eq!(other.at(before - 1), None, "nobody knows any more");

@@ -298,8 +298,11 @@ mod tests {
             (0..CHUNK_BYTES * 2 + 5).map(|n| (n % 251) as u8).collect::<Vec<_>>().into();
         let parts: Vec<_> = chunks(bytes.clone()).collect();
         assert_eq!(parts.len(), 3);
-        assert!(parts.iter().all(|p| crc32c::crc32c(&p.data) == p.crc));
-        assert_eq!(parts.iter().flat_map(|p| p.data.iter().copied()).collect::<Vec<_>>(), bytes);
+        assert!(parts.iter().all(|part| crc32c::crc32c(&part.data) == part.crc));
+        assert_eq!(
+            parts.iter().flat_map(|part| part.data.iter().copied()).collect::<Vec<_>>(),
+            bytes
+        );
         assert_eq!(chunks(Bytes::new()).count(), 0);
     }
 
@@ -336,14 +339,18 @@ mod tests {
         let network = Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store);
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
         let mut line = PeerClient { network, target: 2, peer };
+
         let mut send = async || {
             let image = Box::new(snapshots.lazy_image());
             let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: image };
             let option = RPCOption::new(Duration::from_secs(10));
             line.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await
         };
+
         let unreachable = send().await;
         assert!(matches!(unreachable, Err(StreamingError::Unreachable(_))), "{unreachable:?}");
+
+        // Once the peer is reachable, the snapshot is read, which fails because none was stored.
         let listener = tokio::net::TcpListener::bind(endpoint).await.unwrap();
         let there = tokio::spawn(async move {
             let (mut connection, _) = listener.accept().await.unwrap();

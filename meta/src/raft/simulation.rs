@@ -170,9 +170,9 @@ impl Group {
         }
         for at in 0..self.machines.len() {
             let Machine { endpoint, disk, up } = self.machines[at].clone();
-            let known =
+            let member_id =
                 self.members.iter().find(|(_, p)| p.dir_uuid == disk.uuid).map(|(id, _)| *id);
-            match known.filter(|_| up) {
+            match member_id.filter(|_| up) {
                 Some(id) => {
                     self.machines[at].disk.entries = self.committed;
                     self.members.insert(id, Peer { endpoint, dir_uuid: disk.uuid });

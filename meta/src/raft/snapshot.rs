@@ -277,22 +277,25 @@ mod tests {
     #[test]
     fn older_snapshot_is_ignored_and_corrupt_one_is_renamed() {
         let dir = tempfile::tempdir().unwrap();
-        let (s, found) = Snapshots::open(Disk::real(), dir.path()).unwrap();
-        assert!(found.is_none() && s.meta().is_none());
+        let (snapshots, stored) = Snapshots::open(Disk::real(), dir.path()).unwrap();
+        assert!(stored.is_none() && snapshots.meta().is_none());
+
         let image = |text: &'static str| Image::from(Bytes::from_static(text.as_bytes()));
-        s.store(&meta(5), &image("five")).unwrap();
-        s.store(&meta(4), &image("four")).unwrap();
-        assert_eq!(s.load(&meta(5)).unwrap().bytes, "five");
-        assert!(matches!(s.load(&meta(4)), Err(ReadError::Replaced { .. })));
-        let (s, found) = Snapshots::open(Disk::real(), dir.path()).unwrap();
-        assert_eq!(found.unwrap().1.bytes, "five");
-        assert_eq!(s.meta(), Some(meta(5)));
+        snapshots.store(&meta(5), &image("five")).unwrap();
+        snapshots.store(&meta(4), &image("four")).unwrap();
+        assert_eq!(snapshots.load(&meta(5)).unwrap().bytes, "five");
+        assert!(matches!(snapshots.load(&meta(4)), Err(ReadError::Replaced { .. })));
+
+        let (snapshots, stored) = Snapshots::open(Disk::real(), dir.path()).unwrap();
+        assert_eq!(stored.unwrap().1.bytes, "five");
+        assert_eq!(snapshots.meta(), Some(meta(5)));
+
         let path = dir.path().join(FILE);
         let mut bytes = fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(&path, &bytes).unwrap();
-        let (_, found) = Snapshots::open(Disk::real(), dir.path()).unwrap();
-        assert!(found.is_none());
+        let (_, stored) = Snapshots::open(Disk::real(), dir.path()).unwrap();
+        assert!(stored.is_none());
         assert!(fs::exists(dir.path().join("snapshot.bad-1")) && !fs::exists(&path));
     }
 }

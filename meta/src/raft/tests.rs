@@ -115,6 +115,7 @@ async fn votes_entries_truncations_and_purges_survive_a_restart() {
         kept.iter().map(|e| e.log_id.index).collect::<Vec<_>>(),
         (5..12).collect::<Vec<_>>()
     );
+
     let mut log = open_log(dir.path()).unwrap();
     assert_eq!(all(&mut log).await, kept);
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
@@ -181,6 +182,7 @@ async fn pending_purge_is_not_replaced_by_shorter_one() {
         covered.send_replace(Some(log_id(2, 1, 10)));
         log.blocking_append(entries(2, 11..13)).await.unwrap();
     }
+
     let mut log = open_log(dir.path()).unwrap();
     assert_eq!(log.bounds().purged, Some(log_id(2, 1, 10)));
     assert_eq!(all(&mut log).await, entries(2, 11..13));
@@ -193,7 +195,7 @@ async fn filled(dir: &Path, to: u64) -> (LogStore, Machine) {
     log.blocking_append([first_entry()]).await.unwrap();
     log.blocking_append(entries(1, 1..to + 1)).await.unwrap();
     let replies = machine.apply(all(&mut log).await).await.unwrap();
-    assert!(replies.iter().skip(1).all(|r| *r == [Reply::Done]));
+    assert!(replies.iter().skip(1).all(|reply| *reply == [Reply::Done]));
     (log, machine)
 }
 
@@ -211,12 +213,15 @@ async fn state_survives_clean_and_unclean_stop() {
     let (log, machine) = filled(dir.path(), 20).await;
     machine.copy().close();
     drop((log, machine));
+
     let (mut log, mut machine) = open(dir.path()).unwrap();
     assert_eq!((last(&mut machine).await, database_count(&machine)), (Some(log_id(1, 1, 20)), 20));
     let membership = machine.applied_state().await.unwrap().1;
     assert_eq!(*membership.log_id(), Some(log_id(0, 0, 0)));
+
     log.blocking_append(entries(1, 21..31)).await.unwrap();
     machine.apply(log.try_get_log_entries(21..31).await.unwrap()).await.unwrap();
+
     // After an unclean stop the copy on disk may lag, but must be consistent.
     drop((log, machine));
     let (mut log, mut machine) = open(dir.path()).unwrap();
@@ -232,14 +237,17 @@ async fn state_is_rebuilt_from_snapshot_without_sled_copy() {
     let (log, mut machine) = filled(dir.path(), 20).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     assert_eq!(snapshot.meta.last_log_id, Some(log_id(1, 1, 20)));
+
     machine.copy().close();
     drop((log, machine));
     fs::remove_dir_all(dir.path().join("applied")).unwrap();
+
     let (mut log, mut machine) = open(dir.path()).unwrap();
     assert_eq!((last(&mut machine).await, database_count(&machine)), (Some(log_id(1, 1, 20)), 20));
     assert_eq!(all(&mut log).await.len(), 21);
     machine.copy().close();
     drop((log, machine));
+
     // The repaired state is on disk, too.
     let (_log, mut machine) = open(dir.path()).unwrap();
     assert_eq!((last(&mut machine).await, database_count(&machine)), (Some(log_id(1, 1, 20)), 20));
@@ -251,17 +259,22 @@ async fn copy_ahead_of_log_or_from_another_log_is_discarded() {
     let (log, machine) = filled(dir.path(), 20).await;
     machine.copy().close();
     drop((log, machine));
+
+    // The log is replaced by one that ends before the applied state.
     fs::remove_dir_all(dir.path().join("log")).unwrap();
     {
         let mut log = open_log(dir.path()).unwrap();
         log.blocking_append([first_entry()]).await.unwrap();
         log.blocking_append(entries(1, 1..11)).await.unwrap();
     }
+
     let (mut log, mut machine) = open(dir.path()).unwrap();
     assert_eq!((last(&mut machine).await, database_count(&machine)), (None, 0));
     assert!(fs::exists(dir.path().join("applied.bad-1")));
     machine.apply(all(&mut log).await).await.unwrap();
     assert_eq!(database_count(&machine), 10);
+
+    // The log is replaced by a longer one from another term.
     machine.copy().close();
     drop((log, machine));
     fs::remove_dir_all(dir.path().join("log")).unwrap();
@@ -270,6 +283,7 @@ async fn copy_ahead_of_log_or_from_another_log_is_discarded() {
         log.blocking_append([first_entry()]).await.unwrap();
         log.blocking_append(entries(2, 1..31)).await.unwrap();
     }
+
     let (_log, mut machine) = open(dir.path()).unwrap();
     assert_eq!(last(&mut machine).await, None, "entry 10 of this log is another one");
 }
@@ -309,6 +323,7 @@ async fn directory_is_marked_before_storing_higher_level() {
     let (mut log, mut machine) = filled(dir.path(), 5).await;
     let first = machine.build_snapshot().await.unwrap().snapshot;
     assert!(rmp_serde::from_slice::<State>(&first.bytes).is_ok());
+
     let raise = Command::SetLevel { level: Level(2) };
     let proposal = Proposal { request: None, now: 1, command: raise };
     let payload = Payload::encode(Batch { commands: vec![proposal] }).unwrap();
@@ -316,10 +331,13 @@ async fn directory_is_marked_before_storing_higher_level() {
     log.blocking_append([raise]).await.unwrap();
     machine.apply(log.try_get_log_entries(6..7).await.unwrap()).await.unwrap();
     assert_eq!(Identity::read(dir.path()).unwrap().unwrap().level, Level(2));
+
     let second = machine.build_snapshot().await.unwrap().snapshot;
     // Decode the snapshot as the first released version does.
     assert!(rmp_serde::from_slice::<State>(&second.bytes).is_err());
     assert_eq!(second.state().unwrap().level, Level(2));
+
+    // Installing the snapshot marks the receiver's directory too.
     let other = tempfile::tempdir().unwrap();
     let (_log, mut machine) = open(other.path()).unwrap();
     let meta = SnapshotMeta { last_log_id: Some(log_id(1, 1, 6)), ..Default::default() };
@@ -369,6 +387,7 @@ async fn log_ending_before_snapshot_restarts_after_it() {
     log.blocking_append(entries(2, 21..31)).await.unwrap();
     machine.apply(entries(2, 21..31)).await.unwrap();
     let snapshot = machine.build_snapshot().await.unwrap();
+
     for had in [5, 30, 40] {
         let to = tempfile::tempdir().unwrap();
         {
@@ -376,10 +395,12 @@ async fn log_ending_before_snapshot_restarts_after_it() {
             log.blocking_append(entries(1, 6..had + 1)).await.unwrap();
             other.install_snapshot(&snapshot.meta, snapshot.snapshot.clone()).await.unwrap();
         }
+
         let (mut log, mut other) = open(to.path()).unwrap();
         assert_eq!(log.bounds().purged, Some(log_id(2, 1, 30)));
         assert_eq!(all(&mut log).await, [], "with entries up to {had}");
         assert_eq!((last(&mut other).await, database_count(&other)), (Some(log_id(2, 1, 30)), 30));
+
         log.blocking_append(entries(2, 31..33)).await.unwrap();
         drop((log, other));
         let (mut log, _other) = open(to.path()).unwrap();
@@ -395,6 +416,7 @@ async fn premature_purge_is_undone() {
     machine.copy().close();
     drop((log, machine));
     open_log(dir.path()).unwrap().purge(log_id(2, 1, 100)).await.unwrap();
+
     for last in 5..8 {
         let (mut log, machine) = open(dir.path()).unwrap();
         assert_eq!(log.bounds().last, Some(log_id(1, 1, last)));
@@ -403,6 +425,7 @@ async fn premature_purge_is_undone() {
         log.blocking_append([entry(1, last + 1, "more")]).await.unwrap();
         machine.copy().close();
     }
+
     // The purge must not be undone if the snapshot is corrupt, because its entries had been acknowledged.
     let dir = tempfile::tempdir().unwrap();
     drop(filled(dir.path(), 5).await);
@@ -422,6 +445,7 @@ async fn nameserver_exits_with_error_when_raft_core_stops() {
     let endpoint = format!("127.{}.{}.1:7001", a.clamp(1, 254), b);
     let config = Config::new(endpoint.clone(), vec![endpoint], dir.path().join("ns"), "c".into());
     let config = Config { bootstrap: true, ..config };
+
     let (tell, group) = tokio::sync::oneshot::channel();
     let (told, ready) = tokio::sync::oneshot::channel();
     let attach = move |group: &Group, _: &mut _| assert!(tell.send(group.clone()).is_ok());
@@ -431,6 +455,7 @@ async fn nameserver_exits_with_error_when_raft_core_stops() {
     let group = group.await.unwrap();
     ready.await.unwrap();
     assert!(group.leadership().borrow().here);
+
     group.member().unwrap().raft.shutdown().await.unwrap();
     let ended = running.await.unwrap().unwrap_err();
     assert!(matches!(ended, StartError::Raft { .. }), "{ended}");

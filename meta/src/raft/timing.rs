@@ -92,6 +92,7 @@ impl Member {
     async fn start() -> Self {
         let (clock_guard, released) = std::sync::mpsc::channel();
         tokio::task::spawn_blocking(move || released.recv());
+
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new("a:1".into(), vec!["a:1".into()], dir.path().into(), "c".into());
         // Skip physical syncs, because other tests may keep the real disk busy.
@@ -104,6 +105,7 @@ impl Member {
         let log = log.unwrap();
         let machine =
             Machine::open(dir.path(), snapshots, &log, owner(dir.path()), Arc::new(())).unwrap();
+
         let (tell, received) = unbounded_channel();
         let settings = Arc::new(settings(&config).validate().unwrap());
         let raft =

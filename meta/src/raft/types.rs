@@ -282,7 +282,7 @@ mod tests {
             let refused = Image::from(bytes).state().unwrap_err().to_string();
             assert!(refused.contains(&format!("format level {}", newer.level)), "{refused}");
         }
-        let known = State { level: Level::KNOWN, ..State::default() };
-        assert_eq!(*Image::encode(&known).unwrap().state().unwrap(), known);
+        let state = State { level: Level::KNOWN, ..State::default() };
+        assert_eq!(*Image::encode(&state).unwrap().state().unwrap(), state);
     }
 }

@@ -428,9 +428,9 @@ mod tests {
     }
 
     fn answering(names: &[&str]) -> WitnessEvidence {
-        let mut known = WitnessEvidence::default();
-        known.record_round(names.iter().map(|name| (*name).to_owned()).collect(), false);
-        known
+        let mut evidence = WitnessEvidence::default();
+        evidence.record_round(names.iter().map(|name| (*name).to_owned()).collect(), false);
+        evidence
     }
 
     fn at(term: u64, index: u64) -> Option<LogId> {
@@ -439,44 +439,54 @@ mod tests {
 
     #[test]
     fn candidate_lacking_witnessed_entry_is_rejected() {
-        let mut known = answering(&["b", "c"]);
-        known.record_peer("b", at(2, 10), at(2, 12));
+        let mut evidence = answering(&["b", "c"]);
+        evidence.record_peer("b", at(2, 10), at(2, 12));
         let lacks = |index: u64, who: &str| Some(Objection::MissingEntry(index, who.into()));
-        assert_eq!(known.objection(at(2, 9), &after(LATE, false)), lacks(10, "b"));
-        assert_eq!(known.objection(at(2, 10), &after(LATE, false)), None);
-        assert_eq!(known.objection(at(1, 50), &after(LATE, false)), lacks(10, "b"), "uncommitted");
-        known.record_tablet(2, 11, "t:1");
-        assert_eq!(known.objection(at(2, 10), &after(LATE, true)), lacks(11, "t:1"));
-        known.record_tablet(3, 7, "u:1");
-        assert_eq!(known.objection(at(2, 50), &after(LATE, true)), lacks(11, "t:1"), "uncommitted");
-        assert_eq!(known.objection(at(3, 11), &after(LATE, true)), None);
+        assert_eq!(evidence.objection(at(2, 9), &after(LATE, false)), lacks(10, "b"));
+        assert_eq!(evidence.objection(at(2, 10), &after(LATE, false)), None);
+        assert_eq!(
+            evidence.objection(at(1, 50), &after(LATE, false)),
+            lacks(10, "b"),
+            "uncommitted"
+        );
+        evidence.record_tablet(2, 11, "t:1");
+        assert_eq!(evidence.objection(at(2, 10), &after(LATE, true)), lacks(11, "t:1"));
+        evidence.record_tablet(3, 7, "u:1");
+        assert_eq!(
+            evidence.objection(at(2, 50), &after(LATE, true)),
+            lacks(11, "t:1"),
+            "uncommitted"
+        );
+        assert_eq!(evidence.objection(at(3, 11), &after(LATE, true)), None);
     }
 
     #[test]
     fn tablet_reports_are_ignored_once_leader_is_seen() {
-        let mut known = WitnessEvidence::default();
-        known.record_tablet(0, 5_000, "t:1");
-        assert!(known.objection(at(2, 10), &after(LATE, true)).is_some());
-        known.record_leader("b", at(2, 10));
-        known.record_tablet(0, 6_000, "t:1");
-        assert_eq!(known.objection(at(2, 10), &after(Duration::ZERO, true)), None);
-        assert!(known.objection(at(2, 9), &after(LATE, true)).is_some(), "the leader had more");
+        let mut evidence = WitnessEvidence::default();
+        evidence.record_tablet(0, 5_000, "t:1");
+        assert!(evidence.objection(at(2, 10), &after(LATE, true)).is_some());
+        evidence.record_leader("b", at(2, 10));
+        evidence.record_tablet(0, 6_000, "t:1");
+        assert_eq!(evidence.objection(at(2, 10), &after(Duration::ZERO, true)), None);
+        assert!(evidence.objection(at(2, 9), &after(LATE, true)).is_some(), "the leader had more");
     }
 
     #[test]
     fn startup_wait_for_witnesses_is_bounded() {
-        let waits = |known: &WitnessEvidence, tablets: bool| {
+        let waits = |evidence: &WitnessEvidence, tablets: bool| {
             let ms = (0..100).map(|n| n * 50);
             let early = |ms: &u64| {
                 let now = after(Duration::from_millis(*ms), tablets);
-                known.objection(at(1, 1), &now) == Some(Objection::TooEarly)
+                evidence.objection(at(1, 1), &now) == Some(Objection::TooEarly)
             };
             ms.take_while(early).count() as u64 * 50
         };
+
         assert_eq!(waits(&answering(&["b", "c"]), false), 0);
         assert_eq!(waits(&answering(&["b", "c"]), true), 1_000);
         assert_eq!(waits(&answering(&["b"]), false), 1_000);
         assert_eq!(waits(&answering(&["b"]), true), 3_000);
+
         let mut evidence = answering(&["b"]);
         evidence.record_tablet(0, 1, "t:1");
         assert_eq!(waits(&evidence, true), 1_000);
@@ -484,6 +494,7 @@ mod tests {
         assert_eq!(waits(&evidence, true), 0);
         evidence.record_round(["b".to_owned(), "c".to_owned()].into(), true);
         assert_eq!(waits(&evidence, true), 1_000, "a leader is about to be heard");
+
         evidence.record_round(["b".to_owned(), "c".to_owned()].into(), false);
         evidence.record_peer("b", None, at(1, 2));
         assert_eq!(waits(&evidence, true), 3_000, "the longest log leads");

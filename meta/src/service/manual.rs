@@ -349,26 +349,31 @@ mod tests {
         let old = TabletId(1);
         let next = TabletId(2);
         state.tablets.get_mut(&old).unwrap().healthy = false;
+
         let timing = Timing::new(0, 200);
         let mut volatile = VolatileState::new(timing, Millis(0));
         volatile.detector.on_stream_opened(old, Incarnation(1), StreamId(1), Millis(0));
         let lease = |volatile: &VolatileState, tablet: TabletId| {
             volatile.lease(&state, tablet, Incarnation(tablet.0.into()), Millis(0))
         };
+
         let endpoint = state.endpoint(next);
         let request = pb::ElectRequest { name: "t".into(), endpoint, ..Default::default() };
         assert!(
             unclean_election_step(&mut volatile, &state, &request).is_err(),
             "nobody has ordered it"
         );
+
         volatile.manual_elections_mut().begin(KEY);
         assert!(lease(&volatile, old).is_some());
+
         assert!(matches!(
             unclean_election_step(&mut volatile, &state, &request),
             Ok(ElectionStep::Elect(_))
         ));
         assert_eq!(lease(&volatile, old), None);
         assert!(lease(&volatile, next).is_some());
+
         volatile.allow_leases();
         assert_eq!(lease(&volatile, old), None, "a pass of the planner does not end that");
         volatile.manual_elections_mut().end(KEY);

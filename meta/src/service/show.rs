@@ -209,7 +209,7 @@ mod tests {
     fn register(state: &mut State, endpoint: &str, runs: &[u64]) -> TabletId {
         let register = Register {
             endpoint: endpoint.into(),
-            starts: runs.iter().map(|r| Incarnation(*r)).collect(),
+            starts: runs.iter().map(|start| Incarnation(*start)).collect(),
             dir_uuid: "d".into(),
             boot_id: "b".into(),
             ..Default::default()
@@ -254,7 +254,15 @@ mod tests {
         let cells: Vec<_> = row
             .replicas
             .iter()
-            .map(|r| (r.endpoint.as_str(), r.leader, r.alive, r.in_sync, r.known))
+            .map(|replica| {
+                (
+                    replica.endpoint.as_str(),
+                    replica.leader,
+                    replica.alive,
+                    replica.in_sync,
+                    replica.known,
+                )
+            })
             .collect();
         assert_eq!(cells, [("a:1", true, false, false, false), ("b:1", true, true, true, false)]);
     }
@@ -275,16 +283,20 @@ mod tests {
             records: 5,
             ..Report::default()
         };
+
         volatile.report(&state, a, [(key, report), (PartitionKey::new(9, 0), report)]);
         assert!(!shown(&volatile, &state).serving, "it is not heard");
+
         volatile.detector.on_stream_opened(a, Incarnation(1), StreamId(1), Millis(0));
         let row = shown(&volatile, &state);
         assert!(row.serving);
         let first = &row.replicas[0];
         assert_eq!((first.known, first.offset, first.commit, first.record_cnt), (true, 7, 6, 5));
         assert!(!row.replicas[1].known);
+
         volatile.report(&state, a, [(key, Report { epoch: Epoch(2), ..report })]);
         assert!(!shown(&volatile, &state).serving);
+
         volatile.report(&state, a, [(key, report)]);
         register(&mut state, "a:1", &[1, 3]);
         let row = shown(&volatile, &state);
@@ -298,15 +310,17 @@ mod tests {
         create(&mut state, "", "t", &t[..1]);
         apply(&mut state, Command::CreateDatabase { name: "other".into() });
         create(&mut state, "other", "a", &t);
+
         let volatile = VolatileState::new(TIMING, Millis(0));
         let send_request = |db: &str, name: &str, all_databases| {
             let db = db.into();
             let name = name.into();
             let request = pb::ShowTableRequest { db, name, all_databases, ..Default::default() };
             let rows = tables(&volatile, &state, &request, Millis(0)).0.into_iter();
-            rows.map(|r| r.table.map(|t| format!("{}.{}", t.db, t.name)).unwrap())
+            rows.map(|row| row.table.map(|t| format!("{}.{}", t.db, t.name)).unwrap())
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(send_request("db", "", false), [".t", ".z", "db.t"]);
         assert_eq!(send_request("db", "t", false), ["db.t"]);
         assert_eq!(send_request("", "t", false), [".t"]);
@@ -325,14 +339,17 @@ mod tests {
         for table in state.tables.values_mut() {
             table.columns = (0..600).map(column).collect();
         }
+
         let volatile = VolatileState::new(TIMING, Millis(0));
         let send_request = |after| {
             let request = pb::ShowTableRequest { db: "db".into(), after, ..Default::default() };
             let (tables, more) = tables(&volatile, &state, &request, Millis(0));
             pb::ShowTableReply { tables, more, ..Default::default() }
         };
+
         let whole = send_request(None);
         assert_eq!((whole.tables.len(), whole.more), (51, false));
+
         let mut all = pb::ShowTableReply::default();
         let mut after = Some(pb::TableName::default());
         let mut replies = 0;
@@ -344,6 +361,7 @@ mod tests {
         }
         assert!(replies > 2, "{replies} replies");
         assert_eq!(all.tables, whole.tables);
+
         // Simulate a first-release server answering the second request with the full list.
         let mut all = pb::ShowTableReply::default();
         assert!(wire::add_tables(&mut all, send_request(Some(pb::TableName::default()))).is_some());

@@ -39,15 +39,16 @@ fn oversized_assignments_take_an_old_tablet_offline_and_are_split_for_a_new_one(
 
     cluster.tablets[0].restart_as(2);
     until("all partitions are served", || {
-        (0..TABLE_COUNT)
-            .all(|n| cluster.show_partitions(&format!("t{n}")).iter().all(|p| p.serving))
+        (0..TABLE_COUNT).all(|n| {
+            cluster.show_partitions(&format!("t{n}")).iter().all(|partition| partition.serving)
+        })
     });
     assert!(cluster.is_healthy(&endpoint));
-    let known = cluster.tablets[0].state.lock();
-    assert_eq!(known.views.len(), TABLE_COUNT * 8);
+    let state = cluster.tablets[0].state.lock();
+    assert_eq!(state.views.len(), TABLE_COUNT * 8);
     assert!(
-        known.largest_message_bytes < 2 << 20 && known.partial_messages > 0,
+        state.largest_message_bytes < 2 << 20 && state.partial_messages > 0,
         "{} bytes",
-        known.largest_message_bytes
+        state.largest_message_bytes
     );
 }

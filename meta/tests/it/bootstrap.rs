@@ -13,14 +13,17 @@ use crate::nodes::{Nodes, create_database, until};
 fn single_member_group_serves_immediately_and_survives_restarts() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     assert_eq!(nodes.node(0).propose(create_database("a")).unwrap().reply, Reply::Done);
+
     // A background task stores the name, so a request may be applied before it.
     let name = || nodes.node(0).group.store().read(|s| s.cluster.clone());
     until("the cluster has a name", || !name().is_empty());
     assert_eq!(name(), "test");
+
     nodes.kill(0);
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a"]);
     assert_eq!(nodes.node(0).propose(create_database("b")).unwrap().reply, Reply::Done);
+
     nodes.stop(0);
     // Once a directory belongs to a Raft group, `--bootstrap` makes no difference.
     nodes.configs[0].bootstrap = false;
@@ -38,6 +41,7 @@ fn members_bootstrap_in_any_order_and_report_the_missing_one() {
         nodes.node(0).waits_for(&missing) && nodes.node(2).waits_for(&missing)
     });
     assert!(nodes.node(0).group.node().is_none() && nodes.node(2).group.node().is_none());
+
     nodes.start_all();
     nodes.node(0).await_ready();
     nodes.node(2).await_ready();

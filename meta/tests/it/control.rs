@@ -107,13 +107,15 @@ impl Cluster {
             config.heartbeat_ms = 100;
             // The fake tablets support only the first format level. Without a hold, a new cluster would raise its level
             // before they register.
-            let held = Identity { hold: Hold::UNDATED, ..Identity::generate(config) };
+            let identity = Identity { hold: Hold::UNDATED, ..Identity::generate(config) };
             std::fs::create_dir_all(&config.dir).unwrap();
-            held.write(&fs::Disk::real(), &config.dir).unwrap();
+            identity.write(&fs::Disk::real(), &config.dir).unwrap();
         }
+
         let nameservers: Vec<Nameserver> = nodes.configs.iter().map(Nameserver::start).collect();
         let list: Vec<String> = nameservers.iter().map(|n| n.endpoint.clone()).collect();
         let tablets: Vec<FakeTablet> = (0..tablets).map(|_| FakeTablet::start(&list)).collect();
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let client = loop {
@@ -122,6 +124,7 @@ impl Cluster {
                 Err(e) => assert!(Instant::now() < deadline, "{e}"),
             }
         };
+
         let this = Self { nameservers, tablets, client, runtime, nodes };
         until("all tablets have a lease", || {
             this.tablets.iter().all(|t| !t.state.lock().leases.is_empty())
@@ -176,7 +179,7 @@ impl Cluster {
         }
         let reply = self.block_on(admin.create(table)).unwrap();
         until("all partitions are served", || {
-            self.show_partitions(&table.name).iter().all(|p| p.serving)
+            self.show_partitions(&table.name).iter().all(|partition| partition.serving)
         });
         reply.tid
     }
@@ -232,8 +235,11 @@ impl Cluster {
 
     /// Returns the index in `tablets` of the partition's leader.
     pub fn leader_of(&self, row: &PartitionRow) -> usize {
-        let leader =
-            row.replicas.iter().find(|r| r.leader && r.alive).expect("the partition has a leader");
+        let leader = row
+            .replicas
+            .iter()
+            .find(|replica| replica.leader && replica.alive)
+            .expect("the partition has a leader");
         self.tablets.iter().position(|t| t.endpoint == leader.endpoint).unwrap()
     }
 }
@@ -250,19 +256,26 @@ fn status_flags(row: &ReplicaRow) -> (bool, bool, bool) {
 fn tablets_receive_assignments_and_leases_that_echo_their_heartbeats() {
     let cluster = Cluster::start(1, 3);
     let tid = cluster.create("t", 6, 2);
+
     for tablet in &cluster.tablets {
-        let known = tablet.state.lock();
-        assert_eq!(known.views.len(), 4, "6 partitions, 2 replicas each, on 3 tablets");
-        assert!(known.views.values().all(|v| v.tid == tid && v.replicas.contains(&known.id)));
-        assert_eq!(known.addresses.len(), 3);
-        assert!(known.leases.is_sorted(), "{:?}", known.leases);
-        drop(known);
+        let state = tablet.state.lock();
+        assert_eq!(state.views.len(), 4, "6 partitions, 2 replicas each, on 3 tablets");
+        assert!(state.views.values().all(|v| v.tid == tid && v.replicas.contains(&state.id)));
+        assert_eq!(state.addresses.len(), 3);
+        assert!(state.leases.is_sorted(), "{:?}", state.leases);
+        drop(state);
         assert_eq!(tablet.led_partition_count(), 2, "leaders are spread");
     }
+
     let before = cluster.tablets[0].state.lock().leases.len();
     until("the lease is renewed", || cluster.tablets[0].state.lock().leases.len() > before + 3);
+
     let rows = cluster.show_partitions("t");
-    assert!(rows.iter().flat_map(|p| &p.replicas).all(|r| r.known && r.alive && r.in_sync));
+    assert!(
+        rows.iter()
+            .flat_map(|partition| &partition.replicas)
+            .all(|replica| replica.known && replica.alive && replica.in_sync)
+    );
     let shown = cluster.block_on(cluster.client.admin().show_tablet()).unwrap().tablets;
     assert!(shown.iter().all(|tablet| tablet.version == "1.2+a"), "{shown:?}");
 }
@@ -274,6 +287,7 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     let victim = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let endpoint = cluster.tablets[victim].endpoint.clone();
     let led = cluster.tablets[victim].led_partition_count();
+
     let killed = Instant::now();
     cluster.tablets[victim].kill();
     until("the other tablets lead all partitions", || {
@@ -287,9 +301,12 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
         "{took:?}: failover must not wait for the lease to expire"
     );
     assert!(!cluster.is_healthy(&endpoint));
-    until("the others serve", || cluster.show_partitions("t").iter().all(|p| p.serving));
+
+    until("the others serve", || {
+        cluster.show_partitions("t").iter().all(|partition| partition.serving)
+    });
     for row in cluster.show_partitions("t") {
-        let former = row.replicas.iter().find(|r| r.endpoint == endpoint).unwrap();
+        let former = row.replicas.iter().find(|replica| replica.endpoint == endpoint).unwrap();
         if row.epoch > 1 {
             assert_eq!(status_flags(former), (true, false, false), "shown as leader/no");
         } else {
@@ -299,14 +316,19 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
                 "only the leader removes a follower from the in-sync set"
             );
         }
-        assert_eq!(row.replicas.iter().filter(|r| r.leader && r.alive).count(), 1);
+        assert_eq!(
+            row.replicas.iter().filter(|replica| replica.leader && replica.alive).count(),
+            1
+        );
     }
+
     assert_eq!(cluster.ops().iter().filter(|(kind, _)| kind == "kChangeLeaderOP").count(), led);
     let led: Vec<usize> = cluster.tablets.iter().map(FakeTablet::led_partition_count).collect();
     assert!(
         led.iter().enumerate().all(|(n, count)| n == victim || (4..=5).contains(count)),
         "spread: {led:?}"
     );
+
     // The tablet restarts as a new incarnation and receives its current role.
     cluster.tablets[victim].restart();
     until("the tablet is healthy and has its assignments", || {
@@ -338,21 +360,23 @@ fn a_sole_replica_leads_in_a_new_epoch_when_its_tablet_is_back() {
     let endpoint = cluster.tablets[0].endpoint.clone();
     cluster.tablets[0].kill();
     until("the tablet is offline", || !cluster.is_healthy(&endpoint));
-    assert!(
+    assert!(cluster.show_partitions("t").iter().all(|partition| !partition.serving
+        && status_flags(&partition.replicas[0]) == (true, false, true)));
+    cluster.tablets[0].restart();
+    until("the tablet serves in epoch 2", || {
         cluster
             .show_partitions("t")
             .iter()
-            .all(|p| !p.serving && status_flags(&p.replicas[0]) == (true, false, true))
-    );
-    cluster.tablets[0].restart();
-    until("the tablet serves in epoch 2", || {
-        cluster.show_partitions("t").iter().all(|p| p.serving && p.epoch == 2)
+            .all(|partition| partition.serving && partition.epoch == 2)
     });
     // The tablet also gets a new epoch if it restarts before its failure is detected.
     cluster.tablets[0].kill();
     cluster.tablets[0].restart();
     until("the tablet serves in epoch 3", || {
-        cluster.show_partitions("t").iter().all(|p| p.serving && p.epoch == 3)
+        cluster
+            .show_partitions("t")
+            .iter()
+            .all(|partition| partition.serving && partition.epoch == 3)
     });
 }
 
@@ -369,7 +393,8 @@ fn the_replica_with_the_longest_log_is_preferred() {
         tablet.state.lock().offsets.insert((tid, 0), (offset, 1));
     }
     until("all offsets are reported", || {
-        cluster.show_partitions("t")[0].replicas.iter().map(|r| r.offset).sum::<u64>() == 31
+        cluster.show_partitions("t")[0].replicas.iter().map(|replica| replica.offset).sum::<u64>()
+            == 31
     });
     cluster.tablets[leader].kill();
     until("the replica with the longest log leads", || {
@@ -383,10 +408,12 @@ fn no_leader_is_elected_while_auto_failover_is_off() {
     cluster.create("t", 1, 3);
     let admin = cluster.client.admin();
     cluster.block_on(admin.conf_set("auto_failover", "false")).unwrap();
+
     let leader = cluster.leader_of(&cluster.show_partitions("t")[0]);
     let endpoint = cluster.tablets[leader].endpoint.clone();
     cluster.tablets[leader].kill();
     until("the tablet is offline", || !cluster.is_healthy(&endpoint));
+
     cluster.tablets[leader].restart();
     until("the tablet is back online", || {
         cluster.is_healthy(&endpoint) && !cluster.tablets[leader].state.lock().views.is_empty()
@@ -394,12 +421,16 @@ fn no_leader_is_elected_while_auto_failover_is_off() {
     let row = cluster.show_partitions("t").remove(0);
     assert_eq!((row.epoch, row.serving), (1, false));
     assert!(
-        row.replicas.iter().all(|r| r.alive == (r.endpoint != endpoint)),
+        row.replicas.iter().all(|replica| replica.alive == (replica.endpoint != endpoint)),
         "the restarted replica is held: {row:?}"
     );
+
     cluster.block_on(admin.conf_set("auto_failover", "true")).unwrap();
     until("a leader is elected", || {
-        cluster.show_partitions("t").iter().all(|p| p.epoch == 2 && p.serving)
+        cluster
+            .show_partitions("t")
+            .iter()
+            .all(|partition| partition.epoch == 2 && partition.serving)
     });
 }
 
@@ -462,6 +493,7 @@ fn invalid_requests_return_the_documented_errors() {
         (refusal.code, refusal.text)
     };
     let expect = |code, text: &str| (code, text.to_owned());
+
     assert_eq!(
         error_of(cluster.block_on(admin.create_db("db"))),
         expect(Code::DatabaseExists, "database already exists")
@@ -482,6 +514,7 @@ fn invalid_requests_return_the_documented_errors() {
         error_of(cluster.block_on(admin.conf_set("auto_failover", "off"))),
         expect(Code::InvalidParameter, "invalid parameter")
     );
+
     assert_eq!(
         error_of(cluster.block_on(admin.create(&table("t", 1, 1)))),
         expect(Code::TableExists, "table already exists")
@@ -500,13 +533,15 @@ fn invalid_requests_return_the_documented_errors() {
         error_of(cluster.block_on(admin.create(&stray))),
         expect(Code::DatabaseNotFound, "database not found")
     );
+
     let unknown = cluster.block_on(admin.conf_get("other")).unwrap_err();
     assert_eq!(unknown.text, "cannot found key other");
     let rows = cluster.block_on(admin.conf_get("")).unwrap().rows;
     assert_eq!(
-        rows.iter().map(|r| (r.key.as_str(), r.value.as_str())).collect::<Vec<_>>(),
+        rows.iter().map(|row| (row.key.as_str(), row.value.as_str())).collect::<Vec<_>>(),
         [("auto_failover", "true")]
     );
+
     assert!(cluster.block_on(admin.use_db("INFORMATION_SCHEMA")).is_ok());
     assert_eq!(cluster.block_on(admin.show_db()).unwrap().names, ["db"]);
 }
@@ -561,20 +596,23 @@ fn nameserver_failover_marks_no_tablet_offline() {
                 cluster.tablets.iter().all(|t| t.state.lock().leader != leader)
             });
         }
+
         assert!(cluster.tablets.iter().all(|t| t.state.lock().controller_epoch > controller));
         until("all partitions are served again", || {
-            cluster.show_partitions("t").iter().all(|p| p.serving)
+            cluster.show_partitions("t").iter().all(|partition| partition.serving)
         });
+
         // Wait slightly longer than the new leader's grace period.
         let since = Instant::now();
         let grace = Duration::from_millis(LEASE_MS + LEASE_MS / 5);
         until("the grace period is over", || since.elapsed() > grace);
         assert!(cluster.tablets.iter().all(|t| cluster.is_healthy(&t.endpoint)));
         assert!(
-            cluster.show_partitions("t").iter().all(|p| p.epoch == 1),
+            cluster.show_partitions("t").iter().all(|partition| partition.epoch == 1),
             "no leader was replaced"
         );
         assert_eq!(cluster.ops(), []);
     }
+
     assert!(cluster.block_on(cluster.client.admin().create_db("later")).is_ok());
 }

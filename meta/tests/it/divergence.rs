@@ -23,6 +23,8 @@ fn remove_stored_database(nodes: &Nodes, n: usize, name: &str) {
     let (meta, image) = machine.capture().unwrap();
     machine.copy().close();
     drop((log, machine));
+
+    // Without its applied state, the nameserver restarts from the modified snapshot.
     let mut state = (*image.state().unwrap()).clone();
     assert!(state.databases.remove(name).is_some());
     let (snapshots, _) = Snapshots::open(Disk::real(), &dir).unwrap();
@@ -41,9 +43,11 @@ fn diverged_nameserver_adopts_and_persists_the_majority_state() {
         }
         let all = ["one", "three", "two"];
         assert_eq!(nodes.node(diverged).databases(), all); // waits until the entries are applied
+
         (0..3).for_each(|n| nodes.stop(n));
         remove_stored_database(&nodes, diverged, "two");
         nodes.start_all();
+
         let has_all = |nodes: &Nodes, n: usize| {
             let names = nodes
                 .node(n)
@@ -58,6 +62,7 @@ fn diverged_nameserver_adopts_and_persists_the_majority_state() {
             others.clone().all(|n| has_all(&nodes, n)),
             "a correct member was treated as diverged"
         );
+
         // The member serves reads again, and the adopted state survives a restart.
         until("the member serves reads", || {
             let node = nodes.node(diverged);

@@ -19,12 +19,12 @@ fn leader_without_quorum() -> Option<Cluster> {
     for other in cluster.nameservers.extract_if(.., |n| n.endpoint != leader) {
         other.kill();
     }
-    let known = cluster.tablets[0].state.clone();
+    let state = cluster.tablets[0].state.clone();
     // Leases that the leader confirmed before the others were killed may still be in flight.
     let unanswered =
-        |known: &FakeTabletState, beats| known.sent > known.leases.last().unwrap() + beats;
-    until("the nameserver stops granting leases", || unanswered(&known.lock(), 10));
-    let leads = known.lock().leader == leader;
+        |state: &FakeTabletState, beats| state.sent > state.leases.last().unwrap() + beats;
+    until("the nameserver stops granting leases", || unanswered(&state.lock(), 10));
+    let leads = state.lock().leader == leader;
     leads.then_some(cluster)
 }
 
@@ -34,10 +34,10 @@ fn leader_without_quorum() -> Option<Cluster> {
 fn h2_a_nameserver_without_a_quorum_grants_no_lease() {
     let cluster =
         (0..5).find_map(|_| leader_without_quorum()).expect("leadership changed in every attempt");
-    let known = &cluster.tablets[0].state;
-    let sent = known.lock().sent;
-    until("the tablet has sent more heartbeats", || known.lock().sent > sent + 20);
-    let answered = *known.lock().leases.last().unwrap();
+    let state = &cluster.tablets[0].state;
+    let sent = state.lock().sent;
+    until("the tablet has sent more heartbeats", || state.lock().sent > sent + 20);
+    let answered = *state.lock().leases.last().unwrap();
     assert!(
         answered <= sent,
         "a lease was granted for heartbeat {answered}, but none is allowed after {sent}"
@@ -53,10 +53,13 @@ fn h31_an_unclean_election_waits_for_the_lease_of_the_old_leader() {
     let row = cluster.show_partitions("t").remove(0);
     let leader = cluster.leader_of(&row);
     let endpoint = cluster.tablets[1 - leader].endpoint.clone();
+
+    // The follower leaves the in-sync set, so only an unclean election can make it the leader.
     cluster.tablets[1 - leader].kill();
     assert_eq!(cluster.shrink_to_itself(leader).verdict(), pb::Verdict::Applied);
     cluster.tablets[1 - leader].restart();
     until("the follower is back online", || cluster.is_healthy(&endpoint));
+
     let elect = |cluster: &Cluster| {
         let version =
             cluster.block_on(cluster.client.admin().candidates("db", "t", 0)).unwrap().version;
@@ -64,12 +67,14 @@ fn h31_an_unclean_election_waits_for_the_lease_of_the_old_leader() {
     };
     let refused = elect(&cluster).unwrap_err();
     assert!(refused.text.contains("the leader is running"), "{refused}");
+
     let killed = Instant::now();
     cluster.tablets[leader].kill();
     // Heartbeats sent before the kill may arrive late, so the old leader may go offline more than once.
     until("the old leader is offline and the follower is elected", || elect(&cluster).is_ok());
     assert!(killed.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", killed.elapsed());
+
     let row = cluster.show_partitions("t").remove(0);
     assert_eq!(cluster.leader_of(&row), 1 - leader);
-    assert_eq!(row.replicas.iter().filter(|r| r.in_sync).count(), 1);
+    assert_eq!(row.replicas.iter().filter(|replica| replica.in_sync).count(), 1);
 }

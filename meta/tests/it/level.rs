@@ -25,6 +25,7 @@ fn old_tablet_blocks_the_level_and_is_rejected_once_it_is_raised() {
     let mut cluster = Cluster::start(3, 2);
     cluster.create("t", 1, 2);
     let old = cluster.tablets[1].endpoint.clone();
+
     cluster.tablets[0].restart_as(2);
     let admin = cluster.client.admin();
     until("only the old tablet blocks the level", || {
@@ -35,17 +36,20 @@ fn old_tablet_blocks_the_level_and_is_rejected_once_it_is_raised() {
     let refused = cluster.block_on(admin.raise_level()).unwrap_err();
     assert!(refused.code == Code::LevelTooLow && refused.text.contains(&old), "{refused}");
     assert_eq!(level(&cluster).level, 1);
+
     cluster.tablets[1].kill();
     until("the old tablet is offline", || !cluster.is_healthy(&old));
     // The automatic raise waits for an offline tablet that has a replica, but an operator can override that.
     assert!(level(&cluster).waits.contains(&old));
     cluster.block_on(admin.raise_level()).unwrap();
     assert_eq!(level(&cluster).level, 2);
+
     cluster.tablets[1].restart_as(0);
     until("the old tablet is rejected with the reason", || {
         cluster.tablets[1].state.lock().registration_error.contains("format level 2")
     });
     assert!(!cluster.is_healthy(&old));
+
     cluster.tablets[1].kill();
     cluster.tablets[1].restart_as(2);
     until("the upgraded tablet is accepted", || cluster.is_healthy(&old));
@@ -106,8 +110,8 @@ fn release_reaches_a_member_that_was_down_and_clears_a_legacy_hold() {
     // Store an undated hold, as the previous version did.
     nodes.stop(old);
     let identity = Identity::read(&nodes.dir(old)).unwrap().unwrap();
-    let held = Identity { hold: Hold::UNDATED, ..identity };
-    held.write(&Disk::real(), &nodes.dir(old)).unwrap();
+    let with_hold = Identity { hold: Hold::UNDATED, ..identity };
+    with_hold.write(&Disk::real(), &nodes.dir(old)).unwrap();
     nodes.start_all();
     until("all members have adopted the hold", || holds(&nodes) == [true; 3]);
 
@@ -125,6 +129,7 @@ fn the_level_is_not_raised_while_it_is_held() {
     let admin = cluster.client.admin();
     let replies = cluster.block_on(admin.hold_level(true));
     assert!(replies.iter().all(|(_, answer)| answer.as_ref().unwrap().spreads), "{replies:?}");
+
     cluster.tablets[0].restart_as(2);
     until("only the hold blocks the level", || {
         let waits = level(&cluster).waits;
@@ -132,6 +137,7 @@ fn the_level_is_not_raised_while_it_is_held() {
     });
     let refused = cluster.block_on(admin.raise_level()).unwrap_err();
     assert_eq!(refused.code, Code::LevelTooLow, "{refused}");
+
     cluster.block_on(admin.hold_level(false));
     until("the level is raised automatically", || level(&cluster).level == 2);
 }

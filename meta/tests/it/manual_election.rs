@@ -20,9 +20,9 @@ fn start_two_tablets(auto_failover: bool) -> (Cluster, usize) {
 }
 
 fn mark_diverged(cluster: &Cluster, tablet: usize) {
-    let mut known = cluster.tablets[tablet].state.lock();
-    known.diverged = known.views.keys().copied().collect();
-    drop(known);
+    let mut state = cluster.tablets[tablet].state.lock();
+    state.diverged = state.views.keys().copied().collect();
+    drop(state);
     until("the replica is reported as diverged", || {
         cluster.show_partitions("t")[0].replicas.iter().any(|replica| replica.set_aside)
     });
@@ -40,15 +40,18 @@ fn operator_replaces_a_running_leader_with_a_diverged_replica() {
             cluster.block_on(cluster.client.admin().candidates("db", "t", 0)).unwrap().version;
         cluster.block_on(cluster.client.admin().elect("db", "t", 0, &chosen, version))
     };
+
     let refused = elect().unwrap_err();
     assert!(refused.text.contains("use changeleader, which loses nothing"), "{refused}");
+
     mark_diverged(&cluster, 1 - leader);
     elect().unwrap();
     until("the new leader serves", || cluster.show_partitions("t")[0].serving);
     let row = cluster.show_partitions("t").remove(0);
     assert_eq!((cluster.leader_of(&row), row.epoch), (1 - leader, 2));
-    let known = cluster.tablets[leader].state.lock();
-    assert_eq!(known.surrendered.values().collect::<Vec<_>>(), [&1]);
+
+    let state = cluster.tablets[leader].state.lock();
+    assert_eq!(state.surrendered.values().collect::<Vec<_>>(), [&1]);
     assert!(
         cluster.is_healthy(&cluster.tablets[leader].endpoint),
         "the old leader's tablet must stay healthy"

@@ -69,6 +69,7 @@ fn wiped_nameserver_joins_as_a_new_member_and_replaces_the_old_one() {
     let wiped = (leader + 1) % 3;
     nodes.node(leader).propose(create_database("a")).unwrap();
     let old = nodes.node(wiped).group.node().unwrap();
+
     nodes.stop(wiped);
     std::fs::rename(nodes.dir(wiped), nodes.path("wiped")).unwrap();
     nodes.start_all();
@@ -78,11 +79,13 @@ fn wiped_nameserver_joins_as_a_new_member_and_replaces_the_old_one() {
         let voters = nodes.node(leader).group.voters();
         voters.len() == 3 && voters.contains(&new.0) && !voters.contains(&old.0)
     });
+
     // The new member is now needed for a quorum.
     nodes.kill(leader);
     assert_eq!(nodes.node(wiped).databases(), ["a"]);
     assert!(nodes.node(nodes.leader()).propose(create_database("b")).is_ok());
     nodes.start_all();
+
     // The old directory no longer belongs to a member.
     nodes.stop(wiped);
     std::fs::rename(nodes.dir(wiped), nodes.path("new")).unwrap();
@@ -145,21 +148,25 @@ fn group_grows_to_three_members_and_shrinks_to_one() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
     let first = nodes.configs[0].endpoint.clone();
     nodes.node(0).propose(create_database("a")).unwrap();
+
     for port in [7002, 7003] {
         let n = nodes.add(port);
         nodes.change_membership(&MembershipChange::Promote(nodes.configs[n].endpoint.clone()));
     }
     assert_eq!(nodes.voters().len(), 3);
+
     // The new members have a quorum without the first one.
     nodes.kill(0);
     assert!(nodes.node(nodes.leader()).propose(create_database("b")).is_ok());
     nodes.start_all();
+
     let next = nodes.configs[1].endpoint.clone();
     if nodes.leader() != 1 {
         let leader = nodes.node(nodes.leader());
         leader.run(leader.group.hand_over(Some(&next))).unwrap();
     }
     assert_eq!(nodes.leader(), 1);
+
     // Remove the leader itself and one other member.
     nodes.change_membership(&MembershipChange::Remove(next));
     nodes.change_membership(&MembershipChange::Remove(nodes.configs[2].endpoint.clone()));
@@ -178,11 +185,13 @@ fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let first = nodes.leader();
     let node = nodes.node(first);
+
     let is_pending = node.run(async {
         let mut request = std::pin::pin!(node.group.hand_over(None));
         futures::poll!(request.as_mut()).is_pending()
     });
     assert!(is_pending, "the transfer waits for the next leader");
+
     let endpoint = &nodes.configs[first].endpoint;
     until("the member stays leader for several election timeouts", || {
         let leader = nodes.leader();
@@ -246,6 +255,7 @@ fn sole_survivor_recovers_with_its_own_state() {
     nodes.node(0).propose(create_database("a")).unwrap();
     until("the survivor has the entry", || nodes.node(2).databases() == ["a"]);
     (0..3).for_each(|n| nodes.kill(n));
+
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let dir = nodes.dir(2);
     let mut survivor = None;
@@ -254,8 +264,10 @@ fn sole_survivor_recovers_with_its_own_state() {
         survivor.is_some()
     });
     assert_eq!(survivor.unwrap().others.len(), 2);
+
     let refused = runtime.block_on(recovery::recover(&dir)).unwrap_err().to_string();
     assert!(refused.contains("format level 1"), "{refused}");
+
     // The rejected recovery has changed nothing.
     nodes.start_all();
     let raise = Command::SetLevel { level: Level::KNOWN };
@@ -264,6 +276,7 @@ fn sole_survivor_recovers_with_its_own_state() {
         nodes.node(2).databases();
         nodes.node(2).group.store().read(|s| s.level) == Level::KNOWN
     });
+
     (0..3).for_each(|n| nodes.stop(n));
     runtime.block_on(recovery::recover(&dir)).unwrap();
     nodes.start(2);
@@ -271,10 +284,12 @@ fn sole_survivor_recovers_with_its_own_state() {
     assert_eq!(nodes.node(2).databases(), ["a"]);
     assert_eq!(nodes.node(2).group.members().len(), 1);
     assert!(nodes.node(2).propose(create_database("b")).is_ok());
+
     // A member of the old Raft group returns after the recovery.
     nodes.start(0);
     let error = nodes.running[0].take().unwrap().wait_for_failure();
     assert!(matches!(error, StartError::Removed { .. }), "{error}");
+
     nodes.stop(2);
     nodes.start(2);
     nodes.node(2).await_ready();

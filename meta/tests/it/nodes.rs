@@ -212,16 +212,16 @@ impl Nodes {
 
     /// Waits for a leader that a quorum confirms, and returns its index.
     pub fn leader(&self) -> usize {
-        let mut found = 0;
+        let mut leader = 0;
         until("a leader is confirmed", || {
             let leads = |n: &usize| {
                 self.running[*n]
                     .as_ref()
                     .is_some_and(|x| x.leadership().here && x.run(x.group.confirm()).is_ok())
             };
-            (0..self.configs.len()).find(leads).map(|n| found = n).is_some()
+            (0..self.configs.len()).find(leads).map(|n| leader = n).is_some()
         });
-        found
+        leader
     }
 }
 

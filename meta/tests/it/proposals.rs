@@ -25,6 +25,7 @@ fn command_proposed_at_any_member_is_visible_at_all() {
         expected.push(format!("d{n}"));
         assert_eq!(nodes.node((n + 1) % 3).databases(), expected);
     }
+
     let leader = nodes.leader();
     let follower = nodes.node((leader + 1) % 3);
     assert!(follower.run(follower.group.confirm()).is_err(), "a follower confirmed its leadership");
@@ -47,10 +48,12 @@ fn concurrent_commands_share_entries_and_a_batch_stays_in_one() {
         done.iter().map(|d| d.as_ref().unwrap().index).collect();
     assert!(done.iter().all(|d| d.as_ref().unwrap().reply == Reply::Done));
     assert!(indexes.len() < 100, "{} entries for 300 concurrent commands", indexes.len());
+
     let batch = (0..50).map(|n| create_database(format!("b{}", n % 49))).collect();
     let Committed { reply: replies, .. } = node.run(node.group.propose_batch(batch)).unwrap();
-    assert!(replies[..49].iter().all(|r| *r == Reply::Done));
+    assert!(replies[..49].iter().all(|reply| *reply == Reply::Done));
     assert!(replies[49].refusal().is_some(), "the second b0 was not rejected");
+
     let large =
         Command::SetConfig { key: "k".into(), value: "v".repeat((1 << 20) + 1), by: String::new() };
     assert!(matches!(node.propose(large), Err(ProposeError::TooLarge { .. })));
@@ -66,6 +69,7 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
         let follower = (leader + 1) % 3;
         let stop = Arc::new(AtomicBool::new(false));
         let group = nodes.node(follower).group.clone();
+
         // One client sends requests sequentially. A request that was applied twice would fail because its database
         // already exists.
         let client = {
@@ -89,6 +93,7 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
         until("requests are applied", || {
             nodes.node(follower).group.store().applied() > written + 50
         });
+
         nodes.kill(leader);
         until("another member leads", || {
             (0..3).any(|n| n != leader && nodes.node(n).leadership().here)
@@ -97,9 +102,11 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
         until("requests are applied under the new leader", || {
             nodes.node(follower).group.store().applied() > written + 50
         });
+
         stop.store(true, Ordering::Relaxed);
         seq = nodes.node(follower).run(client).unwrap();
         println!("round {round}: {seq} requests were applied");
+
         nodes.start_all();
         for n in 0..3 {
             assert_eq!(nodes.node(n).databases().len() as u64, seq, "each request is applied once");
@@ -128,6 +135,7 @@ fn proposals_fail_without_a_quorum_and_resume_with_one() {
     let two = (leader + 2) % 3;
     nodes.kill(one);
     nodes.kill(two);
+
     let started = Instant::now();
     assert!(
         nodes.node(leader).run(nodes.node(leader).group.confirm()).is_err(),
@@ -135,6 +143,7 @@ fn proposals_fail_without_a_quorum_and_resume_with_one() {
     );
     assert!(started.elapsed() < Duration::from_secs(10), "failing took {:?}", started.elapsed());
     assert_eq!(nodes.node(leader).propose(create_database("a")), Err(ProposeError::Unknown));
+
     nodes.start_all();
     // The proposal with the unknown outcome may have been applied, so only a new one is certain to succeed.
     assert_eq!(nodes.node(one).propose(create_database("b")).unwrap().reply, Reply::Done);
@@ -174,9 +183,11 @@ fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
             let by = String::new();
             let command = Command::SetConfig { key, value: value.into(), by };
             assert_eq!(nodes.node(0).propose(command).unwrap().reply, Reply::Done);
+
             let term = nodes.node(0).leadership().term;
             (0..voters).for_each(|n| nodes.kill(n));
             nodes.start_all();
+
             // The leader must have a new term. In its old term, it would serve reads from a stale commit index.
             let leader = nodes.leader();
             assert!(nodes.node(leader).leadership().term > term, "{voters} voters, round {round}");

@@ -67,12 +67,15 @@ fn stale_majority_waits_for_the_third_member_if_a_tablet_knows_newer_entries() {
     let old = 0;
     let lagging = 1;
     let up_to_date = 2;
+
     let image = cluster.take_disk_snapshot(old);
     until("the nameserver is ready", || cluster.readiness(old).contains(" 200 "));
     cluster.stop(lagging);
     for name in ["t1", "t2", "t3"] {
         cluster.create(name, 1, 1);
     }
+
+    // The two members that restart form a majority, but both lack the new tables.
     let tablet = cluster.tablets[0].endpoint.clone();
     cluster.stop(old);
     cluster.stop(up_to_date);
@@ -87,6 +90,7 @@ fn stale_majority_waits_for_the_third_member_if_a_tablet_knows_newer_entries() {
                 && response.contains(&format!("start {third};"))
         });
     }
+
     cluster.start_again(up_to_date);
     until("the third nameserver leads", || {
         cluster.block_on(cluster.client.leader()).is_ok_and(|l| l == third)
@@ -103,17 +107,20 @@ fn operator_recovers_from_a_disk_snapshot_although_tablets_know_newer_entries() 
     cluster.tablets[0].restart_as(Level::KNOWN.0);
     until("the level is raised", || cluster.level() == Some(Level::KNOWN.0));
     cluster.create("t0", 1, 1);
+
     let image = cluster.take_disk_snapshot(0);
     let tablet = cluster.tablets[0].endpoint.clone();
     until("the tablet is back", || cluster.is_healthy(&tablet));
     cluster.create("t1", 1, 1);
     let up_to_date = cluster.take_disk_snapshot(0);
+
     cluster.stop(0);
     restore(&image, &cluster.nodes.dir(0));
     cluster.start_again(0);
     until("the nameserver asks for a recovery", || {
         cluster.readiness(0).contains("stela cluster recover")
     });
+
     // Recover first from the old disk snapshot, and then from the up-to-date directory.
     for (directory, tables) in [(image, 1), (up_to_date, 2)] {
         cluster.stop(0);
@@ -121,6 +128,7 @@ fn operator_recovers_from_a_disk_snapshot_although_tablets_know_newer_entries() 
         let before = cluster.tablets[0].state.lock().controller_epoch;
         // Controller epochs start at the time in seconds, and no operator recovers a cluster twice within a second.
         until("the clock has passed the controller epoch", || wall_ms() / 1000 > before);
+
         cluster.block_on(recovery::recover(&cluster.nodes.dir(0))).unwrap();
         cluster.start_again(0);
         cluster.tablets[0].restart_as(Level::KNOWN.0);
@@ -140,14 +148,17 @@ fn restored_member_catches_up_from_a_running_leader() {
     nodes.stop(old);
     copy_dir(&nodes.dir(old), &nodes.path("image"));
     nodes.start_all();
+
     for name in ["a", "b", "c"] {
         nodes.node(old).propose(create_database(name)).unwrap();
     }
+
     nodes.stop(old);
     restore(&nodes.path("image"), &nodes.dir(old));
     nodes.start_all();
     assert_eq!(nodes.node(old).databases(), ["a", "b", "c"]);
     assert_eq!(nodes.leader(), leader, "the restored member must not cause an election");
+
     nodes.kill(leader);
     assert_eq!(nodes.node(old).databases(), ["a", "b", "c"]);
     assert!(nodes.node(old).propose(create_database("d")).is_ok());
@@ -163,6 +174,7 @@ fn diverged_member_reports_both_histories_and_either_can_be_kept() {
     let up_to_date = 2;
     nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
     nodes.node(0).propose(create_database("before")).unwrap();
+
     nodes.stop(old);
     copy_dir(&nodes.dir(old), &nodes.path("image"));
     nodes.start_all();
@@ -171,6 +183,8 @@ fn diverged_member_reports_both_histories_and_either_can_be_kept() {
         nodes.node(up_to_date).propose(create_database(format!("only{n}"))).unwrap();
     }
     until("the entries are applied", || nodes.node(up_to_date).databases().len() == 21);
+
+    // The two members that lack these entries start another history.
     nodes.stop(old);
     nodes.stop(up_to_date);
     let stopped = wall_ms() / 1000;
@@ -179,6 +193,7 @@ fn diverged_member_reports_both_histories_and_either_can_be_kept() {
     nodes.start(lagging);
     assert!(nodes.node(old).propose(create_database("after")).is_ok());
     assert!(nodes.node(old).leadership().term > stopped, "a term that was used before (O21)");
+
     for _ in 0..2 {
         nodes.start(up_to_date);
         let error = nodes.running[up_to_date].take().unwrap().wait_for_failure();
@@ -188,10 +203,12 @@ fn diverged_member_reports_both_histories_and_either_can_be_kept() {
         let command = format!("stela cluster recover {} --accept-loss", dir.display());
         assert!(text.contains(&command) && text.contains("0 tables, up to entry"), "{text}");
     }
+
     // Keep the Raft group's history.
     std::fs::rename(nodes.dir(up_to_date), nodes.path("whole")).unwrap();
     nodes.start_all();
     assert_eq!(nodes.node(up_to_date).databases(), ["after", "before"]);
+
     // Keep the diverged member's history.
     (0..3).for_each(|n| nodes.stop(n));
     restore(&nodes.path("whole"), &nodes.dir(up_to_date));

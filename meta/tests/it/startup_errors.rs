@@ -72,6 +72,7 @@ fn invalid_settings_ports_clusters_and_directories_are_rejected() {
         &[&free, "--nameservers"],
     );
     assert_start_fails_unchanged(&fresh("b"), &[&ours, "--endpoint"]); // the port is in use
+
     let list = vec![ours.clone(), free.clone()];
     let other = Config {
         endpoint: free.clone(),
@@ -80,6 +81,7 @@ fn invalid_settings_ports_clusters_and_directories_are_rejected() {
         ..fresh("c")
     };
     assert_start_fails_unchanged(&other, &[&ours, "'test'", "'other'", "--cluster"]);
+
     until("its log has spare segments", || has_spare_segments(&good.dir.join("log")));
     let locked = Config { endpoint: free.clone(), nameservers: list.clone(), ..good.clone() };
     // The running nameserver keeps writing to its log, so compare only the file names and the identity file.
@@ -88,6 +90,7 @@ fn invalid_settings_ports_clusters_and_directories_are_rejected() {
     let before = (files(), std::fs::read(&identity).unwrap());
     assert_start_fails(&locked, &[&ours, "runs with the same data"]);
     assert_eq!((files(), std::fs::read(&identity).unwrap()), before);
+
     let in_file = nodes.path("file");
     std::fs::write(&in_file, "x").unwrap();
     let unwritable = Config {
@@ -105,18 +108,22 @@ fn invalid_settings_ports_clusters_and_directories_are_rejected() {
         &Config { cluster: "other".into(), ..good.clone() },
         &["belongs to cluster 'test'", "--cluster"],
     );
-    let held = stela_common::fs::lock_dir(&good.dir).unwrap();
+
+    let dir_lock = stela_common::fs::lock_dir(&good.dir).unwrap();
     assert_start_fails_unchanged(&good, &["locked by process"]);
-    drop(held);
+    drop(dir_lock);
+
     let text = std::fs::read_to_string(&identity).unwrap();
     std::fs::write(&identity, text.replace("nameserver 1", "nameserver 9")).unwrap();
     assert_start_fails_unchanged(&good, &["NAMESERVER", "format 9"]);
     std::fs::write(&identity, text.replace("node 1", "node 2")).unwrap();
     assert_start_fails_unchanged(&good, &["NAMESERVER is corrupt"]);
     std::fs::write(&identity, &text).unwrap();
+
     std::fs::write(good.dir.join("TABLET"), "{}").unwrap();
     assert_start_fails_unchanged(&good, &["belongs to a tablet", "--role"]);
     std::fs::remove_file(good.dir.join("TABLET")).unwrap();
+
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a"]);
 }
@@ -133,6 +140,7 @@ fn peer_with_wrong_identity_or_malformed_request_is_rejected() {
         to: 1,
         to_dir_uuid: uuid(0),
     };
+
     let term = nodes.node(0).leadership().term;
     let request_vote = |from: Option<pb::Identity>, node: u64| {
         let vote = Some(pb::Vote { term: term + 50, node, committed: false });
@@ -147,23 +155,27 @@ fn peer_with_wrong_identity_or_malformed_request_is_rejected() {
         change(&mut from);
         request_vote(Some(from), 2)
     };
+
     assert_eq!(vote_with_identity(|f| f.cluster = "other".into()), Err(Code::PermissionDenied));
     assert_eq!(vote_with_identity(|f| f.to = 2), Err(Code::PermissionDenied));
     assert_eq!(vote_with_identity(|f| f.to_dir_uuid = "wiped".into()), Err(Code::PermissionDenied));
     assert_eq!(vote_with_identity(|f| f.to_dir_uuid.clear()), Err(Code::PermissionDenied));
     assert_eq!(vote_with_identity(|f| f.dir_uuid = "wiped".into()), Err(Code::PermissionDenied));
+
     assert_eq!(request_vote(None, 2), Err(Code::InvalidArgument));
     assert_eq!(
         request_vote(Some(good.clone()), 1),
         Err(Code::InvalidArgument),
         "the vote request names another candidate"
     );
+
     let junk = pb::ForwardRequest { from: Some(good.clone()), command: (&b"junk"[..]).into() };
     let refused = nodes.node(0).run(async {
         let mut client = RaftClient::connect(format!("http://{endpoint}")).await.unwrap();
         client.forward(junk).await.unwrap_err().code()
     });
     assert_eq!(refused, Code::InvalidArgument);
+
     // None of these requests has changed the term. The real peer's request is accepted, but the vote is denied because
     // there is a leader.
     assert_eq!(request_vote(Some(good.clone()), 2), Ok(false));

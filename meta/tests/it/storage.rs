@@ -83,16 +83,19 @@ fn applied_state_is_rebuilt_when_missing_corrupt_or_stale() {
         }
         count
     };
+
     fill(&nodes, 130);
     nodes.stop(0);
     copy_dir(&applied, &nodes.path("older"));
     nodes.start_all();
     let total = fill(&nodes, 300);
+
     // The applied state is missing.
     nodes.kill(0);
     std::fs::remove_dir_all(&applied).unwrap();
     nodes.start_all();
     assert_eq!(nodes.node(0).databases().len(), total);
+
     // The applied state is corrupt throughout. Either sled detects this and starts empty, or the nameserver moves the
     // files aside.
     nodes.stop(0);
@@ -102,6 +105,7 @@ fn applied_state_is_rebuilt_when_missing_corrupt_or_stale() {
     std::fs::write(&db, bytes).unwrap();
     nodes.start_all();
     assert_eq!(nodes.node(0).databases().len(), total);
+
     // The applied state is older than the first entry of the log.
     nodes.stop(0);
     std::fs::remove_dir_all(&applied).unwrap();

@@ -17,7 +17,10 @@ fn a_table_change_is_acknowledged_after_the_tablets_have_confirmed_it() {
     let assert_confirmed = |change: &str, index: u64| {
         let tablets = cluster.block_on(admin.show_tablet()).unwrap().tablets;
         let applied: Vec<u64> = tablets.iter().map(|tablet| tablet.known_index).collect();
-        assert!(applied.iter().all(|known| *known >= index), "{change} at {index}: {applied:?}");
+        assert!(
+            applied.iter().all(|applied_index| *applied_index >= index),
+            "{change} at {index}: {applied:?}"
+        );
     };
 
     let name = TableName { db: "db".into(), name: "t".into(), tid: 0 };

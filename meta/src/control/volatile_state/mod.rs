@@ -484,7 +484,10 @@ pub(crate) mod tests {
         let elsewhere = PartitionKey { tid: TableId(2), ..KEY };
         volatile.report(&state, TabletId(1), [(KEY, report), (elsewhere, report)]);
         volatile.report(&state, TabletId(3), [(KEY, report)]);
-        assert_eq!(volatile.report_of(&state, KEY, TabletId(1)).map(|r| r.offset), Some(Offset(5)));
+        assert_eq!(
+            volatile.report_of(&state, KEY, TabletId(1)).map(|report| report.offset),
+            Some(Offset(5))
+        );
         assert_eq!(volatile.observed.replicas.len(), 1);
 
         state.partitions.clear();

@@ -20,13 +20,13 @@ use super::*;
 fn open_waits_for_closing_database() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    let held = sled_open(&path).unwrap();
+    let locked_db = sled_open(&path).unwrap();
     let (about_to_open, wait) = sync_channel(1);
     let closing = std::thread::spawn(move || {
         wait.recv().unwrap();
         // Give the other thread time to run into the lock.
         std::thread::sleep(Duration::from_millis(100));
-        drop(held);
+        drop(locked_db);
     });
     about_to_open.send(()).unwrap();
     sled_open(&path).unwrap();
@@ -125,6 +125,8 @@ fn stale_copy_is_rewritten_and_last_discarded_copy_is_kept() {
 fn hung_writer_is_abandoned_and_copy_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let (stored, _) = open(dir.path(), |_| Fit::Fits).unwrap();
+
+    // The writer blocks in this closure until `hang` is dropped.
     let (hang, hanging) = sync_channel::<()>(0);
     let hanging = Mutex::new(hanging);
     let all = move || {
@@ -137,11 +139,13 @@ fn hung_writer_is_abandoned_and_copy_is_rebuilt() {
         let objects = Vec::new();
         copy.enqueue(Delta { last: entry(index), membership, objects });
     }
+
     let started = Instant::now();
     copy.close_within(Duration::from_millis(100));
     assert!(started.elapsed() < Duration::from_secs(5));
     assert!(fs::exists(dir.path().join(DIR).join(FAILURE_MARKER_FILE)));
+
     drop(hang);
-    let (_, found) = open(dir.path(), |_| Fit::Fits).unwrap();
-    assert!(found.is_none() && names(dir.path()).contains(&"applied.bad-1".to_owned()));
+    let (_, applied) = open(dir.path(), |_| Fit::Fits).unwrap();
+    assert!(applied.is_none() && names(dir.path()).contains(&"applied.bad-1".to_owned()));
 }

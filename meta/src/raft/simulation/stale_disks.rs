@@ -91,6 +91,8 @@ impl Group {
         let index = self.servers[leader].disk.log.len() as u64 + 1;
         let entry = (log_id(term, leader as u64, index), self.step);
         self.servers[leader].disk.log.push(entry);
+
+        // Random followers miss the entry, as long as a majority still receives it.
         let mut have = self.up();
         while self.is_majority(have.len() - 1) && self.random.random_bool(0.3) {
             let slow = self.random.random_range(0..have.len());
@@ -98,10 +100,12 @@ impl Group {
                 have.remove(slow);
             }
         }
+
         let Disk { log, vote } = self.servers[leader].disk.clone();
         for at in &have {
             self.servers[*at].disk = Disk { log: log.clone(), vote };
         }
+
         if self.is_majority(have.len()) {
             self.committed = log;
             self.tablet_position = (term, index);
@@ -118,13 +122,13 @@ impl Group {
         let up = self.up();
         let last: Vec<Option<LogId>> = self.servers.iter().map(|s| s.disk.last()).collect();
         for at in &up {
-            let known = &mut self.servers[*at].known;
+            let evidence = &mut self.servers[*at].known;
             for other in up.iter().filter(|other| *other != at) {
-                known.record_peer(&name(*other), None, last[*other]);
+                evidence.record_peer(&name(*other), None, last[*other]);
             }
-            known.record_round(up.iter().map(|at| name(*at)).collect(), false);
+            evidence.record_round(up.iter().map(|at| name(*at)).collect(), false);
             if (at + self.step).is_multiple_of(ROUND) && self.rule != Rule::NoTablets {
-                known.record_tablet(self.tablet_position.0, self.tablet_position.1, "tablet");
+                evidence.record_tablet(self.tablet_position.0, self.tablet_position.1, "tablet");
             }
         }
     }
@@ -152,6 +156,7 @@ impl Group {
         if !self.agrees(at, last) {
             return true;
         }
+
         // After a restart, terms are seeded with the time.
         let term = self.servers[at].disk.vote.0.max(self.step as u64) + 1;
         let vote = (term, at as u64);
@@ -164,6 +169,7 @@ impl Group {
         if !self.is_majority(granted.len()) {
             return true;
         }
+
         self.leader = Some(at);
         self.servers[at].known.record_leader(&name(at), None);
         self.servers[at].disk.log.starts_with(&self.committed)
@@ -251,7 +257,7 @@ fn leader_has_all_committed_entries_despite_stale_disks() {
 #[test]
 fn stale_leader_is_elected_without_witnesses() {
     for rule in [Rule::NoWitnesses, Rule::NoTablets] {
-        let found = (0..1_000).find(|seed| Group::new(*seed, rule).run().is_err());
-        assert!(found.is_some(), "{rule:?}");
+        let failing_seed = (0..1_000).find(|seed| Group::new(*seed, rule).run().is_err());
+        assert!(failing_seed.is_some(), "{rule:?}");
     }
 }
