@@ -449,14 +449,15 @@ mod tests {
         let row = || ("x".into(), 7, bytes.clone());
         let [first, second] = values.map(Field::Value);
         let time = Field::Value(Value::Timestamp(7));
-        let found = decode_fields(&table(&timed, None), TimeColumn::Added, row()).unwrap();
-        assert_eq!(found, Some(vec![first, second, time]));
+        let with_time = decode_fields(&table(&timed, None), TimeColumn::Added, row()).unwrap();
+        assert_eq!(with_time, Some(vec![first, second, time]));
         assert_eq!(
             decode_fields(&table(&timed, Some("at")), TimeColumn::Own, row()).unwrap(),
             None
         );
-        let left = decode_fields(&table(&timed, None), TimeColumn::Omitted, row()).unwrap();
-        assert_eq!(left.map(|fields| fields.len()), Some(timed.len()));
+
+        let without_time = decode_fields(&table(&timed, None), TimeColumn::Omitted, row()).unwrap();
+        assert_eq!(without_time.map(|fields| fields.len()), Some(timed.len()));
     }
 
     #[test]

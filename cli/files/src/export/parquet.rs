@@ -184,13 +184,15 @@ mod tests {
         ];
         let column = |(at, kind)| Column { name: format!("c{at}"), kind: ColumnKind::Value(kind) };
         let columns: Vec<Column> = values.iter().map(|v| v.0).enumerate().map(column).collect();
+
         let file = tempfile::tempfile().unwrap();
-        let mut rows = Box::new(Parquet::new(file.try_clone().unwrap(), &columns).unwrap());
-        rows.write_row(values.iter().map(|v| Field::Value(v.1.clone())).collect()).unwrap();
-        rows.write_row(values.iter().map(|_| Field::Value(Value::Null)).collect()).unwrap();
-        rows.finish().unwrap();
-        let read = SerializedFileReader::new(file).unwrap();
-        let rows: Vec<Vec<String>> = read
+        let mut writer = Box::new(Parquet::new(file.try_clone().unwrap(), &columns).unwrap());
+        writer.write_row(values.iter().map(|v| Field::Value(v.1.clone())).collect()).unwrap();
+        writer.write_row(values.iter().map(|_| Field::Value(Value::Null)).collect()).unwrap();
+        writer.finish().unwrap();
+
+        let reader = SerializedFileReader::new(file).unwrap();
+        let rows: Vec<Vec<String>> = reader
             .get_row_iter(None)
             .unwrap()
             .map(|row| row.unwrap().get_column_iter().map(|(_, f)| f.to_string()).collect())

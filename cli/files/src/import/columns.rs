@@ -155,8 +155,8 @@ mod tests {
     fn separators_of_words_matter_only_between_equal_candidates() {
         let names = ["Wind Speed", "temp (C)", "a b", "a_b", "x-y", "x y"].map(String::from);
         let columns = Columns::new(names.into(), 6);
-        let found =
+        let positions =
             ["wind_speed", "temp_c", "a_b", "x_y", "windspeed"].map(|name| columns.by_name(name));
-        assert_eq!(found, [Some(0), Some(1), Some(3), None, None]);
+        assert_eq!(positions, [Some(0), Some(1), Some(3), None, None]);
     }
 }

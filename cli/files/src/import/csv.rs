@@ -332,8 +332,10 @@ pub(super) mod tests {
     #[test]
     fn many_unclosed_quotes_parse_in_linear_time() {
         for line in ["k,\"5 inch\n", "k\",\"5 inch\n"] {
-            let found = all(text(&line.repeat(200_000)));
-            assert!(found.len() == 200_000 && found.iter().all(|(_, fields)| fields.is_empty()));
+            let records = all(text(&line.repeat(200_000)));
+            assert!(
+                records.len() == 200_000 && records.iter().all(|(_, fields)| fields.is_empty())
+            );
         }
     }
 
@@ -341,8 +343,8 @@ pub(super) mod tests {
     #[test]
     fn many_quotes_in_a_line_parse_in_linear_time() {
         for fields in ["\"a\"b,", " \"a,"] {
-            let found = all(text(&fields.repeat(200_000)));
-            assert_eq!(found[0].1.len(), 200_001, "{fields}");
+            let records = all(text(&fields.repeat(200_000)));
+            assert_eq!(records[0].1.len(), 200_001, "{fields}");
         }
     }
 
@@ -361,6 +363,8 @@ pub(super) mod tests {
                 rest = more;
             }
         };
+
+        // The loop covers every line of seven such characters.
         for number in 0..letters.len().pow(7) {
             let letter = |at: u32| letters[number / letters.len().pow(at) % letters.len()];
             let line: Vec<u8> = (0..7).map(letter).collect();

@@ -267,12 +267,14 @@ mod tests {
     #[test]
     fn rows_are_objects_in_a_list() {
         let text = "{\"meta\":{\"n\":2,\"x\":null},\"data\":[\n{\"t\":1,\"v\":[{\"a\":1}]},\n{\"v\":\"x\",\"t\":2}],\"ok\":true}";
-        let found = contents(text).unwrap();
-        assert_eq!(found.lists, [(".data".to_owned(), 2)]);
+        let document = contents(text).unwrap();
+        assert_eq!(document.lists, [(".data".to_owned(), 2)]);
         assert_eq!(rows(text, RowLocation::List(".data".into())), ["1 1|[{\"a\":1}]", "2 2|x"]);
         assert_eq!(rows("[{\"t\":1},{\"t\":2}]", RowLocation::List(".".into())), ["1 1|", "2 2|"]);
+
         let mixed = rows("[{\"t\":1},7,{\"t\":2}]", RowLocation::List(".".into()));
         assert!(mixed.len() == 3 && mixed[1].starts_with("not a JSON object"), "{mixed:?}");
+
         let broken = rows("[{\"t\":1},{\"t\":", RowLocation::List(".".into()));
         assert!(broken[0] == "1 1|" && broken[1].starts_with("cannot read"), "{broken:?}");
     }

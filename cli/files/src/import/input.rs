@@ -329,11 +329,14 @@ mod tests {
         for name in ["b.csv", "a.CSV.gz", "README.md", ".x.csv"] {
             fs::write(path(name), b"x").unwrap();
         }
-        let (found, others) = expand_paths(&[dir.path().to_owned(), "-".into()]).unwrap();
-        assert_eq!(found, [Some(path("a.CSV.gz")), Some(path("b.csv")), None]);
+
+        let (inputs, others) = expand_paths(&[dir.path().to_owned(), "-".into()]).unwrap();
+        assert_eq!(inputs, [Some(path("a.CSV.gz")), Some(path("b.csv")), None]);
         assert_eq!(others, [path(".x.csv"), path("README.md"), path("north")]);
+
         assert_eq!(stem(&path("a.CSV.gz")).as_deref(), Some("a"));
         assert_eq!(stem(&path("10.4.2 north.tsv")).as_deref(), Some("10.4.2 north"));
+
         assert_eq!(expand_paths(&[]).unwrap().0, [None]);
         let empty = tempfile::tempdir().unwrap();
         assert!(expand_paths(&[empty.path().to_owned()]).unwrap_err().to_string().contains(".csv"));

@@ -192,13 +192,15 @@ mod tests {
         let text = "{\"ts\":5,\"tags\":{\"host\":\"a\\n\\u00e9\"},\"v\":1.10}\n\n{\"v\":null,\"x\":[1, 2],\"ts\":12345678901234567890}\nnope\n{\"v\":true}";
         let columns = Names::from_lines(lines(text)).unwrap().into_vec();
         assert_eq!(columns, ["ts", "tags.host", "v", "x"]);
+
         let mut json = Json::new(lines(text), &columns);
         let mut record = Record::default();
         let mut read = || {
-            let (line, found) = json.next(&mut record).unwrap()?;
-            Some((line, found.map(|()| record.texts())))
+            let (line, result) = json.next(&mut record).unwrap()?;
+            Some((line, result.map(|()| record.texts())))
         };
         let row = |fields: [&str; 4]| Ok(fields.map(Into::into).to_vec());
+
         assert_eq!(read(), Some((1, row(["5", "a\né", "1.10", ""]))));
         assert_eq!(read(), Some((3, row(["12345678901234567890", "", "", "[1, 2]"]))));
         assert!(read().unwrap().1.unwrap_err().to_string().starts_with("not a JSON object"));

@@ -286,6 +286,7 @@ mod tests {
         for line in 1..=50 {
             report.bad_row(line, "no").unwrap();
         }
+
         let lines = output_lines(&report);
         assert_eq!(lines.len(), 21);
         assert_eq!((lines[0].as_str(), lines[19].as_str()), ("line 1: no", "line 20: no"));
@@ -296,7 +297,9 @@ mod tests {
             report.summary()
         );
         assert!(report.is_success());
-        (report.skipped_totals, report.short) = (2, 3);
+
+        report.skipped_totals = 2;
+        report.short = 3;
         let summary = report.summary();
         assert!(summary.contains("50 bad rows, 2 left out as totals, 3 without"), "{summary}");
     }

@@ -32,8 +32,9 @@ fn put(stored: &Stored, request: &pb::PutRequest) -> pb::PutReply {
         Some(code) => wire::refused(&code.into()),
         None => {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            let row = |r: &pb::Row| (text(&r.dimensions[0].key), r.time, text(&r.value));
-            stored.lock().extend(request.rows.iter().map(row));
+            let decode_row =
+                |row: &pb::Row| (text(&row.dimensions[0].key), row.time, text(&row.value));
+            stored.lock().extend(request.rows.iter().map(decode_row));
             wire::ok()
         }
     };
@@ -63,21 +64,25 @@ fn import(csv: &str, max_rows: usize, strict: bool) -> Import {
         let table = Table { db: "db".into(), ..Table::new("t", 1, 1) };
         let row = table_row((&table).into(), &[&tablet.endpoint], &[&tablet.endpoint]);
         let nameserver = Nameserver::start(Metadata { tables: vec![row], ..Metadata::default() });
+
         let options = Options {
             timeout: Duration::from_secs(10),
             ..Options::new(vec![nameserver.endpoint.clone()])
         };
         let client = Client::connect(options).await.unwrap();
         let table = client.table("db", "t").await.unwrap();
+
         let file = tempfile::NamedTempFile::new().unwrap();
         stela_common::fs::write(file.path(), csv).unwrap();
         let flags = parse(&["--nameservers=a:1", "--table=t"]).unwrap().flags(false).unwrap();
         let plan = Plan::new(Some(file.path()), table.schema(), &flags).unwrap();
+
         let mut report = Report::with_writer(Vec::new(), "db.t".into(), ProgressLine::None, false);
         let read = plan.into_rows().unwrap();
         let batches =
             batch::spawn_reader(read, table.clone(), BatchOptions { max_rows, strict }).unwrap();
         send::send_batches(&client, &table, batches, &mut report).await.unwrap();
+
         let messages = String::from_utf8_lossy(report.output()).lines().map(Into::into).collect();
         let mut stored = rows.lock().clone();
         stored.sort();

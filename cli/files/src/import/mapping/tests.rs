@@ -148,7 +148,7 @@ fn bad_row_error_names_value_and_column() {
     let csv = "metric,ts,value\nm,1\nm,soon,1\nm,1,much\nm,1,1\n";
     let got = read(&metrics(), csv, MappingOptions::default(), false).unwrap();
     let errors: Vec<&str> =
-        got.iter().filter_map(|r| r.as_ref().err()).map(String::as_str).collect();
+        got.iter().filter_map(|row| row.as_ref().err()).map(String::as_str).collect();
     let [soon, much] = &errors[..] else { panic!("{errors:?}") };
     assert!(soon.contains("'soon' is not a valid time") && soon.contains("column ts"), "{soon}");
     assert!(much.starts_with("'much' is not a Double (column value)"), "{much}");
@@ -202,20 +202,23 @@ fn several_columns_or_none_can_be_the_key() {
     let content =
         |key: &'static str| Content::Plain { key: key.into(), value: "7".into(), time: 5 };
     let csv = "site,sensor,time,value\n a ,b,5,  7\n";
-    let got = read(&plain, csv, options(Some("site,sensor"), None, None), false).unwrap();
-    assert_eq!(got, [Ok(content("a|b"))], "blanks around keys and numbers are removed");
-    let wanted =
+    let rows = read(&plain, csv, options(Some("site,sensor"), None, None), false).unwrap();
+    assert_eq!(rows, [Ok(content("a|b"))], "blanks around keys and numbers are removed");
+
+    let fixed_key =
         || MappingOptions { key_value: Some("berlin".into()), ..MappingOptions::default() };
-    assert_eq!(read(&plain, csv, wanted(), false).unwrap(), [Ok(content("berlin"))]);
-    let got = read(&metrics(), "ts,value\n5,7\n", wanted(), false).unwrap();
+    assert_eq!(read(&plain, csv, fixed_key(), false).unwrap(), [Ok(content("berlin"))]);
+
+    let rows = read(&metrics(), "ts,value\n5,7\n", fixed_key(), false).unwrap();
     let values = vec![Value::Varchar("berlin".into()), Value::Timestamp(5), Value::Double(7.0)];
-    assert_eq!(got, [Ok(Content::Values { values, time: None })]);
+    assert_eq!(rows, [Ok(Content::Values { values, time: None })]);
+
     use ColumnType::*;
     let pair = table(&[("a", Varchar), ("b", Varchar), ("c", Int)], &["a+b"], None);
-    let got =
+    let rows =
         read(&pair, "x,y,c,t\n1,2,3,4\n", options(Some("y,x"), Some("t"), None), false).unwrap();
     let values = vec![Value::Varchar("2".into()), Value::Varchar("1".into()), Value::Int(3)];
-    assert_eq!(got, [Ok(Content::Values { values, time: Some(4) })]);
+    assert_eq!(rows, [Ok(Content::Values { values, time: Some(4) })]);
 }
 
 #[test]

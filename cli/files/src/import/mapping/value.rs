@@ -313,6 +313,7 @@ mod tests {
     fn common_number_formats_are_parsed() {
         let plain = NumberFormat::default();
         let comma = NumberFormat { decimal: Some(Decimal::Comma), ..NumberFormat::default() };
+
         assert_eq!(read(ColumnType::Double, " 21.5 ", &plain), Ok(Value::Double(21.5)));
         assert_eq!(read(ColumnType::Int, "5.0", &plain), Ok(Value::Int(5)));
         assert_eq!(read(ColumnType::Int, "\u{ff0d}\u{ff15}", &plain), Ok(Value::Int(-5)));
@@ -320,6 +321,7 @@ mod tests {
         for minus in ["-5", "\u{2212}5", "(5)", "5-"] {
             assert_eq!(read(ColumnType::Int, minus, &plain), Ok(Value::Int(-5)), "{minus}");
         }
+
         assert_eq!(read(ColumnType::Double, "1.234,5", &comma), Ok(Value::Double(1234.5)));
         assert_eq!(read(ColumnType::Double, "-1\u{a0}234,5", &comma), Ok(Value::Double(-1234.5)));
         assert!(
@@ -328,15 +330,19 @@ mod tests {
                 .to_string()
                 .contains("--decimal comma")
         );
+
+        // Without a declared decimal separator, a comma can be ambiguous.
         let point = NumberFormat { decimal: Some(Decimal::Point), ..NumberFormat::default() };
         assert_eq!(read(ColumnType::Double, "1,234", &point), Ok(Value::Double(1234.0)));
         assert!(read(ColumnType::Double, "1,234", &plain).is_err(), "it may be 1.234");
         let column = Column { name: "v".into(), kind: ColumnType::Double, not_null: false };
-        for (text, asks) in [("7,5", true), ("-1.234,5", true), ("1,234.5", false), ("a,b", false)]
+        for (text, is_ambiguous) in
+            [("7,5", true), ("-1.234,5", true), ("1,234.5", false), ("a,b", false)]
         {
-            assert_eq!(plain.has_ambiguous_comma(&column, text), asks, "{text}");
+            assert_eq!(plain.has_ambiguous_comma(&column, text), is_ambiguous, "{text}");
         }
         assert!(!comma.has_ambiguous_comma(&column, "7,5"));
+
         assert_eq!(read(ColumnType::Double, "1,234.5", &plain), Ok(Value::Double(1234.5)));
         assert_eq!(read(ColumnType::Int, "1,234", &plain), Ok(Value::Int(1234)));
         for text in ["0,125", "1234,567", "12,34", "1,e10", "1,+23", "1,2e3"] {
@@ -345,9 +351,11 @@ mod tests {
         for (text, number) in [("0.125", 0.125), ("1234.567", 1234.567)] {
             assert_eq!(read(ColumnType::Double, text, &comma), Ok(Value::Double(number)));
         }
+
         let typed = field(ColumnType::Double, "1.234", FieldKind::Number, &comma);
         assert_eq!(typed, Ok(Value::Double(1.234)));
         assert_eq!(read(ColumnType::Double, "1e5", &comma), Ok(Value::Double(1e5)));
+
         assert!(
             read(ColumnType::Double, "?", &plain).unwrap_err().to_string().contains("--null '?'")
         );

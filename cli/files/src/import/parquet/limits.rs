@@ -213,6 +213,7 @@ mod tests {
         let schema = Arc::new(parse_message_type(schema)?);
         let mut writer =
             SerializedFileWriter::new(file.try_clone()?, schema, Arc::new(properties.build()))?;
+
         let mut group = writer.next_row_group()?;
         let mut column = group.next_column()?.unwrap();
         let levels: Vec<i16> =
@@ -223,6 +224,7 @@ mod tests {
             Some(&vec![1; levels.len()]),
             Some(&levels),
         )?;
+
         column.close()?;
         group.close()?;
         writer.close()?;

@@ -255,24 +255,30 @@ mod tests {
         let mut writer =
             SerializedFileWriter::new(file.try_clone().unwrap(), schema, properties).unwrap();
         let mut group = writer.next_row_group().unwrap();
+
         let mut column = group.next_column().unwrap().unwrap();
         let names = ["a", "\u{e9}"].map(ByteArray::from);
         column.typed::<ByteArrayType>().write_batch(&names, None, None).unwrap();
         column.close().unwrap();
+
         let mut column = group.next_column().unwrap().unwrap();
         let times = [1_709_212_455_000_000, 1_709_212_455_678_000];
         column.typed::<Int64Type>().write_batch(&times, None, None).unwrap();
         column.close().unwrap();
+
         let mut column = group.next_column().unwrap().unwrap();
         column.typed::<DoubleType>().write_batch(&[21.5], Some(&[1, 0]), None).unwrap();
         column.close().unwrap();
+
         let mut column = group.next_column().unwrap().unwrap();
         let took = [0, 1].map(|n| FixedLenByteArray::from(vec![n; 12]));
         column.typed::<FixedLenByteArrayType>().write_batch(&took, None, None).unwrap();
         column.close().unwrap();
+
         let mut column = group.next_column().unwrap().unwrap();
         column.typed::<Int64Type>().write_batch(&[-1, 31_536_000_000_000_000], None, None).unwrap();
         column.close().unwrap();
+
         group.close().unwrap();
         writer.close().unwrap();
 
@@ -292,15 +298,19 @@ mod tests {
                 FieldKind::LocalTimestamp
             ]
         );
+
         assert_eq!(rows.next(&mut record).unwrap(), Some(2));
         assert_eq!(record.texts(), ["\u{e9}", "1709212455678", "", "", "31536000000"]);
         assert_eq!(kinds(&record)[2], FieldKind::Null);
         assert_eq!(rows.next(&mut record).unwrap(), None);
+
+        // An unsupported column is an error only if it is requested by name.
         let message = Parquet::open(file, Some(&["took".into()])).err().unwrap().to_string();
         assert!(
             message.contains("took cannot be read") && message.contains("INTERVAL"),
             "{message}"
         );
+
         let mut text = tempfile::tempfile().unwrap();
         text.write_all(b"no such file").unwrap();
         assert!(Parquet::open(text, None).is_err());

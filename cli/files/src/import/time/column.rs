@@ -270,8 +270,10 @@ mod tests {
         assert_eq!(unit(&["1709212455000000000"]), Unit::Nanos);
         assert_eq!(unit(&["946684800", "946684801"]), Unit::Seconds, "of the year 2000");
         assert_eq!(unit(&["1709212455000", "1709212455001", "17092124550020"]), Unit::Millis);
+
         assert_eq!(unit(&["45351", "45351.5"]), Unit::Days);
         assert_eq!(unit(&["45351", "5"]), Unit::Millis);
+
         assert_eq!(unit(&["1", "2", "3"]), Unit::Millis, "what no unit explains stays as it was");
         assert!(
             column(&["2001.3", "2001.4", "2002.1"]).unwrap_err().to_string().contains("quarter")

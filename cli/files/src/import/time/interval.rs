@@ -168,6 +168,7 @@ mod tests {
             ends.are_intervals().map_err(str::to_owned)
         };
         let day = |clock: &str| format!("2024-02-29 {clock}");
+
         assert_eq!(settle(&[&day("13:00-14:00")]), Ok(true), "no zone has that offset");
         assert_eq!(settle(&[&day("00:00-01:00"), &day("01:00-02:00")]), Ok(true));
         assert_eq!(settle(&[&day("05:00-03:00"), &day("06:00-03:00")]), Ok(false));
@@ -175,6 +176,7 @@ mod tests {
         assert_eq!(settle(&["2024-02-29T01:00-02:00"]), Ok(false));
         assert_eq!(settle(&[&day("05:14:15-08:00"), "2024-02-29"]), Ok(false));
         assert_eq!(settle(&[&day("10:07-10:08")]), Ok(true));
+
         for odd in ["25:00-00:00", "99:99-00:00", "24:59-00:00"] {
             assert_eq!(settle(&[&day(odd)]), Ok(false), "{odd}");
         }

@@ -324,21 +324,25 @@ mod tests {
 
     #[test]
     fn flags_select_the_format() {
-        let given = |unit, format| TimeParser::from_flags(unit, format).unwrap();
-        assert_eq!(given(None, None), None);
-        let day_first = given(None, Some("day-first")).unwrap();
+        let parser = |unit, format| TimeParser::from_flags(unit, format).unwrap();
+        assert_eq!(parser(None, None), None);
+
+        let day_first = parser(None, Some("day-first")).unwrap();
         assert_eq!(day_first.parse("01/02/1970"), Ok(31 * 86_400_000));
-        assert_eq!(given(None, Some("month-first")).unwrap().parse("01/02/1970"), Ok(86_400_000));
-        let pattern = given(None, Some("%d.%m.%y %H Uhr")).unwrap();
+        assert_eq!(parser(None, Some("month-first")).unwrap().parse("01/02/1970"), Ok(86_400_000));
+
+        let pattern = parser(None, Some("%d.%m.%y %H Uhr")).unwrap();
         assert_eq!(pattern.parse("02.01.70 01 Uhr"), Ok(90_000_000));
         assert!(pattern.parse("1970-01-02").unwrap_err().to_string().contains("%d.%m.%y"));
-        assert_eq!(given(None, Some("%d/%m/%y")).unwrap().parse("02/01/70"), Ok(86_400_000));
-        let interval = given(None, Some("interval")).unwrap();
+        assert_eq!(parser(None, Some("%d/%m/%y")).unwrap().parse("02/01/70"), Ok(86_400_000));
+
+        let interval = parser(None, Some("interval")).unwrap();
         assert_eq!(interval.parse("1970-01-01 01:00-02:00"), Ok(3_600_000));
         assert_eq!(
-            given(None, Some("offset")).unwrap().parse("1970-01-01 01:00-02:00"),
+            parser(None, Some("offset")).unwrap().parse("1970-01-01 01:00-02:00"),
             Ok(10_800_000)
         );
+
         for bad in ["%Q", "dd.mm.yyyy", ""] {
             assert!(TimeParser::from_flags(None, Some(bad)).is_err(), "{bad}");
         }
