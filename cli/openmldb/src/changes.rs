@@ -127,25 +127,28 @@ mod tests {
     fn only_the_first_index_counts() {
         let row = |version| [&[1, version, 15, 0, 0, 0, 0xfe, 7][..], &[0; 7]].concat();
         let changes = changes();
+
         let Ok(Change::Put(put)) = changes.decode_entry(&entry(None, &[1, 0], &row(1))) else {
             panic!()
         };
         assert_eq!((put.log_index, put.inserted_at), (9, 50));
         assert_eq!(changes.decode_entry(&entry(None, &[1], &row(1))), Ok(Change::Nothing));
         assert_eq!(changes.decode_entry(&entry(None, &[0], &row(2))), Err(RowError::Version(2)));
+
         let range = DeleteRange { key: Some("7".into()), newest: Some(50), oldest: None };
         assert_eq!(
             changes.decode_entry(&entry(Some(DELETE), &[0], b"")),
             Ok(Change::Delete(range.clone()))
         );
         assert_eq!(changes.decode_entry(&entry(Some(DELETE), &[1], b"")), Ok(Change::Nothing));
+
         // A delete without a key applies to the indexes with its time column.
-        let all = |column: Option<&str>| Entry {
+        let keyless_delete = |column: Option<&str>| Entry {
             time_column: column.map(str::to_owned),
             ..entry(Some(DELETE), &[], b"")
         };
         let all_keys = DeleteRange { key: None, ..range };
-        assert_eq!(changes.decode_entry(&all(Some("n"))), Ok(Change::Delete(all_keys)));
-        assert_eq!(changes.decode_entry(&all(None)), Ok(Change::Nothing));
+        assert_eq!(changes.decode_entry(&keyless_delete(Some("n"))), Ok(Change::Delete(all_keys)));
+        assert_eq!(changes.decode_entry(&keyless_delete(None)), Ok(Change::Nothing));
     }
 }

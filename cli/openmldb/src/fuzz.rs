@@ -169,11 +169,12 @@ mod tests {
                 fuzz(&[&[which], &data[..cut]].concat());
             }
         }
+
         let file = with_checksums(&[1, 2, 0, 7, 8, 2, 1, 0, 9, 4, 1, 0, 10]);
-        let found: Vec<RecordOrCorruption> =
+        let records: Vec<RecordOrCorruption> =
             RecordReader::new(&file[..], BlockFormat::Plain, 99).collect();
         assert_eq!(
-            found,
+            records,
             [
                 RecordOrCorruption::Record(Bytes::from_static(&[7, 8])),
                 RecordOrCorruption::Record(Bytes::from_static(&[9, 10]))

@@ -174,6 +174,7 @@ mod tests {
             time_column: Some("at".into()),
         };
         let bytes = entry.encode_to_vec();
+
         let record = Record::parse(&bytes).unwrap();
         assert_eq!((record.term, record.log_index, record.delete), (3, u64::MAX, true));
         assert_eq!((record.key, record.value), (&b"k"[..], &[7; 300][..]));
@@ -183,8 +184,10 @@ mod tests {
             (Some(&b"at"[..]), Some(&b"a"[..]))
         );
         assert!(record.keyed);
+
         assert_eq!((log_index(&bytes), is_delete(&bytes)), (Some(u64::MAX), true));
         assert!(!is_delete(&Entry { method: Some(1), ..entry }.encode_to_vec()));
+
         // Truncating at a field boundary leaves a valid shorter message; any other truncation fails.
         let cuts = (0..bytes.len()).filter(|&cut| Record::parse(&bytes[..cut]).is_some()).count();
         assert!(cuts < 9, "{cuts}");

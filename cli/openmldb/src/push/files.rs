@@ -211,19 +211,24 @@ mod tests {
         let files = SnapshotReceiver::default();
         let send = |(request, bytes): (SendData, Bytes)| files.handle_data(&request, &bytes).code;
         assert_eq!(send(data("MANIFEST", 0, "")), code::NO_TABLE);
+
         files.expect_snapshot(PARTITION, root.path()).unwrap();
         assert_eq!(send(data("MANIFEST", 1, "ab")), code::NO_FILE);
+
         // After lost responses, the leader restarts the file and retries a block.
         for (block, bytes) in [(0, ""), (1, "ab"), (0, ""), (1, "ab"), (1, "ab"), (2, "c")] {
             assert_eq!(send(data("MANIFEST", block, bytes)), code::OK);
         }
         assert_eq!(send(data("MANIFEST", 4, "d")), code::OTHER_BLOCK);
+
         assert_eq!(files.handle_check(&check("MANIFEST", 4)).code, code::NO_FILE);
         assert!(!files.is_complete(PARTITION, "MANIFEST"));
         assert_eq!(files.handle_check(&check("MANIFEST", 3)).code, code::OK);
         assert!(files.is_complete(PARTITION, "MANIFEST"));
         assert_eq!(fs::read(root.path().join("snapshot/MANIFEST")).unwrap(), b"abc");
         assert_eq!(files.failure(PARTITION), None);
+
+        // A file that cannot be created is recorded as the partition's failure.
         fs::remove_dir_all(root.path().join("snapshot")).unwrap();
         assert_eq!(send(data("MANIFEST", 0, "")), code::NO_FILE);
         assert!(files.failure(PARTITION).unwrap().contains("snapshot/MANIFEST"));

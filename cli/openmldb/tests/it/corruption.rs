@@ -34,7 +34,8 @@ fn write_partition(root: &Path, packing: SnapshotCompression) {
 fn read(root: &Path) -> (Vec<Row>, Vec<String>) {
     let Survey { tables, skipped, .. } = survey(&[root.into()]).unwrap();
     let mut problems: Vec<String> = skipped.into_iter().map(|skipped| skipped.reason).collect();
-    let mut found = Vec::new();
+    let mut readable_rows = Vec::new();
+
     for table in &tables {
         problems.extend(table.differences.iter().cloned());
         for part in &table.parts {
@@ -44,24 +45,24 @@ fn read(root: &Path) -> (Vec<Row>, Vec<String>) {
             };
             match rows(table, &part.replicas[best]) {
                 Ok(rows) => rows.for_each(|row| match row {
-                    Ok(row) => found.push(row),
+                    Ok(row) => readable_rows.push(row),
                     Err(problem) => problems.push(problem.to_string()),
                 }),
                 Err(error) => problems.push(error.to_string()),
             }
         }
     }
-    (found, problems)
+    (readable_rows, problems)
 }
 
 fn list_files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(list_files(&path)) } else { found.push(path) }
+        if path.is_dir() { files.extend(list_files(&path)) } else { files.push(path) }
     }
-    found.sort();
-    found
+    files.sort();
+    files
 }
 
 struct Checker {
@@ -161,28 +162,36 @@ fn zeros_and_end_markers_inside_a_file_are_reported() {
         if file.extension().is_none_or(|extension| extension == "txt") {
             continue;
         }
+
         let original = fs::read(&file).unwrap();
-        let mut at = 0;
-        while let Some(&[.., low, high, _]) = original[at..].first_chunk::<7>() {
+        let mut offset = 0;
+        while let Some(&[.., low, high, _]) = original[offset..].first_chunk::<7>() {
             let mut bytes = original.clone();
-            bytes[at..at + 7].copy_from_slice(&END_MARKER);
+            bytes[offset..offset + 7].copy_from_slice(&END_MARKER);
             // A marker in the last record looks like a torn write that was later overwritten by the marker, so it need
             // not be reported.
-            let end = at + 7 + usize::from(u16::from_le_bytes([low, high]));
+            let end = offset + 7 + usize::from(u16::from_le_bytes([low, high]));
             checker.check_with_content(
                 &file,
                 &bytes,
-                &format!("an end marker at {at}"),
+                &format!("an end marker at {offset}"),
                 end == original.len(),
             );
+
             for len in [7, 100, 5000] {
                 let mut bytes = original.clone();
-                bytes[at..original.len().min(at + len)].fill(0);
-                checker.check_with_content(&file, &bytes, &format!("{len} zeros at {at}"), false);
+                bytes[offset..original.len().min(offset + len)].fill(0);
+                checker.check_with_content(
+                    &file,
+                    &bytes,
+                    &format!("{len} zeros at {offset}"),
+                    false,
+                );
             }
-            at = if end % 4096 > 4089 { end.next_multiple_of(4096) } else { end };
+
+            offset = if end % 4096 > 4089 { end.next_multiple_of(4096) } else { end };
         }
-        assert_eq!(at, original.len());
+        assert_eq!(offset, original.len());
     }
 }
 
@@ -208,14 +217,17 @@ fn signs_of_an_interrupted_file_copy_are_reported() {
     let inspect = || survey(&[root.path().into()]).unwrap();
     let copy = || inspect().tables.remove(0).parts.remove(0).replicas.remove(0);
     assert_eq!((copy().irregular_tail, inspect().undescribed), (None, vec![]));
+
     let last = copy().dir.join("binlog/00000002.log");
     let original = fs::read(&last).unwrap();
     fs::write(&last, &original[..original.len() - 3]).unwrap();
     let torn = copy().irregular_tail.unwrap();
     assert!(torn.is_torn && torn.text.contains("in the middle of an entry"));
+
     fs::remove_file(last).unwrap();
     let closed = copy().irregular_tail.unwrap();
     assert!(!closed.is_torn && closed.text.contains("no later binlog follows"));
+
     fs::remove_file(copy().dir.join("table_meta.txt")).unwrap();
     assert_eq!(inspect().undescribed, [notes_table().tid]);
 }

@@ -27,18 +27,18 @@ pub(crate) fn survey_folder(folder: &Path) -> Survey {
 
 /// Reads the best replica of each partition, and returns all rows and problems.
 pub(crate) fn read_table(table: &Table) -> (Vec<Row>, Vec<Problem>) {
-    let mut found = Vec::new();
+    let mut readable_rows = Vec::new();
     let mut problems = Vec::new();
     for part in &table.parts {
         let copy = &part.replicas[part.best.expect("each partition has a copy")];
         for row in rows(table, copy).unwrap() {
             match row {
-                Ok(row) => found.push(row),
+                Ok(row) => readable_rows.push(row),
                 Err(problem) => problems.push(problem),
             }
         }
     }
-    (found, problems)
+    (readable_rows, problems)
 }
 
 /// Converts rows to the format of the files of expected rows.

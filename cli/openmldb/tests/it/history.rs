@@ -22,9 +22,10 @@ fn inspect(root: &Path) -> (Table, usize, Vec<String>) {
     let Survey { tables, skipped, .. } = survey(&[root.into()]).unwrap();
     let [table] = <[Table; 1]>::try_from(tables).unwrap();
     assert_eq!(table.differences, [""; 0]);
+
     let part = &table.parts[0];
-    let found = rows(&table, &part.replicas[part.best.unwrap()]).unwrap();
-    let count = found.collect::<Result<Vec<_>, _>>().unwrap().len();
+    let reader = rows(&table, &part.replicas[part.best.unwrap()]).unwrap();
+    let count = reader.collect::<Result<Vec<_>, _>>().unwrap().len();
     (table, count, skipped.into_iter().map(|skipped| skipped.reason).collect())
 }
 
@@ -67,12 +68,14 @@ fn partition_without_new_entries_needs_no_binlog() {
             writer.snapshot(SnapshotCompression::None).unwrap();
         }
         writer.finish().unwrap();
+
         let binlog = inspect(root.path()).0.parts[0].replicas[0].dir.join("binlog");
         fs::remove_dir_all(&binlog).unwrap();
-        let (table, found, _) = inspect(root.path());
-        assert_eq!(found, count as usize);
+        let (table, row_count, _) = inspect(root.path());
+        assert_eq!(row_count, count as usize);
         let odd_end = table.parts[0].replicas[0].irregular_tail.clone();
         assert_eq!(odd_end.map(|end| end.is_torn), Some(count > 0), "the copy may be interrupted");
+
         fs::create_dir(binlog).unwrap();
         assert_eq!(inspect(root.path()).1, count as usize);
     }
@@ -87,8 +90,11 @@ fn rows_removed_from_the_snapshot_by_a_keyless_delete_stay_deleted() {
     let time_column = Some("other".into());
     writer.append(Entry { method: Some(DELETE), time_column, ..Entry::default() }).unwrap();
     writer.finish().unwrap();
+
     let (table, count, _) = inspect(root.path());
     assert_eq!(count, 4);
+
+    // The edited manifest claims that the snapshot covers the last put and the delete.
     let manifest = table.parts[0].replicas[0].dir.join("snapshot/MANIFEST");
     let later = fs::read_to_string(&manifest).unwrap().replace("offset: 3", "offset: 5");
     fs::write(manifest, later).unwrap();

@@ -19,24 +19,27 @@ fn choose(logs: &[Log<'_>]) -> (usize, Vec<bool>) {
 /// Like [`choose`], but stores the log of the last replica as a snapshot with the given offset and term.
 fn choose_with_snapshot(logs: &[Log<'_>], snapshot: Option<(u64, u64)>) -> (usize, Vec<bool>) {
     let root = tempfile::tempdir().unwrap();
-    for (at, runs) in logs.iter().enumerate() {
-        let dir = root.path().join(format!("tablet{at}/4_0"));
+    for (i, batches) in logs.iter().enumerate() {
+        let dir = root.path().join(format!("tablet{i}/4_0"));
         fs::create_dir_all(dir.join("binlog")).unwrap();
         fs::write(
             dir.join("table_meta.txt"),
             "tid: 4 pid: 0 name: \"t\" table_partition { pid: 0 }",
         )
         .unwrap();
-        let each =
-            runs.iter().flat_map(|(term, count, value)| (0..*count).map(|_| (*term, *value)));
+
+        let terms_and_values =
+            batches.iter().flat_map(|(term, count, value)| (0..*count).map(|_| (*term, *value)));
         let entry = |((term, value), log_index): ((u64, &'static str), u64)| Entry {
             term,
             log_index,
             value: value.into(),
             ..Entry::default()
         };
-        let entries: Vec<Entry> = each.zip(1..).map(entry).collect();
-        let Some((offset, term)) = snapshot.filter(|_| at + 1 == logs.len()) else {
+        let entries: Vec<Entry> = terms_and_values.zip(1..).map(entry).collect();
+
+        // Only the last replica can have the snapshot, which then replaces its binlog.
+        let Some((offset, term)) = snapshot.filter(|_| i + 1 == logs.len()) else {
             fs::write(dir.join("binlog/00000000.log"), binlog(&entries)).unwrap();
             continue;
         };
@@ -46,11 +49,12 @@ fn choose_with_snapshot(logs: &[Log<'_>], snapshot: Option<(u64, u64)>) -> (usiz
         fs::write(dir.join("snapshot/1.sdb"), binlog(&entries)).unwrap();
         fs::write(dir.join("snapshot/MANIFEST"), manifest).unwrap();
     }
-    let roots: Vec<_> = (0..logs.len()).map(|at| root.path().join(format!("tablet{at}"))).collect();
+
+    let roots: Vec<_> = (0..logs.len()).map(|i| root.path().join(format!("tablet{i}"))).collect();
     let part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
-    let read =
+    let chosen_tablet =
         roots.iter().position(|root| part.replicas[part.best.unwrap()].dir.starts_with(root));
-    (read.unwrap(), part.skipped_replicas.iter().map(|other| other.is_ambiguous).collect())
+    (chosen_tablet.unwrap(), part.skipped_replicas.iter().map(|other| other.is_ambiguous).collect())
 }
 
 #[test]

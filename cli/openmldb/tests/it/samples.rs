@@ -8,11 +8,12 @@ fn assert_expected_rows(name: &str, expected: &str) {
     let survey = survey_folder(&folder(name));
     let [table] = &survey.tables[..] else { panic!("{name}: {survey:?}") };
     assert_eq!((&table.unsupported, &table.differences[..]), (&None, &[][..]), "{name}");
+
     let (rows, problems) = read_table(table);
     assert_eq!(problems, [], "{name}");
-    let found = as_json(table, &rows);
+    let actual = as_json(table, &rows);
     let expected = expected_rows(&folder(expected), "expected.jsonl");
-    assert_eq!(sorted(found), sorted(expected), "{name}");
+    assert_eq!(sorted(actual), sorted(expected), "{name}");
 }
 
 #[test]
@@ -76,9 +77,10 @@ fn corrupt_block_loses_only_its_own_entries() {
     let folder = folder("damaged");
     let survey = survey_folder(&folder);
     let (rows, problems) = read_table(&survey.tables[0]);
-    let found = sorted(as_json(&survey.tables[0], &rows));
+    let actual = sorted(as_json(&survey.tables[0], &rows));
     let expected = expected_rows(&folder, "expected.jsonl");
-    assert_eq!(found, sorted(expected));
+    assert_eq!(actual, sorted(expected));
+
     let [problem @ Problem::Log { pid: 0, lost, .. }] = &problems[..] else {
         panic!("{problems:?}")
     };

@@ -39,6 +39,7 @@ fn a_table_is_described_as_it_was_created() {
     let [table] = &tables[..] else { panic!("{tables:?}") };
     assert_eq!((table.db.as_str(), table.name.as_str(), table.tid), ("shop", "grown", 14));
     assert_eq!((table.partitions, table.replicas, table.first_columns), (2, 2, 8));
+
     let columns: Vec<_> =
         table.columns.iter().map(|c| (c.name.as_str(), c.kind.clone(), c.not_null)).collect();
     assert_eq!(columns[0], ("id", DataType::Text, true));
@@ -50,6 +51,7 @@ fn a_table_is_described_as_it_was_created() {
             ("j", DataType::Text, false)
         ]
     );
+
     let first = &table.indexes[0];
     assert_eq!(
         (first.name.as_str(), &first.columns[..], first.time.as_deref()),
@@ -57,6 +59,7 @@ fn a_table_is_described_as_it_was_created() {
     );
     assert!(first.ttl.is_forever() && !first.dropped);
     assert_eq!(skipped, []);
+
     let ttl = |name: &str| survey_folder(&folder(name)).tables[0].indexes[0].ttl;
     assert_eq!(ttl("ttl_latest"), Ttl { kind: TtlKind::Latest, minutes: 0, rows: 2 });
     assert_eq!(ttl("ttl_absolute"), Ttl { kind: TtlKind::Absolute, minutes: 60, rows: 0 });
@@ -79,22 +82,24 @@ fn partitions_are_found_once_from_any_ancestor_directory() {
             "tablet1/disk2/25_1",
         ]),
     ];
+
     for roots in root_lists {
-        let found = survey(&roots).unwrap();
-        let [table] = &found.tables[..] else { panic!("{roots:?}: {found:?}") };
+        let inventory = survey(&roots).unwrap();
+        let [table] = &inventory.tables[..] else { panic!("{roots:?}: {inventory:?}") };
         let copies: Vec<usize> = table.parts.iter().map(|part| part.replicas.len()).collect();
         assert_eq!(copies, [1, 1, 1, 1], "{roots:?}");
-        let recycled = found.skipped.iter().all(|skipped| skipped.path.ends_with("recycle"));
-        assert!(recycled, "{:?}", found.skipped);
+        let recycled = inventory.skipped.iter().all(|skipped| skipped.path.ends_with("recycle"));
+        assert!(recycled, "{:?}", inventory.skipped);
     }
+
     assert!(survey(&paths(&["missing"])).unwrap_err().to_string().contains("missing"));
 }
 
 #[test]
 fn replica_with_the_latest_entry_is_read() {
-    let found = survey_folder(&folder("events"));
+    let inventory = survey_folder(&folder("events"));
     let best: Vec<_> =
-        found.tables[0].parts.iter().map(|part| &part.replicas[part.best.unwrap()]).collect();
+        inventory.tables[0].parts.iter().map(|part| &part.replicas[part.best.unwrap()]).collect();
     // The other replica of partition 0 ends at entry 93.
     assert!(best[0].dir.ends_with("tablet1/db/12_0") && best[0].last == 99, "{best:?}");
     assert_eq!((best[0].term, &best[0].problems[..]), (3, &[][..]));
@@ -105,8 +110,9 @@ fn intact_replica_replaces_a_corrupt_one_and_its_lag_is_reported() {
     let root = copy_fixture("events");
     fs::remove_file(root.path().join("tablet1/db/12_0/snapshot/202311142214.sdb")).unwrap();
     fs::remove_file(root.path().join("tablet1/db/12_1/snapshot/202311142214.sdb")).unwrap();
-    let found = survey_folder(root.path());
-    let (_, problems) = read_table(&found.tables[0]);
+
+    let inventory = survey_folder(root.path());
+    let (_, problems) = read_table(&inventory.tables[0]);
     let [problem @ Problem::Behind { pid: 0, lost, .. }] = &problems[..] else {
         panic!("{problems:?}")
     };
@@ -122,26 +128,36 @@ fn directory_copied_during_a_snapshot_must_be_copied_again() {
     let dir = root.path().join("tablet1/db/12_0");
     replace_in_file(&dir.join("snapshot/MANIFEST"), "offset: 58", "offset: 40");
     fs::remove_file(dir.join("binlog/00000000.log")).unwrap();
-    let found = survey_folder(root.path());
-    let [problem @ Problem::Gap { lost, .. }] = &found.tables[0].parts[0].replicas[0].problems[..]
+
+    let inventory = survey_folder(root.path());
+    let [problem @ Problem::Gap { lost, .. }] =
+        &inventory.tables[0].parts[0].replicas[0].problems[..]
     else {
-        panic!("{:?}", found.tables[0].parts[0])
+        panic!("{:?}", inventory.tables[0].parts[0])
     };
     assert_eq!(lost.first, 41);
     assert!(
         problem.to_string().contains("copy it again: MANIFEST and the snapshot first"),
         "{problem}"
     );
-    assert!(read_table(&found.tables[0]).1.iter().any(|p| matches!(p, Problem::Gap { .. })));
+    assert!(
+        read_table(&inventory.tables[0])
+            .1
+            .iter()
+            .any(|problem| matches!(problem, Problem::Gap { .. }))
+    );
 }
 
 #[test]
 fn partitions_without_a_replica_are_listed() {
     let root = copy_fixture("delete_one_index");
     fs::remove_dir_all(root.path().join("tablet1")).unwrap();
-    let found = survey_folder(root.path());
-    let parts: Vec<_> =
-        found.tables[0].parts.iter().map(|p| (p.pid, p.replicas.len(), p.best)).collect();
+    let inventory = survey_folder(root.path());
+    let parts: Vec<_> = inventory.tables[0]
+        .parts
+        .iter()
+        .map(|part| (part.pid, part.replicas.len(), part.best))
+        .collect();
     assert_eq!(parts, [(0, 0, None), (1, 1, Some(0))]);
 }
 
@@ -150,23 +166,25 @@ fn directories_without_user_rows_are_skipped() {
     let root = copy_fixture("push");
     let meta = root.path().join("tablet1/db/27_0/table_meta.txt");
     replace_in_file(&meta, "base_table_tid: 0", "base_table_tid: 12");
-    let found = survey_folder(root.path());
+    let inventory = survey_folder(root.path());
     assert!(
-        found.tables.is_empty() && found.skipped[0].reason.contains("aggregations"),
-        "{found:?}"
+        inventory.tables.is_empty() && inventory.skipped[0].reason.contains("aggregations"),
+        "{inventory:?}"
     );
+
     replace_in_file(&meta, "base_table_tid: 12", "base_table_tid: 0");
     replace_in_file(&meta, "db: \"shop\"", "db: \"__INTERNAL_DB\"");
-    let found = survey_folder(root.path());
+    let inventory = survey_folder(root.path());
     assert!(
-        found.tables.is_empty() && found.skipped[0].reason.contains("__INTERNAL_DB"),
-        "{found:?}"
+        inventory.tables.is_empty() && inventory.skipped[0].reason.contains("__INTERNAL_DB"),
+        "{inventory:?}"
     );
+
     fs::write(&meta, "tid: {").unwrap();
-    let found = survey_folder(root.path());
+    let inventory = survey_folder(root.path());
     assert!(
-        found.tables.is_empty() && found.skipped[0].path.ends_with("table_meta.txt"),
-        "{found:?}"
+        inventory.tables.is_empty() && inventory.skipped[0].path.ends_with("table_meta.txt"),
+        "{inventory:?}"
     );
 }
 
@@ -193,8 +211,9 @@ fn unsupported_tables_report_the_reason() {
     ] {
         let root = copy_fixture("push");
         replace_in_file(&root.path().join("tablet1/db/27_0/table_meta.txt"), from, to);
-        let found = survey_folder(root.path());
-        let table = &found.tables[0];
+
+        let inventory = survey_folder(root.path());
+        let table = &inventory.tables[0];
         assert_eq!(table.unsupported.as_deref(), Some(expected_reason));
         let error = rows(table, &table.parts[0].replicas[0]).err();
         assert!(
@@ -209,10 +228,12 @@ fn rows_of_an_unknown_schema_version_are_reported_together() {
     for dir in ["tablet1/db/14_0", "tablet1/db/14_1", "tablet2/db/14_0", "tablet2/db/14_1"] {
         replace_in_file(&root.path().join(dir).join("table_meta.txt"), "id: 4", "id: 5");
     }
-    let found = survey_folder(root.path());
-    let (rows, problems) = read_table(&found.tables[0]);
+
+    let inventory = survey_folder(root.path());
+    let (rows, problems) = read_table(&inventory.tables[0]);
     let expected = expected_rows(&folder("columns_added"), "expected.jsonl").len();
-    let newest = |p: &Problem| matches!(p, Problem::Rows { why: RowError::Version(4), .. });
+    let newest =
+        |problem: &Problem| matches!(problem, Problem::Rows { why: RowError::Version(4), .. });
     assert!(
         !problems.is_empty() && problems.len() <= 4 && problems.iter().all(newest),
         "{problems:?}"
@@ -228,13 +249,15 @@ fn deviating_table_meta_is_reported_and_outvoted() {
         "name: \"a\"",
         "name: \"e\"",
     );
-    let found = survey_folder(root.path());
-    let [table] = &found.tables[..] else { panic!("{found:?}") };
+
+    let inventory = survey_folder(root.path());
+    let [table] = &inventory.tables[..] else { panic!("{inventory:?}") };
     let [difference] = &table.differences[..] else { panic!("{:?}", table.differences) };
     assert!(
         difference.contains("14_0/table_meta.txt: another definition of column `e`"),
         "{difference}"
     );
+
     let (rows, problems) = read_table(table);
     assert_eq!(problems, []);
     let expected = expected_rows(&folder("columns_added"), "expected.jsonl");
@@ -250,8 +273,9 @@ fn tables_of_different_clusters_may_share_a_tid() {
         "db: \"shop\"",
         "db: \"elsewhere\"",
     );
-    let found = survey(&[one.path().into(), other.path().into()]).unwrap();
+
+    let inventory = survey(&[one.path().into(), other.path().into()]).unwrap();
     let names: Vec<_> =
-        found.tables.iter().map(|t| (t.db.as_str(), t.parts[0].replicas.len())).collect();
+        inventory.tables.iter().map(|t| (t.db.as_str(), t.parts[0].replicas.len())).collect();
     assert_eq!(names, [("elsewhere", 1), ("shop", 1)]);
 }

@@ -10,16 +10,19 @@ async fn invalid_call_gets_an_error_and_the_connection_stays_open() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut caller = Caller::connect(&receiver).await;
+
     caller.send(1, SERVICE, "SendData", b"").await;
     assert_eq!(caller.error_code().await, 1002);
     caller.send(2, "openmldb.nameserver.NameServer", APPEND_ENTRIES, b"").await;
     assert_eq!(caller.error_code().await, 1001);
     caller.send(3, SERVICE, APPEND_ENTRIES, b"\xff").await;
     assert_eq!(caller.error_code().await, 1003);
+
     // Each empty entry takes two bytes on the wire, and a hundred times as much in memory.
     let many = [&b"\x30\x05\x38\0"[..], &b"\x22\0".repeat(1 << 20)].concat();
     caller.send(4, SERVICE, APPEND_ENTRIES, &many).await;
     assert_eq!(caller.error_code().await, 1003);
+
     caller.append(5, &append_request(5, 0, 1..=2)).await;
     assert_eq!(caller.append_response().await.1.log_offset, Some(2));
 }
@@ -29,11 +32,13 @@ async fn gaps_and_unknown_partitions_are_rejected() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut caller = Caller::connect(&receiver).await;
+
     caller.append(1, &append_request(5, 0, 2..=3)).await;
     let mut torn = append_request(5, 0, 1..=4);
     torn.entries.remove(2);
     caller.append(2, &torn).await;
     caller.append(3, &append_request(5, 1, 1..=1)).await;
+
     let mut codes = [0; 3];
     for _ in 0..3 {
         let (number, answer) = caller.append_response().await;
@@ -42,6 +47,7 @@ async fn gaps_and_unknown_partitions_are_rejected() {
     }
     assert_eq!(codes, [code::NOT_APPENDED, code::NOT_APPENDED, code::NO_TABLE]);
     assert!(receiver.sink.log(5, 0).is_empty());
+
     let mut refusals = receiver.sink.rejections.borrow().clone();
     refusals.sort();
     assert_eq!(
@@ -107,6 +113,8 @@ async fn longest_idle_connection_is_evicted_at_the_limit() {
     let mut leader = Caller::connect(&receiver).await;
     leader.append(1, &append_request(5, 0, 1..=1)).await;
     assert_eq!(leader.append_response().await.0, 1);
+
+    // The leader's connection is the oldest, but its second call leaves `silent` idle for the longest time.
     let mut silent = Caller::connect(&receiver).await;
     let mut others = Vec::new();
     for number in 0..255 {
@@ -116,6 +124,7 @@ async fn longest_idle_connection_is_evicted_at_the_limit() {
             assert_eq!(leader.append_response().await.0, 2);
         }
     }
+
     assert_eq!(within_timeout(silent.frame()).await, None);
     leader.append(3, &append_request(5, 0, 3..=3)).await;
     assert_eq!(leader.append_response().await.1.log_offset, Some(3));

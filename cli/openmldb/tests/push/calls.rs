@@ -18,17 +18,21 @@ async fn known_status_codes_map_to_error_variants() {
     let leader = Tablet::start(short_timeouts()).await.unwrap();
     let other = Tablet::start(short_timeouts()).await.unwrap();
     let tablet = call::Tablet::new(leader.address());
+
     let missing = tablet.add_replica(5, 0, &closed_address).await;
     assert!(matches!(missing, Err(Error::NoTable)), "{missing:?}");
+
     leader.create(5, 0, 1);
     tablet.add_replica(5, 0, &closed_address).await.unwrap();
     let twice = tablet.add_replica(5, 0, &closed_address).await;
     assert!(matches!(twice, Err(Error::AlreadyAdded)), "{twice:?}");
+
     // The second call succeeds although the replica has already been removed.
     for _ in 0..2 {
         tablet.del_replica(5, 0, &closed_address).await.unwrap();
         assert!(leader.replicas(5, 0).is_empty());
     }
+
     leader.change_leader(&other, 5, 0, 0);
     let follower = tablet.del_replica(5, 0, &closed_address).await;
     assert!(matches!(follower, Err(Error::NotLeader)), "{follower:?}");

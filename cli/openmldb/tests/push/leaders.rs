@@ -15,12 +15,15 @@ async fn leader_retains_its_log_until_the_receiver_catches_up_or_is_removed() {
     let tablet = call::Tablet::new(leader.address());
     leader.create(5, 0, 1);
     put(&leader, 5, 0, 40);
+
     receiver.sink.follow(5, 0, vec![]);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();
     within_timeout(leader.caught_up(5, 0)).await;
+
     receiver.sink.blocked_partition.send_replace(Some(PartitionId::new(5, 0)));
     put(&leader, 5, 0, 10);
     assert_eq!(leader.trim(5, 0), 41);
+
     tablet.del_replica(5, 0, &receiver.address).await.unwrap();
     assert_eq!(leader.trim(5, 0), 51);
     assert!(leader.replicas(5, 0).is_empty());
@@ -61,9 +64,11 @@ async fn receiver_must_be_added_again_after_a_leader_restart() {
     let receiver = Receiver::start().await;
     let tablet = call::Tablet::new(leader.address());
     leader.create(5, 0, 1);
+
     receiver.sink.follow(5, 0, vec![]);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();
     within_timeout(leader.caught_up(5, 0)).await;
+
     leader.restart();
     put(&leader, 5, 0, 5);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();

@@ -27,10 +27,12 @@ async fn leader_reports_its_log_offsets() {
     leader.create(5, 0, 1);
     leader.put(5, 0, 1, &[(0, "k")], b"row");
     let tablet = call::Tablet::new(leader.address());
+
     let logs = tablet.log_states(&[PartitionId::new(5, 0), PartitionId::new(5, 1)]).await.unwrap();
     let log = logs[0].as_ref().unwrap();
     assert_eq!((log.offset, log.followers.len()), (1, 0));
     assert!(matches!(logs[1], Err(call::Error::NoTable)));
+
     let replica = stela_test_support::ClosedPort::reserve();
     tablet.add_replica(5, 0, &replica.endpoint).await.unwrap();
     let logs = tablet.log_states(&[PartitionId::new(5, 0)]).await.unwrap();

@@ -27,13 +27,16 @@ fn recorded_requests_are_decoded() {
         let mut bytes = BytesMut::from(&recorded_frame(call, "request")[..]);
         let frame = frame::decode_frame(&mut bytes).unwrap().unwrap();
         assert!(bytes.is_empty() && frame.attachment.is_empty());
+
         let called = frame.meta.request.unwrap();
         assert_eq!((&*called.service_name, &*called.method_name), (SERVICE, APPEND_ENTRIES));
         // Only the first request carries credentials.
         assert_eq!(frame.meta.authentication_data.is_some(), call == 0);
+
         let request = AppendEntries::decode(frame.body).unwrap();
         assert_eq!((request.tid, request.pid, request.term), (27, 0, 3));
         assert_eq!((request.pre_log_index, request.entries.len()), (pre_log_index, count));
+
         for entry in request.entries {
             index += 1;
             assert_eq!((entry.log_index, entry.term), (index, 3));

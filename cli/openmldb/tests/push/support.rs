@@ -65,11 +65,13 @@ impl Sink for MemorySink {
         let _ = self
             .blocked_partition
             .subscribe()
-            .wait_for(|held| *held != Some(PartitionId { tid, pid }))
+            .wait_for(|blocked| *blocked != Some(PartitionId { tid, pid }))
             .await;
+
         let mut fails = self.remaining_failures.lock().unwrap();
         let fail = *fails > 0;
         *fails = fails.saturating_sub(1);
+
         let mut logs = self.logs.lock().unwrap();
         let log = logs.get_mut(&PartitionId { tid, pid }).unwrap();
         // A failing call still stores its first entry, like a disk that fills up midway.

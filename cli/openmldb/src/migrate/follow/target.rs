@@ -301,13 +301,18 @@ mod tests {
                 ..TableInfo::default().table()
             }
         };
+
         let before =
             with(&[("i", "a", false), ("j", "b", false), ("k", "c", false), ("own", "d", false)]);
         let here = definition::define(&before, "t", 1).unwrap();
         assert_eq!(outdated_indexes(&here, &before, &[]).count(), 0);
+
+        // OpenMLDB drops `j` and redefines `k` on another column.
         let later =
             with(&[("i", "a", false), ("j", "b", true), ("k", "c", true), ("k", "e", false)]);
         assert_eq!(outdated_indexes(&here, &later, &[]).collect::<Vec<_>>(), ["j", "k"]);
+
+        // An index that OpenMLDB does not list is outdated only if it was imported.
         let unlisted = with(&[("i", "a", false)]);
         let imported = ["i", "j"].map(String::from);
         assert_eq!(outdated_indexes(&here, &unlisted, &imported).collect::<Vec<_>>(), ["j"]);
