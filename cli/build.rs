@@ -10,8 +10,8 @@ use std::process::Command;
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let optimized = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let found = if optimized { head() } else { None };
-    let (commit, changes) = found.unwrap_or_default();
+    let git_head = if optimized { head() } else { None };
+    let (commit, changes) = git_head.unwrap_or_default();
     println!("cargo::rustc-env=STELA_COMMIT={commit}");
     for path in changes {
         println!("cargo::rerun-if-changed={}", path.display());

@@ -98,9 +98,13 @@ mod tests {
 
     #[test]
     fn a_new_table_can_replace_rows() {
-        let made = parse_new(&["min_insync=2", "replace=time"]).unwrap();
-        assert_eq!(made, Options { min_insync: 2, replace: Replace::Time, ..Options::default() });
+        let options = parse_new(&["min_insync=2", "replace=time"]).unwrap();
+        assert_eq!(
+            options,
+            Options { min_insync: 2, replace: Replace::Time, ..Options::default() }
+        );
         assert_eq!(parse_new(&["replace=nothing"]), Ok(Options::default()));
+
         for (words, text) in [
             (
                 &["replace=key"][..],

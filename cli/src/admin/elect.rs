@@ -209,26 +209,31 @@ mod tests {
 
     #[test]
     fn describes_losses() {
-        let known =
+        let reply_with =
             |rows: &[CandidateRow]| CandidatesReply { rows: rows.into(), ..Default::default() };
-        let all = known(&[row("a", 5, 90), row("b", 4, 100), row("c", 0, 0)]);
-        let text = describe_losses(&all, &all.rows[1]);
+        let candidates = reply_with(&[row("a", 5, 90), row("b", 4, 100), row("c", 0, 0)]);
+        let text = describe_losses(&candidates, &candidates.rows[1]);
         assert!(text.starts_with("a has entries up to offset 90 of epoch 5"), "{text}");
         assert!(text.contains("above offset 90"), "{text}");
         assert!(text.ends_with(
             "The state of c is unknown, and any additional entries there will be lost."
         ));
-        assert!(describe_losses(&all, &all.rows[2]).contains("everything may be lost"));
+        assert!(
+            describe_losses(&candidates, &candidates.rows[2]).contains("everything may be lost")
+        );
+
         let doubt = "it is on another disk".to_owned();
         let empty = CandidateRow { untrusted: true, doubt, ..row("a", 1, 0) };
-        let text = describe_losses(&known(std::slice::from_ref(&empty)), &empty);
+        let text = describe_losses(&reply_with(std::slice::from_ref(&empty)), &empty);
         assert!(text.contains("a has 0 entries") && text.contains("another disk"), "{text}");
+
         let back = CandidateRow { offset: 7, ..empty };
-        let text = describe_losses(&known(std::slice::from_ref(&back)), &back);
+        let text = describe_losses(&reply_with(std::slice::from_ref(&back)), &back);
         assert!(text.contains("If it has its old disk again, nothing is lost."), "{text}");
+
         let diverged = |row| CandidateRow { set_aside: true, commit: 60, ..row };
         let rows = [row("a", 5, 30), diverged(row("b", 4, 60)), diverged(row("c", 4, 61))];
-        let old = CandidatesReply { leader: "a".into(), ..known(&rows) };
+        let old = CandidatesReply { leader: "a".into(), ..reply_with(&rows) };
         let text = describe_losses(&old, &old.rows[2]);
         assert!(
             text.starts_with("c has all entries up to offset 60 that are committed."),
@@ -241,7 +246,8 @@ mod tests {
                 .unwrap()
                 .starts_with("Diverged replicas: b, c. The leader, a, lacks")
         );
-        let two = known(&[row("a", 5, 90), row("b", 4, 90)]);
+
+        let two = reply_with(&[row("a", 5, 90), row("b", 4, 90)]);
         assert_eq!(describe_diverged(&two), None);
         assert_eq!(describe_losses(&two, &two.rows[0]), "No replica is known to have more than a.");
     }

@@ -153,14 +153,16 @@ mod tests {
         };
         let rows = vec![row("a", 2, 90), row("b", 3, 40), row("c", 3, 30)];
         let chosen = |rows: Vec<CandidateRow>| {
-            longest(&CandidatesReply { rows, ..Default::default() }).map(|r| r.endpoint.clone())
+            longest(&CandidatesReply { rows, ..Default::default() })
+                .map(|candidate| candidate.endpoint.clone())
         };
         assert_eq!(chosen(rows.clone()), Some("b".into()));
+
         for spoil in [
-            (|r| r.healthy = false) as fn(&mut CandidateRow),
-            |r| r.known = false,
-            |r| r.quarantined = true,
-            |r| r.untrusted = false,
+            (|candidate| candidate.healthy = false) as fn(&mut CandidateRow),
+            |candidate| candidate.known = false,
+            |candidate| candidate.quarantined = true,
+            |candidate| candidate.untrusted = false,
         ] {
             let mut rows = rows.clone();
             spoil(&mut rows[2]);

@@ -22,6 +22,7 @@ fn stall_is_corrected_for_coordinated_omission() {
 fn only_requests_within_the_measurement_count() {
     let begin = Instant::now();
     let mut measured = LatencyRecorder::new(begin, Duration::from_secs(100));
+
     measured.record_success(begin.checked_sub(Duration::from_millis(1)).unwrap());
     measured.record_success(begin);
     measured.record_success(begin + Duration::from_secs(99));
@@ -29,6 +30,7 @@ fn only_requests_within_the_measurement_count() {
     assert_eq!(measured.total.len(), 2);
     let counts: Vec<u64> = measured.slices.iter().map(|part| part.len()).collect();
     assert_eq!((counts[0], counts[TIME_SLICES - 1], counts.iter().sum()), (1, 1, 2));
+
     let mut other = LatencyRecorder::new(begin, Duration::from_secs(100));
     other.record_failure("first".into());
     other.record_failure("second".into());

@@ -98,6 +98,7 @@ fn parses_flag_files() {
     let write = |name: &str, text: &str| {
         stela_common::fs::write(std::path::Path::new(&path(name)), text.as_bytes()).unwrap()
     };
+
     // Editors on Windows add a byte-order mark and CRLF line endings.
     write("inner", "\u{feff}# a comment\r\n--cluster=inner\r\n");
     write(
@@ -107,29 +108,36 @@ fn parses_flag_files() {
             path("inner")
         ),
     );
-    let got = flags(&["--endpoint=b:2", &format!("--flagfile={}", path("good")), "--nobootstrap"]);
-    assert_eq!(got.text("endpoint"), "a:1");
-    assert_eq!(got.text("zk_root_path"), "/x y");
-    assert_eq!(got.text("cmd"), "put t a b");
-    assert_eq!(got.text("cluster"), "inner");
-    assert!(!got.boolean("bootstrap"));
-    assert_eq!(got.openmldb_only(), ["gc_pool_size"]);
+
+    let parsed =
+        flags(&["--endpoint=b:2", &format!("--flagfile={}", path("good")), "--nobootstrap"]);
+    assert_eq!(parsed.text("endpoint"), "a:1");
+    assert_eq!(parsed.text("zk_root_path"), "/x y");
+    assert_eq!(parsed.text("cmd"), "put t a b");
+    assert_eq!(parsed.text("cluster"), "inner");
+    assert!(!parsed.boolean("bootstrap"));
+    assert_eq!(parsed.openmldb_only(), ["gc_pool_size"]);
 
     write("bad", "--endpoint=a:1\n--bogus=1\n");
     let text = error(&[&format!("--flagfile={}", path("bad"))]);
     assert!(text.ends_with("bad, line 2: unknown flag --bogus; --help lists the flags"), "{text}");
+
     write("bad", "endpoint=a:1\n");
     assert!(
         error(&[&format!("--flagfile={}", path("bad"))])
             .contains("line 1: 'endpoint=a:1' is not a flag")
     );
+
     write("bad", "--bootstrap yes\n");
     assert!(error(&[&format!("--flagfile={}", path("bad"))]).contains("line 1: unexpected 'yes'"));
+
     write("circle", &format!("--flagfile={}\n", path("circle")));
     assert!(error(&[&format!("--flagfile={}", path("circle"))]).contains("in a cycle"));
+
     // A file that includes itself many times must not be read an exponential number of times.
     write("circle", &format!("--flagfile={}\n", path("circle")).repeat(50));
     assert!(error(&[&format!("--flagfile={}", path("circle"))]).contains("in a cycle"));
+
     assert!(
         error(&["--flagfile=/no/such/file"]).starts_with("cannot read --flagfile=/no/such/file: ")
     );
@@ -199,19 +207,23 @@ fn every_flag_of_a_release_is_taken() {
     };
     let ours = || FLAGS.iter().map(line).chain(foreign::names().map(|name| format!("--{name}\n")));
     let recorded = |level| golden::text(&format!("level-{level}/flags.txt"), || ours().collect());
-    let kept: Vec<String> = golden::levels().into_iter().map(recorded).collect();
-    for line in kept.iter().flat_map(|text| text.lines()) {
-        let Some((given, rest)) = line.split_once(' ') else {
+    let recordings: Vec<String> = golden::levels().into_iter().map(recorded).collect();
+
+    for line in recordings.iter().flat_map(|text| text.lines()) {
+        let Some((assignment, rest)) = line.split_once(' ') else {
             assert!(Flags::find(&line[2..]).is_some(), "{line} is not known any more");
             continue;
         };
-        let (name, default) = given[2..].split_once('=').unwrap();
+        let (name, default) = assignment[2..].split_once('=').unwrap();
         let (kind, roles) = rest.split_once(' ').unwrap();
+
         let flag = FLAGS.iter().find(|f| f.name == table::current_name(name));
         let flag = flag.unwrap_or_else(|| panic!("no --{name}"));
         assert_eq!(flag.default, default, "the default of --{name}");
-        let has = |role| flag.roles.iter().any(|r| r.word() == role);
+        let has = |role| flag.roles.iter().any(|supported| supported.word() == role);
         assert!(roles.split(',').all(has), "--{name} is for {roles}");
+
+        // Each value must be accepted on the command line and in the environment.
         let values: Vec<&str> = match kind {
             "text" => vec!["any text", ""],
             "number" => vec!["0", "18446744073709551615"],
@@ -221,9 +233,9 @@ fn every_flag_of_a_release_is_taken() {
         for value in values.into_iter().filter(|_| name != "flagfile") {
             assert_eq!(flags(&[&format!("--{name}={value}")]).text(flag.name), value);
             let variable = format!("STELA_{}", name.to_uppercase());
-            let found = parse(&[], |asked| (asked == variable).then(|| value.to_owned()));
+            let parsed = parse(&[], |asked| (asked == variable).then(|| value.to_owned()));
             let set = !["help", "version"].contains(&name) && !value.is_empty();
-            assert_eq!((found.error, found.flags.is_given(flag.name)), (None, set), "{variable}");
+            assert_eq!((parsed.error, parsed.flags.is_given(flag.name)), (None, set), "{variable}");
         }
     }
 }

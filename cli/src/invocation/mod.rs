@@ -475,6 +475,7 @@ mod tests {
                 longs.chain(hidden).map(|long| format!("--{long}")).collect();
             names.extend(arg.get_short().map(|short| format!("-{short}")));
             names.extend(arg.get_index().map(|index| format!("argument {index}")));
+
             let takes = if arg.get_action().takes_values() { "=" } else { "" };
             for name in names {
                 to.push(format!("{path} {name}{takes}\n"));
@@ -487,6 +488,7 @@ mod tests {
                 }
             }
         }
+
         for inner in command.get_subcommands() {
             facts(&format!("{path} {}", inner.get_name()), inner, to);
             for alias in inner.get_all_aliases() {
@@ -561,22 +563,29 @@ mod tests {
             line.build();
             facts(&format!("stela {}", command.name), &line, &mut present);
         }
+
         for level in golden::levels() {
             let file = format!("level-{level}/commands.txt");
-            let kept = golden::text(&file, || present.concat());
-            let kept: BTreeSet<&str> = kept.lines().collect();
+            let released = golden::text(&file, || present.concat());
+            let released: BTreeSet<&str> = released.lines().collect();
             let present: BTreeSet<&str> = present.iter().map(|fact| fact.trim_end()).collect();
-            let gone: Vec<&&str> =
-                kept.difference(&present).filter(|f| !f.contains(" needs ")).collect();
-            assert!(gone.is_empty(), "{file}: this version does not take these: {gone:#?}");
+
+            let removed: Vec<&&str> =
+                released.difference(&present).filter(|f| !f.contains(" needs ")).collect();
+            assert!(removed.is_empty(), "{file}: this version does not take these: {removed:#?}");
+
+            // A released command must not gain a required argument.
             let respelled: BTreeSet<String> =
-                kept.iter().copied().map(spelling::displayed).collect();
-            let more = present.difference(&kept).filter(|fact| {
-                fact.split_once(" needs ").is_some_and(|(command, _)| kept.contains(command))
+                released.iter().copied().map(spelling::displayed).collect();
+            let newly_required = present.difference(&released).filter(|fact| {
+                fact.split_once(" needs ").is_some_and(|(command, _)| released.contains(command))
                     && !respelled.contains(&spelling::displayed(fact))
             });
-            let more: Vec<&&str> = more.collect();
-            assert!(more.is_empty(), "{file}: scripts do not give these: {more:#?}");
+            let newly_required: Vec<&&str> = newly_required.collect();
+            assert!(
+                newly_required.is_empty(),
+                "{file}: scripts do not give these: {newly_required:#?}"
+            );
         }
     }
 }

@@ -127,36 +127,43 @@ mod tests {
     #[test]
     fn reports_each_unmet_condition() {
         assert_eq!(missing(&partition(), ReplicationGoal::FullyReplicated), None);
+
         let lacks = |change: fn(&mut PartitionRow), goal| {
             let mut partition = partition();
             change(&mut partition);
             missing(&partition, goal)
         };
+
         assert!(
-            lacks(|p| p.serving = false, ReplicationGoal::InSync).unwrap().contains("no leader")
-        );
-        assert!(
-            lacks(|p| p.replicas[0].alive = false, ReplicationGoal::InSync)
+            lacks(|row| row.serving = false, ReplicationGoal::InSync)
                 .unwrap()
                 .contains("no leader")
         );
         assert!(
-            lacks(|p| p.replicas[1].alive = false, ReplicationGoal::InSync)
+            lacks(|row| row.replicas[0].alive = false, ReplicationGoal::InSync)
+                .unwrap()
+                .contains("no leader")
+        );
+        assert!(
+            lacks(|row| row.replicas[1].alive = false, ReplicationGoal::InSync)
                 .unwrap()
                 .contains("not alive")
         );
         assert!(
-            lacks(|p| p.replicas[1].in_sync = false, ReplicationGoal::InSync)
+            lacks(|row| row.replicas[1].in_sync = false, ReplicationGoal::InSync)
                 .unwrap()
                 .contains("b:1 is catching up")
         );
+
         assert!(
-            lacks(|p| p.replicas[1].commit = 6, ReplicationGoal::FullyReplicated)
+            lacks(|row| row.replicas[1].commit = 6, ReplicationGoal::FullyReplicated)
                 .unwrap()
                 .contains("6 of 7")
         );
-        assert!(lacks(|p| p.replicas[1].known = false, ReplicationGoal::FullyReplicated).is_some());
-        assert_eq!(lacks(|p| p.replicas[1].commit = 6, ReplicationGoal::InSync), None);
+        assert!(
+            lacks(|row| row.replicas[1].known = false, ReplicationGoal::FullyReplicated).is_some()
+        );
+        assert_eq!(lacks(|row| row.replicas[1].commit = 6, ReplicationGoal::InSync), None);
     }
 
     #[test]

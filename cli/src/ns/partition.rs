@@ -148,7 +148,8 @@ mod tests {
         };
         let (pid, rows) =
             partition(&Message::parse_shell_file(&format_partition(&row)).unwrap()).unwrap();
-        let rows: Vec<_> = rows.iter().map(|r| (r.endpoint.as_str(), r.leader, r.alive)).collect();
+        let rows: Vec<_> =
+            rows.iter().map(|row| (row.endpoint.as_str(), row.leader, row.alive)).collect();
         assert_eq!((pid, rows), (3, vec![("a:1", true, true), ("b:1", false, false)]));
     }
 

@@ -347,8 +347,12 @@ mod tests {
     use super::*;
 
     fn texts(table: &Table) -> Vec<Vec<&str>> {
-        let output = table.text_columns().len();
-        table.rows.iter().map(|r| r[..output].iter().map(|c| c.text.as_str()).collect()).collect()
+        let width = table.text_columns().len();
+        table
+            .rows
+            .iter()
+            .map(|row| row[..width].iter().map(|cell| cell.text.as_str()).collect())
+            .collect()
     }
 
     #[test]

@@ -292,9 +292,11 @@ mod tests {
             of_nameserver.map_err(|error| error.to_string())
         };
         let with = |more: &[&str]| localities(&flags(&[&ALL[..], more].concat()));
+
         assert_eq!(with(&[]), Ok(Locality::default()));
         let expected = Ok(Locality::new("eu-1a", "node7").unwrap());
         assert_eq!(with(&["--zone=eu-1a", "--host-name=node7"]), expected);
+
         let environment = |name: &str| match name {
             "STELA_ZONE" => Some("eu-1a".to_owned()),
             "STELA_HOST_NAME" => Some("node7".to_owned()),
@@ -302,6 +304,7 @@ mod tests {
         };
         let parsed = crate::flags::parse(&ALL.map(str::to_owned), environment);
         assert_eq!(localities(&parsed.flags), expected);
+
         for (flag, cause, remedy) in [
             ("--zone=eu 1", "invalid zone \"eu 1\"", "correct --zone or STELA_ZONE"),
             ("--host_name=a/b", "invalid host \"a/b\"", "correct --host_name or STELA_HOST_NAME"),
@@ -327,13 +330,16 @@ mod tests {
             (config.cluster.as_str(), config.lease_ms, config.bootstrap),
             ("openmldb", 2_000, false)
         );
+
         let config = with(&["--zk_root_path=/a", "--tablet_heartbeat_timeout=5000", "--bootstrap"]);
         assert_eq!(
             (config.cluster.as_str(), config.lease_ms, config.bootstrap),
             ("a", 5_000, true)
         );
+
         // This is the value in OpenMLDB's own flag files.
         assert_eq!(with(&["--tablet_heartbeat_timeout=60000"]).lease_ms, 2_000);
+
         for (flags, silence_ms) in [
             (&[][..], 500),
             (&["--tablet_heartbeat_timeout=60000"], 500),
@@ -342,6 +348,7 @@ mod tests {
         ] {
             assert_eq!(with(flags).silence_timeout_ms(), silence_ms, "{flags:?}");
         }
+
         let notes = notes(&flags(&[
             "--tablet_heartbeat_timeout=60000",
             "--gc_interval=60",
@@ -352,6 +359,7 @@ mod tests {
             notes[1],
             "--tablet_heartbeat_timeout=60000 is longer than 10000 ms; the lease is 2000 ms"
         );
+
         let error =
             tablet(&flags(&[&ALL[..], &["--replica_lag_ms=0"]].concat())).unwrap_err().to_string();
         assert!(error.starts_with("--replica_lag_ms=0 is invalid"));

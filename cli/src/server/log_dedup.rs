@@ -91,6 +91,7 @@ mod tests {
         let mut repeats = LogDeduplicator::default();
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
+
         assert_eq!(repeats.filter_line("1:00 WARN the disk\n", at(0)), "1:00 WARN the disk\n");
         for ms in 1..500 {
             assert_eq!(repeats.filter_line("1:01 WARN the disk\n", at(ms)), "");
@@ -100,11 +101,14 @@ mod tests {
             repeats.filter_line("1:11 WARN the disk\n", at(11_000)),
             "1:00 WARN the disk (499 more within 10 s)\n1:11 WARN the disk\n"
         );
+
         let json = |time| format!("{{\"timestamp\":\"{time}\",\"level\":\"WARN\"}}\n");
         assert_eq!(repeats.filter_line(&json(1), at(11_100)), json(1));
         assert_eq!(repeats.filter_line(&json(2), at(11_200)), "");
         let counted = "{\"timestamp\":\"1\",\"level\":\"WARN\",\"more_within_10_s\":1}\n";
         assert_eq!(repeats.filter_line(&json(3), at(30_000)), format!("{counted}{}", json(3)));
+
+        // Audit lines are never suppressed.
         for _ in 0..2 {
             let audit = "1:00  INFO audit: user=\"ann\"\n";
             assert_eq!(repeats.filter_line(audit, at(31_000)), audit);

@@ -149,12 +149,14 @@ mod tests {
         let old = dir.path().join("log.1");
         let mut output = LogOutput::open(Some(path.clone()), Rotation::default()).unwrap();
         output.write_all(b"one\n").unwrap();
+
         fs::rename(&path, &old).unwrap();
         output.write_all(b"two\n").unwrap();
         output.reopen();
         output.write_all(b"three\n").unwrap();
         assert_eq!(fs::read_to_string(&old).unwrap(), "one\ntwo\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "three\n");
+
         assert!(LogOutput::open(Some(dir.path().join("no/such")), Rotation::default()).is_err());
     }
 

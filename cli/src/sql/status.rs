@@ -191,14 +191,14 @@ mod tests {
         ];
         let rows = rows(&status(tables.clone(), "%"));
         assert_eq!(rows[0], COLUMNS);
-        let names: Vec<&str> = rows[1..5].iter().map(|r| r[1].as_str()).collect();
+        let names: Vec<&str> = rows[1..5].iter().map(|row| row[1].as_str()).collect();
         assert_eq!(names, ["a", "t2", "t1", "free"]);
         assert_eq!(
             rows[1][3..13],
             ["memory", "6", "60", "600", "2", "2", "2", "NULL", "NULL", "NULL"]
         );
         assert_eq!(rows[1][13], "pid=0,b:1,not_alive;pid=1,b:1,not_alive");
-        assert!(rows[2..5].iter().all(|r| r.len() == 13 && r[8] == "0"));
+        assert!(rows[2..5].iter().all(|row| row.len() == 13 && row[8] == "0"));
         assert_eq!(rows[5], ["4", "rows", "in", "set"]);
         let Answer { parts, .. } = status(tables, "db1");
         assert_eq!(

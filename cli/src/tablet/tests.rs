@@ -194,6 +194,7 @@ async fn table_status_in_every_state() {
 async fn commands_executed_by_the_tablet() {
     let (fake, mut session) = session(Layout::Current).await;
     tables(&fake);
+
     check_each(
         &mut session,
         &[
@@ -214,7 +215,8 @@ async fn commands_executed_by_the_tablet() {
         ],
     )
     .await;
-    let asked = std::mem::take(&mut fake.model.lock().manual_requests);
+
+    let requests = std::mem::take(&mut fake.model.lock().manual_requests);
     let count = |tid, pid, key: &'static str, index, filter_expired| {
         let target = Some(pb::Target { tid, pid, epoch: 0 });
         let from = pb::ReadFrom::Any.into();
@@ -236,14 +238,18 @@ async fn commands_executed_by_the_tablet() {
             pb::LoadTableRequest { tid: 1, pid: 0, name: "t".into(), leader }
         )
     };
-    assert_eq!(asked[..2], [load(true), load(false)]);
-    assert!(asked[5].contains("endpoint: \"127.0.0.1:9527\", wait_ms: 1000"), "{}", asked[5]);
-    assert!(asked[7].ends_with("on: true }") && asked[8].ends_with("on: false }"));
+
+    assert_eq!(requests[..2], [load(true), load(false)]);
+    assert!(requests[5].contains("endpoint: \"127.0.0.1:9527\", wait_ms: 1000"), "{}", requests[5]);
+    assert!(requests[7].ends_with("on: true }") && requests[8].ends_with("on: false }"));
     // The default index is the first that is not deleted. Its number is its position.
-    assert!(asked[9].contains("index: 1,") && asked[10].contains("index: 2,"), "{asked:?}");
+    assert!(
+        requests[9].contains("index: 1,") && requests[10].contains("index: 2,"),
+        "{requests:?}"
+    );
     // The request has the arguments of the command.
     assert_eq!(
-        asked[11..],
+        requests[11..],
         [count(1, 0, "c1", 1, false), count(1, 3, "5", 2, true), count(2, 0, "k", 0, false)]
     );
 }
@@ -289,6 +295,7 @@ async fn argument_errors_use_each_commands_wording() {
     const TTL: &str = "Bad setttl format, eg setttl tid pid type ttl [index_name]";
     const COUNT: &str = "count format error! eg. count tid pid key [col_name] [filter_expired_data] | count tid=xxx pid=xxx key=xxx index_name=xxx [filter_expired_data]";
     const INDEX: &str = "Bad format\nusage: deleteindex tid pid index_name";
+
     let script = [
         ("gettablestatus 1", "Bad gettablestatus format"),
         ("gettablestatus 1 2 3", "Bad gettablestatus format"),
@@ -356,6 +363,7 @@ async fn argument_errors_use_each_commands_wording() {
         ("deleteindex 1 x i", PID),
         ("preview 1 0", "unsupport preview"),
     ];
+
     for (line, want) in script {
         check_each(&mut session, &[(line, want, "")]).await;
     }

@@ -88,11 +88,12 @@ fn help_and_version() {
         assert_eq!((outcome.status, outcome.err.as_str()), (0, ""), "{args:?}");
         assert!(outcome.out.contains("Usage: stela"), "{outcome:?}");
     }
+
     for args in [&["--version"][..], &["--role=tablet", "--version"], &["nameserver", "--version"]]
     {
         let outcome = run(args);
-        let known = format!("stela version {} (", stela::VERSION);
-        assert!(outcome.status == 0 && outcome.out.starts_with(&known), "{outcome:?}");
+        let prefix = format!("stela version {} (", stela::VERSION);
+        assert!(outcome.status == 0 && outcome.out.starts_with(&prefix), "{outcome:?}");
         let level = format!("format level {})\n", stela_types::level::Level::KNOWN);
         assert!(outcome.out.ends_with(&level), "{outcome:?}");
     }
@@ -164,13 +165,14 @@ fn directory_of_another_role_is_rejected() {
         let dir = root.path().join(role);
         std::fs::DirBuilder::new().create(&dir).unwrap();
         stela_common::fs::write(dir.join(marker), b"x").unwrap();
+
         assert_rejected(
             &run_server(role, &endpoint, &endpoint, &dir),
             1,
             &[&dir.display().to_string()],
         );
-        let found = stela_common::fs::read_dir(&dir).unwrap();
-        assert_eq!(found, [dir.join(marker)], "{role}");
+        let entries = stela_common::fs::read_dir(&dir).unwrap();
+        assert_eq!(entries, [dir.join(marker)], "{role}");
     }
 }
 
@@ -207,18 +209,23 @@ fn unreachable_cluster_is_reported() {
         "{outcome:?}"
     );
     assert!(outcome.elapsed < Duration::from_secs(10));
+
     let strict = run(&["--role=ns_client", &list, "--cmd=showtable", "--strict-exit"]);
     assert_eq!((strict.status, strict.out.as_str()), (1, "zk client init failed\n"));
+
     let direct =
         run(&["--role=ns_client", &format!("--endpoint={unreachable}"), "--cmd=showtable"]);
     assert_eq!((direct.status, direct.out.as_str()), (0, "client init failed\n"));
+
     let none = run(&["--role=ns_client", "--cmd=showtable"]);
     assert_eq!(
         (none.status, none.out.as_str()),
         (0, "Start failed! not set endpoint or zk_cluster\n")
     );
+
     let none = run(&["--role=client", "--interactive=false", "--cmd=gettablestatus"]);
     assert_eq!((none.status, none.out.as_str()), (0, "Start failed! not set endpoint\n"));
+
     let silent = run(&[
         "--role=client",
         &format!("--endpoint={unreachable}"),

@@ -33,6 +33,7 @@ fn piped_session_and_single_commands() {
             "count: 2"
         ]
     );
+
     // Although the input is a pipe, the output is that of an interactive session: the classic layout and confirmation
     // prompts.
     assert_eq!(cells(lines[9])[5..8], ["ttl", "is_alive", "compress_type"]);
@@ -44,22 +45,25 @@ fn piped_session_and_single_commands() {
     );
     assert!(!piped.out.contains("> "), "there is no prompt");
 
-    let shown = cluster.run_command("showtable t", &["--database=db"]);
-    let lines: Vec<&str> = shown.out.lines().collect();
-    assert_eq!((shown.status, lines[0]), (0, leader.as_str()));
+    let outcome = cluster.run_command("showtable t", &["--database=db"]);
+    let lines: Vec<&str> = outcome.out.lines().collect();
+    assert_eq!((outcome.status, lines[0]), (0, leader.as_str()));
     assert_eq!(cells(lines[1])[5..7], ["is_alive", "offset"]);
-    let shown = cluster.run_command("showtablet", &["--layout=classic"]);
-    assert!(shown.out.contains("kTabletHealthy"), "{shown:?}");
-    let shown = cluster.run_command("showns", &["--output=json"]);
+
+    let outcome = cluster.run_command("showtablet", &["--layout=classic"]);
+    assert!(outcome.out.contains("kTabletHealthy"), "{outcome:?}");
+
+    let outcome = cluster.run_command("showns", &["--output=json"]);
     let nameserver = format!(
         "[{{\"endpoint\":\"{}\",\"real_endpoint\":null,\"role\":\"leader\",\"version\":\"{}",
         cluster.nameserver_endpoint(),
         stela::VERSION
     );
-    assert!(shown.out.starts_with(&nameserver), "{shown:?}");
-    let shown = cluster.run_command("showtablet", &["--output=json"]);
+    assert!(outcome.out.starts_with(&nameserver), "{outcome:?}");
+
+    let outcome = cluster.run_command("showtablet", &["--output=json"]);
     let version = format!("\"version\":\"{}", stela::VERSION);
-    assert!(shown.out.contains(&version), "{shown:?}");
+    assert!(outcome.out.contains(&version), "{outcome:?}");
 
     // A failure prints a message. It changes the exit status only with `--strict-exit`.
     let failed = cluster.run_command("drop nothing", &["--database=db"]);
@@ -69,6 +73,7 @@ fn piped_session_and_single_commands() {
         "{failed:?}"
     );
     assert_eq!(cluster.run_command("drop nothing", &["--strict-exit"]).status, 1);
+
     // A database that does not exist is silently ignored.
     assert_eq!(cluster.run_command("showtable", &["--database=nowhere"]).out.lines().count(), 3);
 
@@ -89,6 +94,7 @@ fn piped_session_and_single_commands() {
         ("kTableLeader", "kTableNormal"),
         "{status:?}"
     );
+
     let tid = cells(lines[2])[0];
     let none = run(&[
         "--role=client",
@@ -101,6 +107,7 @@ fn piped_session_and_single_commands() {
     let preview = cluster.run_command("preview t 1", &["--database=db"]);
     let lines: Vec<&str> = preview.out.lines().collect();
     assert_eq!((cells(lines[1]), cells(lines[3])[3]), (vec!["#", "key", "ts", "data"], "v2"));
+
     let pid = stela_types::route::partition_of(b"k", 2).to_string();
     for (command, want) in [
         ("loadtable t TID PID 0 8 false", "LoadTable ok"),
@@ -132,6 +139,7 @@ fn each_piped_line_is_answered_immediately() {
     let mut client = spawn(&["--role=ns_client", &cluster.cluster_flag(), "--interactive=false"]);
     assert!(client.line().starts_with("Welcome "));
     assert!(client.line().starts_with("ns leader: "));
+
     // Each line is sent only after the response to the previous one has arrived.
     client.send("createdb db");
     assert_eq!(client.line(), "Create database db ok");
@@ -139,10 +147,12 @@ fn each_piped_line_is_answered_immediately() {
     assert_eq!(client.line(), "Use database: db");
     client.send("create t 0 1 1");
     assert_eq!(client.line(), "Create table ok");
+
     client.send("showtable");
     assert!(!client.line().contains("compress_type"), "scripts get the current layout");
     assert!(client.line().starts_with("------"));
     assert_eq!(cells(&client.line())[0], "t");
+
     client.send("drop t");
     assert_eq!(client.line(), "drop ok", "no confirmation is requested");
 }
@@ -155,6 +165,7 @@ fn interactive_session_in_a_terminal() {
     for (term, typed, enter) in [("dumb", "showns", "\n"), ("xterm", "shown\t", "\r")] {
         let mut terminal = Terminal::start_with(stela(&args), term, None).unwrap();
         terminal.read_until(&prompt);
+
         if enter == "\r" {
             terminal.send("get ");
             terminal.read_until("table_name key ts");
@@ -162,19 +173,24 @@ fn interactive_session_in_a_terminal() {
             terminal.send("\x03");
             terminal.read_until(&prompt);
         }
+
         terminal.send(&format!("{typed}{enter}"));
         // The line editor redraws the prompt while keys are typed, so wait for the command's output first.
         terminal.read_until("real_endpoint  role");
         terminal.read_until(&prompt);
+
         terminal.send(&format!("createdb {term}{enter}"));
         terminal.read_until(&format!("Create database {term} ok"));
         terminal.send(&format!("use {term}{enter}"));
         terminal.read_until(&format!("{} {term}> ", cluster.nameserver_endpoint()));
+
         terminal.send(&format!("create t 0 1 1{enter}drop t{enter}"));
         terminal.read_until("Drop table t? yes/no");
         terminal.send(&format!("YES{enter}"));
         terminal.read_until("drop ok");
         terminal.read_until(&format!("{} {term}> ", cluster.nameserver_endpoint()));
+
+        // Ctrl-D ends the session.
         terminal.send("\x04");
         assert_eq!(terminal.status(), 0);
     }

@@ -51,6 +51,7 @@ fn grpc_ports_accept_json_requests() {
     ns.line();
     let mut tab = spawn(&as_strs(&tablet(&ip, root.path())));
     tab.line();
+
     let (at_ns, at_tablet) = (format!("{ip}:6527"), format!("{ip}:9527"));
     let list = format!("--zk_cluster={at_ns}");
     let command = |cmd: &str| {
@@ -69,6 +70,7 @@ fn grpc_ports_accept_json_requests() {
     assert_eq!(replica["endpoint"], *at_tablet);
     assert!(replica["is_leader"] == true && replica["is_alive"] == true, "{shown}");
     assert!(replica["offset"].is_u64());
+
     let (_, none) = show(r#"{"db": "d", "name": "no", "unknown": {"key": []}}"#);
     assert_eq!(none["table_info"].as_array().map(Vec::len), Some(0), "{none}");
 
@@ -79,6 +81,7 @@ fn grpc_ports_accept_json_requests() {
             r#"{{"table_meta": {{"name": "{name}", "tid": {tid}, "pid": {pid}, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}}}"#
         )
     };
+
     // The tablet learns of a new table shortly after the client that created it.
     let deadline = Instant::now() + PROCESS_TIMEOUT;
     let (status, loaded) = loop {
@@ -88,6 +91,7 @@ fn grpc_ports_accept_json_requests() {
         }
     };
     assert_eq!((status, loaded), (200, serde_json::json!({"code": 0, "msg": "ok"})));
+
     let (status, refused) = load(&meta("other", 1));
     assert!(status == 200 && refused["code"] == 307, "{refused}");
     let (status, refused) = load(&meta("t", 9));
@@ -99,21 +103,26 @@ fn grpc_ports_accept_json_requests() {
     ] {
         let (status, health) = send_json(endpoint, "GET", "/health", "");
         assert_eq!((status, &health["status"], &health["role"]), (200, &"ok".into(), &role.into()));
+
         for bad in ["", "{", "[]", "{\"db\": 1, \"table_meta\": 1}", &"[".repeat(10_000)] {
             let (status, error) = send_json(endpoint, "POST", path, bad);
             let is_explained = error["msg"].as_str().is_some_and(|m| m.contains("not as expected"));
             assert!(status == 400 && error["code"] == 180 && is_explained, "{bad:.40}: {error}");
         }
+
         assert_eq!(send_json(endpoint, "GET", path, "").0, 405);
         assert_eq!(send_json(endpoint, "POST", "/health", "{}").0, 405);
         assert_eq!(send_json(endpoint, "POST", "/NameServer", "{}").0, 404);
         assert_eq!(send_json(endpoint, "GET", "/../%00%ff", "").0, 404);
+
+        // A body above 1 MiB is rejected, whether its length is announced or it arrives in chunks.
         let long = format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 1048577\r\n\r\n");
         assert_eq!(status_line_prefix(endpoint, long.as_bytes()), "HTTP/1.1 413 ");
         let chunks =
             format!("POST {path} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n");
         let chunks = chunks + &format!("10000\r\n{}\r\n", "x".repeat(0x10000)).repeat(17);
         assert_eq!(status_line_prefix(endpoint, chunks.as_bytes()), "HTTP/1.1 413 ");
+
         for junk in [
             &b"\x16\x03\x01\x02\x00\x01"[..],
             b"GET",
@@ -123,6 +132,7 @@ fn grpc_ports_accept_json_requests() {
             // Close the connection without waiting for a response.
             drop(TcpStream::connect(endpoint).unwrap().write_all(junk));
         }
+
         // Send two requests on one connection.
         let one = "GET /health HTTP/1.1\r\nHost: x\r\n";
         let two = format!("{one}\r\n{one}Connection: close\r\n\r\n");
@@ -138,6 +148,7 @@ fn grpc_ports_accept_json_requests() {
     });
     assert_eq!(unknown.code(), tonic::Code::Unimplemented);
     assert!(command("showtable t").contains(&at_tablet));
+
     for (server, name) in [(tab, "tablet"), (ns, "nameserver")] {
         let (status, err) = server.stop();
         assert!(status == 0 && !err.contains("panicked"), "{name}: {status} {err}");
@@ -151,6 +162,7 @@ fn sql_client_runs_a_single_statement() {
     ns.line();
     let mut tab = spawn(&as_strs(&tablet(&ip, root.path())));
     tab.line();
+
     let list = format!("--zk_cluster={ip}:6527");
     let ask = |role: &str, cmd: &str, extra_args: &[&str]| {
         let (role, cmd) = (format!("--role={role}"), format!("--cmd={cmd}"));
@@ -159,6 +171,7 @@ fn sql_client_runs_a_single_statement() {
     };
     ask("ns_client", "createdb d", &[]);
     ask("ns_client", "create t 0 2 1", &["--database=d"]);
+
     // A partition that is not served yet shows a warning in the last column.
     let deadline = Instant::now() + Duration::from_secs(30);
     let shown = loop {
@@ -169,14 +182,17 @@ fn sql_client_runs_a_single_statement() {
         }
         assert!(Instant::now() < deadline, "{shown:?}");
     };
+
     let lines: Vec<&str> = shown.out.lines().collect();
     assert!(lines[0].starts_with(" ----------") && lines[1].trim_start().starts_with("Table_id"));
     let cells: Vec<&str> = lines[3].split_whitespace().collect();
     assert_eq!(cells[1..4], ["t", "d", "memory"]);
     assert_eq!(cells[7..], ["2", "0", "1", "NULL", "NULL", "NULL"]);
     assert_eq!(lines[5..], ["", "1 rows in set"]);
+
     let none = ask("sql_client", "SHOW TABLE STATUS LIKE 'e_';", &[]).out;
     assert!(none.ends_with("\n0 rows in set\n"), "{none}");
+
     let other = ask("sql_client", "select * from t;", &[]);
     assert!(other.status == 0 && other.out.contains("--role=ns_client"), "{other:?}");
     assert_eq!(other.out.lines().count(), 1);

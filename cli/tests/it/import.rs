@@ -39,6 +39,7 @@ fn realistic_files_are_imported() {
     let shapes = fs::read_to_string(files.join("shapes.txt")).unwrap();
     assert_eq!(cluster.run_command("createdb db", &[]).status, 0);
     let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
+
     let mut count = 0;
     for shape in shapes.split("\n= ").skip(1) {
         let mut lines = shape.lines().filter(|line| !line.is_empty());
@@ -46,6 +47,7 @@ fn realistic_files_are_imported() {
         let create = lines.next().unwrap();
         let created = cluster.run_command(create, &["--database=db"]);
         assert!(created.out.contains("Create table ok"), "{name}: {created:?}");
+
         // Run the command through a shell, so that quoting works as it does for users.
         let flags = lines.next().unwrap().strip_prefix("import").unwrap();
         let file = files.join(name);
@@ -55,18 +57,22 @@ fn realistic_files_are_imported() {
             .arg(&file)
             .output()
             .unwrap();
+
         let report = String::from_utf8(output.stdout).unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
         let summary = lines.next().unwrap().replace(" stored", " stored in db.t");
         assert!(report.starts_with(&format!("{summary},")), "{name}: {report}{errors}");
+
         let shown = cluster.run_command("preview t 100", &["--database=db", "--output=json"]);
         let mut want: Vec<&str> = lines.collect();
         want.sort_unstable();
         assert_eq!(rows(&shown.out), want, "{name}: {errors}");
+
         assert!(cluster.run_command("drop t", &["--database=db"]).out.contains("drop ok"));
         count += 1;
     }
     assert!(count >= 40);
+
     let help = run(&["import", "--help"]);
     assert!(help.out.contains("--dry-run"));
 }

@@ -81,6 +81,7 @@ fn the_writes_that_a_failover_lost_are_restored() {
     east.command("create indexed 0 2 1 a:string:index b:string:index");
     east.command("create repeated 0 1 1");
     east.command("create altered 0 1 1 a:string:index");
+
     replicate(&east, &west);
     put(&east, "updated", "key,value", &["mine,old", "both,old"]);
     put(&east, "altered", "a", &["shared"]);
@@ -92,6 +93,7 @@ fn the_writes_that_a_failover_lost_are_restored() {
             && content(&west, "altered").len() == 1
     });
 
+    // The standby is down, so these writes reach only the old primary.
     stop(&mut west);
     put(&east, "updated", "key,value", &["mine,first", "mine,east", "both,east"]);
     put(&east, "repeated", "key,value", &["twice,v", "erased,v", "reloaded,v"]);
@@ -104,6 +106,7 @@ fn the_writes_that_a_failover_lost_are_restored() {
     let altered = content(&east, "altered");
     stop(&mut east);
 
+    // The standby takes over without them and accepts conflicting writes.
     restart(&mut west);
     wait_until("the failover", || {
         west.try_stela(&["replication", "failover", "--yes"]).status == 0

@@ -98,18 +98,22 @@ fn the_leading_nameserver_hands_over_before_it_stops() {
             "--nameserver_round_trip_ms=200",
         ])
     };
+
     let mut servers: Vec<Server> = endpoints.iter().map(start).collect();
     servers.iter_mut().for_each(|server| server.wait_for_line("nameserver ready"));
+
     // A transfer succeeds only once another member votes and has caught up.
     wait_until("leadership can be transferred", || {
         run(&["cluster", "transfer-leader", &list]).status == 0
     });
+
     let mut leader = None;
     wait_until("one nameserver leads", || {
         let leads = |endpoint: &String| metric(endpoint, "stela_raft_is_leader") == Some(1.0);
         leader = endpoints.iter().position(leads);
         endpoints.iter().filter(|endpoint| leads(endpoint)).count() == 1 && leader.is_some()
     });
+
     let (status, log) = servers.remove(leader.unwrap()).stop();
     assert!(status == 0 && log.contains("transferred leadership"), "{status}: {log}");
 }

@@ -19,6 +19,7 @@ fn a_role_covers_its_database_and_a_denial_selects_no_other_target() {
         .set_permissions(std::fs::Permissions::from_mode(0o600))
         .unwrap();
     let secrets = format!("--peer_secrets={}", secrets.display());
+
     let _servers = [nameserver(&ip, root.path()), tablet(&ip, root.path())]
         .map(|flags| spawn(&[&as_strs(&flags)[..], &[&secrets]].concat()));
     let (endpoint, at) = (format!("{ip}:6527"), format!("--nameservers={ip}:6527"));
@@ -26,11 +27,13 @@ fn a_role_covers_its_database_and_a_denial_selects_no_other_target() {
     wait_until("users can be added", || {
         stela(&["user", "add", "root", "--role=admin", "--no-password"]).status == 0
     });
+
     let post = |path, body| Request::send(&endpoint, "POST", path, body).json().0 == 200;
     assert!(post("/dbs", r#"{"name": "lab"}"#));
     for path in ["/dbs/lab/tables", "/tables"] {
         wait_until("a table is created", || post(path, r#"{"name": "runs", "partitions": 1}"#));
     }
+
     let token = |user, role| {
         assert_eq!(stela(&["user", "add", user, role, "--no-password"]).status, 0);
         format!("--token={}", stela(&["user", "token", user, "test"]).out.trim())
@@ -38,6 +41,7 @@ fn a_role_covers_its_database_and_a_denial_selects_no_other_target() {
     let (inside, outside) = (token("kim", "--role=lab=operator"), token("lee", "--role==operator"));
     let admin = format!("--token={}", stela(&["user", "token", "root", "test"]).out.trim());
     wait_until("access control can be enabled", || stela(&["access", "on", &admin]).status == 0);
+
     let shell = |token: &str, db: &str, command: &str| -> Outcome {
         let (db, command) = (format!("--database={db}"), format!("--cmd={command}"));
         stela(&["ns-client", "--interactive=false", "--strict_exit", token, &db, &command])
@@ -54,6 +58,7 @@ fn a_role_covers_its_database_and_a_denial_selects_no_other_target() {
         assert!(outcome.status != 0 && outcome.err.contains("reader"), "{outcome:?}");
     }
 
+    // A failure to select a database must not redirect the drop to the table in the default database.
     for db in ["lab", "misspelled"] {
         assert_ne!(shell(&outside, db, "drop runs").status, 0);
     }

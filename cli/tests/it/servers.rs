@@ -31,8 +31,10 @@ fn servers_survive_a_closed_stderr() {
     nameserver.line();
     let mut tablet = spawn(&as_strs(&tablet(&ip, root.path())));
     tablet.line();
+
     nameserver.close_stderr();
     tablet.close_stderr();
+
     let list = format!("--zk_cluster={ip}:6527");
     let run_command = |cmd: &str| {
         run(&["--role=ns_client", &list, "--interactive=false", "--database=d", cmd]).out
@@ -40,6 +42,7 @@ fn servers_survive_a_closed_stderr() {
     assert!(run_command("--cmd=createdb d").ends_with("ok\n"), "createdb");
     assert!(run_command("--cmd=create t 0 2 1").ends_with("Create table ok\n"), "create");
     assert!(run_command("--cmd=put t k 1 v").ends_with("Put ok\n"), "put");
+
     assert_eq!(tablet.stop().0, 0);
     assert_eq!(nameserver.stop().0, 0);
 }
@@ -52,9 +55,11 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
     let mut nameserver =
         spawn(&[&as_strs(&nameserver(&ip, root.path()))[..], &[&flag, "--log=info"]].concat());
     nameserver.line();
+
     stela_common::fs::rename(&log, &old).unwrap();
     nameserver.hang_up();
     until("a new log file exists", || log.exists());
+
     let (status, err) = nameserver.stop();
     assert_eq!((status, err.as_str()), (0, ""));
     assert!(stela_common::fs::read_to_string(&log).unwrap().contains("stopped"));

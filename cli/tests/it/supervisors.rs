@@ -34,9 +34,11 @@ fn a_log_that_nobody_reads_blocks_neither_requests_nor_the_exit() {
     };
     let mut servers = [start(nameserver(&ip, root.path())), start(tablet(&ip, root.path()))];
     servers.iter_mut().for_each(|server| server.wait_for_line("ready"));
+
     let endpoint = format!("{ip}:9527");
     Request::send(&endpoint, "POST", "/tables", r#"{"name":"t"}"#).expect_ok();
     Request::send(&endpoint, "POST", "/tables/t/rows", r#"{"key":"k","value":"v"}"#).expect_ok();
+
     assert_eq!(start(tablet(&ip, root.path())).wait().0, 1, "its port is in use");
     assert_eq!(servers.map(|server| server.stop().0), [0, 0]);
 }

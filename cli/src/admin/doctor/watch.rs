@@ -145,12 +145,14 @@ mod tests {
             };
             (("tablet-offline", server.to_owned()), RootCause { finding, consequences: Vec::new() })
         };
-        let known = |all: Vec<((&'static str, String), RootCause)>| {
-            all.into_iter().collect::<FindingsByKey>()
+        let by_key = |causes: Vec<((&'static str, String), RootCause)>| {
+            causes.into_iter().collect::<FindingsByKey>()
         };
-        let before = known(vec![offline("a:1", 3)]);
-        assert_eq!(changes(&before, &known(vec![offline("a:1", 2)])), [""; 0]);
-        let output = changes(&before, &known(vec![offline("b:1", 2)]));
+
+        let before = by_key(vec![offline("a:1", 3)]);
+        assert_eq!(changes(&before, &by_key(vec![offline("a:1", 2)])), [""; 0]);
+
+        let output = changes(&before, &by_key(vec![offline("b:1", 2)]));
         assert_eq!(output[0], "ended: tablet a:1 is offline, with 3 replicas\n");
         assert!(output[1].starts_with("WARNING: tablet b:1 is offline"), "{output:?}");
     }

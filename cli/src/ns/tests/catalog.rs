@@ -16,10 +16,12 @@ async fn databases() {
         ])
         .await;
     assert_eq!(bench.session.prompt(), "NS db1> ");
+
     bench
         .check_each(&[("use nowhere", "Use database failed. error msg: database not found")])
         .await;
     assert_eq!((bench.session.prompt(), bench.failed), ("NS db1> ".into(), true));
+
     bench
         .check_each(&[
             ("use __INTERNAL_DB", "Use database: __INTERNAL_DB"),
@@ -27,10 +29,14 @@ async fn databases() {
         ])
         .await;
     assert_eq!(bench.session.prompt(), "NS > ");
+
+    // The list omits internal databases.
     bench.fake.model.lock().databases.push("__PRE_AGG_DB".into());
     assert_eq!(bench.output_of("showdb").await, "  #  name\n-----------\n  1  db1 \n  2  db2 \n");
+
     bench.answers.yes = false;
     bench.check_each(&[("dropdb db2", "'dropdb db2' cmd is canceled!")]).await;
+
     bench.answers.yes = true;
     bench
         .check_each(&[
@@ -57,6 +63,7 @@ async fn tables_in_both_layouts() {
             ("create /no/such/file", "can not open file /no/such/file"),
         ])
         .await;
+
     bench.fake.model.lock().tables[0].partitions[0].replicas[1].known = false;
     let tablet = bench.fake.tablet.clone();
     let pad = |text: &str| format!("{text}{}", " ".repeat(tablet.len() - text.len()));
@@ -64,6 +71,7 @@ async fn tables_in_both_layouts() {
         lines.iter().map(|l| l.replace("TABLET", &tablet)).collect()
     };
     let dashes = |header: &str| "-".repeat(header.len() + 2);
+
     assert_eq!(
         wide(bench.lines("showtable").await),
         [
@@ -83,6 +91,7 @@ async fn tables_in_both_layouts() {
             ),
         ]
     );
+
     bench.session.layout = Layout::Current;
     assert_eq!(
         wide(bench.lines("showtable flow").await),
@@ -103,15 +112,19 @@ async fn tables_in_both_layouts() {
             ),
         ]
     );
+
     assert_eq!(bench.lines("showtable other").await.len(), 2);
     assert!(!bench.failed);
+
     bench.fake.model.lock().tables[0].partitions.clear();
     assert!(bench.lines("showtable").await[2].starts_with("  flow  1    -    -"));
+
     bench.answers.yes = false;
     bench
         .check_each(&[("drop", "Bad format"), ("drop flow", "'drop flow' cmd is canceled!")])
         .await;
     assert_eq!(bench.answers.asked, ["Drop table flow? yes/no"]);
+
     bench.answers.yes = true;
     bench
         .check_each(&[

@@ -13,6 +13,8 @@ async fn auto_failover_setting_and_manual_commands() {
         format!("  key            value\n{}\n  auto_failover  {value:5}\n", "-".repeat(24))
     };
     assert_eq!(bench.output_of("confget").await, output("true"));
+
+    // Each command has its own wording for success and for an error from the nameserver.
     let changed = "change leader ok. If there are writing operations while changing a leader, it may cause data loss.";
     let ttl = "Set ttl ok ! Note that, it will take effect after two garbage collection intervals (i.e. gc_interval).";
     for (line, ok, words) in [
@@ -40,10 +42,12 @@ async fn auto_failover_setting_and_manual_commands() {
         bench.fake.model.lock().nameserver_error = None;
         bench.check_each(&[(line, ok)]).await;
         assert!(!bench.failed, "{line}");
+
         bench.fake.model.lock().nameserver_error = Some(Code::AutoFailoverEnabled.into());
         bench.check_each(&[(line, &format!("{words}auto_failover is enabled"))]).await;
         assert!(bench.failed, "{line}");
     }
+
     bench.fake.model.lock().nameserver_error = None;
     bench
         .check_each(&[
@@ -182,12 +186,13 @@ async fn names_are_completed_from_the_cluster() {
     bench.output_of("createdb db1").await;
     bench.output_of("use db1").await;
     bench.output_of("create flow 0 1 1").await;
+
     let names = bench.session.completions();
-    let found = tokio::task::block_in_place(|| {
+    let completions = tokio::task::block_in_place(|| {
         (names.next_words(&["use"]), names.next_words(&["drop"]), names.next_words(&["confset"]))
     });
     assert_eq!(
-        found,
+        completions,
         (
             vec!["db1".into()],
             vec!["flow".into()],
@@ -196,6 +201,7 @@ async fn names_are_completed_from_the_cluster() {
                 .into()
         )
     );
+
     assert!(names.next_words(&[]).contains(&"showtable".to_owned()));
     assert!(names.next_words(&["drop", "flow"]).is_empty());
     assert!(names.next_words(&["addreplica", "flow"]).is_empty(), "a partition is no table");

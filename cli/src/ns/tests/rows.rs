@@ -75,12 +75,15 @@ async fn rows_with_a_schema() {
             ("count t 5 mcc", "count: 2"),
         ])
         .await;
+
     let want =
         "  #  ts  card  mcc  amount\n----------------------------\n  1  7   c1    5    1.5   \n";
     assert_eq!(bench.output_of("get t c1 7").await, want);
     assert_eq!(bench.output_of("get t 5 mcc 7").await, want);
+
     let want = "  #  ts  card  mcc  amount\n----------------------------\n  1  8   c1    5    -     \n  2  7   c1    5    1.5   \n";
     assert_eq!(bench.output_of("scan t 5 mcc 0 0").await, want);
+
     bench.json = true;
     assert_eq!(
         bench.output_of("scan t 5 mcc 0 0 1").await,
@@ -178,12 +181,15 @@ async fn a_preview_goes_through_the_partitions_in_order() {
             ("preview u", "preview failed! table u does not exist"),
         ])
         .await;
+
     let header = "  #  key  ts  data\n--------------------\n";
     assert_eq!(bench.output_of("preview t").await, header);
+
     for (n, key) in ["a", "b", "c", "d", "e"].into_iter().enumerate() {
         bench.output_of(&format!("put t {key} {n} v{n}")).await;
         bench.output_of(&format!("put t {key} 9 w{n}")).await;
     }
+
     let pid = |key: &str| stela_types::route::partition_of(key.as_bytes(), 4);
     let mut keys = ["a", "b", "c", "d", "e"];
     keys.sort_by_key(|key| (pid(key), *key));
@@ -197,6 +203,7 @@ async fn a_preview_goes_through_the_partitions_in_order() {
         assert_eq!(output, want, "{page}");
         assert_eq!(bench.lines("preview t 3").await.len(), 2 + 3);
     }
+
     bench.fake.model.lock().nameserver_error = Some(Code::InvalidParameter.into());
     assert_eq!(
         bench.output_of("preview t").await,

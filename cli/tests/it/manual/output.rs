@@ -49,9 +49,9 @@ fn normalize(output: &str) -> Vec<String> {
 fn mask(line: &str) -> String {
     let (mut masked, mut rest) = (String::new(), line);
     while let Some(next) = rest.chars().next() {
-        let found =
+        let phrase_match =
             VARIABLE_PHRASES.iter().find_map(|phrase| Some((phrase, strip_phrase(rest, phrase)?)));
-        if let Some((phrase, after)) = found {
+        if let Some((phrase, after)) = phrase_match {
             masked.push_str(phrase);
             rest = after;
         } else {

@@ -38,6 +38,7 @@ impl Shell {
         let binary_dir = Path::new(env!("CARGO_BIN_EXE_stela")).parent().unwrap().to_owned();
         let inherited = env::var_os("PATH").unwrap();
         let path = env::join_paths(iter::once(binary_dir).chain(env::split_paths(&inherited)));
+
         let mut command = Command::new("bash");
         isolate(&mut command);
         command.stdin(Stdio::piped()).current_dir(home.path()).process_group(0);
@@ -47,6 +48,7 @@ impl Shell {
         // The daily snapshot would change the output during one hour of the day.
         command.env("STELA_MAKE_SNAPSHOT_TIME", "24");
         command.env_remove("CURL_HOME").env_remove("XDG_CONFIG_HOME");
+
         let mut bash = command.spawn().unwrap();
         let lines = read_lines(&mut bash);
         let mut shell = Self { bash, lines, home };

@@ -86,12 +86,13 @@ pub fn backup_made() {
     let (cluster, _) = cluster_with_location();
     let warnings = || ["no-backup", "backup-here"].map(|finding| doctor_reports(&cluster, finding));
     assert_eq!(warnings(), [true, false]);
+
     for (age_hours, elsewhere, expected) in
         [(1, false, [false, true]), (1, true, [false, false]), (25, true, [true, false])]
     {
-        let made = json!({"time": wall_ms() - age_hours * HOUR_MS, "elsewhere": elsewhere});
-        cluster.confset("backup_made", &made);
-        assert_eq!(warnings(), expected, "{made}");
+        let backup = json!({"time": wall_ms() - age_hours * HOUR_MS, "elsewhere": elsewhere});
+        cluster.confset("backup_made", &backup);
+        assert_eq!(warnings(), expected, "{backup}");
     }
 }
 

@@ -44,6 +44,8 @@ pub fn advance(nameserver: &mut Server, duration: Duration) {
 /// In the child process, runs the nameserver and never returns. In the test itself, does nothing.
 pub fn serve_if_child() {
     let Ok(endpoint) = std::env::var(ENDPOINT_VARIABLE) else { return };
+
+    // Each line on stdin advances the clock by that many milliseconds.
     std::thread::spawn(|| {
         let mut offset_ms = 0;
         for line in std::io::stdin().lines() {
@@ -54,16 +56,20 @@ pub fn serve_if_child() {
                 std::hint::spin_loop();
             }
             skew(Skew { offset_ms, ..Skew::default() });
+
             // The jump also moved the wall clock, which should agree with that of the tablets.
             offset_ms -= i64::try_from(Millis::now().since(start).as_millis()).unwrap();
             skew(Skew { offset_ms, ..Skew::default() });
             println!("{ADVANCED}");
         }
     });
+
     let directory = std::env::var_os(DIRECTORY_VARIABLE).unwrap().into();
     let mut config =
         stela_meta::Config::new(endpoint.clone(), vec![endpoint], directory, "openmldb".into());
-    (config.bootstrap, config.lease_ms) = (true, LEASE_MS);
+    config.bootstrap = true;
+    config.lease_ms = LEASE_MS;
+
     let server =
         stela_meta::run(config, CancellationToken::new(), |_| println!("nameserver ready"));
     let result = tokio::runtime::Runtime::new().unwrap().block_on(Box::pin(server));

@@ -245,7 +245,7 @@ impl Cluster {
 
     /// Scans a key and returns its values, newest first.
     pub fn scan(&self, table: &str, key: &str) -> Vec<String> {
-        let found = rows(&self.command(&format!("scan {table} {key} 0 0")));
-        found.iter().map(|row| row["data"].as_str().unwrap().to_owned()).collect()
+        let scanned_rows = rows(&self.command(&format!("scan {table} {key} 0 0")));
+        scanned_rows.iter().map(|row| row["data"].as_str().unwrap().to_owned()).collect()
     }
 }

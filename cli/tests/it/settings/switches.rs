@@ -60,10 +60,12 @@ pub fn auto_balance() {
         clock::start_nameserver("settings::confset::auto_balance", ip, root)
     });
     cluster.command("create t 0 4 1");
+
     cluster.confset("auto_balance", false);
     cluster.add_tablet();
     cluster.command("create control 0 1 1");
     cluster.command("put control k 1 v");
+
     // The jump of the clock would expire the timeout of anything that the nameserver still expects from the new tablet.
     wait_for_planning(&cluster, "control");
     clock::advance(&mut cluster.nameserver, clock::SETTLE_TIME);

@@ -127,10 +127,11 @@ mod tests {
             );
             let replication = ShowReplicationReply { clusters, repairs, ..Default::default() };
 
-            let mut found = Findings::default();
-            check(&Facts { replication, ..Facts::default() }, &mut found);
-            found.0.iter().map(|finding| (finding.row, finding.level)).collect::<Vec<_>>()
+            let mut findings = Findings::default();
+            check(&Facts { replication, ..Facts::default() }, &mut findings);
+            findings.0.iter().map(|finding| (finding.row, finding.level)).collect::<Vec<_>>()
         };
+
         assert_eq!(findings(None), [("standby-diverged", Level::Bad)]);
         assert_eq!(findings(Some("")), [("repair-running", Level::Warning)]);
         assert_eq!(findings(Some("no answer")), [("repair-running", Level::Bad)]);

@@ -145,10 +145,11 @@ mod tests {
                 clusters,
                 ..Default::default()
             };
-            let mut found = Findings::default();
-            check(&Facts { replication, ..Facts::default() }, &mut found);
-            found.0.iter().map(|finding| (finding.row, finding.level)).collect::<Vec<_>>()
+            let mut findings = Findings::default();
+            check(&Facts { replication, ..Facts::default() }, &mut findings);
+            findings.0.iter().map(|finding| (finding.row, finding.level)).collect::<Vec<_>>()
         };
+
         let [note, warning] = [Level::Note, Level::Warning].map(|level| ("standby-lag", level));
         assert_eq!(levels(true, Some(LAG_WARNING_MS - 1)), [note]);
         assert_eq!(levels(true, Some(LAG_WARNING_MS)), [warning]);
@@ -160,9 +161,9 @@ mod tests {
     fn running_switchover_is_a_warning() {
         let replication =
             ShowReplicationReply { mode: ReplicationMode::Draining.into(), ..Default::default() };
-        let mut found = Findings::default();
-        check(&Facts { replication, ..Facts::default() }, &mut found);
-        let rows: Vec<_> = found.0.iter().map(|finding| (finding.row, finding.level)).collect();
+        let mut findings = Findings::default();
+        check(&Facts { replication, ..Facts::default() }, &mut findings);
+        let rows: Vec<_> = findings.0.iter().map(|finding| (finding.row, finding.level)).collect();
         assert_eq!(rows, [("switchover-running", Level::Warning)]);
     }
 }

@@ -54,6 +54,8 @@ fn found(facts: &Facts) -> Vec<String> {
 #[test]
 fn reports_each_problem_and_none_when_healthy() {
     assert_eq!(found(&healthy()), [""; 0]);
+
+    // Each change to a healthy server's metrics causes exactly one finding.
     let text = |from: &str, to: &str| {
         let text = HEALTHY.replace(from, to);
         assert_ne!(text, HEALTHY, "{from}");
@@ -89,12 +91,14 @@ fn reports_each_problem_and_none_when_healthy() {
     ] {
         assert_eq!(text(from, to), [title]);
     }
+
     let mut facts = healthy();
     facts.members[1].answers = false;
     facts.tablets[0].healthy = false;
     facts.tables[0].partitions[0].replicas[1].in_sync = false;
     facts.servers.insert("t2:1".into(), Err(anyhow::anyhow!("it does not answer")));
     assert_eq!(found(&facts).len(), 5, "{:?}", found(&facts));
+
     let mut facts = healthy();
     let build = |commit| format!("{HEALTHY}stela_build_info{{commit=\"{commit}\"}} 1\n");
     let metrics = |text| Ok(ServerMetrics::parse(text, 100.0));
@@ -105,9 +109,11 @@ fn reports_each_problem_and_none_when_healthy() {
     let versions = "1 (an earlier one) at t1:1; 1+a at t2:1, t3:1; the first release at t4:1";
     assert_eq!(differ.title, format!("the servers run different versions: {versions}"));
     assert_eq!(differ.level, Level::Note);
+
     let mut facts = healthy();
     facts.tables[0].partitions[0].serving = false;
     assert_eq!(found(&facts), ["1 partition is not served: d/t 0"]);
+
     let old = ReplicaRow {
         last_epoch: 2,
         commit: 5,
@@ -161,9 +167,11 @@ fn commands_name_the_servers_and_the_cluster() {
     let commands = |facts: &Facts| -> Vec<String> {
         findings(facts).into_iter().flat_map(|finding| finding.commands).collect()
     };
+
     let by_scripts = ServerMetrics::parse("stela_supervisor_info{kind=\"scripts\"} 1".into(), 0.0);
     facts.servers.insert("n1:1".into(), Ok(by_scripts));
     assert_eq!(commands(&facts), ["deploy/start-all.sh t1:1"; 2]);
+
     let mut facts = Facts { nameservers: facts.nameservers, ..healthy() };
     facts.tables[0].partitions[0].replicas.pop();
     assert_eq!(commands(&facts), ["stela ops recoverdata --wait --nameservers n1:1,n2:1"]);

@@ -190,15 +190,18 @@ fn low_space_and_slow_disks_are_reported_once() {
             .servers
             .insert("t1:1".into(), Ok(ServerMetrics::parse(HEALTHY.replace(from, to), 100.0)));
     };
+
     let mut facts = in_three_zones();
     let mut resources = Resources { memory_limit: 100, memory_used: 95, ..Default::default() };
     placement(&mut facts).tablets[0].low_on_space = true;
     placement(&mut facts).tablets[0].resources = Some(resources);
     let title = only_finding(&facts, "low-on-space", Level::Warning).title;
     assert_eq!(title, "t1:1 is low on memory: its indexes use 95 B of 100 B");
+
     resources.memory_used = 1;
     placement(&mut facts).tablets[0].resources = Some(resources);
     assert!(only_finding(&facts, "low-on-space", Level::Warning).title.contains("disk space"));
+
     with_metrics(&mut facts, "free_bytes 50", "free_bytes 9");
     assert!(
         only_finding(&facts, "disk-nearly-full", Level::Warning).impact.contains("leaders move")
@@ -207,6 +210,7 @@ fn low_space_and_slow_disks_are_reported_once() {
     let mut facts = in_three_zones();
     placement(&mut facts).tablets[0].slow_disk = true;
     assert_eq!(only_finding(&facts, "slow-disk", Level::Warning).server, "t1:1");
+
     with_metrics(&mut facts, "\"} 1000", "\"} 900");
     assert!(only_finding(&facts, "slow-disk", Level::Warning).title.contains("of the syncs"));
 }
