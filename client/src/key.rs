@@ -326,15 +326,19 @@ mod tests {
             let (key, only) = key.given().encode_for_index(table, index);
             (String::from_utf8(key.to_vec()).unwrap(), only.is_some())
         };
+
         assert_eq!(stored(&"-", &new, 1), (r"\-".into(), false));
         assert_eq!(stored(&b"-", &new, 1), ("-".into(), false));
         assert_eq!(stored(&None::<&str>, &new, 1), ("-".into(), false));
+
         // Released applications use "-" to read both null and the string "-".
         assert_eq!(stored(&"-", &old, 1), ("-".into(), false));
         assert_eq!(stored(&None::<&str>, &old, 1), ("-".into(), true));
+
         // They also join key columns themselves.
         assert_eq!(stored(&"a|7|true", &new, 0), ("a|7|true".into(), false));
         assert_eq!(stored(&("a|7", true), &new, 0), ("a|7|true".into(), false));
+
         // The key of a table without a schema has no columns.
         let plain = Arc::new(Table::new("t", 1, 1));
         assert_eq!(stored(&("a|b", None::<&str>), &plain, 0), ("a|b|-".into(), false));

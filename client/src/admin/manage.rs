@@ -471,28 +471,32 @@ mod tests {
 
     #[test]
     fn existing_table_must_be_a_superset() {
-        let wanted = NewTable::new("t")
+        let required = NewTable::new("t")
             .required("city", ColumnType::Varchar)
             .column("at", ColumnType::Timestamp)
             .index("by_city", &["city"], Some("at"));
-        let more =
-            wanted.clone().column("wind", ColumnType::Double).index("by_wind", &["wind"], None);
-        let wanted = wanted.finish(|| 1);
-        let more = more.finish(|| 1);
-        assert_eq!(schema_mismatch(&wanted, &more), None);
-        assert_eq!(schema_mismatch(&more, &wanted).unwrap(), "has no column wind");
-        let mut other = more.clone();
+        let superset =
+            required.clone().column("wind", ColumnType::Double).index("by_wind", &["wind"], None);
+        let required = required.finish(|| 1);
+        let superset = superset.finish(|| 1);
+        assert_eq!(schema_mismatch(&required, &superset), None);
+        assert_eq!(schema_mismatch(&superset, &required).unwrap(), "has no column wind");
+
+        let mut other = superset.clone();
         other.indexes[0].ts = None;
-        let lacks = schema_mismatch(&wanted, &other).unwrap();
-        assert_eq!(lacks, "has no index by_city of city with the time of at");
-        other.indexes[0] = Index { deleted: true, ..more.indexes[0].clone() };
-        assert_eq!(schema_mismatch(&wanted, &other).unwrap(), lacks);
+        let mismatch = schema_mismatch(&required, &other).unwrap();
+        assert_eq!(mismatch, "has no index by_city of city with the time of at");
+
+        other.indexes[0] = Index { deleted: true, ..superset.indexes[0].clone() };
+        assert_eq!(schema_mismatch(&required, &other).unwrap(), mismatch);
+
         other.columns[0].not_null = false;
-        let lacks = schema_mismatch(&wanted, &other).unwrap();
+        let mismatch = schema_mismatch(&required, &other).unwrap();
         let text =
             "its column city is a varchar that may be null, not a varchar that may not be null";
-        assert_eq!(lacks, text);
-        assert_eq!(schema_mismatch(&wanted, &Table::new("t", 1, 1)).unwrap(), "has no columns");
+        assert_eq!(mismatch, text);
+        assert_eq!(schema_mismatch(&required, &Table::new("t", 1, 1)).unwrap(), "has no columns");
+
         let replacing = NewTable::new("t").replace(Replace::Time).finish(|| 1);
         let plain = Table::new("t", 1, 1);
         let keeps = "keeps all rows of a key and time";
@@ -500,10 +504,12 @@ mod tests {
         let keeps = "keeps one row of a key and time";
         assert_eq!(schema_mismatch(&plain, &replacing).unwrap(), keeps);
         assert_eq!(schema_mismatch(&replacing, &replacing), None);
-        let two = NewTable::new("t").index("a", &["a"], None).index("b", &["b"], None);
+
+        // A table that replaces rows and has several indexes defaults to one partition.
+        let two_indexes = NewTable::new("t").index("a", &["a"], None).index("b", &["b"], None);
         let partitions = |table: &NewTable| table.clone().finish(|| 1).partition_num;
-        let replacing = two.clone().replace(Replace::Time);
-        assert_eq!((partitions(&two), partitions(&replacing)), (8, 1));
+        let replacing = two_indexes.clone().replace(Replace::Time);
+        assert_eq!((partitions(&two_indexes), partitions(&replacing)), (8, 1));
         assert_eq!(partitions(&replacing.partitions(4)), 4, "it is refused");
     }
 

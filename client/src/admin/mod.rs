@@ -673,9 +673,11 @@ mod tests {
             let request = pb::ChangeMembersRequest { change: change.into(), endpoint, instead_of };
             is_membership_change_applied(&members, &request)
         };
+
         assert!(is_done(Change::Promote, "n2:1", "") && !is_done(Change::Promote, "n3:1", ""));
         assert!(is_done(Change::Remove, "n4:1", "") && is_done(Change::Remove, "4", ""));
         assert!(!is_done(Change::Remove, "n3:1", "") && !is_done(Change::Remove, "3", ""));
+
         assert!(is_done(Change::Replace, "n2:1", "n4:1"));
         assert!(!is_done(Change::Replace, "n2:1", "n1:1"));
         assert!(!is_done(Change::Replace, "n3:1", "n4:1"));

@@ -125,13 +125,16 @@ fn conversion_error_names_the_column() {
         let refused = refusal(&table, &json(row));
         assert!(refused.starts_with(reason), "{row}: {refused}");
     }
+
     table.columns[6].not_null = true;
     assert_eq!(refusal(&table, &json("{}")), "column text may not be null");
+
     let plain = Table::new("p", 1, 1);
     let noon = json(r#"{"key": "a", "value": "b", "time": "noon"}"#);
     assert_eq!(refusal(&plain, &noon), "column time takes a time in ms since 1970");
     assert!(refusal(&plain, &json(r#"{"key": "a"}"#)).contains("no field 'value'"));
     assert!(refusal(&plain, &json(r#"{"key": "a", "value": "b", "c": 1}"#)).contains("'c'"));
+
     let error = deserialize_row::<(u8,)>(&plain, b"k", 1, &"v".into()).unwrap_err().to_string();
     assert!(error.starts_with("column key: invalid type"), "{error}");
 }

@@ -320,29 +320,32 @@ mod tests {
     /// Runs a handshake between a client with the secrets `ours` and a server at address `at` with the secrets
     /// `theirs`.
     async fn handshake(ours: &[&str], theirs: &[&str], at: &str) -> (Outcome, AcceptedHandshake) {
-        let (mut one, mut other) = duplex(4096);
+        let (mut client_stream, mut server_stream) = duplex(4096);
         let binding = Binding::Address(ADDRESS.parse().unwrap());
         let ours = secrets(ours);
         let theirs = secrets(theirs);
         let at = at.parse().unwrap();
-        let asks = async {
-            let outcome = prove(&mut one, &ours, binding).await;
-            one.write_all(b"PRI").await.unwrap();
+
+        let client = async {
+            let outcome = prove(&mut client_stream, &ours, binding).await;
+            client_stream.write_all(b"PRI").await.unwrap();
             outcome
         };
+
         let bind = async |to: Option<SocketAddr>| {
             let here = to == Some(at);
             here.then_some(Binding::Address(at)).ok_or_else(|| "it is elsewhere".to_owned())
         };
-        let answers = async {
-            let greeted = accept_handshake(&mut other, || theirs, bind).await.unwrap();
+        let server = async {
+            let accepted = accept_handshake(&mut server_stream, || theirs, bind).await.unwrap();
             let mut next = [0; 3];
-            other.read_exact(&mut next).await.unwrap();
+            server_stream.read_exact(&mut next).await.unwrap();
             assert_eq!(&next, b"PRI", "the connection goes on");
-            greeted
+            accepted
         };
-        let (outcome, greeted) = tokio::join!(asks, answers);
-        (outcome.unwrap(), greeted)
+
+        let (outcome, accepted) = tokio::join!(client, server);
+        (outcome.unwrap(), accepted)
     }
 
     #[tokio::test]
@@ -366,29 +369,32 @@ mod tests {
     /// Relays a handshake through a man in the middle and inspects the traffic.
     #[tokio::test]
     async fn relay_learns_no_secret_and_cannot_authenticate() {
-        let (mut one, mut middle) = duplex(4096);
-        let (mut beyond, mut other) = duplex(4096);
+        let (mut client_stream, mut to_client) = duplex(4096);
+        let (mut to_server, mut server_stream) = duplex(4096);
         let binding = |text: &str| Binding::Address(text.parse().unwrap());
         let secret = secrets(&["the secret"]);
-        let asks = prove(&mut one, &secret, binding("10.0.0.9:1"));
-        let passes_on = async {
+
+        let client = prove(&mut client_stream, &secret, binding("10.0.0.9:1"));
+        let relay = async {
             let mut seen = vec![0; 4096];
-            let read = middle.read(&mut seen).await.unwrap();
+            let read = to_client.read(&mut seen).await.unwrap();
             seen.truncate(read);
             let hello = String::from_utf8(seen).unwrap();
             assert!(!hello.contains("the secret"));
+
             // Rewrite the address, because the server would reject the relay's.
-            beyond.write_all(hello.replace("10.0.0.9:1", ADDRESS).as_bytes()).await.unwrap();
+            to_server.write_all(hello.replace("10.0.0.9:1", ADDRESS).as_bytes()).await.unwrap();
             let mut answer = vec![0; 4096];
-            let read = beyond.read(&mut answer).await.unwrap();
-            middle.write_all(&answer[..read]).await.unwrap();
-            beyond.write_all(&[b'0'; 64]).await.unwrap();
+            let read = to_server.read(&mut answer).await.unwrap();
+            to_client.write_all(&answer[..read]).await.unwrap();
+            to_server.write_all(&[b'0'; 64]).await.unwrap();
         };
-        let greets =
-            accept_handshake(&mut other, || secret.clone(), async |_| Ok(binding(ADDRESS)));
-        let (asked, (), greeted) = tokio::join!(asks, passes_on, greets);
-        assert!(asked.unwrap_err().to_string().contains("failed to prove"));
-        assert!(greeted.unwrap_err().to_string().contains("failed to prove"));
+        let server =
+            accept_handshake(&mut server_stream, || secret.clone(), async |_| Ok(binding(ADDRESS)));
+
+        let (client_result, (), server_result) = tokio::join!(client, relay, server);
+        assert!(client_result.unwrap_err().to_string().contains("failed to prove"));
+        assert!(server_result.unwrap_err().to_string().contains("failed to prove"));
     }
 
     #[tokio::test]

@@ -215,9 +215,12 @@ mod tests {
         let session = known();
         let a = session.try_acquire_slot().unwrap();
         let b = session.try_acquire_slot().unwrap();
+
         a.abandon_session();
         let new = session.try_acquire_slot().unwrap().session;
         assert_ne!(new, a.session);
+
+        // Abandoning the old session a second time does not affect its replacement.
         let mut first = session.try_acquire_slot().unwrap();
         let id = first.session;
         b.abandon_session();

@@ -73,9 +73,11 @@ mod tests {
         let versions = SchemaHistory::new(table.clone());
         let first = versions.newest();
         assert!(!versions.add(&table));
+
         table.columns.push(column("b"));
         assert!(versions.add(&table) && !versions.add(&table));
         assert_eq!((first.columns.len(), versions.newest().columns.len()), (1, 2));
+
         table.indexes[0].deleted = true;
         assert!(versions.add(&table));
         assert_eq!(versions.first().columns.len(), 1);

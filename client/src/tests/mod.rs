@@ -170,6 +170,7 @@ async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
     let new = Tablet::start(|_| stored(2));
     let (client, table, nameserver) =
         client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
+
     let mut attempts = crate::retry::attempts::Attempts::new(
         &client.0,
         &table,
@@ -181,12 +182,14 @@ async fn pending_calls_leave_a_silent_leader_once_it_is_replaced() {
     let long_poll =
         attempts.attempt(&connection, pb::call::Kind::Get(pb::GetRequest::default()), 1);
     let put = client.put(&table, vec![table.plain("k", "v", 1)]);
+
     let replace_leader = async {
         stela_test_support::until_async("both calls arrive", || old.calls.lock().len() >= 2).await;
         let mut row = table_row(&[&new.endpoint], &[&old.endpoint, &new.endpoint]);
         row.partitions[0].epoch = 2;
         nameserver.metadata.lock().tables[0] = row;
     };
+
     let all = async { tokio::join!(long_poll, put, replace_leader) };
     let (long_poll, put, ()) = tokio::time::timeout(TEST_TIMEOUT, all).await.unwrap();
     assert!(long_poll.unwrap_err().sent);
@@ -201,6 +204,7 @@ async fn a_new_leader_is_learned_from_the_nameservers() {
     let (client, table, nameserver) =
         client(table_row(&[&old.endpoint], &[&old.endpoint]), TEST_TIMEOUT).await;
     client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap();
+
     let mut row = table_row(&[&new.endpoint], &[&old.endpoint, &new.endpoint]);
     row.partitions[0].epoch = 2;
     // The offline leader keeps its role until it is in sync again.
@@ -208,6 +212,7 @@ async fn a_new_leader_is_learned_from_the_nameservers() {
     row.partitions[0].replicas[0].alive = false;
     drop(old);
     let metadata = nameserver.metadata.clone();
+
     // The write is in progress when the leader changes. The drill `kill-leader` judges how soon a client notices.
     let mut put = std::pin::pin!(client.put(&table, vec![table.plain("k", "v", 2)]));
     assert!(tokio::time::timeout(Duration::from_millis(300), &mut put).await.is_err());
@@ -239,8 +244,10 @@ async fn retried_delete_picks_up_a_new_index() {
             ..indexes[0].clone()
         });
     }
+
     let deleted = client.delete(&table, 0, b"k", Deletion::default()).await.unwrap();
     assert_eq!(deleted.parts[0].offset, 2);
+
     // If the nameservers do not return the new schema in time, the delete may have been partly applied.
     let newer = Tablet::start(|_| reject(Code::StaleTable, "", 1));
     let row = table_row(&[&newer.endpoint], &[&newer.endpoint]);
@@ -261,17 +268,23 @@ async fn put_if_absent_checks_an_added_index_separately() {
         indexes.push(index);
     }
     let (client, table, _nameserver) = client(row, TEST_TIMEOUT).await;
+
     let dimensions = (0..3).map(|index| (index, "k".into())).collect();
     let row = Row { time: 1, dimensions, value: "v".into() };
-    let asked = |fake: &Tablet| -> Vec<Vec<u32>> {
+    let sent_indexes = |fake: &Tablet| -> Vec<Vec<u32>> {
         let call = fake.calls.lock().pop().unwrap();
         let Some(pb::call::Kind::Put(put)) = call.kind else { panic!("not a put") };
-        put.rows.iter().map(|r| r.dimensions.iter().map(|d| d.index).collect()).collect()
+        put.rows
+            .iter()
+            .map(|row| row.dimensions.iter().map(|dimension| dimension.index).collect())
+            .collect()
     };
+
     client.put_if_absent(&table, vec![row.clone()]).await.unwrap();
-    assert_eq!(asked(&fake), [vec![0, 1], vec![2]]);
+    assert_eq!(sent_indexes(&fake), [vec![0, 1], vec![2]]);
+
     client.put(&table, vec![row]).await.unwrap();
-    assert_eq!(asked(&fake), [vec![0, 1, 2]]);
+    assert_eq!(sent_indexes(&fake), [vec![0, 1, 2]]);
 }
 
 #[tokio::test]
@@ -312,6 +325,7 @@ async fn many_callers_share_frames() {
     let fake = Tablet::start(|_| stored(1));
     let (client, table, _nameserver) =
         client(table_row(&[fake.endpoint.as_str(); 64], &[&fake.endpoint]), TEST_TIMEOUT).await;
+
     // The thread that sends frames is blocked until all callers have queued their calls.
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (blocks, is_blocked) = tokio::sync::oneshot::channel();
@@ -320,13 +334,16 @@ async fn many_callers_share_frames() {
         released.recv().unwrap();
     });
     is_blocked.await.unwrap();
+
     let put = |n| Box::pin(client.put(&table, vec![table.plain(key(n), "v", 1)]));
     let mut puts: Vec<_> = (0..200).map(put).collect();
     for put in &mut puts {
         assert!(futures::poll!(tokio::task::unconstrained(put)).is_pending());
     }
+
     release.send(()).unwrap();
     assert!(join_all(puts).await.iter().all(Result::is_ok));
+
     let frames = *fake.frames.lock();
     let calls = fake.calls.lock().len();
     assert_eq!(calls, 200);
@@ -340,14 +357,15 @@ async fn rows_are_one_request_per_partition() {
     let ends = [good.endpoint.as_str(), good.endpoint.as_str()];
     let (client, table, _nameserver) = client(table_row(&ends, &ends), TEST_TIMEOUT).await;
     let rows = || -> Vec<Row> { (0..20).map(|n| table.plain(key(n), "v", 1)).collect() };
+
     let outcome = client.put(&table, rows()).await.unwrap();
-    assert_eq!(outcome.parts.iter().map(|p| p.pid).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(outcome.parts.iter().map(|part| part.pid).collect::<Vec<_>>(), [0, 1]);
     let total: usize = good
         .calls
         .lock()
         .iter()
-        .map(|c| match &c.kind {
-            Some(pb::call::Kind::Put(p)) => p.rows.len(),
+        .map(|call| match &call.kind {
+            Some(pb::call::Kind::Put(put)) => put.rows.len(),
             _ => 0,
         })
         .sum();
@@ -365,7 +383,9 @@ async fn rows_are_one_request_per_partition() {
         "{error:?}"
     );
     let split = good.calls.lock().last().cloned().unwrap();
-    assert!(matches!(split.kind, Some(pb::call::Kind::Put(p)) if p.rows[0].dimensions.len() == 1));
+    assert!(
+        matches!(split.kind, Some(pb::call::Kind::Put(put)) if put.rows[0].dimensions.len() == 1)
+    );
 }
 
 #[tokio::test]
@@ -439,11 +459,12 @@ async fn concurrent_callers_share_a_refresh() {
     let filling = stela_proto::common::Index { filling: true, ..(&index).into() };
     row.table.as_mut().unwrap().indexes = vec![filling];
     let (client, table, nameserver) = client(row, TEST_TIMEOUT).await;
+
     let before = nameserver.metadata.lock().show_table_calls;
-    let all = join_all((0..50).map(|_| client.get(&table, 0, b"k", 0, ReadFrom::Leader))).await;
-    assert!(all.iter().all(|one| *one == Err(Code::IndexFilling.into())));
-    let asked = nameserver.metadata.lock().show_table_calls - before;
-    assert!((1..10).contains(&asked), "{asked} requests for 50 callers");
+    let results = join_all((0..50).map(|_| client.get(&table, 0, b"k", 0, ReadFrom::Leader))).await;
+    assert!(results.iter().all(|result| *result == Err(Code::IndexFilling.into())));
+    let refreshes = nameserver.metadata.lock().show_table_calls - before;
+    assert!((1..10).contains(&refreshes), "{refreshes} requests for 50 callers");
 }
 
 #[cfg(feature = "internals")]
@@ -482,15 +503,17 @@ async fn connect_fails_fast_with_cause_and_remedy() {
     let began = Instant::now();
     let timeout = Duration::from_secs(60);
     let options = |list| Options { timeout, ..Options::new(list) };
-    let asked = Options { cluster: Some("test".into()), ..options(list) };
-    let error = Client::connect(asked).await.err().unwrap();
+    let other_cluster = Options { cluster: Some("test".into()), ..options(list) };
+    let error = Client::connect(other_cluster).await.err().unwrap();
     assert!(
         matches!(&error, ConnectError::WrongCluster { found, .. } if found == "prod"),
         "{error}"
     );
+
     let error = Client::connect(options(vec![closed.clone()])).await.err().unwrap();
     let text = error.to_string();
     assert!(text.contains(closed) && text.contains("refused") && !text.contains('\n'), "{text}");
+
     assert!(Client::connect(Options::new(vec![])).await.is_err());
     assert!(Client::connect(Options::new(vec!["not an endpoint".into()])).await.is_err());
     assert!(began.elapsed() < timeout / 2, "{:?}", began.elapsed());
@@ -518,12 +541,14 @@ async fn metadata_write_fails_over_with_the_same_id() {
         .0
         .nameservers
         .update_peers(&stela_proto::nameserver::ClusterReply { nameservers, ..Default::default() });
+
     client.admin().conf_set("auto_failover", "false").await.unwrap();
     client.admin().conf_set("auto_failover", "true").await.unwrap();
+
     let failed = a.metadata.lock().writes.clone();
     let done = b.metadata.lock().writes.clone();
     assert_eq!(failed, done[..1], "the same id");
-    assert_eq!(done.iter().map(|r| r.seq).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(done.iter().map(|request| request.seq).collect::<Vec<_>>(), [1, 2]);
     assert_eq!(done[0].client, done[1].client);
 }
 
@@ -538,6 +563,7 @@ async fn metadata_writes_go_to_the_leader_and_elsewhere_when_it_is_gone() {
     let client = Client::connect(Options::new(list)).await.unwrap();
     client.0.nameservers.refresh().await;
     let admin = client.admin();
+
     // Concurrent writes use different client numbers, because only the last reply per number is remembered.
     let mut both =
         Box::pin(futures::future::join(admin.conf_set("a", "1"), admin.conf_set("b", "1")));
@@ -547,11 +573,13 @@ async fn metadata_writes_go_to_the_leader_and_elsewhere_when_it_is_gone() {
     }
     let both = both.await;
     assert!(both.0.is_ok() && both.1.is_ok());
+
     admin.conf_set("a", "2").await.unwrap();
     let writes = b.metadata.lock().writes.clone();
     assert_eq!((a.metadata.lock().writes.len(), writes.len()), (0, 3));
     assert_ne!(writes[0].client, writes[1].client);
     assert_eq!(writes[2].seq, 2, "a number is used again");
+
     drop(b);
     admin.conf_set("a", "3").await.unwrap();
     assert_eq!(a.metadata.lock().writes.len(), 1);
