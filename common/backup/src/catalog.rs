@@ -289,7 +289,7 @@ mod tests {
     }
 
     async fn names(location: &BackupLocation) -> Vec<String> {
-        list(location).await.unwrap().iter().map(|found| found.name().to_owned()).collect()
+        list(location).await.unwrap().iter().map(|folder| folder.name().to_owned()).collect()
     }
 
     const OLD: &str = "20261220T060000Z-aaaa";
@@ -337,11 +337,14 @@ mod tests {
         backup(OLD, &[&old]).write(&location).await.unwrap();
         location.write(&at(MIDDLE, "backup.json"), "{").await.unwrap();
         backup(NEW, &[&new]).write(&location).await.unwrap();
+
+        // The unreadable manifest may refer to older chunks, but not to newer ones.
         delete(&location, &[OLD.into(), NEW.into()]).await.unwrap();
         assert_eq!(names(&location).await, [MIDDLE]);
-        let none = find(&location, "").await.unwrap_err().to_string();
-        assert!(none.contains(&format!("; {MIDDLE} cannot be read: ")), "{none}");
+        let error = find(&location, "").await.unwrap_err().to_string();
+        assert!(error.contains(&format!("; {MIDDLE} cannot be read: ")), "{error}");
         assert!(location.length(&old).await.is_ok() && location.length(&new).await.is_err());
+
         delete(&location, &[MIDDLE.into()]).await.unwrap();
         assert!(location.length(&old).await.is_err());
     }
@@ -371,9 +374,10 @@ mod tests {
             BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
         location.write("a/whole", "x").await.unwrap();
         location.write("a/cut", "").await.unwrap();
-        let made = backup(NEW, &["a/whole", "a/cut", "a/gone", "b/gone"]);
-        let found = missing_chunks(&location, made.chunks()).await.unwrap();
-        assert_eq!(found.into_iter().collect::<Vec<_>>(), ["a/cut", "a/gone", "b/gone"]);
+        let manifest = backup(NEW, &["a/whole", "a/cut", "a/gone", "b/gone"]);
+
+        let missing = missing_chunks(&location, manifest.chunks()).await.unwrap();
+        assert_eq!(missing.into_iter().collect::<Vec<_>>(), ["a/cut", "a/gone", "b/gone"]);
     }
 
     #[test]

@@ -50,20 +50,26 @@ impl Backups {
         {
             let _ = self.runtime.block_on(started.required_chunks(&self.place));
         }
+
+        // A valid checksum lets the input reach the manifest's parser.
         let Ok(raw) = serde_json::from_slice::<Box<RawValue>>(input) else { return };
         let crc = crc32c::crc32c(raw.get().as_bytes());
         let text = format!("{{\"crc32c\":{crc},\"backup\":{raw}}}");
         fs::write(self.dir.join(FILE), text).expect("files can be written");
         let Ok(mut backup) = self.runtime.block_on(Backup::read(&self.place, NAME)) else { return };
+
         let _ = (backup.bytes(), backup.covers(Some("d"), Some("t")));
         for partition in backup.tables.iter().flat_map(|t| &t.partitions) {
             let since = partition.earliest_restorable();
             assert!(since.is_none_or(|since| partition.required_chunks(Some(since)).is_some()));
             let _ = (partition.required_chunks(None), partition.required_chunks(Some(backup.time)));
         }
-        let found =
+
+        let folders =
             self.runtime.block_on(catalog::list(&self.place)).expect("the place is readable");
-        let _ = catalog::beyond_retention(found, 0, None);
+        let _ = catalog::beyond_retention(folders, 0, None);
+
+        // A manifest that can be read must survive a round trip.
         backup.name = NAME.into();
         self.runtime.block_on(backup.write(&self.place)).expect("it can be written");
         let again = self.runtime.block_on(Backup::read(&self.place, NAME));

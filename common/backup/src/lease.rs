@@ -219,18 +219,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let location =
             BackupLocation::open(dir.path().to_str().unwrap(), Default::default()).unwrap();
+
         let (first, parts) = start_or_resume(&location, &[], "c", "").await.unwrap();
         assert!(parts.is_empty());
-        let found = catalog::list(&location).await.unwrap();
-        assert!(matches!(&found[..], [BackupFolder::Unfinished(started)] if *started == first));
-        let running = start_or_resume(&location, &found, "c", "").await.unwrap_err().to_string();
+        let folders = catalog::list(&location).await.unwrap();
+        assert!(matches!(&folders[..], [BackupFolder::Unfinished(started)] if *started == first));
+
+        let running = start_or_resume(&location, &folders, "c", "").await.unwrap_err().to_string();
         assert!(running.contains("is being made"), "{running}");
-        let (other, _) = start_or_resume(&location, &found, "c", "db/t").await.unwrap();
+        let (other, _) = start_or_resume(&location, &folders, "c", "db/t").await.unwrap();
         assert_ne!(other.name, first.name, "the scope differs");
 
         let dead =
             BackupLease { holder: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
         ensure_not_running(&location, &dead).await.unwrap();
+
+        // The interrupted backup leaves an expired lease, one valid checkpoint and one corrupt checkpoint.
         let token = dir.path().join(&first.name).join(TOKEN_FILE);
         let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
         let part = PartitionCheckpoint {
@@ -243,7 +247,8 @@ mod tests {
         location.write(&Backup::path(&first.name, "1_2.part"), part).await.unwrap();
         location.write(&Backup::path(&first.name, "1_3.part"), "{").await.unwrap();
         fs::open_read(token).unwrap().set_modified(long_ago).unwrap();
-        let (second, parts) = start_or_resume(&location, &found, "c", "").await.unwrap();
+
+        let (second, parts) = start_or_resume(&location, &folders, "c", "").await.unwrap();
         assert_eq!((&second.name, parts.len()), (&first.name, 1));
         assert_ne!(second.secret, first.secret);
     }

@@ -382,37 +382,43 @@ pub(crate) mod tests {
         let needed = |partition: &PartitionBackup, until| {
             partition
                 .required_chunks(until)
-                .map(|all| all.iter().map(|p| p.last).collect::<Vec<_>>())
+                .map(|chunks| chunks.iter().map(|chunk| chunk.last).collect::<Vec<_>>())
         };
-        let all =
-            of(30, &[rows(10, 100), log(11, 20, 110, 200), rows(18, 205), log(21, 30, 210, 300)]);
-        assert_eq!(needed(&all, None), Some(vec![18, 20, 30]));
-        assert_eq!(needed(&all, Some(300)), Some(vec![18, 20, 30]));
-        assert_eq!(needed(&all, Some(250)), Some(vec![18, 20, 30]));
-        assert_eq!(needed(&all, Some(207)), Some(vec![18, 20]));
-        assert_eq!(needed(&all, Some(150)), Some(vec![10, 20]));
-        assert_eq!(needed(&all, Some(105)), Some(vec![10]));
-        assert_eq!((needed(&all, Some(99)), all.earliest_restorable()), (None, Some(100)));
 
-        let mut short = all.clone();
-        short.prune_before(150);
-        assert_eq!(short, all, "the first rows are needed for that moment");
-        short.prune_before(207);
+        let complete =
+            of(30, &[rows(10, 100), log(11, 20, 110, 200), rows(18, 205), log(21, 30, 210, 300)]);
+        assert_eq!(needed(&complete, None), Some(vec![18, 20, 30]));
+        assert_eq!(needed(&complete, Some(300)), Some(vec![18, 20, 30]));
+        assert_eq!(needed(&complete, Some(250)), Some(vec![18, 20, 30]));
+        assert_eq!(needed(&complete, Some(207)), Some(vec![18, 20]));
+        assert_eq!(needed(&complete, Some(150)), Some(vec![10, 20]));
+        assert_eq!(needed(&complete, Some(105)), Some(vec![10]));
         assert_eq!(
-            (needed(&short, Some(150)), needed(&short, Some(207))),
+            (needed(&complete, Some(99)), complete.earliest_restorable()),
+            (None, Some(100))
+        );
+
+        let mut pruned = complete.clone();
+        pruned.prune_before(150);
+        assert_eq!(pruned, complete, "the first rows are needed for that moment");
+        pruned.prune_before(207);
+        assert_eq!(
+            (needed(&pruned, Some(150)), needed(&pruned, Some(207))),
             (None, Some(vec![18, 20]))
         );
 
-        let gap = of(30, &all.chunks[2..]);
+        let gap = of(30, &complete.chunks[2..]);
         assert_eq!(
             (needed(&gap, None), needed(&gap, Some(250)), gap.earliest_restorable()),
             (None, None, None)
         );
+
         let young = of(30, &[log(1, 30, 100, 200)]);
         assert_eq!(
             (needed(&young, Some(50)), young.earliest_restorable()),
             (Some(vec![]), Some(0))
         );
+
         let untimed = of(9, &[log(1, 9, 0, 0)]);
         assert_eq!((needed(&untimed, None), untimed.earliest_restorable()), (Some(vec![9]), None));
         assert_eq!(
@@ -424,8 +430,8 @@ pub(crate) mod tests {
     #[test]
     fn backup_covers_its_scope_and_narrower_ones() {
         let of = |db, table| Backup { of: scope(db, table), ..backup("b", &[]) };
-        let made = [of(None, None), of(Some("d"), None), of(Some("d"), Some("t"))];
-        let covered = |db, table| made.each_ref().map(|backup| backup.covers(db, table));
+        let backups = [of(None, None), of(Some("d"), None), of(Some("d"), Some("t"))];
+        let covered = |db, table| backups.each_ref().map(|backup| backup.covers(db, table));
         assert_eq!(covered(None, None), [true, false, false]);
         assert_eq!(covered(Some("d"), None), [true, true, false]);
         assert_eq!(covered(Some("d"), Some("t")), [true, true, true]);

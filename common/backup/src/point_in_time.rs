@@ -510,10 +510,11 @@ mod tests {
                 table(5, "new", 180, None),
             ],
         );
-        let all = || vec![second.clone(), first.clone()];
+
+        let backups = || vec![second.clone(), first.clone()];
         let at = |at| {
-            let wanted = RestoreOptions { at, ..RestoreOptions::default() };
-            plan_restore("/b", all(), &wanted, "").unwrap()
+            let options = RestoreOptions { at, ..RestoreOptions::default() };
+            plan_restore("/b", backups(), &options, "").unwrap()
         };
         assert_eq!(names(&at(Some(90))), [(1, "kept"), (2, "gone"), (3, "again")]);
         assert_eq!(names(&at(Some(149))), [(1, "kept"), (2, "gone"), (3, "again")]);
@@ -526,20 +527,21 @@ mod tests {
                 .all(|point_in_time| at(point_in_time).omissions.is_empty())
         );
 
-        let one = |name: &str, at| {
+        let plan_table = |name: &str, at| {
             let db = Some(String::new());
             let table = Some(name.to_owned());
             plan_restore(
                 "/b",
-                all(),
+                backups(),
                 &RestoreOptions { db, table, at, ..RestoreOptions::default() },
                 "",
             )
         };
-        assert_eq!(names(&one("gone", Some(149)).unwrap()), [(2, "gone")]);
-        assert_eq!(names(&one("again", Some(175)).unwrap()), [(4, "again")]);
-        assert!(one("new", Some(175)).is_err() && one("gone", Some(155)).is_err());
-        let last = one("gone", None).unwrap();
+        assert_eq!(names(&plan_table("gone", Some(149)).unwrap()), [(2, "gone")]);
+        assert_eq!(names(&plan_table("again", Some(175)).unwrap()), [(4, "again")]);
+        assert!(plan_table("new", Some(175)).is_err() && plan_table("gone", Some(155)).is_err());
+
+        let last = plan_table("gone", None).unwrap();
         assert_eq!((last.backup.name.as_str(), last.until), ("b", Some(149)), "all of its rows");
     }
 
@@ -550,14 +552,15 @@ mod tests {
         let mut short = table(3, "short", 1, None);
         short.partitions[0].chunks[0].first = 5;
         let second = of("b", 200, vec![table(1, "kept", 1, None), short]);
+
         for level in [2, 3] {
             let second = Backup { level: Level(level), ..second.clone() };
-            let wanted = RestoreOptions { at: Some(150), ..RestoreOptions::default() };
-            let found = plan_restore("/b", vec![first.clone(), second], &wanted, "").unwrap();
-            assert_eq!(names(&found), [(1, "kept")]);
-            let [short, gone] = &found.omissions[..] else { panic!("{:?}", found.omissions) };
+            let options = RestoreOptions { at: Some(150), ..RestoreOptions::default() };
+            let plan = plan_restore("/b", vec![first.clone(), second], &options, "").unwrap();
+            assert_eq!(names(&plan), [(1, "kept")]);
+            let [short, gone] = &plan.omissions[..] else { panic!("{:?}", plan.omissions) };
             assert!(short.contains("short") && gone.contains("table gone was dropped"));
-            assert!(found.databases.contains("old") && found.databases.contains("db"));
+            assert!(plan.databases.contains("old") && plan.databases.contains("db"));
         }
     }
 
@@ -590,14 +593,15 @@ mod tests {
     #[test]
     fn backups_of_different_clusters_are_distinguished() {
         let of = |name, id: &str| Backup { id: id.into(), ..of(name, 100, vec![]) };
-        let all = || vec![of("a", "1f"), of("b", "2e")];
-        let found = |own| {
-            plan_restore("/b", all(), &RestoreOptions::default(), own)
-                .map(|found| found.backup.name)
+        let backups = || vec![of("a", "1f"), of("b", "2e")];
+        let chosen_backup = |own| {
+            plan_restore("/b", backups(), &RestoreOptions::default(), own)
+                .map(|plan| plan.backup.name)
         };
-        assert_eq!((found("1f"), found("2e")), (Ok("a".into()), Ok("b".into())));
-        let both = found("none").unwrap_err().to_string();
-        assert!(both.contains("a (cluster c, id 1f), b (cluster c, id 2e)"), "{both}");
+
+        assert_eq!((chosen_backup("1f"), chosen_backup("2e")), (Ok("a".into()), Ok("b".into())));
+        let error = chosen_backup("none").unwrap_err().to_string();
+        assert!(error.contains("a (cluster c, id 1f), b (cluster c, id 2e)"), "{error}");
     }
 
     #[test]

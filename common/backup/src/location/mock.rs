@@ -140,10 +140,11 @@ async fn serve(stream: TcpStream, store: &Mutex<Store>) -> std::io::Result<()> {
 
 /// The next request on a connection.
 async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Request>> {
-    let mut first = String::new();
-    if stream.read_line(&mut first).await? == 0 {
+    let mut request_line = String::new();
+    if stream.read_line(&mut request_line).await? == 0 {
         return Ok(None);
     }
+
     let mut length = 0;
     let mut range = None;
     let mut content_md5 = None;
@@ -161,16 +162,18 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
             _ => {}
         }
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     let has_checksum =
         content_md5.is_some_and(|sent| sent == BASE64_STANDARD.encode(Md5::digest(&body)));
-    let mut words = first.split(' ');
+
+    let mut words = request_line.split(' ');
     let method = words.next().unwrap_or_default().to_owned();
     let url = url::Url::parse("http://h").unwrap().join(words.next().unwrap_or_default()).unwrap();
-    let asked = url.query_pairs().into_owned().collect();
+    let query = url.query_pairs().into_owned().collect();
     let path = url.path().trim_start_matches("/bucket").trim_start_matches('/').to_owned();
-    Ok(Some(Request { method, path, query: asked, range, has_checksum, body }))
+    Ok(Some(Request { method, path, query, range, has_checksum, body }))
 }
 
 fn error_response(status: u16, code: &str) -> MockResponse {
@@ -189,10 +192,11 @@ impl Store {
         if self.rules.object_lock && request.method == "PUT" && !request.has_checksum {
             return error_response(400, "InvalidRequest");
         }
-        let asked = |name: &str| request.query.get(name).cloned();
+
+        let parameter = |name: &str| request.query.get(name).cloned();
         let path = request.path.clone();
-        match (request.method.as_str(), asked("uploadId")) {
-            ("POST", None) if asked("uploads").is_some() => {
+        match (request.method.as_str(), parameter("uploadId")) {
+            ("POST", None) if parameter("uploads").is_some() => {
                 let id = self.uploads.len().to_string();
                 self.uploads.insert(id.clone(), BTreeMap::new());
                 let text = format!(
@@ -203,15 +207,18 @@ impl Store {
             // Bulk deletion is not supported.
             ("POST", None) => error_response(501, "NotImplemented"),
             ("PUT", Some(id)) => {
-                let number = asked("partNumber").unwrap().parse().unwrap();
+                let number = parameter("partNumber").unwrap().parse().unwrap();
                 self.uploads.get_mut(&id).unwrap().insert(number, request.body.clone());
                 (200, Vec::new())
             }
             ("POST", Some(id)) => {
                 let parts = self.uploads.get(&id).cloned().unwrap();
                 self.parts = parts.values().map(Vec::len).collect();
-                let whole = &self.parts[..self.parts.len() - 1];
-                if whole.iter().any(|part| *part < MIN_PART_BYTES || *part != whole[0]) {
+                let leading_parts = &self.parts[..self.parts.len() - 1];
+                if leading_parts
+                    .iter()
+                    .any(|part| *part < MIN_PART_BYTES || *part != leading_parts[0])
+                {
                     return error_response(400, "EntityTooSmall");
                 }
                 self.objects.insert(path, parts.into_values().flatten().collect());
@@ -245,10 +252,11 @@ impl Store {
         }
     }
 
-    fn list(&self, asked: &BTreeMap<String, String>) -> String {
-        let text = |name: &str| asked.get(name).map(String::as_str).unwrap_or_default();
+    fn list(&self, query: &BTreeMap<String, String>) -> String {
+        let text = |name: &str| query.get(name).map(String::as_str).unwrap_or_default();
         let prefix = text("prefix");
         let after = text("continuation-token");
+
         let mut names: Vec<(String, usize)> = Vec::new();
         for (name, body) in self.objects.iter().filter(|(name, _)| name.starts_with(prefix)) {
             let folder =
@@ -258,21 +266,24 @@ impl Store {
                 names.push((name, body.len()));
             }
         }
-        let more = names.len() > LIST_PAGE_SIZE;
-        let mut found = String::new();
+
+        let is_truncated = names.len() > LIST_PAGE_SIZE;
+        let mut entries = String::new();
         names.truncate(LIST_PAGE_SIZE);
         for (name, size) in &names {
             if name.ends_with('/') {
-                write!(found, "<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>").unwrap();
+                write!(entries, "<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>")
+                    .unwrap();
             } else {
-                write!(found, "<Contents><Key>{name}</Key><LastModified>2026-12-20T06:00:00.000Z</LastModified><ETag>x</ETag><Size>{size}</Size></Contents>").unwrap();
+                write!(entries, "<Contents><Key>{name}</Key><LastModified>2026-12-20T06:00:00.000Z</LastModified><ETag>x</ETag><Size>{size}</Size></Contents>").unwrap();
             }
         }
-        let next = names.last().filter(|_| more).map_or(String::new(), |(name, _)| {
+
+        let next = names.last().filter(|_| is_truncated).map_or(String::new(), |(name, _)| {
             format!("<NextContinuationToken>{name}</NextContinuationToken>")
         });
         format!(
-            "<ListBucketResult><IsTruncated>{more}</IsTruncated>{next}{found}</ListBucketResult>"
+            "<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{next}{entries}</ListBucketResult>"
         )
     }
 }

@@ -306,8 +306,8 @@ mod tests {
             ("aws_region", "r"),
             ("aws_sse_customer_key_base64", "k"),
         ]);
-        let told = all.for_servers().0;
-        assert_eq!(told.keys().collect::<Vec<_>>(), ["aws_region", "aws_sse_customer_key_base64"]);
+        let sent = all.for_servers().0;
+        assert_eq!(sent.keys().collect::<Vec<_>>(), ["aws_region", "aws_sse_customer_key_base64"]);
 
         let mut azure = settings(&[("azure_client_id", "i"), ("azure_federated_token_file", "/x")]);
         assert_eq!(azure.for_servers(), Settings::default());
@@ -316,10 +316,12 @@ mod tests {
 
         let google = settings(&[("google_application_credentials", path), ("google_bucket", "b")]);
         assert_eq!(google.for_servers(), settings(&[("google_bucket", "b")]), "it is not there");
+
         fs::write(&file, r#"{"private_key":"k"}"#).unwrap();
-        let told = google.for_servers();
-        assert_eq!(told.0[GOOGLE_KEY], r#"{"private_key":"k"}"#);
-        assert_eq!(told.0.len(), 2);
+        let sent = google.for_servers();
+        assert_eq!(sent.0[GOOGLE_KEY], r#"{"private_key":"k"}"#);
+        assert_eq!(sent.0.len(), 2);
+
         fs::write(&file, r#"{"type":"external_account"}"#).unwrap();
         assert_eq!(google.for_servers(), settings(&[("google_bucket", "b")]), "it names files");
     }

@@ -30,15 +30,19 @@ async fn group_can_access_everything_but_metadata() {
 /// Checks the file operations that directories and buckets have in common.
 async fn check_file_operations(location: &BackupLocation) {
     assert!(matches!(location.read("a/x").await, Err(Error::Missing(_))));
+
     location.write("a/x", "one").await.unwrap();
     location.write("a/x", "two").await.unwrap();
     location.write("b/y", "").await.unwrap();
     assert_eq!(location.read("a/x").await.unwrap(), "two");
     assert_eq!(location.read_range("a/x", 1..3).await.unwrap(), "wo");
     assert_eq!(location.length("a/x").await.unwrap(), 3);
+
     assert_eq!(location.folders().await.unwrap(), ["a", "b"]);
     let files = location.files("a").await.unwrap();
     assert_eq!(files.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["a/x"]);
+
+    // Deletion is idempotent.
     location.delete("a/x").await.unwrap();
     location.delete("a/x").await.unwrap();
     assert!(matches!(location.read("a/x").await, Err(Error::Missing(_))));
@@ -116,6 +120,7 @@ async fn store_that_denies_deletes_still_accepts_backups() {
     store.set_behavior(StoreBehavior { denies_deletes: true, ..StoreBehavior::default() });
     let location = store.place();
     let (first, _) = start::start_or_resume(&location, &[], "c", "").await.unwrap();
+
     // The lease belongs to a process on another machine. Its age is measured by the store's clock, which is fixed in
     // the past.
     let elsewhere = lease::BackupLease {
@@ -123,9 +128,11 @@ async fn store_that_denies_deletes_still_accepts_backups() {
         ..first.clone()
     };
     elsewhere.write(&location).await.unwrap();
-    let all = catalog::list(&location).await.unwrap();
-    let refused = start::start_or_resume(&location, &all, "c", "").await.unwrap_err().to_string();
+    let folders = catalog::list(&location).await.unwrap();
+    let refused =
+        start::start_or_resume(&location, &folders, "c", "").await.unwrap_err().to_string();
     assert!(refused.contains("is being made"), "its date is that of the store: {refused}");
+
     backup(&first.name, &[]).write(&location).await.unwrap();
     let refused = catalog::delete(&location, &[first.name]).await.unwrap_err().to_string();
     assert!(refused.contains("AccessDenied"), "{refused}");
@@ -193,9 +200,10 @@ async fn reading_back_finds_a_file_that_the_store_has_altered() {
     let mut file = ChunkWriter::create(&location, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
     file.write(|to| to.write_all(b"rows")).await.unwrap();
     let chunk = file.finish().await.unwrap();
-    let mut made = backup(NAME, &[&chunk.path]);
-    made.tables[0].partitions[0].chunks = vec![chunk.clone()];
-    probe::read_back(&location, &made).await.unwrap();
+    let mut manifest = backup(NAME, &[&chunk.path]);
+    manifest.tables[0].partitions[0].chunks = vec![chunk.clone()];
+    probe::read_back(&location, &manifest).await.unwrap();
+
     location.write(&chunk.path, vec![0; chunk.bytes as usize]).await.unwrap();
-    assert!(probe::read_back(&location, &made).await.is_err());
+    assert!(probe::read_back(&location, &manifest).await.is_err());
 }
