@@ -114,10 +114,12 @@ fn binary_values_use_base64() {
     let table = Table::new("t", 1, 1);
     let seen = serde_json::to_value(InputRow::new(&row, &table)).unwrap();
     assert_eq!(seen["value"], json!([255, 0]), "JSON shows bytes as a list");
-    let wrong = json!({"value": {"base64": "?"}});
-    assert!(serde_json::to_value(InputRow::new(&wrong, &table)).is_err());
-    let found: OutputRow = serde_json::from_value(json!({"b": 1, "a": null, "c": 2.5})).unwrap();
-    assert_eq!(serde_json::to_value(&found).unwrap(), json!({"a": null, "b": 1, "c": 2.5}));
+
+    let invalid = json!({"value": {"base64": "?"}});
+    assert!(serde_json::to_value(InputRow::new(&invalid, &table)).is_err());
+
+    let output: OutputRow = serde_json::from_value(json!({"b": 1, "a": null, "c": 2.5})).unwrap();
+    assert_eq!(serde_json::to_value(&output).unwrap(), json!({"a": null, "b": 1, "c": 2.5}));
 }
 
 /// JSON has no non-finite numbers, and JavaScript rounds large integers.
@@ -130,26 +132,33 @@ fn special_numbers_round_trip() {
         column("wind", ColumnType::Double),
         column("text", ColumnType::Varchar),
     ];
-    let given = |row: Value| serde_json::to_value(InputRow::new(&row, &table)).unwrap();
+    let convert_input = |row: Value| serde_json::to_value(InputRow::new(&row, &table)).unwrap();
+
     let row = json!({"id": i64::MAX.to_string(), "text": "12", "wind": 1.5});
-    assert_eq!(given(row), json!({"id": i64::MAX, "text": "12", "wind": 1.5}));
-    assert_eq!(given(json!(["-7", 2, "Infinity"])), json!([-7, 2, "Infinity"]));
-    assert_eq!(given(json!(["seven", "", "x"])), json!(["seven", "", "x"]), "a wrong value stays");
+    assert_eq!(convert_input(row), json!({"id": i64::MAX, "text": "12", "wind": 1.5}));
+    assert_eq!(convert_input(json!(["-7", 2, "Infinity"])), json!([-7, 2, "Infinity"]));
+    assert_eq!(
+        convert_input(json!(["seven", "", "x"])),
+        json!(["seven", "", "x"]),
+        "a wrong value stays"
+    );
+
     for (number, name) in
         [(f64::NAN, "NaN"), (f64::INFINITY, "Infinity"), (-f64::INFINITY, "-Infinity")]
     {
         let of = [("wind", number)].into_iter();
         let read = serde::de::value::MapDeserializer::<_, serde::de::value::Error>::new(of);
-        let found = OutputRow::deserialize(read).unwrap();
-        let row = serde_json::to_value(&found).unwrap();
+        let output = OutputRow::deserialize(read).unwrap();
+        let row = serde_json::to_value(&output).unwrap();
         assert_eq!(row, json!({ "wind": name }));
         // `serde_json` serializes the parsed non-finite number as null.
-        assert_eq!(given(row), json!({ "wind": null }));
+        assert_eq!(convert_input(row), json!({ "wind": null }));
     }
-    let found: OutputRow =
+
+    let output: OutputRow =
         serde_json::from_value(json!({"id": 7, "wind": 7, "text": "7"})).unwrap();
-    let shown = serde_json::to_value(found.with_numbers_as_text(&table)).unwrap();
-    assert_eq!(shown, json!({"id": "7", "wind": 7, "text": "7"}));
+    let formatted = serde_json::to_value(output.with_numbers_as_text(&table)).unwrap();
+    assert_eq!(formatted, json!({"id": "7", "wind": 7, "text": "7"}));
 }
 
 #[test]

@@ -295,6 +295,7 @@ mod tests {
         let budget = Arc::new(Budget::default());
         let _held = budget.account("kim", None).charge(budget.limit() / 2);
         let _more = budget.account("lee", None).charge(budget.limit() / 4);
+
         let (overdrawn, mut is_overdrawn) = tokio::sync::mpsc::unbounded_channel();
         let endless = move || async move {
             Reserved::default().resize(200 << 20).await.unwrap();
@@ -303,6 +304,7 @@ mod tests {
         };
         let layer = from_fn_with_state(Gateway::new(|| "".into()), run_on_request_threads);
         let router = axum::Router::new().fallback(endless).layer(layer);
+
         let request = Request::get("/tables/t/rows").extension(budget.account("ada", None));
         let response = tokio::spawn(router.oneshot(request.body(Body::empty()).unwrap()));
         is_overdrawn.recv().await.unwrap();
