@@ -340,12 +340,14 @@ mod tests {
     fn implied_consent_needs_a_higher_marker() {
         let standby = LeaderView { consent: Consent::Implied, ..view(STANDBY, 0) };
         let log = history("0.1..");
+
         let on_entries = |source, limit| standby.on_entries(&log, Offset(limit), &history(source));
         assert_eq!(on_entries("0.1...", 5), Action::Append);
         assert_eq!(on_entries("0.1", 0), Action::Ignore);
         assert_eq!(on_entries("0.......", 0), Action::Ignore);
         assert_eq!(on_entries("0.12", 3), Action::Rewind(Offset(3)));
         assert_eq!(on_entries("0.12", 4), Action::Ignore);
+
         let on_snapshot = |source, at| standby.on_snapshot(&log, Offset(at), &history(source));
         assert_eq!(on_snapshot("0.1...", 6), Action::Install(Offset(5)));
         assert_eq!(on_snapshot("0.1...", 5), Action::Ignore);
