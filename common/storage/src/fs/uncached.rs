@@ -125,6 +125,7 @@ mod tests {
         let bytes: Vec<u8> = (0..5 * BLOCK_BYTES + 100).map(|n| (n % 251) as u8).collect();
         write(&path, &bytes).unwrap();
         let file = Disk::real().open(&path).unwrap();
+
         let edges = [
             0,
             1,
@@ -141,9 +142,11 @@ mod tests {
                 assert_eq!(read, bytes[from..to], "{from}..{to}");
             }
         }
+
         let beyond = file.read_from_disk(10..bytes.len() as u64 + 1).unwrap_err();
         assert_eq!(beyond.kind(), io::ErrorKind::InvalidData);
         file.drop_from_cache().unwrap();
+
         // The file is still readable after it has been unlinked.
         crate::fs::remove_file(&path).unwrap();
         assert_eq!(file.read_from_disk(7..9).unwrap(), bytes[7..9]);

@@ -421,14 +421,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut image = LogImage::new();
         image.append(&[first_entry()]);
-        let behind = image.end();
+        let entry_end = image.end();
+
         let end = Position(2 * SEGMENT_BYTES);
         image.mark = end;
         image.number += 1;
         image.roll(end);
         image.write(dir.path());
-        let (records, found) = open_twice(dir.path()).unwrap();
-        assert_eq!((records.len(), found.corruption.len()), (1, 1), "{found:?}");
-        assert_eq!((found.corruption[0].at, found.torn.map(|torn| torn.at)), (behind, Some(end)));
+
+        let (records, recovery) = open_twice(dir.path()).unwrap();
+        assert_eq!((records.len(), recovery.corruption.len()), (1, 1), "{recovery:?}");
+        assert_eq!(
+            (recovery.corruption[0].at, recovery.torn.map(|torn| torn.at)),
+            (entry_end, Some(end))
+        );
     }
 }

@@ -59,20 +59,25 @@ impl PopulatedLog {
         for _ in 0..2 {
             let (log, recovery) = self.dir.open();
             assert_eq!(recovery.torn, None);
-            let found: Vec<BTreeSet<PartitionKey>> =
+            let reported: Vec<BTreeSet<PartitionKey>> =
                 recovery.corruption.iter().map(|damage| damage.suspects.clone()).collect();
             let expected: Vec<BTreeSet<PartitionKey>> =
                 suspects.iter().map(|pids| pids.iter().map(|pid| key(*pid)).collect()).collect();
-            assert_eq!(found, expected, "{:?}", recovery.corruption);
-            let there: Vec<(u32, u64)> =
-                all_records(&log).iter().map(|r| (r.0, r.1)).filter(|r| r.0 < 4).collect();
-            let whole = (0..self.entries.len())
+            assert_eq!(reported, expected, "{:?}", recovery.corruption);
+
+            let recovered: Vec<(u32, u64)> = all_records(&log)
+                .iter()
+                .map(|record| (record.0, record.1))
+                .filter(|record| record.0 < 4)
+                .collect();
+            let intact = (0..self.entries.len())
                 .filter(|at| !missing.contains(at))
                 .map(|at| self.entries[at]);
-            assert_eq!(there, whole.map(|e| (e.0, e.1)).collect::<Vec<_>>());
+            assert_eq!(recovered, intact.map(|entry| (entry.0, entry.1)).collect::<Vec<_>>());
             for at in missing {
                 assert!(matches!(log.read(self.entries[*at].2), Err(ReadError::Absent { .. })));
             }
+
             vote(&log);
             until_synced(&log);
             vote(&log);
@@ -164,11 +169,11 @@ fn capture(work: impl FnOnce()) -> String {
             Ok(())
         }
     }
-    let said = LogBuffer::default();
-    let writer = said.clone();
+    let buffer = LogBuffer::default();
+    let writer = buffer.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
     tracing::subscriber::with_default(subscriber, work);
-    let bytes = said.0.lock().clone();
+    let bytes = buffer.0.lock().clone();
     String::from_utf8(bytes).unwrap()
 }
 
@@ -185,6 +190,7 @@ fn missing_file_is_corruption() {
     let log = populated_log(false);
     fs::remove_file(log.dir.segment(2)).unwrap();
     let missing: Vec<usize> = (0..ENTRIES).filter(|at| log.segment_of(*at) == 2).collect();
+
     let (opened, recovery) = log.dir.open();
     assert_eq!(recovery.corruption.len(), 1);
     assert_eq!(
@@ -192,7 +198,10 @@ fn missing_file_is_corruption() {
         (Position(2 * SEGMENT), SEGMENT)
     );
     assert_eq!(recovery.corruption[0].suspects, [key(1), key(2), key(3)].into());
-    assert_eq!(all_records(&opened).iter().filter(|r| r.0 < 4).count(), ENTRIES - missing.len());
+    assert_eq!(
+        all_records(&opened).iter().filter(|record| record.0 < 4).count(),
+        ENTRIES - missing.len()
+    );
 }
 
 #[test]
@@ -215,6 +224,7 @@ fn d13_shortened_last_file_is_corruption_at_every_start() {
         // At the end of a batch, so that all remaining batches are valid.
         let at = log.entries[cut].2.0 - 40 - last * SEGMENT;
         edit(&log.dir.segment(last), |bytes| bytes.truncate(at as usize));
+
         for start in 0..3 {
             let (opened, recovery) = log.dir.open();
             assert_eq!((recovery.clean, recovery.torn), (false, None));
@@ -224,8 +234,9 @@ fn d13_shortened_last_file_is_corruption_at_every_start() {
                 [key(1), key(2), key(3)].into(),
                 "start {start}"
             );
-            let entries = all_records(&opened).iter().filter(|r| r.0 < 4).count();
+            let entries = all_records(&opened).iter().filter(|record| record.0 < 4).count();
             assert_eq!(entries, cut, "what is readable stays");
+
             if start == 1 {
                 put(&opened, 4, 1, b"begins a new segment");
                 until_synced(&opened);
@@ -256,6 +267,8 @@ fn corruption_is_distinguished_from_torn_tail() {
     let (opened, _) = log.dir.open();
     let synced = put(&opened, 4, 2, b"synced");
     until_synced(&opened);
+
+    // The copy has an unsynced tail. One synced entry and one entry of that tail are then corrupted.
     log.dir.recorder.slow(true);
     put(&opened, 4, 3, b"tail");
     let torn = put(&opened, 4, 4, b"torn");
@@ -264,6 +277,7 @@ fn corruption_is_distinguished_from_torn_tail() {
     log.dir.recorder.slow(false);
     copy.flip(4);
     copy.dir.edit(torn, |bytes| bytes[41] ^= 1);
+
     for again in [false, true] {
         let (opened, recovery) = copy.dir.open();
         assert_eq!(recovery.corruption.len(), 1);
@@ -287,6 +301,7 @@ fn epoch_change_after_corruption_leaves_partition_suspect() {
     log.append(&[record(Kind::Entry, 2, 3, 1, &[])]).unwrap();
     drop(log);
     assert!(hit < corrupt);
+
     dir.edit(Position(corrupt.0 + 41), |bytes| bytes[0] ^= 1);
     let (_, recovery) = dir.open();
     assert_eq!(recovery.corruption[0].suspects, [key(1), key(2)].into());
@@ -302,6 +317,7 @@ fn snapshot_after_corruption_clears_suspect() {
     until_synced(&log);
     put(&log, 4, 1, b"");
     drop(log);
+
     dir.edit(Position(corrupt.0 + 41), |bytes| bytes[0] ^= 1);
     let (_, recovery) = dir.open();
     assert_eq!(recovery.corruption.len(), 1);
@@ -326,6 +342,7 @@ fn verify_reports_records_corrupted_while_open() {
         lost
     };
     assert_eq!(lost(), []);
+
     log.flip(4);
     log.flip(20);
     let named = |entry: usize| (log.entries[entry].2, key(log.entries[entry].0));

@@ -53,6 +53,7 @@ fn newer_batch_or_record_is_rejected_even_in_the_tail() {
         FoundHeader::Valid(header) => header.id,
         other => panic!("{other:?}"),
     };
+
     let dir = stopped();
     let (log, _) = dir.open();
     let at = put(&log, 1, 5, b"last");
@@ -61,6 +62,7 @@ fn newer_batch_or_record_is_rejected_even_in_the_tail() {
     let number = at.0 / SEGMENT;
     let seed = Seed::new(id(&dir), number);
 
+    // The batch has a newer version.
     let copy = dir.copied();
     copy.edit(batch, |bytes| {
         bytes[20] = 2;
@@ -76,6 +78,7 @@ fn newer_batch_or_record_is_rejected_even_in_the_tail() {
     let error = open_error(&copy);
     assert!(matches!(error, OpenError::Newer { version: 2, .. }), "{error}");
 
+    // The record has an unknown kind, and all checksums are valid.
     let copy = dir.copied();
     copy.edit(batch, |bytes| {
         let len = u32::from_le_bytes(bytes[8..12].try_into().unwrap()) as usize;

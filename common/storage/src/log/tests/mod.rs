@@ -146,12 +146,12 @@ fn put(log: &Log, pid: u32, offset: u64, body: &[u8]) -> Position {
 /// Returns the partition, offset and body of all records.
 fn all_records(log: &Log) -> Vec<(u32, u64, Vec<u8>)> {
     let mut walk = log.walk(Position(0));
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     while let Some(record) = walk.next() {
         assert!(record.verify());
-        found.push((record.partition.pid.0, record.offset.0, record.body.to_vec()));
+        records.push((record.partition.pid.0, record.offset.0, record.body.to_vec()));
     }
-    found
+    records
 }
 
 #[track_caller]

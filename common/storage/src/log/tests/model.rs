@@ -51,11 +51,12 @@ impl Model {
         let log = self.log();
         let mut read = Vec::new();
         for at in &appended.positions {
-            let found = log.read(*at).unwrap();
-            assert_eq!(found.position(), *at);
-            read.push((*at, found.raw().to_vec()));
+            let stored = log.read(*at).unwrap();
+            assert_eq!(stored.position(), *at);
+            read.push((*at, stored.raw().to_vec()));
         }
         assert_eq!(log.end(), appended.end);
+
         for (at, raw) in read {
             let entry = parse(&raw).next().unwrap().unwrap();
             self.ends.insert(entry.partition, (entry.offset, entry.epoch));
@@ -117,7 +118,7 @@ impl Model {
             Step::Read(index) if !self.records.is_empty() => {
                 let (at, raw) = index.get(&self.records);
                 match self.log().read(*at) {
-                    Ok(found) => assert_eq!(found.raw(), raw),
+                    Ok(stored) => assert_eq!(stored.raw(), raw),
                     Err(error) => {
                         assert!(
                             matches!(error, ReadError::Purged { .. }) && *at < self.purged,
@@ -142,6 +143,7 @@ impl Model {
                 }
                 let synced = log.synced();
                 drop(log);
+
                 let (log, recovery) = self.dir.open();
                 assert!(recovery.end >= synced && recovery.end <= log.synced());
                 self.log = Some(log);
@@ -149,6 +151,7 @@ impl Model {
                     (recovery.clean, recovery.torn, recovery.corruption),
                     (clean, None, vec![])
                 );
+
                 let ends =
                     recovery.ends.into_iter().map(|(key, end)| (key, (end.offset, end.epoch)));
                 assert_eq!(ends.collect::<BTreeMap<_, _>>(), self.ends);

@@ -6,6 +6,7 @@ use super::*;
 fn the_size_stays_bounded() {
     let dir = LogDir::new();
     let (log, _) = dir.open();
+
     let mut positions = std::collections::VecDeque::new();
     let mut largest = 0;
     for offset in 1..=2000 {
@@ -21,9 +22,11 @@ fn the_size_stays_bounded() {
         let files = fs::read_dir(dir.dir.path()).unwrap().len() as u64;
         assert!(files * SEGMENT <= 8 * SEGMENT, "{files} files");
     }
+
     // 50 entries need less than two segments. The active segment and the spares come on top.
     assert!(largest <= 6 * SEGMENT, "{largest}");
     assert!(log.start() > Position(20 * SEGMENT));
+
     drop(log);
     let (log, recovery) = dir.open();
     assert_eq!((recovery.corruption, recovery.torn), (vec![], None));
@@ -61,10 +64,12 @@ fn segment_is_not_freed_before_its_successor_is_synced() {
     let (log, _) = dir.open();
     put(&log, 1, 1, &[1; 40_000]);
     until_synced(&log);
+
     dir.recorder.slow(true);
     let at = put(&log, 1, 2, &[1; 40_000]);
     log.purge(at).unwrap();
     assert_eq!(log.size().segments, 2);
+
     dir.recorder.slow(false);
     until_synced(&log);
     log.purge(at).unwrap();
@@ -75,11 +80,13 @@ fn segment_is_not_freed_before_its_successor_is_synced() {
 fn stale_contents_of_recycled_file_are_never_recovered() {
     let dir = LogDir::new();
     let (log, _) = dir.open();
+
     for offset in 1.. {
         // All batches have the same size, so that old ones are at the positions of new ones.
         let at = put(&log, 1, offset, &[offset as u8; 10_000]);
         until_synced(&log);
         log.purge(at).unwrap();
+
         // Whether the next segment uses a recycled file or a new one is a race.
         let end = (log.end().0 % SEGMENT) as usize;
         let bytes = fs::read(dir.segment(at.0 / SEGMENT)).unwrap();
@@ -88,6 +95,7 @@ fn stale_contents_of_recycled_file_are_never_recovered() {
         }
         assert!(offset < 2000, "no file is recycled");
     }
+
     let records = all_records(&log);
     drop(log);
     let (log, recovery) = dir.open();
@@ -100,14 +108,16 @@ fn file_with_readers_is_not_recycled() {
     let dir = LogDir::new();
     let (log, _) = dir.open();
     let at = put(&log, 1, 1, &[5; 40_000]);
-    let held = log.read(at).unwrap();
+    let reader = log.read(at).unwrap();
+
     for offset in 2..=30 {
         let last = put(&log, 1, offset, &[6; 40_000]);
         until_synced(&log);
         log.purge(last).unwrap();
     }
+
     assert!(matches!(log.read(at), Err(ReadError::Purged { .. })));
-    assert!(held.body().iter().all(|byte| *byte == 5));
+    assert!(reader.body().iter().all(|byte| *byte == 5));
 }
 
 #[test]
@@ -117,6 +127,7 @@ fn a_purge_that_fails_leaves_no_hole() {
     let positions: Vec<Position> =
         (1..=4).map(|offset| put(&log, 1, offset, &[1; 40_000])).collect();
     until_synced(&log);
+
     dir.recorder.inject(|op| {
         let name = matches!(op, fs::Op::Rename { .. } | fs::Op::Remove { .. });
         name.then(|| std::io::ErrorKind::PermissionDenied.into())
@@ -124,8 +135,10 @@ fn a_purge_that_fails_leaves_no_hole() {
     log.purge(positions[3]).unwrap_err();
     dir.recorder.heal();
     assert_eq!(all_records(&log).len(), 4);
+
     log.purge(positions[3]).unwrap();
     assert_eq!(all_records(&log).len(), 1);
+
     drop(log);
     assert_eq!(dir.open().1.corruption, []);
 }
@@ -138,22 +151,25 @@ fn spares_outlive_a_clean_stop_only() {
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "spare"));
         paths
     };
+
     let (log, _) = dir.open();
     until("a spare", || log.size().spares == 1);
     log.close().unwrap();
     drop(log);
     let first = spares();
     assert_eq!(first.len(), 2, "a filled one and an empty one");
-    let made = dir.recorder.len();
+
+    let earlier_ops = dir.recorder.len();
     let (log, _) = dir.open();
     assert_eq!(log.size().spares, 1);
     let ops = dir.recorder.ops();
     assert!(
-        !ops[made..].iter().any(|op| matches!(op, fs::Op::Create { .. })),
+        !ops[earlier_ops..].iter().any(|op| matches!(op, fs::Op::Create { .. })),
         "the spare files are used, not created again"
     );
     assert_eq!(spares(), first);
     drop(log);
+
     // After a power failure, a spare could hold batches of the next segment, which would become valid on reuse.
     let (log, _) = dir.open();
     until("another spare", || log.size().spares == 1);

@@ -24,14 +24,17 @@ fn clean_shutdown_is_reported_once() {
     let dir = LogDir::new();
     let (log, _) = dir.open();
     put(&log, 1, 1, b"x");
+
     log.close().unwrap();
     assert!(matches!(log.append(&[record(Kind::Entry, 1, 2, 1, &[])]), Err(AppendError::Closed)));
     assert_eq!(all_records(&log).len(), 1, "reads still work");
     log.close().unwrap();
     drop(log);
+
     let (log, recovery) = dir.open();
     assert!(recovery.clean);
     drop(log);
+
     // The log was opened and not closed. The clean mark is removed durably before the first append (R14).
     let (log, recovery) = dir.open();
     assert!(!recovery.clean);
@@ -67,12 +70,15 @@ fn the_checkpoint_is_that_of_the_oldest_segment() {
     }
     until_synced(&log);
     drop(log);
+
     let (log, recovery) = dir.open();
     assert_eq!(recovery.checkpoint, None, "before the first record nothing was");
+
     log.purge(at).unwrap();
     drop(log);
     let (log, recovery) = dir.open();
     assert_eq!(recovery.checkpoint, Some(vec![5]));
+
     // No newer checkpoint was set, so the last one still applies.
     put(&log, 1, 6, &[0; 40_000]);
     until_synced(&log);
@@ -96,6 +102,7 @@ fn partition_ends_are_derived_from_records() {
         record(Kind::Vote, 4, 9, 9, &[]),
     ];
     log.append(&records).unwrap();
+
     let end = |offset, epoch, acted| End {
         offset: Offset(offset),
         epoch: Epoch(epoch),
@@ -105,6 +112,7 @@ fn partition_ends_are_derived_from_records() {
     drop(log);
     let (log, recovery) = dir.open();
     assert_eq!(recovery.ends, expected);
+
     // The opening batch of a new segment yields the same ends.
     log.append(&[record(Kind::Vote, 4, 0, 0, &[&[0; 60_000]])]).unwrap();
     drop(log);
@@ -117,6 +125,7 @@ fn torn_tail_is_truncated_and_valid_prefix_is_resynced() {
     let (log, _) = dir.open();
     put(&log, 1, 1, b"synced");
     until_synced(&log);
+
     dir.recorder.slow(true);
     let first = put(&log, 1, 2, b"first of the tail");
     let torn = put(&log, 1, 3, &[3; 3000]);
@@ -130,7 +139,8 @@ fn torn_tail_is_truncated_and_valid_prefix_is_resynced() {
     let cut = recovery.torn.unwrap();
     assert!(cut.at > first && cut.at <= torn && cut.bytes > 3000, "{cut:?}");
     assert_eq!(recovery.ends[&key(1)].offset, Offset(2));
-    assert_eq!(all_records(&log).iter().map(|r| r.1).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(all_records(&log).iter().map(|record| record.1).collect::<Vec<_>>(), [1, 2]);
+
     // The valid record of the tail was rewritten and synced before it was reported (H7).
     let ops = copy.recorder.ops();
     let tail = b"first of the tail";
@@ -140,9 +150,11 @@ fn torn_tail_is_truncated_and_valid_prefix_is_resynced() {
         .position(|op| matches!(op, Op::Write { again: true, bytes, .. } if has(bytes)))
         .unwrap();
     assert!(ops[again..].iter().any(|op| matches!(op, Op::SyncDone { .. })));
+
     // Nothing of the old tail remains after the end (H6).
     let end = log.end();
     copy.edit(end, |bytes| assert!(bytes.iter().all(|byte| *byte == 0)));
+
     put(&log, 1, 3, b"anew");
     drop(log);
     assert_eq!(all_records(&copy.open().0)[2].2, b"anew");
@@ -154,6 +166,7 @@ fn torn_new_segment_is_removed_entirely() {
     let (log, _) = dir.open();
     put(&log, 1, 1, &[1; 40_000]);
     until_synced(&log);
+
     dir.recorder.slow(true);
     put(&log, 1, 2, &[2; 40_000]);
     put(&log, 1, 3, &[3; 40_000]);
@@ -161,10 +174,12 @@ fn torn_new_segment_is_removed_entirely() {
     dir.recorder.slow(false);
     // Its header did not reach the disk.
     edit(&copy.segment(2), |bytes| bytes[..4096].fill(0));
+
     let (log, recovery) = copy.open();
     assert!(recovery.torn.is_some() && recovery.corruption.is_empty());
     assert_eq!(all_records(&log).len(), 1);
     assert_eq!(log.size().segments, 1);
+
     for offset in 2..=4 {
         put(&log, 1, offset, &[9; 40_000]);
     }
@@ -200,11 +215,13 @@ fn first_segment_is_preallocated_in_the_background() {
         put(&log, 1, offset, &[7; 1000]);
         expected.push((1, offset, vec![7; 1000]));
     }
+
     let path = dir.segment(1);
     until("no holes are left", || !Disk::real().open(&path).unwrap().is_sparse().unwrap());
     put(&log, 1, 51, b"last");
     expected.push((1, 51, b"last".to_vec()));
     assert_eq!(all_records(&log), expected);
+
     drop(log);
     assert_eq!(all_records(&dir.open().0), expected);
 }

@@ -13,22 +13,27 @@ fn a_failed_sync_is_fatal_once() {
     put(&log, 1, 1, b"good");
     until_synced(&log);
     let synced = log.synced();
+
     dir.recorder.inject(|op| {
         let commit = matches!(op, Op::SyncStart { why: SyncReason::Commit, .. });
         commit.then(|| io::Error::from_raw_os_error(5))
     });
     put(&log, 1, 2, b"lost");
     until("the owner is notified", || dir.fatal.load(Ordering::SeqCst) == 1);
+
+    // The log stays failed even after the disk recovers.
     dir.recorder.heal();
     until("appends are refused", || {
         matches!(log.append(&[record(Kind::Entry, 1, 3, 1, &[])]), Err(AppendError::Fatal(_)))
     });
     assert_eq!(log.synced(), synced);
+
     // Nothing more is reported.
     until("the channel ends", || reports.has_changed().is_err());
     assert_eq!(*reports.borrow_and_update(), synced);
     assert!(log.close().is_err());
     assert_eq!(dir.fatal.load(Ordering::SeqCst), 1);
+
     // The log is never synced again. Another thread may still prepare a spare segment.
     let ops = dir.recorder.ops();
     let is_lost = |op: &Op| matches!(op, Op::Write { bytes, .. } if bytes.ends_with(b"lost"));
@@ -49,15 +54,18 @@ fn a_failed_sync_of_the_directory_is_fatal_too() {
             until_synced(&log);
         }
         let synced = log.synced();
+
         dir.recorder.inject(move |op| {
-            let this = matches!(op, Op::SyncDirStart { why: found, .. } if *found == reason);
-            this.then(|| io::Error::from_raw_os_error(5))
+            let should_fail =
+                matches!(op, Op::SyncDirStart { why: actual, .. } if *actual == reason);
+            should_fail.then(|| io::Error::from_raw_os_error(5))
         });
         if reason == SyncReason::Roll {
             put(&log, 1, 4, &[0; 40_000]);
         } else {
             log.purge(last).unwrap_err();
         }
+
         until("the owner is notified", || dir.fatal.load(Ordering::SeqCst) == 1);
         assert_eq!(log.synced(), synced);
         assert!(matches!(
@@ -74,12 +82,15 @@ fn idle_log_writes_sync_mark() {
     let (log, _) = dir.open();
     let at = put(&log, 1, 1, b"safe");
     until_synced(&log);
+
     let end = log.end();
     until("the mark", || log.end() > end && log.synced() == log.end());
     let marked = log.end();
+
     // There is only one mark.
     std::thread::sleep(Duration::from_millis(700));
     assert_eq!(log.end(), marked);
+
     // The mark proves that the entry was synced, so an invalid entry is corruption rather than a torn tail.
     let copy = dir.copied();
     copy.edit(at, |bytes| bytes[41] ^= 1);
@@ -134,19 +145,25 @@ fn delayed_sync_meets_its_deadline_and_delays_no_other_append() {
     put(&log, 1, 1, b"first");
     until_synced(&log);
     let first = log.synced();
+
     let record = record(Kind::Entry, 1, 2, 1, &[b"patient"]);
     let delayed =
         log.append_within(&[BatchRecord::New(record)], Duration::from_secs(3600)).unwrap();
     assert_eq!(log.synced(), first);
+
+    // An ordinary append syncs the delayed one with it.
     put(&log, 1, 3, b"in a hurry");
     until_synced(&log);
     assert!(log.synced() >= delayed.end);
+
+    // Without another append, the deadline triggers the sync.
     let soon = log.append_within(
         &[BatchRecord::New(super::record(Kind::Entry, 1, 4, 1, &[b"soon"]))],
         Duration::from_millis(20),
     );
     let soon = soon.unwrap().end;
     until("its time is over", || log.synced() >= soon);
+
     // A clean shutdown does not wait for the delay.
     let last = log.append_within(
         &[BatchRecord::New(super::record(Kind::Entry, 1, 5, 1, &[b"last"]))],

@@ -23,6 +23,7 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
             }
             None
         });
+
         let disk = Disk::recording(log.dir.recorder.clone());
         let damage = if inspected {
             inspect(&disk, log.dir.dir.path()).unwrap().corruption
@@ -30,14 +31,15 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
             let options = log.dir.options.clone();
             let (opened, recovery) = Log::open(disk, log.dir.dir.path(), options, |_| ()).unwrap();
             assert_eq!(recovery.torn, None);
-            let there = all_records(&opened).iter().filter(|record| record.0 < 4).count();
+            let recovered = all_records(&opened).iter().filter(|record| record.0 < 4).count();
             let lost = log
                 .entries
                 .iter()
                 .filter(|entry| entry.2.0 / SEGMENT == 2 && entry.2.0 % SEGMENT + 4_040 > 5 * 4096);
-            assert_eq!(there, log.entries.len() - lost.count());
+            assert_eq!(recovered, log.entries.len() - lost.count());
             recovery.corruption
         };
+
         assert!(!damage.is_empty());
         for damage in damage {
             assert_eq!((&damage.path, damage.reason), (&file, "the disk cannot read it"));
@@ -50,10 +52,12 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
 fn truncate_last_and_scan(log: &PopulatedLog, len: u64) -> (Position, RecoveryPlan) {
     let dir = log.dir.dir.path();
     let list = files::list(dir).unwrap().segments;
-    let found = list.iter().map(|(number, path)| scan::open(&Disk::real(), *number, path).unwrap());
-    let found = found.collect();
+    let segments =
+        list.iter().map(|(number, path)| scan::open(&Disk::real(), *number, path).unwrap());
+    let segments = segments.collect();
+
     edit(list.last_key_value().unwrap().1, |bytes| bytes.truncate(len as usize));
-    let mut scan = scan::read(dir, found).unwrap();
+    let mut scan = scan::read(dir, segments).unwrap();
     let plan = RecoveryPlan::new(dir, &mut scan).unwrap();
     (scan.end, plan)
 }
