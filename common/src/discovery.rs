@@ -59,6 +59,7 @@ mod tests {
             let status = health.check(request).await.unwrap().into_inner().status;
             assert_eq!(status, ServingStatus::Serving as i32);
         }
+
         let mut reflection = ServerReflectionClient::new(channel);
         let list = ServerReflectionRequest {
             host: String::new(),

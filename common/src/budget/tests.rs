@@ -21,31 +21,33 @@ fn exhaust(account: &Account) -> Vec<Charge> {
 async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
     let budget = budget();
     let accounts = ["ada", "bob", "eve"].map(|user| budget.account(user, None));
-    let held = accounts.each_ref().map(|account| {
-        let held = exhaust(account);
+    let charges = accounts.each_ref().map(|account| {
+        let charges = exhaust(account);
         assert!(account.has_capacity(1000));
-        held
+        charges
     });
-    assert_eq!(held.each_ref().map(Vec::len), [27, 14, 7]);
+    assert_eq!(charges.each_ref().map(Vec::len), [27, 14, 7]);
 
     assert!(budget.account("kim", None).has_capacity(MIB));
-    drop(held);
+    drop(charges);
     assert_eq!(budget.used(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn lanes_take_turns() {
     let account = budget().account("ada", None);
-    let held = exhaust(&account);
+    let charges = exhaust(&account);
     let order = Mutex::new(Vec::new());
     let reserve = async |lane| {
         let _charge = account.clone().in_lane(lane).reserve(MIB).await.unwrap();
         order.lock().push(lane);
     };
+
     let lanes = ["bulk", "bulk", "bulk", "bulk", "other"];
     let mut waiting = std::pin::pin!(futures::future::join_all(lanes.map(reserve)));
     assert!(futures::poll!(&mut waiting).is_pending());
-    drop(held);
+
+    drop(charges);
     waiting.await;
     assert_eq!(*order.lock(), ["bulk", "other", "bulk", "bulk", "bulk"]);
 }
@@ -72,6 +74,7 @@ async fn waiting_closes_a_stalled_connection_but_not_one_that_waits_or_reads() {
     [&stalled, &waiting, &reading]
         .iter()
         .for_each(|connection| connection.awaits_write.store(true, SeqCst));
+
     let account = |connection: &Arc<Activity>| budget.account("ada", Some(connection.clone()));
     let _unread = account(&stalled).charge(20 * MIB).in_transfer(true);
     let _working = account(&waiting).charge(5 * MIB);
@@ -82,9 +85,11 @@ async fn waiting_closes_a_stalled_connection_but_not_one_that_waits_or_reads() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
+
     let waiter = account(&waiting);
     let rejected = tokio::select! { reserved = waiter.reserve(MIB) => reserved.unwrap_err(), () = reads => unreachable!() };
     assert_eq!((rejected.code, budget.rejected(), budget.closed()), (Code::Busy, 1, 1));
+
     let cx = std::task::Context::from_waker(std::task::Waker::noop());
     assert_eq!(
         [stalled, waiting, reading].map(|connection| connection.is_closed(&cx)),
@@ -144,10 +149,10 @@ fn users_beyond_their_shares_leave_an_eighth_to_users_that_hold_almost_nothing()
         let account = budget.account(&user.to_string(), None);
         account.has_capacity(SMALL_BYTES).then(|| account.charge(SMALL_BYTES))
     };
-    let held: Vec<Charge> = (0..100).map_while(reserve).collect();
+    let charges: Vec<Charge> = (0..100).map_while(reserve).collect();
 
-    assert_eq!((held.len() + 2) * SMALL_BYTES, 8 * MIB);
-    assert!(!held[0].account().has_capacity(1));
+    assert_eq!((charges.len() + 2) * SMALL_BYTES, 8 * MIB);
+    assert!(!charges[0].account().has_capacity(1));
 }
 
 #[tokio::test]
@@ -178,9 +183,9 @@ fn waiting_calls_leave_room_for_their_replies() {
         std::iter::from_fn(|| waiting.has_capacity(0).then(|| waiting.charge(2048))).collect()
     };
 
-    let held: Vec<Vec<Charge>> = accounts.iter().map(fill).collect();
+    let charges: Vec<Vec<Charge>> = accounts.iter().map(fill).collect();
 
-    assert_eq!([held[0].len(), held[1].len()], [6144, 3072]);
+    assert_eq!([charges[0].len(), charges[1].len()], [6144, 3072]);
     assert!(accounts.iter().all(|account| account.has_capacity(4 * MIB)));
 }
 

@@ -358,6 +358,7 @@ mod tests {
         assert_eq!(of(&[create("")], "table.db").as_deref(), Some(""));
         assert_eq!(of(&[create("a"), create("")], "table.db"), None, "they are merged");
         assert_eq!(of(&[vec![0x0a, 0x7f, 1]], "table.db"), None, "it is cut off");
+
         let undrop = |tid, name: &str| {
             let table = pb::TableName { db: "a".into(), name: name.into(), tid };
             let request = pb::UndropRequest { table: Some(table), ..pb::UndropRequest::default() };
@@ -382,6 +383,7 @@ mod tests {
             .unwrap()
             .redacted_text();
         assert!(text.contains("ann") && !text.contains("canary"), "{text}");
+
         let settings = [("AWS_SECRET_ACCESS_KEY".to_owned(), "canary".to_owned())].into();
         let place = stela_proto::tablet::BackupPlace { settings, ..Default::default() };
         let request =
@@ -390,6 +392,7 @@ mod tests {
         let text =
             Message::from_body("/stela.tablet.Tablet/Backup", &body, true).unwrap().redacted_text();
         assert!(!text.contains("canary"), "{text}");
+
         let body = br#"{"name":"t","nested":[{"token":"canary"}]}"#.to_vec().into();
         let text = Message::from_body("/tables", &body, false).unwrap().redacted_text();
         assert!(text.contains("\"name\":\"t\"") && !text.contains("canary"), "{text}");

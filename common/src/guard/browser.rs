@@ -186,6 +186,7 @@ mod tests {
         browsers.allow_origins(&["https://App.example.com/".to_owned()]).unwrap();
         let with = |method, headers: &[(&str, &str)]| refused(&browsers, method, headers);
         let page = |host: &str, origin: &str| with("POST", &[("host", host), ("origin", origin)]);
+
         for (host, origin) in [
             ("10.0.0.1:6527", "http://10.0.0.1:6527"),
             ("[::1]:6527", "http://[::1]:6527"),
@@ -197,6 +198,7 @@ mod tests {
         ] {
             assert!(!page(host, origin), "{host} {origin}");
         }
+
         for (host, origin) in [
             ("10.0.0.1:6527", "http://other.example"),
             ("10.0.0.1:6527", "http://10.0.0.1:6528"),
@@ -207,6 +209,7 @@ mod tests {
         ] {
             assert!(page(host, origin), "{host} {origin}");
         }
+
         let agent = (
             "user-agent",
             "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0",
@@ -214,6 +217,7 @@ mod tests {
         assert!(with("GET", &[("host", "evil.example:6527"), agent]));
         assert!(!with("GET", &[("host", "10.0.0.1:6527"), agent]));
         assert!(with("DELETE", &[("host", "10.0.0.1:1"), ("sec-fetch-site", "cross-site")]));
+
         // Clients other than browsers may use any host name.
         assert!(!with("POST", &[("host", "stela.example.com"), ("user-agent", "curl/8.0")]));
     }

@@ -114,8 +114,11 @@ mod tests {
         ] {
             let request = header
                 .into_iter()
-                .fold(Request::post(format!("/write?{query}")), |r, h| r.header(AUTHORIZATION, h));
+                .fold(Request::post(format!("/write?{query}")), |builder, value| {
+                    builder.header(AUTHORIZATION, value)
+                });
             let (mut head, ()) = request.body(()).unwrap().into_parts();
+
             InfluxApi::normalize_credentials(&mut head);
             assert_eq!(
                 head.headers.get(AUTHORIZATION).map(|header| header.to_str().unwrap()),

@@ -215,18 +215,22 @@ mod tests {
     #[tokio::test]
     async fn new_source_evicts_from_the_longest_queue() {
         let queue = LoginQueue::default();
-        let of = |line: usize| login_source(&format!("10.0.{line}.1"), "a");
-        let both = [queue.acquire(of(0)).await.unwrap(), queue.acquire(of(1)).await.unwrap()];
+        let source = |subnet: usize| login_source(&format!("10.0.{subnet}.1"), "a");
+        let permits =
+            [queue.acquire(source(0)).await.unwrap(), queue.acquire(source(1)).await.unwrap()];
         let mut waiting: Vec<_> = (0..MAX_TOTAL_WAITING)
-            .map(|at| Box::pin(queue.acquire(of(2 + at / MAX_QUEUE_LEN))))
+            .map(|i| Box::pin(queue.acquire(source(2 + i / MAX_QUEUE_LEN))))
             .collect();
-        assert!(waiting.iter_mut().all(|one| one.now_or_never().is_none()));
-        let mut new = Box::pin(queue.acquire(of(200)));
+        assert!(waiting.iter_mut().all(|login| login.now_or_never().is_none()));
+
+        let mut new = Box::pin(queue.acquire(source(200)));
         assert!((&mut new).now_or_never().is_none(), "it waits");
         assert_eq!(queue.0.lock().waiting(), MAX_TOTAL_WAITING);
-        drop(both);
+
+        drop(permits);
         drop(waiting);
         assert!(new.await.is_some());
+
         // Each IPv6 /64 network shares one queue.
         assert_eq!(login_source("2001:db8::1", "a"), login_source("2001:db8::2", "a"));
         assert_ne!(login_source("2001:db8:0:1::1", "a"), login_source("2001:db8::2", "a"));

@@ -149,6 +149,7 @@ mod tests {
             let service = method.parent_service().full_name().to_owned();
             let need = grpc_requirement(&service, method.name());
             let need = need.unwrap_or_else(|| panic!("{} is not listed", method.full_name()));
+
             if let RequiredAccess::Database(_, path) = need {
                 let mut message = method.input();
                 for name in path.split('.') {
@@ -161,6 +162,7 @@ mod tests {
             seen += 1;
         }
         assert!(seen > 80, "only {seen} methods");
+
         assert_eq!(grpc_requirement("stela.tablet.Tablet", "New"), None);
         assert_eq!(grpc_requirement("other.Service", "Get"), None);
     }

@@ -159,21 +159,25 @@ mod tests {
     async fn only_the_correct_password_is_accepted() {
         let hash = hash_password("secret").unwrap();
         assert!(hash.starts_with("$argon2id$"), "{hash}");
+
         let passwords = PasswordChecker::default();
-        let fits = |password, hash| passwords.verify(LoginSource::new(None, "ann"), password, hash);
+        let verify =
+            |password, hash| passwords.verify(LoginSource::new(None, "ann"), password, hash);
         for _ in 0..2 {
-            assert_eq!(fits("secret", &hash).await, Some(true));
+            assert_eq!(verify("secret", &hash).await, Some(true));
         }
-        assert_eq!(fits("Secret", &hash).await, Some(false));
-        assert_eq!(fits("", "").await, Some(false));
-        assert_eq!(fits("nobody", "").await, Some(false));
+        assert_eq!(verify("Secret", &hash).await, Some(false));
+        assert_eq!(verify("", "").await, Some(false));
+        assert_eq!(verify("nobody", "").await, Some(false));
+
         // A full queue is not reported as a wrong password.
         let _turn = passwords.queue.acquire(LoginSource::new(None, "ann")).await;
         let mut others: Vec<_> =
-            (0..MAX_QUEUE_LEN).map(|_| Box::pin(fits("Secret", &hash))).collect();
+            (0..MAX_QUEUE_LEN).map(|_| Box::pin(verify("Secret", &hash))).collect();
         assert!(others.iter_mut().all(|other| other.now_or_never().is_none()));
-        assert_eq!(fits("Secret", &hash).await, None);
-        assert_eq!(fits("secret", &hash).await, Some(true));
+        assert_eq!(verify("Secret", &hash).await, None);
+        assert_eq!(verify("secret", &hash).await, Some(true));
+
         assert!(
             hash_password("").is_err()
                 && hash_password(&"x".repeat(MAX_PASSWORD_BYTES + 1)).is_err()

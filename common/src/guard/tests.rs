@@ -113,6 +113,7 @@ async fn serve(guard: Arc<Guard>) -> String {
 async fn serve_routes(guard: Arc<Guard>, own: ApiRouter) -> String {
     let listener = listen::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
+
     let mut routes = Routes::builder();
     crate::discovery::attach(&mut routes, "test");
     crate::http::attach(&mut routes, own, guard.clone());
@@ -120,6 +121,7 @@ async fn serve_routes(guard: Arc<Guard>, own: ApiRouter) -> String {
     let (links, mut opened) = mpsc::unbounded_channel::<listen::Link>();
     let incoming = listen::incoming(listener, guard.clone(), Some(links));
     tokio::spawn(server.serve_with_incoming(incoming));
+
     tokio::spawn(async move {
         while let Some(link) = opened.recv().await {
             let echo = async |wire| {
@@ -158,12 +160,14 @@ async fn only_valid_certificates_connect_and_authenticate() {
     let guard = guarded(good.clone());
     let at = serve(guard.clone()).await;
     let ca = ours.ca();
+
     assert!(
         get_log(&at, Some(&ca), None)
             .await
             .unwrap_err()
             .contains("has not received the access policy")
     );
+
     guard.update_policy(&Access::default());
     get_log(&at, Some(&ca), None).await.unwrap();
     get_log(&at, None, None).await.unwrap();
@@ -174,6 +178,7 @@ async fn only_valid_certificates_connect_and_authenticate() {
     let refused = get_log(&at, None, None).await.unwrap_err();
     assert!(refused.contains("only encrypted connections"), "{refused}");
     assert!(get_log(&at, Some(&ca), None).await.unwrap_err().contains("log in"));
+
     let mine = |name: &str, uri: &str| Some(ours.sign(name, None, uri, 2100));
     get_log(&at, Some(&ca), mine("ann", &user)).await.unwrap();
     get_log(&at, Some(&ca), mine("server", &server)).await.unwrap();
@@ -183,6 +188,7 @@ async fn only_valid_certificates_connect_and_authenticate() {
             "{name}"
         );
     }
+
     // The failure cases: another CA on either side, an expired certificate, a certificate for another address, and no
     // TLS.
     assert!(get_log(&at, Some(&ca), Some(other.sign("ann", None, &user, 2100))).await.is_err());
@@ -192,6 +198,7 @@ async fn only_valid_certificates_connect_and_authenticate() {
             .unwrap_err()
             .contains("invalid peer certificate")
     );
+
     for (host, until, reason) in
         [("127.0.0.1", 2000, "Expired"), ("127.0.0.9", 2100, "not valid for name")]
     {
@@ -199,6 +206,7 @@ async fn only_valid_certificates_connect_and_authenticate() {
         let refused = get_log(&at, Some(&ca), None).await.unwrap_err();
         assert!(refused.to_lowercase().contains(&reason.to_lowercase()), "{refused}");
     }
+
     let plain = serve(Arc::default()).await;
     assert!(get_log(&plain, Some(&ca), None).await.unwrap_err().contains("does not speak TLS"));
 
@@ -241,16 +249,20 @@ async fn new_token_is_accepted_immediately() {
     let token = new_token();
     let credentials = Credentials { token: Some(token.clone()), ..Default::default() };
     let security = Security::new(&credentials).unwrap();
+
     let rows = "/dbs/d/tables/t/rows?key=k";
     let stranger = security.clone();
     let there = at.clone();
     let reading = tokio::spawn(async move { stranger.get(&there, rows).await });
-    let asked = tokio::spawn(async move { security.get(&at, "/log").await });
+    let log_request = tokio::spawn(async move { security.get(&at, "/log").await });
+
     // Wait until the requests have arrived, before the server knows the token.
     while guard.access.receiver_count() < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(guard.budget.used(), 0, "an unauthenticated request draws from the budget");
+
+    // The waiting requests proceed once a policy with their token arrives.
     let token = Token { hash: token_hash(&token), made: 0, until: 0 };
     let user = User {
         roles: [("*".to_owned(), Role::Admin)].into(),
@@ -259,7 +271,8 @@ async fn new_token_is_accepted_immediately() {
     };
     let users = [("ann".to_owned(), user)].into();
     guard.update_policy(&Access { on: true, users, ..Access::default() });
-    asked.await.unwrap().unwrap();
+
+    log_request.await.unwrap().unwrap();
     assert!(reading.await.unwrap().unwrap_err().contains("404"));
 }
 
@@ -267,18 +280,20 @@ async fn new_token_is_accepted_immediately() {
 async fn long_read_is_aborted_when_permission_is_revoked() {
     let token = new_token();
     let with = |db: &str| {
-        let known = Token { hash: token_hash(&token), made: 0, until: 0 };
+        let stored_token = Token { hash: token_hash(&token), made: 0, until: 0 };
         let roles = [(db.to_owned(), Role::Reader)];
-        let tokens = [("ci".to_owned(), known)];
+        let tokens = [("ci".to_owned(), stored_token)];
         let user = User { roles: roles.into(), tokens: tokens.into(), ..User::default() };
         Access { on: true, users: [("ann".to_owned(), user)].into(), ..Access::default() }
     };
     let nobody = || Access { on: true, ..Access::default() };
     let changes =
         [(with("d"), nobody()), (with("d"), with("other")), (Access::default(), nobody())];
+
     for (before, after) in changes {
         let guard = Arc::new(Guard::new(CLUSTER, &SecurityFiles::default()).unwrap());
         guard.update_policy(&before);
+
         let (began, mut begins) = mpsc::unbounded_channel();
         let endless = async move || {
             let (work, ends) = tokio::sync::oneshot::channel::<()>();
@@ -289,10 +304,12 @@ async fn long_read_is_aborted_when_permission_is_revoked() {
         let rows = "/dbs/d/tables/t/rows";
         let at =
             serve_routes(guard.clone(), ApiRouter::default().route(Route::ReadRows, endless)).await;
+
         let credentials = Credentials { token: Some(token.clone()), ..Default::default() };
         let security = Security::new(&credentials).unwrap();
         let reading = tokio::spawn(async move { security.get(&at, rows).await });
         let ends = begins.recv().await.unwrap();
+
         guard.update_policy(&after);
         let refusal = reading.await.unwrap().unwrap_err();
         assert!(refusal.contains("403") || refusal.contains("was revoked"), "{refusal}");
@@ -315,23 +332,27 @@ async fn peer_secret_authenticates_until_it_is_removed() {
         crate::fs::write(dir.path().join(name), secrets).unwrap();
         dir.path().join(name)
     };
-    let known = file("known", "the first secret\nthe second secret");
-    let files = SecurityFiles { peer_secrets: Some(known), ..SecurityFiles::default() };
+    let secrets_file = file("known", "the first secret\nthe second secret");
+    let files = SecurityFiles { peer_secrets: Some(secrets_file), ..SecurityFiles::default() };
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
     let at = serve(guard.clone()).await;
+
     let server = |secret: &str| {
         let peer_secrets = Some(file(secret, secret));
         Security::new(&Credentials { peer_secrets, ..Default::default() }).unwrap()
     };
     let first = server("the first secret");
     let other = server("the third secret");
+
     first.get(&at, "/log").await.unwrap();
     assert!(
         other.get(&at, "/log").await.unwrap_err().contains("has not received the access policy")
     );
+
     guard.update_policy(&Access { on: true, ..Access::default() });
     first.get(&at, "/log").await.unwrap();
     assert!(other.get(&at, "/log").await.unwrap_err().contains("log in"));
+
     // A client that requires peer authentication detects that the server is not in its cluster.
     other.require_peer_auth(true);
     assert!(other.get(&at, "/log").await.unwrap_err().contains("none of these secrets"));
@@ -348,30 +369,37 @@ async fn links_require_valid_peer_credentials_when_auth_is_on() {
         crate::fs::write(dir.path().join(name), secret).unwrap();
         Some(dir.path().join(name))
     };
-    let known = file("known", "the first secret");
-    let files = SecurityFiles { peer_secrets: known, ..SecurityFiles::default() };
+    let secrets_file = file("known", "the first secret");
+    let files = SecurityFiles { peer_secrets: secrets_file, ..SecurityFiles::default() };
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
     let at = serve(guard.clone()).await;
+
     let with = |credentials| Security::new(&credentials).unwrap();
     let secret = |name, text| Credentials { peer_secrets: file(name, text), ..Default::default() };
     let server = with(secret("ours", "the first secret"));
     let token = || Credentials { token: Some("a token".into()), ..Default::default() };
     let strangers =
         [with(Credentials::default()), with(token()), with(secret("other", "the other secret"))];
+
+    // Until the policy arrives, only a peer with the secret may open a link.
     for stranger in &strangers {
         let refused = stranger.open_link(&at).await.unwrap_err().to_string();
         assert!(refused.contains("has not received the access policy"), "{refused}");
     }
     let mut link = server.open_link(&at).await.unwrap();
+
     guard.update_policy(&Access { on: true, ..Access::default() });
     for stranger in &strangers {
         let refused = stranger.open_link(&at).await.unwrap_err().to_string();
         assert!(refused.contains("log in"), "{refused}");
     }
+
+    // The link that the peer opened earlier still works.
     let mut echo = [0; 5];
     link.write_all(b"still").await.unwrap();
     link.read_exact(&mut echo).await.unwrap();
     assert_eq!(&echo, b"still");
+
     // The server periodically checks that the link's secret is still valid.
     file("known", "the second secret");
     assert_eq!(timeout(Duration::from_secs(30), link.read(&mut echo)).await.unwrap().unwrap(), 0);
@@ -389,6 +417,7 @@ async fn an_older_server_gets_the_secret_only_where_that_is_allowed() {
     crate::fs::write(&file, "the first secret").unwrap();
     let credentials = Credentials { peer_secrets: Some(file), ..Default::default() };
     let security = Security::new(&credentials).unwrap();
+
     // Imitate an older server, and echo the `Authorization` header of every request.
     let echo_authorization = |headers: axum::http::HeaderMap| async move {
         let text = headers.get("authorization").map_or("nothing", |text| text.to_str().unwrap());
@@ -401,9 +430,11 @@ async fn an_older_server_gets_the_secret_only_where_that_is_allowed() {
     let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
     let server = Server::builder().accept_http1(true).add_routes(routes);
     tokio::spawn(server.serve_with_incoming(incoming));
+
     assert_eq!(security.get(&at, "/log").await.unwrap(), "nothing");
     security.set_secret_recipients(SendsSecret::To(vec!["127.0.0.1:1".into()]));
     assert_eq!(security.get(&at, "/log").await.unwrap(), "nothing");
+
     for allowed in [SendsSecret::To(vec![at.clone()]), SendsSecret::ToAll] {
         security.set_secret_recipients(allowed);
         assert_eq!(security.get(&at, "/log").await.unwrap(), "Peer the first secret");
@@ -426,6 +457,7 @@ async fn revoked_certificate_is_rejected_even_on_an_open_connection() {
     let users = [("ann".to_owned(), User { roles, ..User::default() })].into();
     guard.update_policy(&Access { on: true, users, ..Access::default() });
     let at = serve(guard).await;
+
     let uri = user_uri(CLUSTER, "ann");
     let lost = ours.sign("lost", None, &uri, 2100);
     let credentials =
@@ -442,9 +474,11 @@ async fn revoked_certificate_is_rejected_even_on_an_open_connection() {
         replies.map(drop).map_err(|status| status.message().to_owned())
     };
     ask().await.unwrap();
+
     ours.revoke(&["lost"]);
     until("it is still good", async || ask().await.is_err()).await;
     assert!(ask().await.unwrap_err().contains("was revoked"));
+
     let new = ours.sign("new", None, &uri, 2100);
     Security::new(&credentials(new)).unwrap().get(&at, "/log").await.unwrap();
 }
@@ -457,6 +491,7 @@ async fn server_only_certificate_requires_a_peer_secret() {
     let own = ours.sign_for("server", Some("127.0.0.1"), &server_uri(CLUSTER), 2100, &uses);
     let secrets = ours.dir.path().join("secrets");
     crate::fs::write(&secrets, "the secret of c1").unwrap();
+
     let credentials =
         Credentials { tls_ca: Some(ours.ca()), tls_cert: Some(own.clone()), ..Default::default() };
     let refused = Security::new(&credentials).unwrap_err();
@@ -464,6 +499,7 @@ async fn server_only_certificate_requires_a_peer_secret() {
         refused.contains("lacks clientAuth") && refused.contains("--peer_secrets"),
         "{refused}"
     );
+
     let files = SecurityFiles {
         tls: Some(own),
         tls_ca: Some(ours.ca()),
@@ -473,6 +509,7 @@ async fn server_only_certificate_requires_a_peer_secret() {
     let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
     guard.update_policy(&Access { on: true, tls: true, ..Access::default() });
     let at = serve(guard).await;
+
     let credentials = Credentials { peer_secrets: Some(secrets), ..credentials };
     Security::new(&credentials).unwrap().get(&at, "/log").await.unwrap();
 }
@@ -486,15 +523,18 @@ async fn expiry_is_that_of_the_served_chain() {
     let middle = ours.sign("middle", None, &uri, 2080);
     let chain = [&own.0, &middle.0].map(|file| crate::fs::read(file).unwrap()).concat();
     crate::fs::write(&own.0, chain).unwrap();
+
     let files = SecurityFiles { tls: Some(own.clone()), ..SecurityFiles::default() };
     let guard = Guard::new(CLUSTER, &files).unwrap();
     let year = || 1970 + guard.certificate_expiry().unwrap().as_secs() / 31_556_952;
     assert_eq!(year(), 2080);
+
     // A new certificate is not served until its key is in place.
     let new = ours.sign("new", Some("127.0.0.1"), &uri, 2095);
     crate::fs::write(&own.0, crate::fs::read(&new.0).unwrap()).unwrap();
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert_eq!(year(), 2080);
+
     crate::fs::write(&own.1, crate::fs::read(&new.1).unwrap()).unwrap();
     until("the new one is not served", async || year() == 2095).await;
 }

@@ -480,8 +480,11 @@ mod tests {
         first.read_exact(&mut opening).await.unwrap();
         first.activity.mark_authenticated();
         let first = served(first);
+
         let mut silent = TcpStream::connect(at).await.unwrap();
         let second = served(incoming.next().await.unwrap().unwrap());
+
+        // The third connection exceeds the limit.
         let _third = TcpStream::connect(at).await.unwrap();
         let third = incoming.next().await.unwrap().unwrap();
         assert_eq!(second.await.unwrap(), 0);
