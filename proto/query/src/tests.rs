@@ -87,17 +87,19 @@ fn run_query(
     let run = || {
         let query = text.to_query(&columns, None)?;
         let sent = Query::from_wire(&pb::Question::from(&query), &columns).unwrap();
+
         let mut answer = QueryResult::new(&query, &columns);
-        for some in rows.chunks(batch_size) {
+        for batch in rows.chunks(batch_size) {
             let mut aggregator = Aggregator::new(&sent, &columns);
             let bytes: Vec<_> =
-                some.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
+                batch.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
             let timed: Vec<_> =
-                some.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+                batch.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
             aggregator.add(&timed).unwrap();
             let buckets = Query::encode_partials(aggregator.finish().unwrap()).unwrap();
             answer.merge(query.decode_partials(&buckets, &columns).unwrap())?;
         }
+
         answer.complete(&text, None, None)?;
         let mut rows = answer.rows().collect::<Result<Vec<_>, _>>()?;
         text.gap_fill(&query)?.map_or(Ok(0), |gap_fill| gap_fill.apply(&mut rows)).map(|_| rows)
@@ -111,6 +113,7 @@ fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
     if let Function::Lag(n) = aggregate.function {
         return rows.get(n as usize).map_or(Value::Null, |row| values(row)[at].clone());
     }
+
     let times: Vec<f64> =
         rows.iter().filter(|row| values(row)[at] != Value::Null).map(|row| row.0 as f64).collect();
     let values: Vec<Value> =
@@ -123,6 +126,7 @@ fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
             _ => None,
         })
         .collect();
+
     let sum: f64 = numbers.iter().sum();
     let order = |a: &Value, b: &Value| match (a, b) {
         (Value::SmallInt(a), Value::SmallInt(b)) => a.cmp(b),
@@ -133,15 +137,18 @@ fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
     let (count, duration) =
         (numbers.len() as f64, times.first().zip(times.last()).map_or(0.0, |(a, b)| a - b));
     let squares: f64 = numbers.iter().map(|x| (x - sum / count).powi(2)).sum();
-    let increase: f64 =
-        numbers.windows(2).map(|p| if p[0] < p[1] { p[0] } else { p[0] - p[1] }).sum();
+    let increase: f64 = numbers
+        .windows(2)
+        .map(|pair| if pair[0] < pair[1] { pair[0] } else { pair[0] - pair[1] })
+        .sum();
     let area: f64 = numbers
         .windows(2)
         .zip(times.windows(2))
         .map(|(x, t)| (x[0] + x[1]) * (t[0] - t[1]) / 2.0)
         .sum();
+
     let double_if = |is_defined: bool, number| is_defined.then_some(Value::Double(number));
-    let one = match aggregate.function {
+    let result = match aggregate.function {
         Function::Count => return Value::BigInt(values.len() as i64),
         Function::Distinct => {
             let different: std::collections::BTreeSet<String> =
@@ -171,7 +178,7 @@ fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
         Function::Rate => double_if(duration > 0.0, increase * 1000.0 / duration),
         Function::Twa => double_if(duration > 0.0, area / duration),
     };
-    one.unwrap_or(Value::Null)
+    result.unwrap_or(Value::Null)
 }
 
 fn are_close(a: &Value, b: &Value) -> bool {
@@ -186,34 +193,36 @@ fn are_close(a: &Value, b: &Value) -> bool {
 proptest! {
     #[test]
     fn merged_partials_equal_direct_computation(
-        rows in rows(), at_once in 1usize..70, fill in any::<bool>(), grouped in any::<bool>(), window in 1..6u64,
+        rows in rows(), batch_size in 1usize..70, fill in any::<bool>(), grouped in any::<bool>(), window in 1..6u64,
         filtered in any::<bool>(), is_later: bool,
     ) {
         let by = if grouped { "&by=room" } else { "" };
         let condition = if filtered { "&where=n > -20000 or n is null" } else { "" };
         let options = format!("every=3s&window={}s&fill={fill}{condition}{by}", 3 * window);
         let words = format!("{}&{options}", if is_later { later_aggregates() } else { every_aggregate() });
-        let found = run_query(&words, &rows, at_once).unwrap();
+        let actual = run_query(&words, &rows, batch_size).unwrap();
 
-        let meant: Vec<&Row> = rows.iter().filter(|row| !filtered || row.1.is_none_or(|n| n > -20_000)).collect();
+        let matching: Vec<&Row> = rows.iter().filter(|row| !filtered || row.1.is_none_or(|n| n > -20_000)).collect();
         let group = |row: &Row| grouped.then(|| (row.3.is_none(), row.3.clone()));
         let mut buckets = std::collections::BTreeSet::new();
-        for row in &meant {
-            let (first, last) = if fill { (meant[meant.len() - 1].0, meant[0].0) } else { (row.0, row.0) };
+        for row in &matching {
+            let (first, last) = if fill { (matching[matching.len() - 1].0, matching[0].0) } else { (row.0, row.0) };
             buckets.extend((first / 3000..=last / 3000).map(|number| (group(row), number)));
         }
-        prop_assert_eq!(found.len(), buckets.len());
+        prop_assert_eq!(actual.len(), buckets.len());
+
         let aggregates = text(&words).to_query(&columns(), None).unwrap().aggregates;
-        for ((start, mut values), (room, number)) in found.into_iter().zip(buckets) {
+        for ((start, mut values), (room, number)) in actual.into_iter().zip(buckets) {
             prop_assert_eq!(start, number * 3000);
             if let Some((_, room)) = room.clone() {
                 prop_assert_eq!(values.remove(0), room.map_or(Value::Null, Value::Varchar));
             }
+
             let numbers = number.saturating_sub(window - 1)..=number;
-            let here = meant.iter().filter(|row| group(row) == room && numbers.contains(&(row.0 / 3000)));
-            let here: Vec<&Row> = here.copied().collect();
+            let window_rows = matching.iter().filter(|row| group(row) == room && numbers.contains(&(row.0 / 3000)));
+            let window_rows: Vec<&Row> = window_rows.copied().collect();
             for (value, aggregate) in values.iter().zip(&aggregates) {
-                let expected = expected(*aggregate, &here);
+                let expected = expected(*aggregate, &window_rows);
                 prop_assert!(are_close(value, &expected), "{aggregate:?} at {start}: {value:?}, not {expected:?}");
             }
         }
@@ -280,17 +289,19 @@ fn sketches_keep_their_error_however_rows_are_divided() {
         let mut numbers: Vec<f64> = (2..count).map(|n| f64::from(n - 500).powi(3)).collect();
         // Their sum is not finite.
         numbers.extend([f64::MAX, 1.7e308]);
-        let found = aggregate_numbers(words, &numbers, usize::MAX);
-        assert!((found[0] / f64::from(count) - 1.0).abs() <= of_count, "{found:?}");
-        for (found, part) in found[1..].iter().zip([0.0, 0.01, 0.5, 0.999, 1.0]) {
+
+        let estimates = aggregate_numbers(words, &numbers, usize::MAX);
+        assert!((estimates[0] / f64::from(count) - 1.0).abs() <= of_count, "{estimates:?}");
+        for (estimate, part) in estimates[1..].iter().zip([0.0, 0.01, 0.5, 0.999, 1.0]) {
             let exact = percentile(numbers.clone(), part);
             assert!(
-                (found / exact - 1.0).abs() <= of_value + 1e-9,
-                "{part} of {count}: {found}, not {exact}"
+                (estimate / exact - 1.0).abs() <= of_value + 1e-9,
+                "{part} of {count}: {estimate}, not {exact}"
             );
         }
+
         for batch_size in [700, 4500] {
-            assert_eq!(aggregate_numbers(words, &numbers, batch_size), found);
+            assert_eq!(aggregate_numbers(words, &numbers, batch_size), estimates);
         }
     }
 }
@@ -334,9 +345,9 @@ fn gaps_are_filled_within_each_group() {
         ("linear", [n(0), n(3), n(7), n(10), none, none, none, none, none, n(5)]),
         ("-1", [0, -1, -1, 10, -1, -1, -1, -1, -1, 5].map(n)),
     ] {
-        let found = run_query(&format!("max=n&by=room&every=1s&fill={method}"), &rows, 2).unwrap();
-        let found: Vec<Value> = found.into_iter().map(|(_, values)| values[1].clone()).collect();
-        assert_eq!(found, expected.map(|n| n.map_or(Value::Null, Value::SmallInt)), "{method}");
+        let filled = run_query(&format!("max=n&by=room&every=1s&fill={method}"), &rows, 2).unwrap();
+        let filled: Vec<Value> = filled.into_iter().map(|(_, values)| values[1].clone()).collect();
+        assert_eq!(filled, expected.map(|n| n.map_or(Value::Null, Value::SmallInt)), "{method}");
     }
 }
 
@@ -438,19 +449,23 @@ proptest! {
         if !has_nulls {
             rows.retain(|row| row.1.is_some() && row.2.is_some() && row.3.is_some());
         }
+
         let columns = columns();
         let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
         let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+
         for grouping in ["", "every=10s", "by=room", "by=room&every=10s", "by=n"] {
             let words = format!("count=true&avg=x&sum=n&max=x&first=room&last=n&stddev=x&rate=n&top2=room&lag2=x&mode=n&{grouping}");
             let query = text(&words).to_query(&columns, None).unwrap();
             let (mut by_row, mut by_column) =
                 (Aggregator::new(&query, &columns), Aggregator::new(&query, &columns));
             by_row.add(&timed).unwrap();
+
             let mut batch = to_batch(&rows, query.column_mask().len());
             for start in (0..rows.len()).step_by(step) {
                 by_column.add_columns(&mut batch, start..rows.len().min(start + step));
             }
+
             let [by_row, by_column] =
                 [by_row, by_column].map(|done| Query::encode_partials(done.finish().unwrap()).unwrap());
             prop_assert_eq!(by_row, by_column, "{}", words);

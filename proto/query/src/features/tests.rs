@@ -105,6 +105,7 @@ proptest! {
             "where": "n != 4", "aggregates": ["sum(n)"],
         }));
         let plan = plan(&json!({"table": "payments", "current_event": current_event, "windows": definitions.collect::<Vec<_>>()})).unwrap();
+
         // Each row has its own bit, so a sum identifies the rows.
         times.sort_unstable_by(|a, b| b.cmp(a));
         let values = |bit: usize| [Value::Null, Value::Null, Value::BigInt(1 << bit)];
@@ -117,6 +118,7 @@ proptest! {
             let (page, steps) = pass.steps_for_event(event);
             steps.into_iter().for_each(|step| pass.run(step, &page).unwrap());
         }
+
         let mut read = std::collections::BTreeSet::new();
         while let Some(fetch) = pass.next_fetch() {
             let mut scan = (0..times.len()).filter(|at| (fetch.oldest..=fetch.newest).contains(&times[*at])).peekable();
