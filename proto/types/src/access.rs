@@ -159,13 +159,16 @@ mod tests {
             roles: roles.iter().map(|(db, role)| ((*db).to_owned(), *role)).collect(),
             ..User::default()
         };
+
         let everywhere = user(&[(ALL, Role::Writer)]);
         assert!(everywhere.may(Role::Reader, Some("a")) && everywhere.may(Role::Writer, None));
         assert!(!everywhere.may(Role::Operator, Some("a")));
-        let one = user(&[("a", Role::Operator), ("", Role::Reader)]);
-        assert!(one.may(Role::Operator, Some("a")) && one.may(Role::Reader, Some("")));
-        assert!(!one.may(Role::Reader, Some("b")) && !one.may(Role::Reader, None));
-        assert!(!one.may(Role::Writer, Some("")) && one.may_somewhere(Role::Writer));
+
+        let scoped = user(&[("a", Role::Operator), ("", Role::Reader)]);
+        assert!(scoped.may(Role::Operator, Some("a")) && scoped.may(Role::Reader, Some("")));
+        assert!(!scoped.may(Role::Reader, Some("b")) && !scoped.may(Role::Reader, None));
+        assert!(!scoped.may(Role::Writer, Some("")) && scoped.may_somewhere(Role::Writer));
+
         assert!(!user(&[(ALL, Role::Admin)]).is_admin(0), "it cannot log in");
         let token = Token { until: 5, ..Token::default() };
         let admin = User { tokens: [("t".into(), token)].into(), ..user(&[(ALL, Role::Admin)]) };

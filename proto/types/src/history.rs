@@ -114,12 +114,14 @@ mod tests {
         first.columns = vec![column("a")];
         first.indexes = vec![Index::new("i", &["a"])];
         first.created = 10_000;
+
         let wider = changed(&first, 20_000, |t| {
             t.columns.push(column("b"));
             t.added_columns = 1;
         });
         let same = changed(&wider, 25_000, |_| {});
         assert_eq!(same, wider);
+
         let filling = Added { version: 1, filling: true };
         let fills = changed(&same, 30_000, |t| {
             t.indexes.push(Index { added: filling, ..Index::new("j", &["b"]) })
@@ -141,6 +143,7 @@ mod tests {
         ] {
             assert_eq!(last.at(time).as_ref(), Some(was), "{time}");
         }
+
         let just_before = last.at(19_999).unwrap();
         assert_eq!((just_before.columns.len(), just_before.indexes.len()), (2, 1));
         assert_eq!(last.at(69_999), Some(Table { hidden: None, ..last.clone() }));

@@ -423,8 +423,10 @@ mod tests {
             let exact = table.key_of(&table.indexes[0], texts).1;
             exact.map(|key| String::from_utf8(key.to_vec()).unwrap())
         };
+
         assert_eq!(exact(&[text, text], &[Some("a|b"), Some("c")]), Some(r"a\|b|c".into()));
         assert_eq!(exact(&[text, text], &[Some(r"C:\a"), Some("c")]), None);
+
         // Integers contain no `|`, so any additional `|` must belong to the only string.
         assert_eq!(exact(&[text, int], &[Some("a|b"), Some("7")]), None);
         assert_eq!(exact(&[text, int], &[Some("a"), None]), None);
@@ -464,6 +466,7 @@ mod tests {
             prop_assert_eq!(key == new.key(index, &other), one == other);
             prop_assert_eq!(old.exact_key(old_index, &one), key.clone());
             prop_assert_eq!(new.needs_escapes(index, &one), key != plain);
+
             // Ordinary keys are unchanged, and servers can recognize the others.
             let escapes = |text: &str| text == "-" || text.contains(['|', '\\']) && kinds.len() > 1;
             let special = one.iter().any(|v| matches!(v, Value::Varchar(text) if escapes(text)));
@@ -471,6 +474,7 @@ mod tests {
             prop_assert!(special || key == plain || kinds.len() == 1);
             prop_assert!(key == plain || index.may_have_escapes(&plain) && index.may_have_escapes(&key));
             prop_assert_eq!(index.check_key(&key), Ok(()));
+
             // In an unescaped index, every collision is detected.
             let texts = |row: &[Value]| -> Vec<Option<String>> {
                 row.iter().map(|v| (*v != Value::Null).then(|| v.text())).collect()

@@ -272,6 +272,7 @@ mod tests {
             added_columns: 1,
             ..Table::new("name", 8, 9)
         };
+
         let schema = schema::Table::from(&table);
         assert_eq!(Table::from(&schema), table);
         assert_eq!((table.index("i"), table.version()), (Some(1), 3));

@@ -469,10 +469,12 @@ mod tests {
         };
         let table = Table { options, ..Table::new("t", 1, 2) };
         assert_eq!(Table::try_from(&pb::Table::from(&table)), Ok(table.clone()));
+
         for hidden in [Hidden::Dropped(7), Hidden::Restoring(8)] {
             let table = Table { hidden: Some(hidden), ..table.clone() };
             assert_eq!(Table::try_from(&pb::Table::from(&table)), Ok(table));
         }
+
         let ttl = Ttl { abs: 4, ..Ttl::default() };
         let indexes = vec![IndexBefore { ttl, deleted: true, filling: true }];
         let before = Before { until: 5, columns: 6, indexes, name: "b".into(), dropped: 7 };
@@ -487,6 +489,7 @@ mod tests {
             OptionChanges { ack, sync, min_insync: Some(2), read, ..OptionChanges::default() };
         let changed = Options { replace: Replace::Nothing, ..options };
         assert_eq!(changes.apply(Options::default()), changed);
+
         let none = OptionChanges::default();
         assert_eq!(none.apply(options), options);
         for changes in [changes, none] {

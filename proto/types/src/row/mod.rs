@@ -479,13 +479,14 @@ mod tests {
             if old {
                 bytes.splice(..3, [LEGACY_FORMAT, 1]);
             }
+
             // Rows in the legacy format can be ambiguous.
             if let Ok(decoded) = decode(&all, &bytes) {
-                let mut found = Vec::new();
-                first(&all, &vec![true; number], &bytes, |field| found.push(field)).unwrap();
+                let mut fields = Vec::new();
+                first(&all, &vec![true; number], &bytes, |field| fields.push(field)).unwrap();
                 let expected: Vec<_> = decoded[..number].iter().map(Field::from).collect();
-                prop_assert_eq!(&found, &expected);
-                let copies = found.iter().zip(&all).map(|(f, column)| f.value(column.kind).unwrap());
+                prop_assert_eq!(&fields, &expected);
+                let copies = fields.iter().zip(&all).map(|(field, column)| field.value(column.kind).unwrap());
                 prop_assert_eq!(copies.collect::<Vec<_>>(), &decoded[..number]);
             }
         }

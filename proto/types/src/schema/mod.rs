@@ -548,13 +548,17 @@ mod tests {
             ],
             ..Table::new("t", 1, 1)
         };
+
         assert_eq!(table.check(), Ok(()));
         assert_eq!((table.index("x"), table.first_index()), (Some(2), Some(1)));
         assert!(table.time_from_request());
+
         let again = Table::try_from(&stela_proto::common::Table::from(&table)).unwrap();
         assert_eq!(again, table);
+
         table.indexes[1].name = "x".into();
         assert_eq!(table.check(), Err("duplicate index_name x".into()));
+
         table.indexes.iter_mut().for_each(|i| i.deleted = true);
         assert_eq!((table.check(), table.index("x")), (Err("no index".into()), None));
     }

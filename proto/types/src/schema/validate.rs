@@ -311,14 +311,18 @@ mod tests {
             let indexes = indexes.iter().map(index).collect();
             Table { columns, indexes, options, ..Table::new("t", partitions, 1) }
         };
+
         let one = [("a", Some("at"))];
         let two = [("a", Some("at")), ("b", Some("at"))];
         assert_eq!(table(8, &one).check(), Ok(()));
         assert_eq!(table(1, &two).check(), Ok(()));
+
         let error = table(8, &two).check().unwrap_err();
         assert!(error.contains("2 indexes and 8 partitions"), "{error}");
         let error = table(1, &[one[0], ("b", None)]).check().unwrap_err();
         assert!(error.contains("the same time in all indexes"), "{error}");
+
+        // A deleted index does not count.
         let mut dropped = table(8, &two);
         dropped.indexes[1].deleted = true;
         assert_eq!(dropped.check(), Ok(()));

@@ -190,9 +190,12 @@ mod tests {
         let aborted = Some(a.generation());
         a.abort_switchover().unwrap();
         assert_eq!(a.mode(), Mode::Primary);
+
+        // A seal of the aborted attempt does not count for the next one.
         a.begin_switchover(B).unwrap();
         let current = Some(a.generation());
         assert_eq!(a.complete_switchover([current, aborted, None]), Err(RoleError::NotDrained(2)));
+
         a.complete_switchover([current; 3]).unwrap();
         assert_eq!(a.abort_switchover(), Err(RoleError::NoSwitchover));
         b.observe(a.generation());
