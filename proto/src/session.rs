@@ -312,6 +312,7 @@ mod tests {
         let put = PutReply { status: status.clone(), offset: 7, ..Default::default() };
         let values = [&b""[..], b"v", &[7; 200], &[9; 70_000]];
         let times = [0, 1, 127, 128, 1_700_000_000_000, u64::MAX];
+
         let mut sent = SessionAnswer::default();
         assert!(sent.is_empty());
         let mut expected = Vec::new();
@@ -328,19 +329,23 @@ mod tests {
                 rows.push(ts, value);
                 full_reply.rows.push(ScanRow { ts, value: Bytes::copy_from_slice(value) });
             }
+
             let mut decoded = head.clone();
             sent.push_scan(id, &head, &rows);
             rows.decode_into(&mut decoded).unwrap();
             assert_eq!(decoded, full_reply);
             expected.push(Answer { id, kind: Some(answer::Kind::Scan(full_reply)) });
+
             let other = Answer { id, kind: Some(answer::Kind::Put(put.clone())) };
             sent.push(&other);
             sent.push_put(id, &put);
             expected.extend([other.clone(), other]);
         }
+
         let last = Answer { id: 5, kind: None };
         sent.answers.push(last.clone());
         expected.push(last);
+
         let bytes = sent.encode_to_vec();
         assert_eq!(bytes.len(), sent.encoded_len());
         assert_eq!(bytes, sent.into_bytes());
