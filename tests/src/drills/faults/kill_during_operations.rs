@@ -198,7 +198,7 @@ impl Harness {
         ns::TableName { db: DB.into(), name: "t".into(), tid: 0 }
     }
 
-    /// Returns the only tablet that has no replica of table `table`.
+    /// Returns the only tablet that has no replica of table `t`.
     async fn spare_tablet(&self, client: &Client) -> Result<String> {
         let occupied: BTreeSet<String> =
             Self::replicas(client).await?.into_iter().map(|(endpoint, ..)| endpoint).collect();
