@@ -88,7 +88,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
 }
 
 /// One run of a drill.
-struct Run {
+struct Invocation {
     name: String,
     drill: Drill,
     arguments: &'static str,
@@ -119,7 +119,7 @@ pub fn run(args: &Args) -> Result<Outcome> {
 }
 
 /// Lists the runs of the selected drills. Releases are built here, before anything is timed.
-fn select(selected: &[Drill]) -> Result<Vec<Run>> {
+fn select(selected: &[Drill]) -> Result<Vec<Invocation>> {
     let mut runs = Vec::new();
     for &drill in if selected.is_empty() { Drill::value_variants() } else { selected } {
         let Some(arguments) = short_form(drill) else {
@@ -131,7 +131,7 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
         if drill == Drill::StandbyUpgrade {
             for commit in releases(STANDBY_LEVEL) {
                 let upgrade_from = Some(release_binary(&commit)?);
-                runs.push(Run {
+                runs.push(Invocation {
                     name: format!("standby-with-{commit}"),
                     drill,
                     arguments,
@@ -141,14 +141,19 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
             continue;
         }
 
-        runs.push(Run { name: drill.to_string(), drill, arguments, upgrade_from: None });
+        runs.push(Invocation { name: drill.to_string(), drill, arguments, upgrade_from: None });
         if drill == Drill::RollingRestart {
             for commit in releases(Level::FIRST) {
                 let upgrade_from = Some(release_binary(&commit)?);
                 let name = format!("upgrade-from-{commit}");
                 // Releases are built without optimization, so only the run above checks the timing of a rolling
                 // restart.
-                runs.push(Run { name, drill, arguments: "--rounds 1 --untimed", upgrade_from });
+                runs.push(Invocation {
+                    name,
+                    drill,
+                    arguments: "--rounds 1 --untimed",
+                    upgrade_from,
+                });
             }
         }
     }
@@ -170,7 +175,7 @@ pub fn drill_command(drill: Drill, timeout_seconds: u64, dir: &Path) -> Result<C
 }
 
 /// Runs one drill, stores its output in `dir`, and returns whether it passed.
-fn execute(run: &Run, dir: &Path) -> Result<bool> {
+fn execute(run: &Invocation, dir: &Path) -> Result<bool> {
     let started = Instant::now();
     let mut command = drill_command(run.drill, DRILL_TIMEOUT_SECONDS, dir)?;
     command.args(run.arguments.split_whitespace());

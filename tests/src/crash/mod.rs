@@ -26,7 +26,7 @@ use stela_common::fs::{Op, Recorder, Skip};
 pub use self::files::run as run_files;
 use self::image::{Cut, Files, Image};
 pub use self::nameserver::run as run_nameserver;
-use self::recording::{APPENDED, PURGED, RecordedRun, SYNCED};
+use self::recording::{APPENDED, PURGED, RecordedWorkload, SYNCED};
 use self::state::{Expected, State, StateResult};
 
 /// The results of a crash test.
@@ -237,7 +237,7 @@ impl Replay {
 
     fn state<'a>(
         &self,
-        recorded: &'a RecordedRun,
+        recorded: &'a RecordedWorkload,
         base: &'a std::path::Path,
         cut: Cut,
         skip: Option<Skip>,

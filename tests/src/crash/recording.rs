@@ -40,7 +40,7 @@ pub struct Entry {
 }
 
 /// A recorded run.
-pub struct RecordedRun {
+pub struct RecordedWorkload {
     /// The recorded operations.
     pub ops: Vec<Op>,
     /// All appended records, in order.
@@ -156,7 +156,11 @@ pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> anyhow::Result<
 }
 
 /// Performs the run and records it.
-pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Result<RecordedRun> {
+pub fn record(
+    dir: &Path,
+    recorder: Arc<Recorder>,
+    random: StdRng,
+) -> anyhow::Result<RecordedWorkload> {
     let mut generator = RecordGenerator::new(random);
     let mut entries: Vec<Entry> = Vec::new();
 
@@ -205,7 +209,7 @@ pub fn record(dir: &Path, recorder: Arc<Recorder>, random: StdRng) -> anyhow::Re
         }
     }
 
-    Ok(RecordedRun { ops: recorder.ops(), entries })
+    Ok(RecordedWorkload { ops: recorder.ops(), entries })
 }
 
 /// Performs one random event: a burst on a slow disk, a purge, an append to a full disk, or an ordinary append.

@@ -104,7 +104,7 @@ impl State<'_> {
             .iter()
             .position(|op| matches!(op, Op::Mark { what: OPENED, .. }))
             .map_or(0, |index| index + 1);
-        let recovered = RecoveredRun {
+        let recovered = RecoveredWorkload {
             image: &image,
             ops: &ops,
             opened,
@@ -163,7 +163,7 @@ fn append_and_sync(
 }
 
 /// The run after the first power cut.
-struct RecoveredRun<'a> {
+struct RecoveredWorkload<'a> {
     image: &'a Image,
     ops: &'a [Op],
     /// The number of operations that belong to recovery.
@@ -177,7 +177,7 @@ struct RecoveredRun<'a> {
     entries: &'a [Entry],
 }
 
-impl RecoveredRun<'_> {
+impl RecoveredWorkload<'_> {
     fn check(
         &self,
         base: &Path,

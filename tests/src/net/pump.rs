@@ -21,7 +21,7 @@ const TIMER_RESOLUTION: Duration = Duration::from_micros(500);
 
 /// One direction of a link.
 #[derive(Clone)]
-struct DirectedLink {
+struct Direction {
     from: Party,
     to: Party,
     links: watch::Receiver<Arc<Links>>,
@@ -31,7 +31,7 @@ struct DirectedLink {
 /// The link was cut.
 struct Cut;
 
-impl DirectedLink {
+impl Direction {
     fn current_flow(&self) -> Flow {
         flow(&self.links.borrow(), self.from, self.to)
     }
@@ -78,7 +78,7 @@ pub(super) async fn forward_connection(
     let _ = far.set_nodelay(true);
 
     let directed =
-        |from, to| DirectedLink { from, to, links: links.clone(), carried: carried.clone() };
+        |from, to| Direction { from, to, links: links.clone(), carried: carried.clone() };
     let up = directed(from, to);
     let down = directed(to, from);
     let (near_in, near_out) = near.into_split();
@@ -93,7 +93,7 @@ pub(super) async fn forward_connection(
 async fn forward_direction(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut direction: DirectedLink,
+    mut direction: Direction,
 ) {
     // Reading continues while earlier chunks are delayed, so that latency does not add up chunk by chunk.
     let (sender, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS_IN_FLIGHT);

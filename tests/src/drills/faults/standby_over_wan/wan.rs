@@ -56,7 +56,7 @@ pub(crate) struct LinkQuality {
 }
 
 /// The state that the forwarding threads share.
-struct Link {
+struct Wire {
     quality: LinkQuality,
     devices: [OwnedFd; 3],
     /// For each site, whether its packets to the other site are dropped.
@@ -66,7 +66,7 @@ struct Link {
 
 /// The sites and their link. Its threads end with the process.
 pub(crate) struct Wan {
-    link: Arc<Link>,
+    link: Arc<Wire>,
     /// The processes that keep the sites' namespaces alive until their standard input closes.
     holders: [Child; 2],
 }
@@ -77,7 +77,7 @@ impl Wan {
         let owners = [holders[0].id(), holders[1].id(), std::process::id()];
         let [east, west, clients] =
             [0, 1, CLIENTS].map(|position| create_device(position, owners[position]));
-        let link = Arc::new(Link {
+        let link = Arc::new(Wire {
             quality,
             devices: [east?, west?, clients?],
             is_cut: Default::default(),
@@ -167,7 +167,7 @@ fn create_device(position: usize, owner: u32) -> Result<OwnedFd> {
 }
 
 /// Forwards the packets that leave the namespace `from`.
-fn forward(link: &Arc<Link>, from: usize, mut random: StdRng) {
+fn forward(link: &Arc<Wire>, from: usize, mut random: StdRng) {
     let (delayed, queue) = mpsc::channel::<(Instant, usize, Vec<u8>)>();
     let delivering = link.clone();
     std::thread::spawn(move || {
