@@ -34,6 +34,13 @@ pub(crate) enum Command {
     },
 }
 
+/// New access settings. A setting that is `None` keeps its value.
+#[derive(Clone, Copy)]
+struct AccessChange {
+    login: Option<bool>,
+    tls: Option<bool>,
+}
+
 /// Runs the subcommand.
 ///
 /// # Errors
@@ -41,15 +48,21 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     let (cluster, change) = match command {
         Command::Show { cluster } => (cluster, None),
-        Command::On { tls, cluster } => (cluster, Some((Some(true), tls.then_some(true)))),
-        Command::Off { tls: true, cluster } => (cluster, Some((None, Some(false)))),
-        Command::Off { tls: false, cluster } => (cluster, Some((Some(false), Some(false)))),
+        Command::On { tls, cluster } => {
+            (cluster, Some(AccessChange { login: Some(true), tls: tls.then_some(true) }))
+        }
+        Command::Off { tls: true, cluster } => {
+            (cluster, Some(AccessChange { login: None, tls: Some(false) }))
+        }
+        Command::Off { tls: false, cluster } => {
+            (cluster, Some(AccessChange { login: Some(false), tls: Some(false) }))
+        }
     };
 
     block_on(async {
         let client = cluster.connect().await?;
-        if let Some((on, tls)) = change {
-            let outcome = client.admin().set_access(on, tls).await;
+        if let Some(AccessChange { login, tls }) = change {
+            let outcome = client.admin().set_access(login, tls).await;
             outcome.map_err(with_prefix("cannot change the access settings"))?;
         }
 

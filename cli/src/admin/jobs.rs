@@ -15,6 +15,8 @@ use crate::print::{Answer, Cell, Table};
 
 /// The interval between progress requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The job ID that selects all jobs.
+pub(super) const ALL_JOBS: u64 = 0;
 
 /// The arguments of commands that start a job.
 #[derive(clap::Args, Clone, Debug)]
@@ -66,7 +68,7 @@ pub(crate) fn start(
     })
 }
 
-/// Shows the job `id`, or all jobs if `id` is 0. With `until_ended`, shows the job's progress until it finishes.
+/// Shows the job `id`, or [`ALL_JOBS`]. With `until_ended`, shows the job's progress until it finishes.
 pub(crate) fn show(id: u64, until_ended: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
@@ -76,7 +78,7 @@ pub(crate) fn show(id: u64, until_ended: bool, cluster: &Cluster) -> Result<Exit
         }
 
         let jobs = admin.show_jobs(id).await.map_err(with_prefix("jobs"))?.jobs;
-        if jobs.is_empty() && id != 0 {
+        if jobs.is_empty() && id != ALL_JOBS {
             bail!("there is no job {id}; stela ops list shows those that are remembered");
         }
         cluster.print_answer(&Answer::table(table(&jobs)))
@@ -101,11 +103,11 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
         };
 
         if job.end_time != 0 {
-            let answer = Answer { failed: job.status != "kDone", ..Answer::table(table(&jobs)) };
-            let answer = match (answer.failed, job.why.as_str()) {
-                (true, reason) => answer.because(format!("{} {}: {reason}", job.kind, job.status)),
-                (false, _) => answer,
-            };
+            let mut answer =
+                Answer { failed: job.status != "kDone", ..Answer::table(table(&jobs)) };
+            if answer.failed {
+                answer = answer.because(format!("{} {}: {}", job.kind, job.status, job.why));
+            }
             for cause in &answer.causes {
                 crate::eprint_error(cause);
             }

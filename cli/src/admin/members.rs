@@ -24,10 +24,12 @@ pub(crate) fn show(cluster: &Cluster) -> Result<ExitCode> {
 
         let mut table = Table::new(&["id", "endpoint", "role", "answers", "behind"]);
         for member in members {
-            let role = match (member.leader, member.voter) {
-                (true, _) => "leader",
-                (_, true) => "voter",
-                _ => "learner",
+            let role = if member.leader {
+                "leader"
+            } else if member.voter {
+                "voter"
+            } else {
+                "learner"
             };
             table.push(vec![
                 Cell::number(member.id),
@@ -85,15 +87,9 @@ pub(crate) fn change(
 
 /// Describes the membership after a change.
 async fn describe(admin: &Admin, change: Change, endpoint: &str) -> String {
-    let voters = |reply: stela_proto::nameserver::MembersReply| {
-        reply
-            .members
-            .into_iter()
-            .filter(|member| member.voter)
-            .map(|member| member.endpoint)
-            .collect::<Vec<_>>()
-    };
-    let voters = admin.members().await.map(voters).unwrap_or_default();
+    let members = admin.members().await.map(|reply| reply.members).unwrap_or_default();
+    let voters: Vec<String> =
+        members.into_iter().filter(|member| member.voter).map(|member| member.endpoint).collect();
 
     let outcome = match change {
         Change::Promote | Change::Replace => format!("{endpoint} votes now"),

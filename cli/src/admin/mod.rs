@@ -132,9 +132,10 @@ async fn resolve_table<'a>(client: &Client, name: &'a str) -> Result<QualifiedNa
 
 /// Resolves the name of a table that will be created.
 async fn resolve_new_table<'a>(client: &Client, name: TableName<'a>) -> Result<QualifiedName<'a>> {
-    let databases = match name.needs_lookup() {
-        true => client.databases().await.map_err(with_prefix("cannot list the databases"))?,
-        false => Vec::new(),
+    let databases = if name.needs_lookup() {
+        client.databases().await.map_err(with_prefix("cannot list the databases"))?
+    } else {
+        Vec::new()
     };
     name.select_new(&databases)
 }

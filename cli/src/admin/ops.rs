@@ -127,7 +127,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::PostUpgrade { endpoints, start } => {
             jobs::start("post-upgrade", &[endpoints], false, &start)
         }
-        Command::List { cluster } => jobs::show(0, false, &cluster),
+        Command::List { cluster } => jobs::show(jobs::ALL_JOBS, false, &cluster),
         Command::Show { job, wait, cluster } => jobs::show(job, wait, &cluster),
         Command::Cancel { job, cluster } => jobs::cancel(job, &cluster),
         Command::Elect { unclean: _, all: _, table, pid, endpoint, yes, cluster } => {

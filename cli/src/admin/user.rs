@@ -139,10 +139,12 @@ fn change_user(cluster: &Cluster, request: &ChangeUserRequest) -> Result<ExitCod
         let done = if !reply.token.is_empty() {
             reply.token
         } else {
-            let action = match (request.create, request.remove) {
-                (true, _) => "added",
-                (_, true) => "removed",
-                _ => "changed",
+            let action = if request.create {
+                "added"
+            } else if request.remove {
+                "removed"
+            } else {
+                "changed"
             };
             format!("user {} is {action}", request.name)
         };

@@ -90,8 +90,9 @@ impl Load {
     /// Stops the writers and waits for their last rows.
     pub(super) async fn finish(&mut self) -> Result<()> {
         self.stop.cancel();
-        while let Some(result) = self.writers.join_next().await {
-            result??;
+        while let Some(joined) = self.writers.join_next().await {
+            let outcome = joined?;
+            outcome?;
         }
         Ok(())
     }

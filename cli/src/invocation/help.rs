@@ -136,22 +136,22 @@ fn examples(role: Role) -> &'static str {
     }
 }
 
+/// Breaks a text at spaces into lines of at most `width` bytes. A longer word gets a line of its own.
 fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines = vec![String::new()];
+    let mut lines = Vec::new();
+    let mut line = String::new();
     for word in text.split(' ') {
-        let is_full = lines
-            .last()
-            .is_some_and(|line| !line.is_empty() && line.len() + 1 + word.len() > width);
+        let is_full = !line.is_empty() && line.len() + 1 + word.len() > width;
         if is_full {
-            lines.push(String::new());
+            lines.push(std::mem::take(&mut line));
         }
 
-        if let Some(line) = lines.last_mut() {
-            if !line.is_empty() {
-                line.push(' ');
-            }
-            line.push_str(word);
+        if !line.is_empty() {
+            line.push(' ');
         }
+        line.push_str(word);
     }
+
+    lines.push(line);
     lines
 }

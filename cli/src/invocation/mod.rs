@@ -48,6 +48,7 @@ pub(crate) enum CommandKind {
     Clap(fn(clap::Command) -> clap::Command, RunFn),
 }
 
+/// Runs a subcommand. The outer error is a usage error, and the inner one is a failure of the command itself.
 type RunFn = fn(&mut ArgMatches) -> Result<anyhow::Result<ExitCode>, clap::Error>;
 
 const fn role(role: Role, about: &'static str) -> Command {
@@ -249,13 +250,13 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     let first = &args[0];
     match first.as_str() {
         "help" => help(args.get(1).map(String::as_str)),
-        word => match Role::parse(word).filter(|_| !word.starts_with('-')) {
+        word if word.starts_with('-') => with_flags(parsed(&args)),
+        word => match Role::parse(word) {
             Some(role) => with_role(role, parsed(&args[1..]), EXIT_USAGE),
-            None if !word.starts_with('-') => fail(
+            None => fail(
                 &format!("unknown command '{word}'; stela --help lists the commands"),
                 EXIT_USAGE,
             ),
-            None => with_flags(parsed(&args)),
         },
     }
 }

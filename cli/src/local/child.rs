@@ -26,20 +26,22 @@ pub(crate) fn command(program: &Path, arguments: &[OsString], bound: bool) -> Co
     command
 }
 
+/// Asks the kernel to kill this process when `parent` exits. Returns the path of the binary to execute.
+fn bind_to_parent(parent: i32) -> Result<std::path::PathBuf, Error> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+
+    // The parent may have died before the request took effect.
+    if getppid().map(|pid| pid.as_raw_nonzero().get()) != Some(parent) {
+        return Err(anyhow!(
+            "the command that this server belongs to (process {parent}) is not its parent"
+        ));
+    }
+    Ok(std::env::current_exe()?)
+}
+
 /// Becomes the server. Returns only on failure, with the cause.
 pub(crate) fn become_server(parent: i32, arguments: &[OsString]) -> Error {
-    let bind = || -> Result<std::path::PathBuf, Error> {
-        set_parent_process_death_signal(Some(Signal::KILL))?;
-        // The parent may have died before the request took effect.
-        if getppid().map(|pid| pid.as_raw_nonzero().get()) != Some(parent) {
-            return Err(anyhow!(
-                "the command that this server belongs to (process {parent}) is not its parent"
-            ));
-        }
-        Ok(std::env::current_exe()?)
-    };
-
-    match bind() {
+    match bind_to_parent(parent) {
         Ok(program) => Error::new(Command::new(program).args(arguments).exec())
             .context("cannot start a server"),
         Err(error) => error.context("--bound-to is for internal use only"),

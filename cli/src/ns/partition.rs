@@ -79,9 +79,10 @@ fn find_error(rows: &[pb::ReplicaState]) -> Option<String> {
         let is_same =
             |other: &pb::ReplicaState| other.endpoint == row.endpoint && other.leader == row.leader;
         if rows[..i].iter().any(is_same) {
-            return Some(match row.leader {
-                true => format!("has same leader {}", row.endpoint),
-                false => format!("has same follower{}", row.endpoint),
+            return Some(if row.leader {
+                format!("has same leader {}", row.endpoint)
+            } else {
+                format!("has same follower{}", row.endpoint)
             });
         }
     }

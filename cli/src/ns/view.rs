@@ -32,12 +32,12 @@ pub(super) async fn showtablet(session: &Session) -> Answer {
 
 fn tablet_table(tablets: &[pb::TabletRow], layout: Layout) -> Table {
     let classic = layout == Layout::Classic;
-    let mut table = if classic {
-        Table::new(&["endpoint", "state", "age"])
+    let columns: &[&str] = if classic {
+        &["endpoint", "state", "age"]
     } else {
-        Table::new(&["endpoint", "real_endpoint", "state", "age"])
-    }
-    .with_details(&["replicas", "leaving", "why", "version"]);
+        &["endpoint", "real_endpoint", "state", "age"]
+    };
+    let mut table = Table::new(columns).with_details(&["replicas", "leaving", "why", "version"]);
 
     for tablet in tablets {
         let state = match tablet {
@@ -51,7 +51,9 @@ fn tablet_table(tablets: &[pb::TabletRow], layout: Layout) -> Table {
         };
 
         let mut row = vec![Cell::text(&tablet.endpoint)];
-        row.extend((!classic).then(Cell::none));
+        if !classic {
+            row.push(Cell::none());
+        }
         row.extend([Cell::text(state), Cell::age(tablet.age_ms)]);
         row.extend([
             Cell::number(tablet.replicas),
@@ -259,14 +261,18 @@ fn replica_cells(table: &Definition, replica: &pb::ReplicaRow, layout: Layout) -
         ));
     }
     cells.push(Cell::yes_no(replica.alive));
-    cells.extend(classic.then(|| Cell::text("kNoCompress")));
+    if classic {
+        cells.push(Cell::text("kNoCompress"));
+    }
 
     cells.extend([
         Cell::optional_number(if_reported(replica.offset)),
         Cell::optional_number(if_reported(replica.record_cnt)),
         if_reported(replica.memory).map_or_else(Cell::none, Cell::bytes),
     ]);
-    cells.extend((!classic).then(|| Cell::bytes(if_reported(replica.disk).unwrap_or(0))));
+    if !classic {
+        cells.push(Cell::bytes(if_reported(replica.disk).unwrap_or(0)));
+    }
     cells
 }
 
@@ -313,7 +319,9 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
         "end_time",
         "cur_task",
     ];
-    columns.extend((layout == Layout::Current).then_some("for_replica_cluster"));
+    if layout == Layout::Current {
+        columns.push("for_replica_cluster");
+    }
     let mut table = Table::new(&columns).with_details(&["why"]);
 
     for op in ops {
@@ -335,7 +343,9 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
             timestamp(op.end_time),
             Cell::text(&op.cur_task),
         ];
-        row.extend((layout == Layout::Current).then(|| Cell::yes_no(false)));
+        if layout == Layout::Current {
+            row.push(Cell::yes_no(false));
+        }
         row.push(Cell::text(&op.why));
         table.push(row);
     }

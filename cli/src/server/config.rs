@@ -220,9 +220,10 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     };
     config.scrub = Duration::from_secs(flags.number("scrub_hours").saturating_mul(3600));
     config.disk_reserve = flags.number("disk_reserve_mb").saturating_mul(1 << 20);
-    config.max_memory = match flags.is_given("max_memory_mb") {
-        true => flags.number("max_memory_mb").saturating_mul(1 << 20),
-        false => stela_tablet::default_max_memory(),
+    config.max_memory = if flags.is_given("max_memory_mb") {
+        flags.number("max_memory_mb").saturating_mul(1 << 20)
+    } else {
+        stela_tablet::default_max_memory()
     };
 
     config.guard = guard(flags, &config.cluster)?;

@@ -59,10 +59,12 @@ impl Exposure {
             return (self.expects_tls && !access.tls).then(|| text.to_owned());
         }
 
-        let cause = match self.expects_authentication {
-            true => ", because --admin_password_file applies only to a new cluster",
-            false if self.address.ip().to_canonical().is_loopback() => return None,
-            false => "",
+        let cause = if self.expects_authentication {
+            ", because --admin_password_file applies only to a new cluster"
+        } else if self.address.ip().to_canonical().is_loopback() {
+            return None;
+        } else {
+            ""
         };
         Some(format!(
             "anyone who can reach {} can read and change everything{cause}: \

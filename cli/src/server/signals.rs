@@ -39,9 +39,10 @@ pub(super) fn watch(role: Role, stop: CancellationToken, log: LogOutput) -> io::
                     },
                 }
 
-                if std::mem::replace(&mut is_stopping, true) {
+                if is_stopping {
                     std::process::exit(EXIT_FORCED);
                 }
+                is_stopping = true;
                 stop.cancel();
                 tracing::info!(role = role.word(), "stopping");
             }

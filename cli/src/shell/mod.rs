@@ -147,8 +147,12 @@ impl Session<'_> {
 
         loop {
             match self.input.line(&shell.prompt())? {
-                Line::Text(line) if self.run_line(shell, runtime, &line)? => return Ok(()),
-                Line::Text(_) => {}
+                Line::Text(line) => {
+                    let ends_session = self.run_line(shell, runtime, &line)?;
+                    if ends_session {
+                        return Ok(());
+                    }
+                }
                 Line::InvalidUtf8 => {
                     self.failed = true;
                     let answer = Answer::failed("the line is not UTF-8, and is not executed");

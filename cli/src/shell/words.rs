@@ -95,13 +95,8 @@ fn word<'a>(text: &'a str, names: &[&str], unclosed: &mut UnclosedQuotes) -> (Co
     }
 
     // An unquoted word ends at the first space that no backslash precedes.
-    let mut escaped = false;
-    let end = text.bytes().enumerate().find(|(_, c)| {
-        let ends = *c == b' ' && !escaped;
-        escaped = *c == b'\\' && !ends;
-        ends
-    });
-    let end = end.map_or(text.len(), |(offset, _)| offset);
+    let mut spaces = text.match_indices(' ').map(|(offset, _)| offset);
+    let end = spaces.find(|&offset| !text[..offset].ends_with('\\')).unwrap_or(text.len());
 
     let word = &text[..end];
     (if word.contains("\\ ") { word.replace("\\ ", " ").into() } else { word.into() }, end)
@@ -168,7 +163,9 @@ impl<'a> Pairs<'a> {
             let (name, value) = word.split_once('=')?;
             (!name.is_empty() && !value.is_empty()).then_some((name, value))
         };
-        if pair(args.first()?)?.0 != lead {
+        let first = args.first()?;
+        let (first_key, _) = pair(first)?;
+        if first_key != lead {
             return None;
         }
         Some(args.iter().map(|word| pair(word).ok_or(())).collect::<Result<_, _>>().map(Self))

@@ -181,18 +181,8 @@ impl NewTable {
 
     /// Takes the numbers of partitions and replicas from `[('leader', ['follower', ...]), ...]`.
     fn distribution(&mut self, cursor: &mut Cursor<'_>) -> Result<()> {
-        let endpoints = |cursor: &mut Cursor<'_>| match cursor.symbol('[') {
-            true => cursor
-                .list(']', |cursor| cursor.text("an endpoint"))
-                .map(|followers| followers.len()),
-            false => cursor.text("an endpoint").map(|_| 1),
-        };
-
         cursor.expect('[')?;
-        let replicas = cursor.list(']', |cursor| match cursor.symbol('(') {
-            true => Ok(cursor.list(')', endpoints)?.into_iter().sum()),
-            false => endpoints(cursor),
-        })?;
+        let replicas = cursor.list(']', count_replicas)?;
 
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         self.table.partition_num = count(replicas.len());
@@ -204,6 +194,25 @@ impl NewTable {
         );
         Ok(())
     }
+}
+
+/// Parses one partition of a `DISTRIBUTION`, and returns the number of its replicas.
+fn count_replicas(cursor: &mut Cursor<'_>) -> Result<usize> {
+    if !cursor.symbol('(') {
+        return count_endpoints(cursor);
+    }
+    let counts = cursor.list(')', count_endpoints)?;
+    Ok(counts.into_iter().sum())
+}
+
+/// Parses an endpoint or a list of them in brackets, and returns their number.
+fn count_endpoints(cursor: &mut Cursor<'_>) -> Result<usize> {
+    if cursor.symbol('[') {
+        let followers = cursor.list(']', |cursor| cursor.text("an endpoint"))?;
+        return Ok(followers.len());
+    }
+    cursor.text("an endpoint")?;
+    Ok(1)
 }
 
 /// Parses the value of one option into `index`. The words of a TTL go to `limits` instead.
@@ -268,16 +277,25 @@ fn one_or_several(cursor: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>
     }
 }
 
-fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
-    // An age is rounded up to minutes. Only zero may omit its unit.
-    let minutes = |text: &str| {
-        let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
-        let seconds = units.iter().find_map(|(unit, seconds)| {
-            text.to_lowercase().strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*seconds)
-        });
-        seconds.map(|seconds| seconds.div_ceil(60)).or((text == "0").then_some(0))
-    };
+/// Parses an age such as `30d`, and rounds it up to minutes. Only zero may omit its unit.
+fn minutes(text: &str) -> Option<u64> {
+    if text == "0" {
+        return Some(0);
+    }
 
+    let text = text.to_lowercase();
+    for (unit, unit_seconds) in [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)] {
+        if let Some(digits) = text.strip_suffix(unit) {
+            let number: u64 = digits.parse().ok()?;
+            let seconds = number.checked_mul(unit_seconds)?;
+            return Some(seconds.div_ceil(60));
+        }
+    }
+    None
+}
+
+/// Interprets the words of `TTL=` as an age, a number of rows, or both, depending on `kind`.
+fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
     let limits = match (kind, limits) {
         (_, []) => Some((0, 0)),
         (TtlKind::Absolute, [age]) => minutes(age).zip(Some(0)),

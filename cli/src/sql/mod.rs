@@ -127,7 +127,8 @@ impl Shell for Session {
         }
 
         // A multi-line statement ends only with a semicolon.
-        let continues = self.pending.len() > words.line().len() + 1 && !words.line().contains(';');
+        let has_earlier_lines = self.pending.len() > words.line().len() + 1;
+        let continues = has_earlier_lines && !words.line().contains(';');
         if continues || is_incomplete(&self.pending) {
             Answer::default()
         } else {

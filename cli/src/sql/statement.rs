@@ -153,18 +153,22 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
     if cursor.0.is_empty() { Ok(statement) } else { Err(cursor.error("the end of the statement")) }
 }
 
+/// Parses an optional `LIKE` clause. Without one, the pattern matches everything.
 fn pattern(cursor: &mut Cursor<'_>) -> Result<String> {
-    match (cursor.keywords("like"), cursor.0.first()) {
-        (false, _) => Ok("%".into()),
-        (true, Some(Token::String(_))) => cursor.text(""),
-        (true, _) => Err(cursor.error("a pattern in quotes")),
+    if !cursor.keywords("like") {
+        return Ok("%".into());
+    }
+    match cursor.0.first() {
+        Some(Token::String(_)) => cursor.text(""),
+        _ => Err(cursor.error("a pattern in quotes")),
     }
 }
 
 fn table_name(cursor: &mut Cursor<'_>) -> Result<TableName> {
     let first = cursor.text("the name of a table")?;
-    Ok(match cursor.symbol('.') || cursor.symbol('/') {
-        true => TableName { db: Some(first), name: cursor.text("the name of a table")? },
-        false => TableName { db: None, name: first },
-    })
+    let is_qualified = cursor.symbol('.') || cursor.symbol('/');
+    if !is_qualified {
+        return Ok(TableName { db: None, name: first });
+    }
+    Ok(TableName { db: Some(first), name: cursor.text("the name of a table")? })
 }

@@ -32,10 +32,10 @@ pub(super) async fn changerole(session: &Session, args: &[&str]) -> Answer {
     };
 
     // The term is validated but not used, because the nameservers assign epochs.
-    match rest.first().map(|term| unsigned::<u64>(term)) {
-        Some(None) => Answer::failed("Invalid args, termid should be uint64_t"),
-        _ => change_role(session, tid, pid, leads).await,
+    if rest.first().is_some_and(|term| unsigned::<u64>(term).is_none()) {
+        return Answer::failed("Invalid args, termid should be uint64_t");
     }
+    change_role(session, tid, pid, leads).await
 }
 
 /// Connects to the nameservers of the tablet's cluster. Also returns the endpoint under which they know the tablet.

@@ -106,7 +106,8 @@ trait Reply {
     fn status(&self) -> Option<&Status>;
 }
 
-macro_rules! replies {
+/// Implements [`Reply`] for messages that have a `status` field.
+macro_rules! impl_reply {
     ($($reply:ident),*) => {
         $(impl Reply for pb::$reply {
             fn status(&self) -> Option<&Status> {
@@ -116,7 +117,7 @@ macro_rules! replies {
     };
 }
 
-replies!(
+impl_reply!(
     GetTableStatusReply,
     GetFollowerReply,
     TableSchemaReply,

@@ -38,7 +38,9 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
         "memused",
         "compress_type",
     ];
-    columns.extend((layout == Layout::Current).then_some("skiplist_height"));
+    if layout == Layout::Current {
+        columns.push("skiplist_height");
+    }
 
     rows.sort_by_key(|replica| (replica.tid, replica.pid));
     let details = ["record_cnt", "key_cnt", "mapped", "loaded"];
@@ -66,7 +68,9 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
         ];
 
         // Stela has no skip lists.
-        row.extend((layout == Layout::Current).then(|| Cell::number(0u64)));
+        if layout == Layout::Current {
+            row.push(Cell::number(0u64));
+        }
         row.extend([replica.record_cnt, replica.key_cnt, replica.mapped].map(Cell::number));
         row.push(Cell::optional_number(loading.then_some(replica.loaded)));
         table.push(row);

@@ -35,9 +35,10 @@ fn cluster_label(backup: &Backup, folders: &[BackupFolder]) -> String {
         BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
         BackupFolder::Unfinished(_) | BackupFolder::Unreadable(..) => false,
     };
-    match folders.iter().any(is_other) {
-        true => format!("{} ({})", backup.cluster, backup.id),
-        false => backup.cluster.clone(),
+    if folders.iter().any(is_other) {
+        format!("{} ({})", backup.cluster, backup.id)
+    } else {
+        backup.cluster.clone()
     }
 }
 

@@ -32,9 +32,10 @@ impl LocationArgs {
 
 /// Opens a backup location. A path is made absolute, because the servers have different working directories.
 pub(super) fn open(location: &str) -> Result<BackupLocation> {
-    let location = match location.contains("://") {
-        true => location.to_owned(),
-        false => absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned(),
+    let location = if location.contains("://") {
+        location.to_owned()
+    } else {
+        absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned()
     };
     let report_outage = |reason: &str| crate::eprint_status(&format!("{reason}: trying again"));
     Ok(BackupLocation::open(&location, Settings::from_environment(&location))?

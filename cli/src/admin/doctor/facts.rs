@@ -67,6 +67,11 @@ async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> 
     replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
 }
 
+/// Returns whether an error comes from an HTTP response, whose status code is then its first word.
+fn starts_with_http_status(error: &anyhow::Error) -> bool {
+    error.to_string().split_once(' ').is_some_and(|(word, _)| word.parse::<u16>().is_ok())
+}
+
 /// A snapshot of the state of a cluster.
 #[derive(Default, Debug)]
 pub(super) struct Facts {
@@ -283,10 +288,10 @@ impl Facts {
 
     /// Returns the voting nameservers that sent no HTTP response, not even an error status.
     pub(super) fn silent_voters(&self) -> Vec<String> {
-        let has_status = |error: &anyhow::Error| {
-            error.to_string().split_once(' ').is_some_and(|(word, _)| word.parse::<u16>().is_ok())
+        let is_silent = |endpoint: &&String| match self.servers.get(*endpoint) {
+            Some(Err(error)) => !starts_with_http_status(error),
+            _ => false,
         };
-        let is_silent = |endpoint: &&String| matches!(self.servers.get(*endpoint), Some(Err(error)) if !has_status(error));
         self.nameservers.iter().filter(is_silent).cloned().collect()
     }
 

@@ -136,6 +136,14 @@ fn possible_causes(row: &str) -> &'static [&'static str] {
     }
 }
 
+/// Returns whether a finding is about one of the suspects. One without a group or a subject concerns all of them.
+fn concerns_any(finding: &Finding, suspects: &[String]) -> bool {
+    if finding.group.is_empty() {
+        return finding.subject.is_empty() || suspects.contains(&finding.subject);
+    }
+    finding.group.iter().any(|server| suspects.contains(server))
+}
+
 /// Returns the index of a finding that causes `effect`. A finding that is only partly explained has no cause, because
 /// its own remedy is still needed.
 fn direct_cause(findings: &[Finding], effect: &Finding) -> Option<usize> {
@@ -143,11 +151,7 @@ fn direct_cause(findings: &[Finding], effect: &Finding) -> Option<usize> {
     let candidates: Vec<(usize, &Finding)> =
         findings.iter().enumerate().filter(|(_, cause)| rows.contains(&cause.row)).collect();
     let explain = |suspects: &[String]| {
-        let applies = |cause: &Finding| match cause.group.as_slice() {
-            [] => cause.subject.is_empty() || suspects.contains(&cause.subject),
-            group => group.iter().any(|server| suspects.contains(server)),
-        };
-        candidates.iter().find(|(_, cause)| applies(cause)).map(|(index, _)| *index)
+        candidates.iter().find(|(_, cause)| concerns_any(cause, suspects)).map(|(index, _)| *index)
     };
 
     if effect.suspects.is_empty() {

@@ -56,18 +56,25 @@ impl ServerMetrics {
 /// Returns the fraction of syncs that took longer than 0.1 s, since `earlier` if given, or else since the server
 /// started.
 pub(super) fn slow_syncs(metrics: &ServerMetrics, earlier: Option<&ServerMetrics>) -> f64 {
-    let share = |name: &str| {
-        let since = |name: &str| {
-            let before = earlier.and_then(|metrics| metrics.get(name)).unwrap_or(0.0);
-            metrics.get(name).map(|now| now - before)
-        };
-        let min_syncs = if earlier.is_some() { 1.0 } else { 100.0 };
-        let syncs = since(&format!("{name}_count")).filter(|syncs| *syncs >= min_syncs)?;
-        let fast = since(&format!("{name}_bucket{{le=\"0.1\"}}"))?;
-        Some(1.0 - fast / syncs)
+    ["stela_tablet_sync_seconds", "stela_raft_sync_seconds"]
+        .into_iter()
+        .filter_map(|histogram| slow_fraction(histogram, metrics, earlier))
+        .fold(0.0, f64::max)
+}
+
+/// Returns the fraction of slow syncs in one histogram, or `None` if it has too few syncs to judge.
+fn slow_fraction(
+    histogram: &str,
+    metrics: &ServerMetrics,
+    earlier: Option<&ServerMetrics>,
+) -> Option<f64> {
+    let increase = |name: &str| {
+        let before = earlier.and_then(|metrics| metrics.get(name)).unwrap_or(0.0);
+        metrics.get(name).map(|now| now - before)
     };
 
-    let shares =
-        ["stela_tablet_sync_seconds", "stela_raft_sync_seconds"].into_iter().filter_map(share);
-    shares.fold(0.0, f64::max)
+    let min_syncs = if earlier.is_some() { 1.0 } else { 100.0 };
+    let syncs = increase(&format!("{histogram}_count")).filter(|syncs| *syncs >= min_syncs)?;
+    let fast = increase(&format!("{histogram}_bucket{{le=\"0.1\"}}"))?;
+    Some(1.0 - fast / syncs)
 }

@@ -57,7 +57,7 @@ impl SavedFile {
         {
             saved.columns.clone_from(&current.columns);
         }
-        let table = saved.or_else(|| current.clone());
+        let definition = saved.or_else(|| current.clone());
 
         let mut snapshots = listings.iter().filter(|other| other.kind() == LostKind::Snapshot);
         let follows_snapshot =
@@ -67,8 +67,8 @@ impl SavedFile {
             follows_snapshot,
             tails: tails_saved_with(&listing, &listings),
             listing,
-            is_defined: table.is_some(),
-            table: table.unwrap_or_else(|| Table::new("", 1, 1)),
+            is_defined: definition.is_some(),
+            table: definition.unwrap_or_else(schemaless_table),
             current,
             endpoint: endpoint.to_owned(),
             tablet: connect(endpoint, timeout)?,
@@ -142,6 +142,11 @@ impl Pages<'_> {
     }
 }
 
+/// Returns the substitute for an unknown definition. It has no columns, so the values are read as opaque bytes.
+fn schemaless_table() -> Table {
+    Table::new("", 1, 1)
+}
+
 /// Sets the index of a row from a run without a manifest to one in which the row has its key and time.
 fn infer_index(table: &Table, row: &mut LostRow) {
     let Ok(values) = row::decode(&table.columns, &row.value) else { return };
@@ -157,45 +162,61 @@ fn infer_index(table: &Table, row: &mut LostRow) {
 
 /// Returns the unbroken sequence of tails that contains a tail, or that follows a snapshot.
 fn tails_saved_with(file: &LostFile, listings: &[LostFile]) -> Vec<LostFile> {
-    let candidates = || {
-        listings.iter().filter(|other| {
-            other.kind() == LostKind::Tail
-                && other.save_id == file.save_id
-                && other.first <= other.last
-        })
+    let is_of_same_save = |other: &&LostFile| {
+        let has_entries = other.first <= other.last;
+        other.kind() == LostKind::Tail && other.save_id == file.save_id && has_entries
     };
-    let neighbor = |tail: &LostFile, is_adjacent: &dyn Fn(&LostFile) -> bool| {
-        let gap = |other: &&LostFile| other.saved.abs_diff(tail.saved);
-        let closest = candidates().filter(|other| is_adjacent(other)).min_by_key(gap);
-        closest.filter(|other| gap(other) <= MAX_SAVE_GAP_MS).cloned()
-    };
+    let candidates = listings.iter().filter(is_of_same_save);
 
-    // Below format level 5, a snapshot has the time of its creation, and its first tail may overlap it.
-    let follows_snapshot = |tail: &&LostFile| {
-        tail.saved >= file.saved
-            && tail.first.saturating_sub(1) <= file.last
-            && file.last < tail.last
-    };
     let start = match file.kind() {
         LostKind::Tail => Some(file),
-        LostKind::Snapshot => candidates().filter(follows_snapshot).min_by_key(|tail| tail.saved),
+        LostKind::Snapshot => candidates
+            .clone()
+            .filter(|tail| continues_snapshot(tail, file))
+            .min_by_key(|tail| tail.saved),
         LostKind::Run => None,
     };
-    let mut tails = Vec::from_iter(start.cloned());
+    let Some(start) = start else { return Vec::new() };
+    let mut tails = vec![start.clone()];
 
     // The sequence grows forwards and, unless it starts at a snapshot, backwards.
-    let precedes = |a: &LostFile, b: &LostFile| a.last.checked_add(1) == Some(b.first);
-    while let Some(last) = tails.last()
-        && let Some(next) = neighbor(last, &|other| precedes(last, other))
-    {
-        tails.push(next);
+    let mut last = start;
+    loop {
+        let successors = candidates.clone().filter(|other| precedes(last, other));
+        let Some(next) = closest_in_time(last, successors) else { break };
+        tails.push(next.clone());
+        last = next;
     }
-    while file.kind() == LostKind::Tail
-        && let Some(previous) = neighbor(&tails[0], &|other| precedes(other, &tails[0]))
-    {
-        tails.insert(0, previous);
+    if file.kind() == LostKind::Snapshot {
+        return tails;
     }
-    tails
+
+    loop {
+        let predecessors = candidates.clone().filter(|other| precedes(other, &tails[0]));
+        let Some(previous) = closest_in_time(&tails[0], predecessors) else { return tails };
+        tails.insert(0, previous.clone());
+    }
+}
+
+/// Returns whether a tail has the entry after a snapshot. Below format level 5, a snapshot has the time of its
+/// creation, and its first tail may overlap it.
+fn continues_snapshot(tail: &LostFile, snapshot: &LostFile) -> bool {
+    let has_next_entry = tail.first.saturating_sub(1) <= snapshot.last && snapshot.last < tail.last;
+    tail.saved >= snapshot.saved && has_next_entry
+}
+
+/// Returns whether `b` starts at the offset after the end of `a`.
+fn precedes(a: &LostFile, b: &LostFile) -> bool {
+    a.last.checked_add(1) == Some(b.first)
+}
+
+/// Returns the candidate that was saved closest in time to `tail`, if that is within [`MAX_SAVE_GAP_MS`].
+fn closest_in_time<'a>(
+    tail: &LostFile,
+    candidates: impl Iterator<Item = &'a LostFile>,
+) -> Option<&'a LostFile> {
+    let gap_ms = |other: &&LostFile| other.saved.abs_diff(tail.saved);
+    candidates.min_by_key(gap_ms).filter(|other| gap_ms(other) <= MAX_SAVE_GAP_MS)
 }
 
 #[cfg(test)]

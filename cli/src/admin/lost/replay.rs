@@ -181,6 +181,7 @@ impl<'a> ReplayBuffer<'a> {
         }
     }
 
+    /// Replays one row of a put. `position` is its position in the buffer, if it has one.
     fn put(&mut self, put: &LostEntry, row: &LostRow, position: Option<usize>) {
         let value_hash = hash(&row.value);
         let entries =
@@ -223,18 +224,20 @@ impl<'a> ReplayBuffer<'a> {
         }
     }
 
+    /// Marks the stored version of a point as deleted, because `new` supersedes it.
     fn delete_old_version(&mut self, new: &IndexEntry, value: &[u8]) {
-        let old = new
-            .to_point(self.layout.as_deref(), value)
-            .and_then(|point| self.points.remove(&point));
-        let positions = old.and_then(|old| self.stored.remove(&old)).unwrap_or_default().rows;
-        for position in positions {
+        let Some(point) = new.to_point(self.layout.as_deref(), value) else { return };
+        let Some(old) = self.points.remove(&point) else { return };
+        let Some(copies) = self.stored.remove(&old) else { return };
+
+        for position in copies.rows {
             for key in &mut self.rows[position].keys {
                 key.is_deleted = true;
             }
         }
     }
 
+    /// Replays a delete. With `everywhere`, its rows leave all indexes.
     fn delete(&mut self, delete: &LostDelete, everywhere: bool) {
         for entry in self.selected_by(delete) {
             let positions = self.stored.remove(&entry).unwrap_or_default().rows;
@@ -257,6 +260,7 @@ impl<'a> ReplayBuffer<'a> {
         }
     }
 
+    /// Returns the stored entries that a delete selects. An empty key selects all keys.
     fn selected_by(&self, delete: &LostDelete) -> Vec<IndexEntry> {
         let LostDelete { index, key, value_hash, .. } = delete;
         let oldest = delete.oldest.map_or(0, |excluded| excluded.saturating_add(1));

@@ -82,6 +82,7 @@ impl<'a> RowReader<'a> {
         }
     }
 
+    /// Replays a tail over the buffer. Only rows of the file itself can have a position in the buffer.
     async fn replay(&self, tail: &LostFile, buffer: &mut ReplayBuffer<'_>) -> Result<()> {
         let own_rows = if tail.name == self.file.listing.name { buffer.len() } else { 0 };
         let mut positions =

@@ -101,7 +101,7 @@ pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> 
 fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
     let is_following = reply.standbys().all(|own| status::first_problem(own).is_empty());
     let primary = reply.clusters.iter().find(|row| row.is_primary && row.connected);
-    if let Some(primary) = primary.filter(|_| is_following) {
+    if is_following && let Some(primary) = primary {
         return vec![format!(
             "the primary, {}, is still reachable; a switchover would lose nothing",
             primary.alias

@@ -80,10 +80,13 @@ pub(crate) fn offer(
     own_entries: u64,
 ) -> Option<String> {
     let (standby, entries) = best_standby(status, db, name, pid)?;
-    let state = match standby.connected {
-        true if entries <= own_entries => return None,
-        true => format!("has {entries} entries"),
-        false => "is unreachable, and may have more entries".to_owned(),
+    if standby.connected && entries <= own_entries {
+        return None;
+    }
+    let state = if standby.connected {
+        format!("has {entries} entries")
+    } else {
+        "is unreachable, and may have more entries".to_owned()
     };
 
     Some(format!(
@@ -161,9 +164,8 @@ fn find_target<'a>(status: &'a ShowReplicationReply, request: &RepairTable) -> R
         format!("there is no cluster {from}: stela replication status lists the aliases")
     })?;
 
-    let is_target = |row: &&SiteRow| match source.is_self {
-        true => row.is_primary != source.is_primary,
-        false => row.is_self,
+    let is_target = |row: &&SiteRow| {
+        if source.is_self { row.is_primary != source.is_primary } else { row.is_self }
     };
     match status.clusters.iter().filter(is_target).collect::<Vec<_>>()[..] {
         [target] => Ok(target),

@@ -72,12 +72,16 @@ fn clusters(reply: &ShowReplicationReply) -> Table {
     let mut table = Table::new(&CLUSTER_COLUMNS);
     for row in &reply.clusters {
         let has_lag = reply.standbys().any(|standby| standby.alias == row.alias);
-        let state = match row {
-            SiteRow { connected: false, .. } => "unreachable",
-            _ if row.diverged_tables().next().is_some() => "diverged",
-            SiteRow { lag_ms: None, .. } if has_lag => "copying",
-            SiteRow { is_self: true, .. } => "local",
-            _ => "connected",
+        let state = if !row.connected {
+            "unreachable"
+        } else if row.diverged_tables().next().is_some() {
+            "diverged"
+        } else if has_lag && row.lag_ms.is_none() {
+            "copying"
+        } else if row.is_self {
+            "local"
+        } else {
+            "connected"
         };
 
         table.push(vec![

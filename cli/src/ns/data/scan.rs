@@ -197,11 +197,13 @@ fn next_page_range(range: Range, rows: &Rows) -> Range {
 fn append(rows: &mut Rows, page: Rows) {
     let last = rows.last().map(|(ts, _)| *ts);
     let mut overlap = rows.iter().rev().take_while(|(ts, _)| Some(*ts) == last).count();
-    rows.extend(page.into_iter().filter(|(ts, _)| {
-        let is_duplicate = overlap > 0 && Some(*ts) == last;
-        overlap -= usize::from(is_duplicate);
-        !is_duplicate
-    }));
+    for (ts, value) in page {
+        if overlap > 0 && Some(ts) == last {
+            overlap -= 1;
+        } else {
+            rows.push((ts, value));
+        }
+    }
 }
 
 #[cfg(test)]

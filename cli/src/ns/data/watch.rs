@@ -18,6 +18,8 @@ use crate::{eprint_error, print_stdout};
 
 const USAGE: &str =
     "watch format error. eg: get table_name [key [index_name]] --watch [--after=token]";
+/// The exit status after Ctrl-C outside of a watch.
+const EXIT_INTERRUPTED: i32 = 130;
 
 /// The arguments of a command with `--watch`. Timestamps among them are ignored.
 #[derive(PartialEq, Eq, Debug)]
@@ -60,7 +62,8 @@ impl<'de> Deserialize<'de> for DisplayValue {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Any;
 
-        macro_rules! visits {
+        // Defines the visitor methods of the types that convert directly to both text and JSON.
+        macro_rules! visit_scalars {
             ($($method:ident($of:ty)),*) => {
                 $(fn $method<E>(self, value: $of) -> Result<DisplayValue, E> {
                     Ok(DisplayValue(value.to_string(), Value::from(value)))
@@ -75,7 +78,7 @@ impl<'de> Deserialize<'de> for DisplayValue {
                 f.write_str("a value")
             }
 
-            visits!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_str(&str));
+            visit_scalars!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_str(&str));
 
             fn visit_f64<E>(self, number: f64) -> Result<DisplayValue, E> {
                 let text = number.to_string();
@@ -187,13 +190,14 @@ struct Interrupts {
     pressed: Notify,
 }
 
+/// Returns the state of the Ctrl-C handler, which the first call installs.
 fn interrupts() -> &'static Interrupts {
     static INTERRUPTS: OnceLock<Interrupts> = OnceLock::new();
     INTERRUPTS.get_or_init(|| {
         tokio::spawn(async {
             while tokio::signal::ctrl_c().await.is_ok() {
                 if !interrupts().watching.load(Ordering::Relaxed) {
-                    std::process::exit(130);
+                    std::process::exit(EXIT_INTERRUPTED);
                 }
                 interrupts().pressed.notify_one();
             }

@@ -110,24 +110,27 @@ fn check_lost_files(facts: &Facts, findings: &mut Findings) {
     let was_unclean = facts.ops.iter().any(|op| op.why.starts_with("unclean"));
     let has_failed_over =
         facts.replication.generation.is_some_and(|generation| generation.failovers > 0);
-    let (level, impact) = match was_unclean {
-        true => (
+    let (level, impact) = if was_unclean {
+        (
             Level::Warning,
             "An unclean election chose a leader that lacked them. They may include acknowledged rows.",
-        ),
-        false if has_failed_over => (
+        )
+    } else if has_failed_over {
+        (
             Level::Warning,
             "They may include rows that this cluster acknowledged before another one took over in a failover.",
-        ),
+        )
+    } else if facts.replication.clusters.len() > 1 {
         // A finished repair leaves no record, so any cluster of a replication group may have had one.
-        false if facts.replication.clusters.len() > 1 => (
+        (
             Level::Warning,
             "They may include acknowledged rows, if a repair overwrote their table with the copy of another cluster.",
-        ),
-        false => (
+        )
+    } else {
+        (
             Level::Note,
             "They were never acknowledged, unless their table has ack=leader or sync=interval, or was overwritten with the copy of another cluster.",
-        ),
+        )
     };
 
     findings

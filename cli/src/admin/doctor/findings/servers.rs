@@ -176,12 +176,13 @@ fn check_environment(endpoint: &str, metrics: &ServerMetrics, findings: &mut Fin
     if let Some(remaining_secs) = metrics.get("stela_certificate_left_seconds")
         && remaining_secs < CERT_EXPIRY_WARNING_SECS
     {
-        let (when, impact) = match remaining_secs > 0.0 {
-            true => (
+        let (when, impact) = if remaining_secs > 0.0 {
+            (
                 format!("expires in {}", duration(remaining_secs)),
                 "Connections to it will then fail.",
-            ),
-            false => ("has expired".into(), "TLS connections to it fail."),
+            )
+        } else {
+            ("has expired".into(), "TLS connections to it fail.")
         };
         findings.add(
             "certificate",
@@ -231,20 +232,24 @@ fn is_first_release(reason: &anyhow::Error) -> bool {
     reason.to_string().starts_with("404 ")
 }
 
-/// Groups the servers by version.
-fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
-    let version = |metrics: &anyhow::Result<ServerMetrics>| match metrics {
-        Ok(metrics) => {
-            let version = metrics.label("stela_info", "version")?;
-            Some(match metrics.label("stela_build_info", "commit") {
-                None => format!("{version} (an earlier one)"),
-                Some("") => version.to_owned(),
-                Some(commit) => format!("{version}+{commit}"),
-            })
-        }
-        Err(reason) => is_first_release(reason).then(|| "the first release".to_owned()),
+/// Describes the version of a server, if its metrics or their absence reveal it.
+fn version(metrics: &anyhow::Result<ServerMetrics>) -> Option<String> {
+    let metrics = match metrics {
+        Ok(metrics) => metrics,
+        Err(reason) if is_first_release(reason) => return Some("the first release".to_owned()),
+        Err(_) => return None,
     };
 
+    let version = metrics.label("stela_info", "version")?;
+    Some(match metrics.label("stela_build_info", "commit") {
+        None => format!("{version} (an earlier one)"),
+        Some("") => version.to_owned(),
+        Some(commit) => format!("{version}+{commit}"),
+    })
+}
+
+/// Groups the servers by version.
+fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
     let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (endpoint, metrics) in &facts.servers {
         if let Some(version) = version(metrics) {

@@ -51,11 +51,10 @@ pub(super) fn nameservers(facts: &Facts, findings: &mut Findings) {
         let endpoint = &member.endpoint;
         if !member.answers {
             let is_down = !facts.servers.get(endpoint).is_some_and(Result::is_ok);
-            let remedy = match is_down {
-                true => "start it; if its machine is gone: stela cluster replace OLD NEW",
-                false => {
-                    "it is running, so check its log, and the network and firewall between the nameservers"
-                }
+            let remedy = if is_down {
+                "start it; if its machine is gone: stela cluster replace OLD NEW"
+            } else {
+                "it is running, so check its log, and the network and firewall between the nameservers"
             };
             findings
                 .add(
@@ -118,19 +117,19 @@ pub(super) fn tablets(facts: &Facts, findings: &mut Findings) {
                 Level::Bad,
                 format!("nobody can connect to tablet {endpoint}: {}", tablet.unreachable),
                 "It sends heartbeats, but neither clients nor other tablets reach it.",
-                match tablet.unreachable.contains("TLS") {
-                    true => "correct its --tls-cert, --tls-key or --tls-ca",
-                    false => "correct its --endpoint or --listen, or the firewall",
+                if tablet.unreachable.contains("TLS") {
+                    "correct its --tls-cert, --tls-key or --tls-ca"
+                } else {
+                    "correct its --endpoint or --listen, or the firewall"
                 },
             );
             finding.for_server(endpoint);
         } else if !tablet.healthy {
             let is_down = facts.is_tablet_down(endpoint);
-            let remedy = match is_down {
-                true => {
-                    "start it; if its machine is gone, its replicas are rebuilt on others after --replace-after"
-                }
-                false => "it is running, so check its log, its disk and its network",
+            let remedy = if is_down {
+                "start it; if its machine is gone, its replicas are rebuilt on others after --replace-after"
+            } else {
+                "it is running, so check its log, its disk and its network"
             };
             let noun = if tablet.replicas == 1 { "replica" } else { "replicas" };
             findings
@@ -229,9 +228,10 @@ fn report_diverged(facts: &Facts, problems: &PartitionProblems, findings: &mut F
         Level::Bad,
         summarize(&problems.diverged, "partition has", "partitions have", "diverged replicas"),
         "Their leader lacks entries that these replicas know to be committed; its disk may be stale. The diverged replicas are intact, but serve no requests and are not rebuilt.",
-        match unreachable.is_empty() {
-            true => "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT",
-            false => "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean",
+        if unreachable.is_empty() {
+            "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT"
+        } else {
+            "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean"
         },
     );
 
@@ -255,16 +255,16 @@ fn report_under_replicated(facts: &Facts, problems: &PartitionProblems, findings
         .iter()
         .flat_map(|placement| &placement.tablets)
         .any(|tablet| tablet.flapping);
-    let remedy = match (is_offline, is_slow) {
-        (true, _) if !facts.running_offline.is_empty() => {
-            "bring the offline tablets back: the replicas rejoin automatically"
-        }
-        (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
-        (_, true) => "see the slow disk: the replicas come back when it is fast",
-        _ if is_flapping => {
-            "see the tablet that keeps falling behind: its replicas come back when it keeps up"
-        }
-        _ => "wait if a tablet was started just now; if it stays so, bring them back",
+    let remedy = if is_offline && !facts.running_offline.is_empty() {
+        "bring the offline tablets back: the replicas rejoin automatically"
+    } else if is_offline {
+        "start the tablets that are offline: the replicas rejoin automatically"
+    } else if is_slow {
+        "see the slow disk: the replicas come back when it is fast"
+    } else if is_flapping {
+        "see the tablet that keeps falling behind: its replicas come back when it keeps up"
+    } else {
+        "wait if a tablet was started just now; if it stays so, bring them back"
     };
 
     let finding = findings.add(
@@ -428,13 +428,16 @@ fn is_leader_held(partition: &PartitionRow) -> bool {
 /// Describes a replica's role and log position.
 fn describe_replica(replica: &ReplicaRow) -> String {
     let ReplicaRow { endpoint, last_epoch, offset, commit, .. } = replica;
-    let role = match (replica.set_aside, replica.leader && replica.alive) {
-        (true, _) => " diverged",
-        (_, true) => " leads",
-        _ => "",
+    let role = if replica.set_aside {
+        " diverged"
+    } else if replica.leader && replica.alive {
+        " leads"
+    } else {
+        ""
     };
-    match replica.known {
-        true => format!("{endpoint}{role}: epoch {last_epoch}, offset {offset}, commit {commit}"),
-        false => format!("{endpoint}: unknown"),
+    if replica.known {
+        format!("{endpoint}{role}: epoch {last_epoch}, offset {offset}, commit {commit}")
+    } else {
+        format!("{endpoint}: unknown")
     }
 }

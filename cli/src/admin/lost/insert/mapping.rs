@@ -6,7 +6,7 @@ use stela_engine::entry::hash;
 use stela_types::row::{self, Value};
 use stela_types::schema::{Index, Table, limits};
 
-use crate::admin::lost::replay::{IndexEntry, SavedRow};
+use crate::admin::lost::replay::{IndexEntry, RowKey, SavedRow};
 
 /// A row as the target table stores it.
 pub(super) struct MappedRow {
@@ -23,22 +23,17 @@ pub(super) struct Mapping<'a> {
     target: &'a Table,
     /// For each index of the target, the saved index with the same keys and times.
     source_indexes: Vec<Option<u32>>,
-    /// For each saved column, the target's column. It is `None` if the rows need no conversion.
-    target_columns: Option<Vec<Option<usize>>>,
+    /// For each saved column, the target's column, if it has one.
+    target_columns: Vec<Option<usize>>,
+    /// Whether the saved columns are a prefix of the target's, so that rows need no conversion.
+    is_prefix: bool,
 }
 
 impl<'a> Mapping<'a> {
     /// Fails if the target cannot take rows of the source without losing some of them.
     pub(super) fn new(source: &'a Table, target: &'a Table) -> Result<Self> {
-        let source_index = |index: &Index| {
-            let equivalent = (0..)
-                .zip(&source.indexes)
-                .filter(|(_, saved)| saved.columns == index.columns && saved.ts == index.ts);
-            let best =
-                equivalent.max_by_key(|(_, saved)| (!saved.deleted, saved.name == index.name));
-            best.map(|(number, _)| number)
-        };
-        let source_indexes: Vec<_> = target.indexes.iter().map(source_index).collect();
+        let source_indexes: Vec<_> =
+            target.indexes.iter().map(|index| source_index(source, index)).collect();
 
         let name = target.full_name();
         let remedy = "use a new table with --table NAME --create, or stela lost export";
@@ -60,8 +55,7 @@ impl<'a> Mapping<'a> {
             .collect();
         let is_prefix = target.columns.starts_with(&source.columns)
             && (0..).zip(&columns).all(|(position, column)| *column == Some(position));
-        let target_columns = (!is_prefix).then_some(columns);
-        Ok(Self { source, target, source_indexes, target_columns })
+        Ok(Self { source, target, source_indexes, target_columns: columns, is_prefix })
     }
 
     /// Converts a row, and adds the keys that the file lacks. Returns `None` if the row does not fit the target.
@@ -71,39 +65,48 @@ impl<'a> Mapping<'a> {
         let request_time = self.request_time(row);
         let least_copies = row.surviving_keys().map(|key| key.copies).min()?;
 
-        let entry_in = |(number, index): (usize, &Index)| {
+        let mut entries = Vec::new();
+        for (number, index) in self.target.live_indexes() {
             let source_key =
                 row.keys.iter().find(|key| Some(key.entry.index) == self.source_indexes[number]);
             if source_key.is_some_and(|key| key.is_deleted) {
-                return None;
+                continue;
             }
 
-            // The saved key is reused unless the target escapes keys differently.
+            // An index omits a row that has no valid key or no time in it.
             let saved = source_key.filter(|key| key.is_saved);
-            let key = match saved.map(|key| &key.entry) {
-                Some(entry)
-                    if !self.target.has_schema()
-                        || self.source.indexes[entry.index as usize].escaped == index.escaped =>
-                {
-                    entry.key.clone()
-                }
-                _ if self.target.has_schema() => self.target.key(index, &values),
-                _ => return None,
-            };
+            let Some(key) = self.key_in(index, saved, &values) else { continue };
+            if !(1..=limits::KEY).contains(&key.len()) {
+                continue;
+            }
             let ts =
-                if index.ts.is_some() { self.target.time(index, &values) } else { request_time }?;
+                if index.ts.is_some() { self.target.time(index, &values) } else { request_time };
+            let Some(ts) = ts else { continue };
 
-            let is_valid = (1..=limits::KEY).contains(&key.len());
-            let entry = IndexEntry { index: u32::try_from(number).ok()?, key, ts, value_hash };
-            is_valid.then_some((entry, saved.map_or(least_copies, |key| key.copies)))
-        };
+            let Ok(number) = u32::try_from(number) else { continue };
+            let copies = saved.map_or(least_copies, |key| key.copies);
+            entries.push((IndexEntry { index: number, key, ts, value_hash }, copies));
+        }
 
-        let entries: Vec<_> = self.target.live_indexes().filter_map(entry_in).collect();
-        (!entries.is_empty()).then_some(MappedRow {
-            time: request_time.unwrap_or(0),
-            value,
-            entries,
-        })
+        if entries.is_empty() {
+            return None;
+        }
+        Some(MappedRow { time: request_time.unwrap_or(0), value, entries })
+    }
+
+    /// Returns a row's key in an index of the target. Without a schema, only a saved key can be used.
+    fn key_in(&self, index: &Index, saved: Option<&RowKey>, values: &[Value]) -> Option<Bytes> {
+        if !self.target.has_schema() {
+            return saved.map(|key| key.entry.key.clone());
+        }
+
+        // The saved key is reused unless the target escapes keys differently.
+        if let Some(RowKey { entry, .. }) = saved
+            && self.source.indexes[entry.index as usize].escaped == index.escaped
+        {
+            return Some(entry.key.clone());
+        }
+        Some(self.target.key(index, values))
     }
 
     /// Returns the time for the indexes without a time column, or `None` if only another saved entry has it.
@@ -116,7 +119,8 @@ impl<'a> Mapping<'a> {
         }
 
         let (number, first) = self.source.live_indexes().next()?;
-        Some(first.retention().unit.to_millis(key_in(number)?.entry.ts))
+        let key = key_in(number)?;
+        Some(first.retention().unit.to_millis(key.entry.ts))
     }
 
     /// Returns the bytes and the values of a row in the target, or `None` if a value would be lost or rejected.
@@ -126,27 +130,41 @@ impl<'a> Mapping<'a> {
             return Some((saved.clone(), Vec::new()));
         }
 
-        // If the saved columns are a prefix of the target's, the bytes stay as they are.
-        let Some(target_columns) = &self.target_columns else {
+        if self.is_prefix {
             let values = row::decode(columns, saved).ok()?;
             let lacks_value = columns
                 .iter()
                 .zip(&values)
                 .any(|(column, value)| column.not_null && *value == Value::Null);
-            let is_too_wide = row::columns_of(saved) > Some(columns.len());
-            return (!lacks_value && !is_too_wide).then(|| (saved.clone(), values));
-        };
+            let is_too_wide = row::columns_of(saved).is_some_and(|count| count > columns.len());
+            if lacks_value || is_too_wide {
+                return None;
+            }
+            return Some((saved.clone(), values));
+        }
 
+        // The target may lack a column only if the row has no value in it.
+        let saved_values = row::decode(&self.source.columns, saved).ok()?;
         let mut values = vec![Value::Null; columns.len()];
-        for (value, column) in
-            row::decode(&self.source.columns, saved).ok()?.into_iter().zip(target_columns)
-        {
+        for (value, &column) in saved_values.into_iter().zip(&self.target_columns) {
             if value != Value::Null {
-                values[(*column)?] = value;
+                let position = column?;
+                values[position] = value;
             }
         }
-        Some((row::encode(columns, &values).ok()?.into(), values))
+
+        let bytes = row::encode(columns, &values).ok()?;
+        Some((bytes.into(), values))
     }
+}
+
+/// Returns the saved index with the keys and times of `index`. It prefers a live one, and then one of the same name.
+fn source_index(source: &Table, index: &Index) -> Option<u32> {
+    let equivalent = (0..)
+        .zip(&source.indexes)
+        .filter(|(_, saved)| saved.columns == index.columns && saved.ts == index.ts);
+    let best = equivalent.max_by_key(|(_, saved)| (!saved.deleted, saved.name == index.name));
+    best.map(|(number, _)| number)
 }
 
 /// Returns the target's column for a saved one. Two tables may have different names for the column of a tag or a field.
@@ -161,7 +179,7 @@ fn target_column(saved: &Table, target: &Table, name: &str) -> Option<usize> {
 /// Hashes a row so that it does not matter how many columns the table had when the row was written.
 pub(super) fn content_hash(table: &Table, value: &[u8]) -> u64 {
     let columns = &table.columns;
-    if columns.is_empty() || row::columns_of(value) >= Some(columns.len()) {
+    if columns.is_empty() || row::columns_of(value).is_some_and(|count| count >= columns.len()) {
         return hash(value);
     }
     let widened = row::decode(columns, value).and_then(|values| row::encode(columns, &values));

@@ -275,7 +275,11 @@ impl Pass<'_> {
         existing: &Existing,
         row: &'r MappedRow,
     ) -> Option<&'r IndexEntry> {
-        let (first, _) = row.entries.first().filter(|_| self.target.replaces_rows())?;
+        if !self.target.replaces_rows() {
+            return None;
+        }
+
+        let (first, _) = row.entries.first()?;
         let is_taken = !existing[&slot(first)].copies.is_empty();
         (is_taken && copies_of(existing, first) == 0).then_some(first)
     }
@@ -316,6 +320,7 @@ impl Pass<'_> {
         }
     }
 
+    /// Counts a row that is not written.
     fn skip(&mut self, row: &SavedRow, reason: Skipped) {
         // A snapshot has a row once for each of its indexes in the partition.
         let SavedFile { table, listing, .. } = self.file;
