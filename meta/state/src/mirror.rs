@@ -18,6 +18,8 @@ use crate::replication::{CatalogVersion, Membership, MirrorChange, Replication};
 use crate::state::State;
 
 const NAME_IN_USE: &str = "the standby still has an earlier table with this name";
+/// A filled version at which no index lacks its backfill.
+const ALL_INDEXES_FILLED: u32 = u32::MAX;
 
 /// The replicated part of a primary's metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -344,7 +346,7 @@ pub fn new_copy(state: &State, source: &Table, filled_version: u32) -> Table {
 #[must_use]
 pub fn restored(held: &Table, own: &Table) -> Option<Table> {
     let mut table = if extends(held, own) {
-        Table { options: own.options, ..mirrored(held, own, u32::MAX) }
+        Table { options: own.options, ..mirrored(held, own, ALL_INDEXES_FILLED) }
     } else if extends(own, held) {
         Table { name: held.name.clone(), hidden: None, ..own.clone() }
     } else {

@@ -8,6 +8,8 @@ use stela_types::wire::{Member, View};
 
 /// The maximum number of epochs in a partition's history.
 pub const MAX_HISTORY_EPOCHS: usize = 64;
+/// The number of unclean elections that one failover between clusters counts as.
+const UNCLEANS_PER_FAILOVER: u64 = 1 << 40;
 
 /// A partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -172,7 +174,9 @@ impl Partition {
     /// reason is recorded, the worst one is assumed.
     #[must_use]
     pub fn doubt(&self, tablet: TabletId) -> Option<Doubt> {
-        self.member(tablet).filter(|member| member.untrusted)?;
+        if !self.member(tablet)?.untrusted {
+            return None;
+        }
         Some(self.replica(tablet).and_then(|replica| replica.doubt).unwrap_or(Doubt::Disk))
     }
 
@@ -186,7 +190,9 @@ impl Partition {
                 .in_sync
                 .iter()
                 .any(|member| member.tablet == replica.tablet && member.untrusted);
-            replica.doubt = replica.doubt.filter(|_| is_untrusted);
+            if !is_untrusted {
+                replica.doubt = None;
+            }
         }
     }
 
@@ -218,7 +224,7 @@ impl Partition {
     pub fn uncleans_known(&self) -> u64 {
         let own = self.began_again.map_or(0, |index| index.0) + self.uncleans + self.resets;
         // Each cluster counts on its own, so a failover must exceed every count that another one has sent.
-        own.saturating_add(self.failovers.saturating_mul(1 << 40))
+        own.saturating_add(self.failovers.saturating_mul(UNCLEANS_PER_FAILOVER))
     }
 
     /// Returns the view of this partition without the zones of its replicas.

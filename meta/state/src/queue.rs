@@ -67,7 +67,8 @@ impl State {
 
         // A leader change, wherever it is in the queue, ends within seconds. It runs alone, except for the release of a
         // replica, which may be its only candidate.
-        if partition.switch.is_some() && !(overtakes && op.kind == OpKind::RecoverTable) {
+        let releases_replica = overtakes && op.kind == OpKind::RecoverTable;
+        if partition.switch.is_some() && !releases_replica {
             return false;
         }
 

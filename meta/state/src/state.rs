@@ -362,14 +362,10 @@ impl State {
     /// trusted, healthy and not held (R13).
     #[must_use]
     pub fn is_electable(&self, partition: &Partition, tablet: TabletId) -> bool {
-        let registered = self.tablets.get(&tablet);
-        !partition.is_held(tablet)
-            && partition.member(tablet).is_some_and(|member| {
-                !member.untrusted
-                    && registered.is_some_and(|tablet| {
-                        tablet.healthy && tablet.incarnation == member.incarnation
-                    })
-            })
+        let Some(member) = partition.member(tablet) else { return false };
+        let Some(registered) = self.tablets.get(&tablet) else { return false };
+        let is_trusted = !member.untrusted && member.incarnation == registered.incarnation;
+        is_trusted && registered.healthy && !partition.is_held(tablet)
     }
 
     /// Returns whether the tablet is known and healthy.

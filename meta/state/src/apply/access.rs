@@ -77,14 +77,10 @@ impl Step<'_> {
                 }
 
                 for (token_name, token) in tokens {
-                    match token {
-                        Some(token) => drop(user.tokens.insert(token_name.clone(), token.clone())),
-                        None if user.tokens.remove(token_name).is_some() => {}
-                        None => {
-                            return invalid_parameter(format!(
-                                "user {name} has no token {token_name}"
-                            ));
-                        }
+                    if let Some(token) = token {
+                        user.tokens.insert(token_name.clone(), token.clone());
+                    } else if user.tokens.remove(token_name).is_none() {
+                        return invalid_parameter(format!("user {name} has no token {token_name}"));
                     }
                 }
 
@@ -116,7 +112,9 @@ impl Step<'_> {
         self.store_access(&Access { users: users.clone(), ..self.state.access() }).map(drop)
     }
 
+    /// Stores a policy, unless it would lock out all admins or is too large.
     fn store_access(&mut self, access: &Access) -> Outcome {
+        // Below level 3, tokens are checked at time 0, so that an expired one also counts.
         let now = if self.state.level >= Level(3) { self.now } else { 0 };
         if access.on && !access.users.values().any(|user| user.is_admin(now)) {
             return invalid_parameter(

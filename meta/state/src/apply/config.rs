@@ -54,9 +54,9 @@ impl Step<'_> {
         }
 
         // The remaining settings are booleans.
-        if !(key == "auto_failover" || is_one_of(&[AUTO_BALANCE, LEADERS_TOGETHER], 3))
-            || (value != "true" && value != "false")
-        {
+        let is_known = key == "auto_failover" || is_one_of(&[AUTO_BALANCE, LEADERS_TOGETHER], 3);
+        let is_boolean = value == "true" || value == "false";
+        if !is_known || !is_boolean {
             return Err(Code::InvalidParameter.into());
         }
 
@@ -108,9 +108,9 @@ impl Step<'_> {
     /// Cancels queued maintenance operations, except on partitions where one has already started: a half-finished move
     /// would leave an extra replica. Maintenance operations exist only from level 3 on.
     fn cancel_maintenance(&mut self, setting: &str) {
-        let started = |op: &Op| op.maintains && op.status == OpStatus::Doing;
+        let is_running = |op: &&Op| op.maintains && op.status == OpStatus::Doing;
         let started: BTreeSet<PartitionKey> =
-            self.state.ops.values().filter(|op| started(op)).map(|op| op.key).collect();
+            self.state.ops.values().filter(is_running).map(|op| op.key).collect();
 
         // Turning `auto_balance` off does not stop the rebuilding of a lost tablet's replicas.
         let is_affected = |op: &Op| setting != AUTO_BALANCE || self.state.is_healthy(op.tablet);

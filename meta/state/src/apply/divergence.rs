@@ -123,14 +123,16 @@ impl Step<'_> {
             ));
         }
 
-        match restored {
-            Some(restored) => self.restore_table(stream, restored)?,
-            None => drop(self.state.table_of_stream(stream).ok_or(Code::TableNotFound)?),
+        if let Some(restored) = restored {
+            self.restore_table(stream, restored)?;
+        } else if self.state.table_of_stream(stream).is_none() {
+            return Err(Code::TableNotFound.into());
         }
+
         self.forget_cancellation(stream);
         self.count_failovers(replication.role.generation());
         self.update_divergence(|divergence| {
-            drop(divergence.repairs.insert(stream, repair.clone()))
+            divergence.repairs.insert(stream, repair.clone());
         });
         Ok(())
     }
@@ -183,7 +185,9 @@ impl Step<'_> {
             divergence.repairs.retain(|_, repair| !has_ended(repair))
         });
         for (stream, repair) in repairs.into_iter().filter(|(_, repair)| has_ended(repair)) {
-            self.repeat_backfills(stream, repair.filled_version.unwrap_or(u32::MAX));
+            if let Some(filled_version) = repair.filled_version {
+                self.repeat_backfills(stream, filled_version);
+            }
         }
     }
 

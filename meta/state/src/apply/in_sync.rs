@@ -122,10 +122,9 @@ impl Step<'_> {
         if diff.removed.contains(&partition.leader) || diff.marked.contains(&partition.leader) {
             return Err(Refusal::new(Code::TableIsLeader, "can not del leader"));
         }
-        if !only_removes
-            && (change.by, change.by_incarnation)
-                != (partition.leader, partition.leader_incarnation)
-        {
+        let is_from_leader =
+            change.by == partition.leader && change.by_incarnation == partition.leader_incarnation;
+        if !only_removes && !is_from_leader {
             return Err(Refusal::new(
                 Code::TableIsFollower,
                 "only the leader adds to its set or marks in it",
@@ -193,11 +192,8 @@ impl Step<'_> {
             self.state.is_electable(partition, *id) && !self.has_just_returned(change.key, *id)
         });
         let leaves_leader_alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
-        if !leaves_leader_alone
-            || !are_healthy
-            || !has_successor
-            || !self.state.allows_automatic_changes()
-        {
+        let is_suspicious = leaves_leader_alone && are_healthy && has_successor;
+        if !is_suspicious || !self.state.allows_automatic_changes() {
             return Ok(());
         }
 
@@ -206,10 +202,9 @@ impl Step<'_> {
         // A timestamp ahead of this proposer's clock comes from another nameserver and is ignored.
         let is_past = (1..=self.now).contains(&partition.refused_shrink_at);
         let was_rejected_recently = is_past && elapsed < SHRINK_REJECTION_INTERVAL_MS;
-        if was_rejected_recently
-            && (partition.refused_shrink_epoch != change.epoch
-                || elapsed >= SHRINK_REJECTION_DURATION_MS)
-        {
+        let awaits_election = partition.refused_shrink_epoch == change.epoch
+            && elapsed < SHRINK_REJECTION_DURATION_MS;
+        if was_rejected_recently && !awaits_election {
             return Ok(());
         }
 
@@ -225,15 +220,15 @@ impl Step<'_> {
     /// Returns whether the tablet restarted or came back online moments ago, while it had this partition. Its lag is
     /// then no evidence that the leader is isolated. Lower levels do not make this exception.
     fn has_just_returned(&self, key: PartitionKey, id: TabletId) -> bool {
-        let created = self.state.tables.get(&key.tid).map_or(0, |table| table.created_index);
-        self.state.level >= Level(4)
-            && self.state.tablets.get(&id).is_some_and(|tablet| {
-                tablet.version.0 > created
-                    && self
-                        .now
-                        .checked_sub(tablet.since)
-                        .is_some_and(|age| age < RETURN_GRACE_PERIOD_MS)
-            })
+        if self.state.level < Level(4) {
+            return false;
+        }
+        let Some(tablet) = self.state.tablets.get(&id) else { return false };
+        let Some(age_ms) = self.now.checked_sub(tablet.since) else { return false };
+
+        let created_index = self.state.tables.get(&key.tid).map_or(0, |table| table.created_index);
+        let had_partition = tablet.version.0 > created_index;
+        had_partition && age_ms < RETURN_GRACE_PERIOD_MS
     }
 
     fn record_rejected_shrink(&mut self, key: PartitionKey) {

@@ -74,7 +74,8 @@ impl Step<'_> {
                 JobKind::ScaleOut => false,
                 _ => continue,
             };
-            if std::mem::replace(&mut tablet.leaving, leaving) != leaving {
+            if tablet.leaving != leaving {
+                tablet.leaving = leaving;
                 self.changed.insert(Key::Tablet(*id));
             }
         }
@@ -97,8 +98,8 @@ impl Step<'_> {
             .iter()
             .filter(|(_, partition)| is_lost(partition))
             .map(|(key, _)| key.tid);
-        let mut blocking: BTreeSet<TableId> =
-            self.state.tables_exceeding_capacity(tablets).1.into_keys().collect();
+        let (_, oversized) = self.state.tables_exceeding_capacity(tablets);
+        let mut blocking: BTreeSet<TableId> = oversized.into_keys().collect();
         blocking.extend(lost);
         blocking.retain(|tid| self.state.is_purgeable(*tid));
 
@@ -108,10 +109,10 @@ impl Step<'_> {
             self.remove_table(tid);
         }
 
-        match names.is_empty() {
-            true => String::new(),
-            false => format!("dropped tables were removed for good: {}", names.join(", ")),
+        if names.is_empty() {
+            return String::new();
         }
+        format!("dropped tables were removed for good: {}", names.join(", "))
     }
 
     /// Releases all held replicas.
@@ -269,8 +270,9 @@ impl State {
 
         // From level 2 on, an offline tablet can be drained: its replicas are rebuilt from the others.
         let may_be_offline = kind == JobKind::ScaleIn && self.level >= Level(2);
-        let mut unreachable = tablets.iter().filter(|id| !may_be_offline && !self.is_healthy(**id));
-        if let Some(unreachable) = unreachable.next() {
+        if !may_be_offline
+            && let Some(unreachable) = tablets.iter().find(|id| !self.is_healthy(**id))
+        {
             return Err(Refusal::new(
                 Code::TabletNotHealthy,
                 format!("{}: {}", self.endpoint(*unreachable), Code::TabletNotHealthy.text()),
@@ -290,14 +292,12 @@ impl State {
                 Ok(Vec::new())
             }
             JobKind::PostUpgrade => {
-                let mut pre_upgrade = self.jobs.values().rev();
-                let pre_upgrade = pre_upgrade
-                    .find(|job| job.kind == JobKind::PreUpgrade && job.tablets == tablets)
-                    .map(|job| job.moved.clone());
-                pre_upgrade.ok_or_else(|| {
-                    let text = "no pre-upgrade of that endpoint is on record";
-                    Refusal::new(Code::InvalidParameter, text)
-                })
+                let is_pre_upgrade =
+                    |job: &&Job| job.kind == JobKind::PreUpgrade && job.tablets == tablets;
+                match self.jobs.values().rfind(is_pre_upgrade) {
+                    Some(pre_upgrade) => Ok(pre_upgrade.moved.clone()),
+                    None => refused("no pre-upgrade of that endpoint is on record".to_owned()),
+                }
             }
             JobKind::RecoverData | JobKind::ScaleOut | JobKind::PreUpgrade => Ok(Vec::new()),
         }

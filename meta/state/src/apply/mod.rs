@@ -145,6 +145,7 @@ impl Step<'_> {
         outcome
     }
 
+    /// Checks that the cluster's level and role allow a command, applies it, and updates the replicated catalog.
     fn command<R: Mutations>(&mut self, command: &Command) -> Outcome {
         // An older leader proposes a setting that it does not know, and the stored rejection must be the same on every
         // nameserver. Released versions already check the level of their own settings here.
@@ -190,9 +191,11 @@ impl Step<'_> {
             Command::Elect(elect) => self.elect::<R>(elect),
             Command::Switch { key, target } => self.switch(*key, *target),
             Command::EndSwitch { key, op, why: reason } => self.end_switch(*key, *op, reason),
-            Command::SetTable { db, name, changes } => self
-                .set_table(db, name, changes)
-                .inspect(|_| self.declare_options(db, name, changes)),
+            Command::SetTable { db, name, changes } => {
+                let reply = self.set_table(db, name, changes)?;
+                self.declare_options(db, name, changes);
+                Ok(reply)
+            }
             Command::ChangeInSync(change) => self.change_in_sync::<R>(change),
             Command::Started { key, epoch, start } => self.record_epoch_start(*key, *epoch, *start),
             Command::Order(order) => self.order(order),

@@ -158,6 +158,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Starts an operation and performs its first step. The operation fails if that step does.
     fn begin(&mut self, id: OpId) {
         self.mark_started(id);
         let Some(op) = self.state.ops.get(&id).cloned() else { return };
@@ -364,10 +365,11 @@ impl Step<'_> {
     /// Completes a new index once all partitions have backfilled it. If one of them fails, the index is deleted. On a
     /// standby, the primary decides both.
     fn finish_backfill(&mut self, tid: TableId, status: OpStatus) {
+        if status == OpStatus::Done && self.is_backfill_running(tid) {
+            return;
+        }
         let is_replicated = self.state.tables.get(&tid).is_some_and(|table| table.stream.is_some());
-        if status == OpStatus::Done && self.is_backfill_running(tid)
-            || is_replicated && self.standby().is_ok()
-        {
+        if is_replicated && self.standby().is_ok() {
             return;
         }
 
@@ -383,6 +385,7 @@ impl Step<'_> {
         }
     }
 
+    /// Records the final status of an operation. Unlike [`Self::end_op`], it leaves the partition unchanged.
     fn finish(&mut self, id: OpId, status: OpStatus, reason: &str) {
         let version = self.version();
         let now_seconds = self.now / 1000;

@@ -248,14 +248,14 @@ impl Step<'_> {
         for key in self.keys_on(tablet) {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
             let has_leader = self.state.is_leader_running(partition);
-            let others =
-                partition.replicas.iter().map(|replica| replica.tablet).filter(|id| *id != tablet);
-            let mut others = others.filter(|id| self.state.may_lead(partition, *id));
+            let has_successor = partition.replicas.iter().any(|replica| {
+                replica.tablet != tablet && self.state.may_lead(partition, replica.tablet)
+            });
             let kind = if partition.replicas.len() == 1 {
                 OpKind::UpdatePartitionStatus
             } else if has_leader && partition.leader != tablet {
                 OpKind::OfflineReplica
-            } else if others.next().is_some() {
+            } else if has_successor {
                 OpKind::ChangeLeader
             } else {
                 // No other replica could lead, so nothing would be gained.
@@ -517,13 +517,18 @@ impl Step<'_> {
             return Err(Code::OpNotOpen.into());
         }
 
-        let queue = automatic
-            .and_then(|op| self.state.partitions.get(&op.key))
-            .map_or(&[][..], |partition| &partition.queue);
-        let steps = queue
-            .iter()
-            .filter(|step| **step > id && self.state.ops.get(step).filter(is_automatic).is_some());
-        for step in std::iter::once(&id).chain(steps).copied().collect::<Vec<_>>() {
+        let mut steps = vec![id];
+        if let Some(op) = automatic
+            && let Some(partition) = self.state.partitions.get(&op.key)
+        {
+            for (step, queued) in self.state.open_ops(partition) {
+                if step > id && queued.is_automatic_move() {
+                    steps.push(step);
+                }
+            }
+        }
+
+        for step in steps {
             self.end_op(step, OpStatus::Canceled, CANCELED_BY_OPERATOR);
         }
         Ok(Reply::Done)

@@ -212,6 +212,7 @@ impl Step<'_> {
             if let Some(member) = partition.in_sync.iter_mut().find(|member| member.tablet == id) {
                 // If an untrusted member has no recorded doubt, assume the worst.
                 let earlier_doubt = member.untrusted.then(|| replica.doubt.unwrap_or(Doubt::Disk));
+                // The worse doubt remains. `None` orders before any doubt.
                 let doubt = earlier_doubt.max(evidence.doubt(*key, partition.may_lose_tail));
                 if doubt.is_none() || R::TRUST_ALL {
                     member.incarnation = incarnation;

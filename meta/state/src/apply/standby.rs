@@ -21,9 +21,8 @@ impl Step<'_> {
         change: &MirrorChange,
     ) -> Result<(), Refusal> {
         let mut replication = self.standby()?;
-        if version.generation != replication.role.generation()
-            || Some(version) < replication.mirrored
-        {
+        let is_outdated = replication.mirrored.is_some_and(|mirrored| version < mirrored);
+        if version.generation != replication.role.generation() || is_outdated {
             return Err(stale("the standby has a newer catalog"));
         }
 
@@ -105,6 +104,7 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Drops a table that the primary lacks, and stops replicating it.
     fn unlink(&mut self, stream: StreamId) -> Result<(), Refusal> {
         let table = self.replicated_table(Some(stream))?;
         let tid = table.tid;

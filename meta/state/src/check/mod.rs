@@ -8,6 +8,7 @@
 #[error("{0}")]
 pub struct InvariantViolation(pub String);
 
+/// Like `assert!`, but returns an [`InvariantViolation`] from the calling function instead of panicking.
 macro_rules! holds {
     ($condition:expr, $($text:tt)+) => {
         if !$condition {

@@ -104,15 +104,12 @@ fn counters(before: &State, after: &State) -> Result<(), InvariantViolation> {
     holds!(are_monotonic, "a counter went back: {old:?} to {new:?}");
 
     for (tid, table) in &after.tables {
-        let created_index = before.tables.get(tid).map(|table| table.created_index);
-        holds!(
+        let is_unique = match before.tables.get(tid) {
+            Some(previous) => previous.created_index == table.created_index,
             // An adopted table keeps its id.
-            created_index
-                .map_or(tid.0 > old.table || table.created_index <= before.applied, |index| {
-                    index == table.created_index
-                }),
-            "number {tid} was given to a second table"
-        );
+            None => tid.0 > old.table || table.created_index <= before.applied,
+        };
+        holds!(is_unique, "number {tid} was given to a second table");
     }
 
     for (tid, table) in before.tables.iter().filter(|(tid, _)| !after.tables.contains_key(tid)) {

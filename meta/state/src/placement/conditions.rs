@@ -119,6 +119,7 @@ impl<'a> Conditions<'a> {
     /// Ranks equally suitable candidates by the partitions that they already lead. Lower is better.
     pub(crate) fn balance_rank(&self, count: LeaderCount) -> LeaderCount {
         if self.leaders_together {
+            // The order is reversed, so that the tablet with the most leaders is the best.
             LeaderCount { table: 0, total: usize::MAX - count.total }
         } else {
             count

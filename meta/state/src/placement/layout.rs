@@ -251,10 +251,11 @@ impl<'a> Layout<'a> {
                     let electable = state.is_electable(partition, replica.tablet);
                     Some(ReplicaModel { tablet: *indexes.get(&replica.tablet)?, electable })
                 });
-                let is_pinned = match state.level {
+                let is_pinned = if state.level < Level(3) {
                     // Earlier levels do not record whether an operator ordered a switch.
-                    level if level < Level(3) => !partition.failed_over(),
-                    _ => partition.is_leader_chosen() && !switched_by_jobs.contains(&key),
+                    !partition.failed_over()
+                } else {
+                    partition.is_leader_chosen() && !switched_by_jobs.contains(&key)
                 };
 
                 let index = self.add_partition(PartitionModel {

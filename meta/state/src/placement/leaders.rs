@@ -159,5 +159,8 @@ impl Layout<'_> {
 
 /// Returns whether moving one leader between tablets with these counts improves the balance.
 fn evens_out(from: LeaderCount, to: LeaderCount) -> bool {
-    from.table >= to.table + 2 || (from.table == to.table + 1 && from.total >= to.total + 2)
+    let evens_out_table = from.table >= to.table + 2;
+    let keeps_table_balance = from.table == to.table + 1;
+    let evens_out_total = from.total >= to.total + 2;
+    evens_out_table || (keeps_table_balance && evens_out_total)
 }

@@ -62,10 +62,13 @@ impl Concentration {
         Self { zone_pairs: u32::MAX, host_pairs: u32::MAX, lacks_leader_zone: true };
 
     pub(super) fn of(replicas: impl Iterator<Item = Domains> + Clone, leader_zone: ZoneId) -> Self {
-        let empty = Self { lacks_leader_zone: leader_zone != NO_ZONE, ..Self::default() };
-        replicas.clone().enumerate().fold(empty, |so_far, (earlier, replica)| {
-            so_far.with(replica, replicas.clone().take(earlier), leader_zone)
-        })
+        let mut concentration =
+            Self { lacks_leader_zone: leader_zone != NO_ZONE, ..Self::default() };
+        for (position, replica) in replicas.clone().enumerate() {
+            let earlier = replicas.clone().take(position);
+            concentration = concentration.with(replica, earlier, leader_zone);
+        }
+        concentration
     }
 
     /// Returns the concentration once `added` joins `replicas`, whose concentration is `self`.

@@ -74,12 +74,14 @@ impl Layout<'_> {
         ordered(memory.max(disk))
     }
 
+    /// Returns the tablets that may receive a replica for this purpose, with their free space.
     pub(super) fn candidates(&self, purpose: Purpose) -> impl Iterator<Item = Candidate> {
         self.tablets.iter().enumerate().filter_map(move |(index, tablet)| {
             let is_fit = purpose == Purpose::Removal || tablet.impairment == Impairment::None;
-            let room = tablet
-                .room(purpose.headroom(self.is_at_rest()))
-                .filter(|_| tablet.is_eligible() && is_fit)?;
+            if !tablet.is_eligible() || !is_fit {
+                return None;
+            }
+            let room = tablet.room(purpose.headroom(self.is_at_rest()))?;
             Some(Candidate { tablet: index, room })
         })
     }
@@ -112,19 +114,22 @@ impl Layout<'_> {
     fn first_of_each_zone(&self, candidates: &[Candidate]) -> Vec<Candidate> {
         let mut per_host = BTreeMap::<Domains, usize>::new();
         let mut per_zone = BTreeMap::<ZoneId, usize>::new();
-        let next = |count: &mut usize| std::mem::replace(count, *count + 1);
         let domains = |candidate: &Candidate| self.tablets[candidate.tablet].domains;
 
         // A stable sort by the position within each host interleaves the hosts.
-        let mut ranked: Vec<(usize, Candidate)> = candidates
-            .iter()
-            .map(|candidate| (next(per_host.entry(domains(candidate)).or_default()), *candidate))
-            .collect();
+        let mut ranked: Vec<(usize, Candidate)> = Vec::with_capacity(candidates.len());
+        for candidate in candidates {
+            let seen_on_host = per_host.entry(domains(candidate)).or_default();
+            ranked.push((*seen_on_host, *candidate));
+            *seen_on_host += 1;
+        }
         ranked.sort_by_key(|(rank, _)| *rank);
 
         // The zones are interleaved in the same way, which keeps that order within each zone.
         for (rank, candidate) in &mut ranked {
-            *rank = next(per_zone.entry(domains(candidate).zone).or_default());
+            let seen_in_zone = per_zone.entry(domains(candidate).zone).or_default();
+            *rank = *seen_in_zone;
+            *seen_in_zone += 1;
         }
         ranked.sort_by_key(|(rank, _)| *rank);
         ranked.into_iter().take(SHORTLIST_TABLETS).map(|(_, candidate)| candidate).collect()

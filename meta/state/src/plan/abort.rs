@@ -26,7 +26,10 @@ impl Pass<'_> {
             });
         }
 
-        let to = op.copies_to().filter(|_| op.is_automatic_move())?;
+        if !op.is_automatic_move() {
+            return None;
+        }
+        let to = op.copies_to()?;
         let source = if op.kind == OpKind::Migrate { op.tablet } else { partition.leader };
         let is_complete = partition.member(to).is_some();
         if partition.replica(source).is_none()
@@ -43,7 +46,8 @@ impl Pass<'_> {
             );
         }
 
-        end(OpStatus::Canceled, self.reason_to_cancel_copy(partition, op, source, to)?.into())
+        let reason = self.reason_to_cancel_copy(partition, op, source, to)?;
+        end(OpStatus::Canceled, reason.into())
     }
 
     /// Returns why a copy from `source` to `to` should be canceled although it could succeed.

@@ -122,8 +122,10 @@ impl Pass<'_> {
         };
 
         if let Some(leader) = self.choose::<R>(key, partition, load) {
-            return (!auto || self.state.allows_automatic_changes())
-                .then(|| elect(leader, auto, None));
+            if auto && !self.state.allows_automatic_changes() {
+                return None;
+            }
+            return Some(elect(leader, auto, None));
         }
 
         // No trusted member can lead, so fall back to the longest log (R15).
@@ -221,18 +223,17 @@ impl Pass<'_> {
     /// Returns whether the leader is offline but may still hold a lease (R18b), and its table uses `ack=leader`. Such a
     /// leader serves reads and acknowledges writes without its followers, so only the end of its lease stops it (R34).
     fn awaits_lease_expiry(&self, key: PartitionKey, partition: &Partition) -> bool {
-        let liveness = self.observed.tablets.get(&partition.leader);
-        liveness.is_some_and(|liveness| {
-            liveness.incarnation == partition.leader_incarnation
-                && !self.healthy.contains(&partition.leader)
-                && liveness.may_hold_lease()
-                && !self.has_surrendered(key, partition)
-                && self
-                    .state
-                    .tables
-                    .get(&key.tid)
-                    .is_some_and(|table| table.options.ack == Ack::Leader)
-        })
+        let Some(liveness) = self.observed.tablets.get(&partition.leader) else { return false };
+        let may_still_serve = liveness.incarnation == partition.leader_incarnation
+            && !self.healthy.contains(&partition.leader)
+            && liveness.may_hold_lease()
+            && !self.has_surrendered(key, partition);
+        may_still_serve && self.acks_early(key.tid)
+    }
+
+    /// Returns whether the table's leaders acknowledge writes without waiting for their followers.
+    fn acks_early(&self, tid: TableId) -> bool {
+        self.state.tables.get(&tid).is_some_and(|table| table.options.ack == Ack::Leader)
     }
 
     /// Returns whether a planned switch waits for the next report of its successor. A replica that has just joined the
@@ -323,16 +324,15 @@ impl Pass<'_> {
         let last_passed_over = passed_over
             .filter(|record| record.incarnation == incarnation)
             .map_or(0, |record| record.turn);
-        let is_isolated = self.is_isolated(key, partition);
-        let last_led = partition
-            .history
-            .iter()
-            .rposition(|leadership| is_isolated && leadership.leader == tablet);
+        let last_led = if self.is_isolated(key, partition) {
+            partition.history.iter().rposition(|leadership| leadership.leader == tablet)
+        } else {
+            None
+        };
 
         let report = self.report(key, tablet);
         let log_end = report.map(|report| (report.last_epoch, report.offset)).unwrap_or_default();
-        let acks_early =
-            self.state.tables.get(&key.tid).is_some_and(|table| table.options.ack == Ack::Leader);
+        let acks_early = self.acks_early(key.tid);
 
         (
             is_replaced,
@@ -390,7 +390,8 @@ impl Pass<'_> {
         let is_trusted = partition
             .member(id)
             .is_some_and(|member| !member.untrusted && member.incarnation == tablet.incarnation);
-        ((is_trusted && !partition.is_held(id)) || R::ELECT_OUTSIDE).then_some(tablet.incarnation)
+        let is_safe = is_trusted && !partition.is_held(id);
+        (is_safe || R::ELECT_OUTSIDE).then_some(tablet.incarnation)
     }
 
     /// Like `candidate`, for a replica that is eligible instead of being in the in-sync set (R49).

@@ -16,6 +16,13 @@ use crate::mutations::NoMutations;
 use crate::observed::Report;
 use crate::state::{Doubt, Partition};
 
+/// The log of a member of the in-sync set, as its tablet has reported it.
+struct MemberLog {
+    tablet: TabletId,
+    incarnation: Incarnation,
+    end: (Epoch, Offset),
+}
+
 impl Pass<'_> {
     /// Returns a replica's report, provided that no leader of an earlier epoch can still extend its log.
     pub(super) fn final_report(
@@ -53,19 +60,21 @@ impl Pass<'_> {
             if !has_returned {
                 return None;
             }
-            logs.push((report.last_epoch, report.offset, member.tablet, report.incarnation));
+            logs.push(MemberLog {
+                tablet: member.tablet,
+                incarnation: report.incarnation,
+                end: (report.last_epoch, report.offset),
+            });
         }
 
-        let max_end = logs.iter().map(|(epoch, offset, ..)| (*epoch, *offset)).max()?;
+        let max_end = logs.iter().map(|log| log.end).max()?;
         if self.awaits_eligible_replica(key, partition, max_end) {
             return None;
         }
 
-        let can_lead = |tablet: &TabletId| !partition.is_held(*tablet) && self.is_alive(*tablet);
-        let longest = logs.iter().filter(|(epoch, offset, ..)| (*epoch, *offset) == max_end);
-        longest
-            .map(|(.., tablet, incarnation)| (*tablet, *incarnation))
-            .find(|(tablet, _)| can_lead(tablet))
+        let can_lead = |tablet: TabletId| !partition.is_held(tablet) && self.is_alive(tablet);
+        let longest = logs.iter().find(|log| log.end == max_end && can_lead(log.tablet))?;
+        Some((longest.tablet, longest.incarnation))
     }
 
     /// Returns whether an eligible replica may yet lead with committed entries that a log with this end lacks.

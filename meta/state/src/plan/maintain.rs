@@ -39,7 +39,8 @@ impl Pass<'_> {
             !observed.gone.is_empty() || (state.auto_balance() && !observed.exhausted.is_empty());
         // Level 2 has no `auto_balance` setting, and only spreads the leaders that a failover has concentrated.
         let balances = observed.settled && (state.auto_balance() || state.level < Level(3));
-        if !evacuates && (job.is_some() || !(needs_copies || balances)) {
+        let has_other_moves = job.is_none() && (needs_copies || balances);
+        if !evacuates && !has_other_moves {
             return;
         }
 

@@ -89,17 +89,23 @@ pub fn plan_and_explain<R: Mutations>(
 /// Returns the commands that record the failure domains which tablets report, from level 4 on.
 #[must_use]
 pub fn locality_updates(state: &State, observed: &Observed) -> Vec<Command> {
-    let tablets = state.tablets.iter().filter(|_| state.level >= Level(4));
-    let updates = tablets.filter_map(|(id, tablet)| {
-        let locality =
-            observed.locality(state, *id).filter(|reported| **reported != tablet.locality)?;
-        Some(Command::SetLocality {
-            tablet: *id,
-            incarnation: tablet.incarnation,
-            locality: locality.clone(),
-        })
-    });
-    updates.collect()
+    if state.level < Level(4) {
+        return Vec::new();
+    }
+
+    let mut updates = Vec::new();
+    for (id, tablet) in &state.tablets {
+        if let Some(reported) = observed.locality(state, *id)
+            && *reported != tablet.locality
+        {
+            updates.push(Command::SetLocality {
+                tablet: *id,
+                incarnation: tablet.incarnation,
+                locality: reported.clone(),
+            });
+        }
+    }
+    updates
 }
 
 /// One pass of the planner over the state.
@@ -192,7 +198,10 @@ impl<'a> Pass<'a> {
 
             let of_this_epoch = report.incarnation == partition.leader_incarnation
                 && report.epoch == partition.epoch;
-            if let Some(start) = report.start.filter(|_| of_this_epoch && report.serving) {
+            if of_this_epoch
+                && report.serving
+                && let Some(start) = report.start
+            {
                 self.commands.push(Command::Started { key: *key, epoch: partition.epoch, start });
             }
         }

@@ -24,16 +24,18 @@ impl Pass<'_> {
         partition: &Partition,
         id: TabletId,
     ) -> bool {
-        let committed = self.observed.committed.get(&key);
-        let committed = committed.filter(|(epoch, _)| *epoch >= partition.last_unclean);
-        self.state.level >= DISTRUST_LEVEL
-            && !R::TRUST_OLD_DISK
-            && committed.is_some_and(|committed| {
-                let report = self.report(key, id);
-                report.is_none_or(|report| {
-                    report.unproven && (report.last_epoch, report.offset) < *committed
-                })
-            })
+        if self.state.level < DISTRUST_LEVEL || R::TRUST_OLD_DISK {
+            return false;
+        }
+
+        // An unclean election may have discarded the entries of earlier epochs.
+        let Some(&(epoch, offset)) = self.observed.committed.get(&key) else { return false };
+        if epoch < partition.last_unclean {
+            return false;
+        }
+
+        let Some(report) = self.report(key, id) else { return true };
+        report.unproven && (report.last_epoch, report.offset) < (epoch, offset)
     }
 
     /// Distrusts a member or an eligible replica of a leaderless partition if it certainly lacks committed entries.

@@ -26,20 +26,7 @@ pub(super) fn obstacles_of(
     keys: &[PartitionKey],
 ) -> Vec<(PartitionKey, String)> {
     let pass = Pass::new(state, observed);
-    let blocked = |key: &PartitionKey| {
-        let partition = state.partitions.get(key)?;
-        if partition.eligibility.awaits_fencing && pass.has_leader(*key, partition) {
-            return Some((*key, pass.fencing_obstacle(partition)?));
-        }
-
-        // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
-        // (R20b).
-        let expects_leader = (pass.has_leader(*key, partition)
-            && !pass.is_stalled(*key, partition))
-            || pass.election::<NoMutations>(*key, partition, &LeaderCounts::default()).is_some();
-        (!expects_leader).then(|| (*key, pass.obstacle(*key, partition)))
-    };
-    keys.iter().filter_map(blocked).collect()
+    keys.iter().filter_map(|key| pass.reason_to_wait(*key).map(|reason| (*key, reason))).collect()
 }
 
 /// Describes the known log end of each replica. The text is recorded with an election that may lose writes (R15, R16).
@@ -50,6 +37,25 @@ pub fn logs(state: &State, observed: &Observed, key: PartitionKey) -> String {
 }
 
 impl Pass<'_> {
+    /// Returns why a partition is not served, or `None` if it has a leader or is about to get one.
+    fn reason_to_wait(&self, key: PartitionKey) -> Option<String> {
+        let partition = self.state.partitions.get(&key)?;
+        let has_leader = self.has_leader(key, partition);
+        if has_leader && partition.eligibility.awaits_fencing {
+            return self.fencing_obstacle(partition);
+        }
+
+        // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
+        // (R20b).
+        if has_leader && !self.is_stalled(key, partition) {
+            return None;
+        }
+        if self.election::<NoMutations>(key, partition, &LeaderCounts::default()).is_some() {
+            return None;
+        }
+        Some(self.obstacle(key, partition))
+    }
+
     /// Names the former leaders that keep the elected one from serving (R50).
     fn fencing_obstacle(&self, partition: &Partition) -> Option<String> {
         let former = self.unfenced_leaders(partition).into_iter();
@@ -82,12 +88,12 @@ impl Pass<'_> {
             None if self.is_quarantined(key, tablet) => Some(Doubt::Damage),
             doubt => doubt,
         };
-        let absent = |tablet: &TabletId| {
+        let is_absent = |tablet: &TabletId| {
             let has_reported = self.final_report(key, partition, *tablet).is_some();
             let awaits_report = doubt(*tablet).is_some() && !has_reported;
             !self.is_alive(*tablet) || awaits_report
         };
-        let absent: Vec<String> = members().filter(absent).map(|id| self.endpoint(id)).collect();
+        let absent: Vec<String> = members().filter(is_absent).map(|id| self.endpoint(id)).collect();
         let eligible = partition.eligibility.replicas.iter().copied();
         let absent_eligible: Vec<String> =
             eligible.filter(|tablet| !self.is_alive(*tablet)).map(|id| self.endpoint(id)).collect();
@@ -97,10 +103,10 @@ impl Pass<'_> {
         }
 
         // All members are present, but they may be unable to lead yet.
-        let held_back = |tablet: &TabletId| partition.is_held(*tablet);
+        let is_held = |tablet: &TabletId| partition.is_held(*tablet);
         let candidates = || members().chain(partition.eligibility.replicas.iter().copied());
         let held_back: Vec<String> =
-            candidates().filter(held_back).map(|id| self.endpoint(id)).collect();
+            candidates().filter(is_held).map(|id| self.endpoint(id)).collect();
         if !held_back.is_empty() {
             return format!("{} is held back: updatetablealive releases it", held_back.join(", "));
         }

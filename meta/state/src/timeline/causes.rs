@@ -76,18 +76,25 @@ impl Evidence<'_> {
             self.state.partitions.get(&change.key)?.in_sync.iter().map(|member| member.tablet);
         let removed =
             members.filter(|tablet| change.in_sync.iter().all(|member| member.tablet != *tablet));
-        let mut causes = removed.filter(|tablet| self.state.is_healthy(*tablet)).map(|tablet| {
-            if self.is_corrupt(change.key, tablet) {
-                Some("has a corrupt replica")
-            } else if self.is_unresponsive(tablet) {
-                Some("does not respond")
-            } else {
-                self.impairment(tablet)
-            }
-        });
+        let online = removed.filter(|tablet| self.state.is_healthy(*tablet));
+        let mut causes = online.map(|tablet| self.removal_cause(change.key, tablet));
 
-        let cause = causes.next()??;
-        causes.all(|other| other == Some(cause)).then(|| format!("its tablet {cause}"))
+        let first_cause = causes.next()?;
+        if causes.any(|other| other != first_cause) {
+            return None;
+        }
+        first_cause.map(|cause| format!("its tablet {cause}"))
+    }
+
+    /// Returns the problem of a tablet that explains why its replica leaves the in-sync set.
+    fn removal_cause(&self, key: PartitionKey, tablet: TabletId) -> Option<&'static str> {
+        if self.is_corrupt(key, tablet) {
+            Some("has a corrupt replica")
+        } else if self.is_unresponsive(tablet) {
+            Some("does not respond")
+        } else {
+            self.impairment(tablet)
+        }
     }
 
     fn replica_move(&self, work: &Work) -> Option<String> {

@@ -42,7 +42,8 @@ fn election_reason(
     if elect.unclean.is_some() {
         let longest_log =
             "every in-sync replica may have lost its last writes, so the longest log leads";
-        return if elect.auto { longest_log } else { REQUESTED }.to_owned();
+        let reason = if elect.auto { longest_log } else { REQUESTED };
+        return reason.to_owned();
     }
 
     if !state.is_leader_running(partition) {
@@ -160,7 +161,10 @@ pub(super) fn operation(
         Some(cause) if is_new => cause.to_owned(),
         _ => origin(state, op),
     };
-    let tablet = op.to.filter(|_| op.kind == OpKind::AddReplica).unwrap_or(op.tablet);
+    let tablet = match op.to {
+        Some(target) if op.kind == OpKind::AddReplica => target,
+        _ => op.tablet,
+    };
     let endpoint = state.endpoint(tablet);
     let event = Event::new(kind, format!("{}: {action} {endpoint}", outcome(op.status)), reason)
         .warning_if(op.status == OpStatus::Failed)
@@ -168,9 +172,9 @@ pub(super) fn operation(
         .with_table(&op.db, &op.name)
         .with_partition(op.key);
 
-    Some(match op.to.filter(|_| op.kind == OpKind::Migrate) {
-        Some(target) => event.with_target(state.endpoint(target)),
-        None => event,
+    Some(match op.to {
+        Some(target) if op.kind == OpKind::Migrate => event.with_target(state.endpoint(target)),
+        _ => event,
     })
 }
 

@@ -59,8 +59,8 @@ pub(super) fn registration(state: &State, register: &Register) -> Option<Event> 
         ("it restarted after its process had crashed or was killed", true)
     };
 
-    let mut text =
-        if previous.healthy { "tablet restarted" } else { "tablet is back online" }.to_owned();
+    let change = if previous.healthy { "tablet restarted" } else { "tablet is back online" };
+    let mut text = change.to_owned();
     if previous.endpoint != *endpoint {
         text += &format!(", formerly at {}", previous.endpoint);
     }
@@ -127,7 +127,8 @@ pub(super) fn roster_changes(before: &Roster, after: &Roster) -> Vec<Event> {
             ));
         }
 
-        match (former.is_none_or(|former| former.is_online), status.is_online) {
+        let was_online = former.is_none_or(|former| former.is_online);
+        match (was_online, status.is_online) {
             (true, false) => events.push(
                 event("nameserver went offline", "it does not respond to the leading nameserver")
                     .warning(),

@@ -91,27 +91,29 @@ pub(super) fn level(state: &State, level: Level) -> Option<Event> {
         .then(|| Event::new(EventKind::Setting, text, "all running servers support it"))
 }
 
+/// Describes a boolean setting that changes its value. Turning it off is a warning.
+fn toggle(name: &str, was_on: bool, new_value: Option<bool>) -> Option<Event> {
+    let is_on = new_value?;
+    if is_on == was_on {
+        return None;
+    }
+    let value = if is_on { "on" } else { "off" };
+    Some(requested(format!("{name} turned {value}")).warning_if(!is_on))
+}
+
 /// Describes a change of the access policy. Users stay unnamed, because only admins may list them.
 pub(super) fn access(state: &State, change: &AccessChange) -> Vec<Event> {
-    let switch = |name: &str, before: bool, after: Option<bool>| {
-        let is_on = after.filter(|after| *after != before)?;
-        Some(
-            requested(format!("{name} turned {}", if is_on { "on" } else { "off" }))
-                .warning_if(!is_on),
-        )
-    };
-
     let events = match change {
         AccessChange::Switch { on, tls } => {
             let access = state.access();
             vec![
-                switch("authentication", access.on, *on),
-                switch("mandatory TLS", access.tls, *tls),
+                toggle("authentication", access.on, *on),
+                toggle("mandatory TLS", access.tls, *tls),
             ]
         }
         AccessChange::ServersTls(is_required) => {
             let access = state.access();
-            vec![switch(
+            vec![toggle(
                 "mandatory TLS between servers",
                 access.servers_tls,
                 Some(*is_required && access.on),
