@@ -45,6 +45,7 @@ impl<'a> BucketTable<'a> {
             ids: Vec::new(),
             partials: Vec::new(),
             start: 0,
+            // The range is empty, so that the first row enters a new time bucket.
             times: RangeInclusive::new(1, 0),
             last_encoded: Vec::new(),
             last_number: 0,
@@ -101,6 +102,7 @@ impl<'a> BucketTable<'a> {
         self.last_number
     }
 
+    /// Creates the bucket whose key is in `encoded`, and returns its number.
     fn create(&mut self, fields: &[Field<'_>]) -> usize {
         let value = |column: &usize| {
             fields[*column].value(self.columns[*column].kind).unwrap_or(Value::Null)

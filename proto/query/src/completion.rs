@@ -58,6 +58,7 @@ impl QueryResult<'_> {
             self.fill(Some(0), Some(1))?;
         } else if text.fill {
             let millis = |time| self.query.unit.to_millis(time);
+            // The end is exclusive, so the last time before it is converted.
             let end =
                 end.map(|end| end.checked_sub(1).map_or(0, |last| millis(last).saturating_add(1)));
             self.fill(start.map(millis), end)?;
@@ -74,7 +75,8 @@ impl QueryResult<'_> {
         let first = start.or_else(|| starts().min());
         let last = match end {
             Some(end) => end.checked_sub(1),
-            None => starts().max().max(first.filter(|_| !self.earlier_groups.is_empty())),
+            None if self.earlier_groups.is_empty() => starts().max(),
+            None => starts().chain(first).max(),
         };
         let Some(first) = first else { return Ok(()) };
         let Some(last) = last else { return Ok(()) };

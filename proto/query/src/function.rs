@@ -14,6 +14,8 @@ use super::series::Change;
 /// The 100th percentile, in millionths.
 pub(crate) const MILLION: u32 = 1_000_000;
 const PERCENT: u32 = MILLION / 100;
+/// The stand-in for a percentile that is negative or NaN. It is out of range, so that its query is rejected.
+const INVALID_MILLIONTHS: u32 = u32::MAX;
 /// The limit for the number in a name such as `top3` or `lag1`.
 const MAX_N: u32 = 100;
 
@@ -300,7 +302,8 @@ impl Function {
 
         // Comparing with the formatted name rejects other spellings of the number, such as `top03`.
         let digits = name.trim_start_matches(|c: char| c.is_ascii_lowercase());
-        if let Some(n) = digits.parse().ok().filter(|_| !digits.starts_with('+'))
+        if !digits.starts_with('+')
+            && let Ok(n) = digits.parse()
             && let Some(function) =
                 Self::numbered(n).into_iter().find(|function| function.to_string() == name)
         {
@@ -310,7 +313,10 @@ impl Function {
         // Only a percentile remains. Result columns write its decimal point as an underscore.
         let percent = name.strip_prefix('p')?.replace('_', ".");
         let is_decimal = percent.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-        percent.parse().ok().filter(|_| is_decimal).map(Self::percentile)
+        if !is_decimal {
+            return None;
+        }
+        percent.parse().ok().map(Self::percentile)
     }
 
     /// Returns the functions whose names end with the number `n`.
@@ -344,7 +350,7 @@ impl Function {
     #[must_use]
     pub fn percentile(percent: f64) -> Self {
         let millionths = (percent * f64::from(PERCENT)).round();
-        Self::Percentile(if millionths >= 0.0 { millionths as u32 } else { u32::MAX })
+        Self::Percentile(if millionths >= 0.0 { millionths as u32 } else { INVALID_MILLIONTHS })
     }
 
     /// Decodes the function of a message. Returns `None` if this version does not know it.

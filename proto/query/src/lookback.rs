@@ -219,7 +219,12 @@ impl<'a> Lookback<'a> {
     /// Returns the columns of which an older bucket needs a value to affect the result, or `None` if any row can.
     #[must_use]
     pub fn missing_columns(&self, earlier: &QueryResult<'_>) -> Option<BTreeSet<usize>> {
-        let (group, _) = earlier.partials.buckets.keys().next().filter(|_| self.has_one_group)?;
+        if !self.has_one_group {
+            return None;
+        }
+        let (group, _) = earlier.partials.buckets.keys().next()?;
+
+        // An aggregate without a column makes the whole result `None`.
         let aggregates = self.query.aggregates.iter().zip(self.missing_buckets(earlier, group));
         aggregates.filter(|(_, count)| *count > 0).map(|(aggregate, _)| aggregate.column).collect()
     }
@@ -265,8 +270,9 @@ impl<'a> Lookback<'a> {
                 aggregate.function.definition().accumulator,
                 Accumulator::Rank(Order::Newest, _)
             );
+            let keeps_result = is_final || !is_lag;
             let is_counted =
-                spans_buckets(aggregate) || ((is_final || !is_lag) && has_result(aggregate, part));
+                spans_buckets(aggregate) || (keeps_result && has_result(aggregate, part));
             is_needed |= is_counted || !is_final;
             *missing -= u8::from(is_counted);
         }

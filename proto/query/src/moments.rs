@@ -35,7 +35,10 @@ impl Moments {
 
     /// Returns the variance of a sample, which needs two values, or of a population, which needs one.
     pub(crate) fn variance(&self, is_sample: bool) -> Option<f64> {
-        let divisor = self.count.checked_sub(is_sample.into()).filter(|divisor| *divisor > 0)?;
+        let divisor = if is_sample { self.count.saturating_sub(1) } else { self.count };
+        if divisor == 0 {
+            return None;
+        }
         Some(self.squared_deviations / divisor as f64)
     }
 }

@@ -100,7 +100,10 @@ impl QueryText {
             ("where", _) => self.conditions.push(value.into()),
             ("fill", "true" | "false") => self.fill = value == "true",
             ("fill", "null") => self.fill = true,
-            ("fill", _) => set_once(&mut self.fill_with).map(|()| self.fill = true)?,
+            ("fill", _) => {
+                set_once(&mut self.fill_with)?;
+                self.fill = true;
+            }
             ("lookback", _) => set_once(&mut self.lookback)?,
             ("origin", _) => set_once(&mut self.origin)?,
             ("offset", _) => set_once(&mut self.offset)?,

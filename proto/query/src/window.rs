@@ -87,7 +87,10 @@ impl<'a> SlidingWindow<'a> {
         }
         loop {
             while self.older.pop_if(|(start, _)| *start < window_start).is_some() {}
-            let Some(block) = self.blocks.pop_if(|_| self.older.is_empty()) else { break };
+            if !self.older.is_empty() {
+                break;
+            }
+            let Some(block) = self.blocks.pop() else { break };
             self.expand(block)?;
         }
 

@@ -167,7 +167,11 @@ impl From<&Aggregate> for pb::Aggregate {
     fn from(aggregate: &Aggregate) -> Self {
         let function = aggregate.function.definition().wire.into();
         let millionths = aggregate.function.millionths();
-        let n = aggregate.function.n().unwrap_or((aggregate.function == Function::Mode).into());
+        let n = match aggregate.function {
+            // `mode` is sent as `frequent1`.
+            Function::Mode => 1,
+            function => function.n().unwrap_or(0),
+        };
         Self { function, column: aggregate.column.map(to_u32), millionths, n }
     }
 }
@@ -333,20 +337,7 @@ fn decode_partial(
     part: &pb::Part,
     columns: &[Column],
 ) -> Result<PartialAggregate, Malformed> {
-    let kind = || {
-        let column = aggregate.column.and_then(|index| columns.get(index));
-        column.map(|column| column.kind).ok_or(Malformed("column"))
-    };
-    let paired_with = |numbers: &[u64]| {
-        if numbers.len() != part.values.len() {
-            return Err(Malformed("values"));
-        }
-        let pairs = numbers
-            .iter()
-            .zip(&part.values)
-            .map(|(number, value)| Ok((*number, decode_scalar(value, kind()?)?)));
-        pairs.collect::<Result<Vec<_>, _>>()
-    };
+    let column = aggregate.column.and_then(|index| columns.get(index));
 
     Ok(match PartialAggregate::empty(aggregate.function) {
         PartialAggregate::Moments(_) => {
@@ -357,11 +348,11 @@ fn decode_partial(
         }
         PartialAggregate::Series(_) => PartialAggregate::Series(decode_series(part)?),
         PartialAggregate::Ranking(mut ranking) => {
-            ranking.merge(&paired_with(&part.times)?);
+            ranking.merge(&decode_pairs(&part.times, &part.values, column)?);
             PartialAggregate::Ranking(ranking)
         }
         PartialAggregate::Frequencies(mut frequencies) => {
-            for (count, value) in paired_with(&part.counts)? {
+            for (count, value) in decode_pairs(&part.counts, &part.values, column)? {
                 frequencies.add(value, count);
             }
             PartialAggregate::Frequencies(frequencies)
@@ -378,11 +369,36 @@ fn decode_partial(
             PartialAggregate::Distribution(Distribution::from_wire(part)?)
         }
         PartialAggregate::Selected(selection, _) => {
-            let selected =
-                part.value.as_ref().map(|value| Ok((part.time, decode_scalar(value, kind()?)?)));
-            PartialAggregate::Selected(selection, selected.transpose()?)
+            let selected = match &part.value {
+                Some(value) => Some((part.time, decode_value(value, column)?)),
+                None => None,
+            };
+            PartialAggregate::Selected(selection, selected)
         }
     })
+}
+
+/// Decodes a value of the aggregated column. An aggregate without a column must have no values.
+fn decode_value(value: &pb::Scalar, column: Option<&Column>) -> Result<Value, Malformed> {
+    let column = column.ok_or(Malformed("column"))?;
+    decode_scalar(value, column.kind)
+}
+
+/// Decodes values, and pairs each with its time or count in `numbers`.
+fn decode_pairs(
+    numbers: &[u64],
+    values: &[pb::Scalar],
+    column: Option<&Column>,
+) -> Result<Vec<(u64, Value)>, Malformed> {
+    if numbers.len() != values.len() {
+        return Err(Malformed("values"));
+    }
+
+    let mut pairs = Vec::with_capacity(values.len());
+    for (number, value) in numbers.iter().zip(values) {
+        pairs.push((*number, decode_value(value, column)?));
+    }
+    Ok(pairs)
 }
 
 /// Decodes the summary of a series, which is `None` if it has no samples.

@@ -186,10 +186,11 @@ impl Frame<'_> {
         let row_count = rows_in_range.min(self.missing_rows.unwrap_or(usize::MAX));
 
         // A row before the range ends the window, because all further rows are older still.
-        self.missing_rows = match rows_in_range < rows.len() {
-            true => Some(0),
-            false => self.missing_rows.map(|missing| missing - row_count),
-        };
+        if rows_in_range < rows.len() {
+            self.missing_rows = Some(0);
+        } else if let Some(missing) = &mut self.missing_rows {
+            *missing -= row_count;
+        }
         row_count
     }
 }

@@ -82,11 +82,12 @@ impl FeaturePlan {
         plan.time = plan.add_time_field(main, definition.time.as_deref())?;
 
         // If the entity's time is a separate field, the event's time is in the time column of the first index.
-        plan.event_time =
-            Some(plan.time).filter(|(position, _)| *position < main.columns.len()).or_else(|| {
-                let (_, index) = main.live_indexes().next()?;
-                Some((main.column(index.ts.as_ref()?)?, index.time_unit.unwrap_or_default()))
-            });
+        let (time_position, _) = plan.time;
+        plan.event_time = if time_position < main.columns.len() {
+            Some(plan.time)
+        } else {
+            first_index_time_column(main)
+        };
         Ok(plan)
     }
 
@@ -103,6 +104,7 @@ impl FeaturePlan {
         Ok(())
     }
 
+    /// Adds the entity's time to the input, unless it is a column of the main table. Returns its position and unit.
     fn add_time_field(
         &mut self,
         main: &Table,
@@ -187,16 +189,18 @@ impl FeaturePlan {
                 index.columns.join(", ")
             )));
         }
-        let add = |(field, column): (&String, &String)| {
-            Ok(self.add_input(field, table.columns[column_number(column, &table.columns)?].kind))
-        };
-        let key = fields.iter().zip(&index.columns).map(add).collect::<Result<_, Refusal>>()?;
+
+        let mut key_positions = Vec::with_capacity(fields.len());
+        for (field, column_name) in fields.iter().zip(&index.columns) {
+            let column = column_number(column_name, &table.columns)?;
+            key_positions.push(self.add_input(field, table.columns[column].kind));
+        }
 
         Ok(Source {
             table: table.clone(),
             index: index.name.clone(),
             unit: index.time_unit.unwrap_or_default(),
-            key,
+            key: key_positions,
         })
     }
 
@@ -315,6 +319,14 @@ impl FeaturePlan {
     }
 }
 
+/// Returns the position and the unit of the time column of a table's first index, if it has one.
+fn first_index_time_column(table: &Table) -> Option<(usize, TimeUnit)> {
+    let (_, index) = table.live_indexes().next()?;
+    let name = index.ts.as_ref()?;
+    let position = table.column(name)?;
+    Some((position, index.time_unit.unwrap_or_default()))
+}
+
 /// Divides the exact values of a pass among its percentiles and distinct counts. Sketches cannot slide, so only exact
 /// results are the same in a training set.
 fn share_exact_values(windows: &mut [Window]) {
@@ -355,7 +367,10 @@ fn parse_aggregate(text: &str) -> Result<(Function, Option<String>), Refusal> {
             QueryText::describe_functions()
         ))
     })?;
-    Ok((function, Some(column.trim()).filter(|column| *column != "*").map(str::to_owned)))
+    match column.trim() {
+        "*" => Ok((function, None)),
+        column => Ok((function, Some(column.to_owned()))),
+    }
 }
 
 /// Parses a fixed length of time, in which a day has 24 hours.

@@ -15,6 +15,8 @@ use super::zone_rules::ZoneRules;
 pub(crate) const DAY_MS: u64 = 86_400_000;
 /// The start of the year 10000. Calendar buckets put all later times into one bucket.
 pub(crate) const CALENDAR_END_MS: u64 = 253_402_300_800_000;
+/// The number of 1970-01-01, if 0001-01-01 is day 1.
+const UNIX_EPOCH_DAY: i64 = 719_163;
 
 /// A division of time into buckets. Buckets of days, weeks, months and years follow the calendar of a time zone,
 /// including daylight saving time, and so do shorter buckets whose length divides a day. All others are aligned
@@ -135,7 +137,7 @@ impl TimeBuckets {
                 let day = i64::from(self.local_date(time).num_days_from_ce());
 
                 // Weeks start on Monday, like day 1 of the calendar. Other lengths are aligned to 1970-01-01.
-                let origin = if days % 7 == 0 { 1 } else { 719_163 };
+                let origin = if days % 7 == 0 { 1 } else { UNIX_EPOCH_DAY };
                 let first = origin + (day - origin).div_euclid(days) * days;
                 self.date_range(from_ce(first), from_ce(first + days))
             }
@@ -197,9 +199,13 @@ impl TimeBuckets {
     /// Returns the start of a day, or 0 if that is before 1970. It is later than midnight if clocks skip midnight.
     fn start_of_day(&self, date: NaiveDate) -> u64 {
         let midnight = date.and_time(NaiveTime::MIN).and_utc().timestamp();
-        let first = self.zone.as_ref().map_or(Some(midnight), |zone| {
-            (0..=24 * 4).find_map(|quarter| zone.earliest(midnight + quarter * 15 * 60))
-        });
+        let first = match &self.zone {
+            // The day starts with its first quarter of an hour that exists.
+            Some(zone) => {
+                (0..=24 * 4).find_map(|quarter| zone.earliest(midnight + quarter * 15 * 60))
+            }
+            None => Some(midnight),
+        };
         first.and_then(|seconds| u64::try_from(seconds * 1000).ok()).unwrap_or(0)
     }
 }

@@ -147,9 +147,10 @@ impl WallClock {
 
         // Near a clock change, the neighboring boundaries may have the offset from before or after it.
         for offset in [-DAY, 0, DAY].map(|shift| zone.offset(time + shift)) {
-            if previous_offset.replace(offset) == Some(offset) {
+            if previous_offset == Some(offset) {
                 continue;
             }
+            previous_offset = Some(offset);
 
             let last = self.last_boundary(length, time + offset);
             let boundaries =
@@ -195,6 +196,7 @@ fn parse_origin(text: &str, zone: Zone<'_>) -> Option<i64> {
     date.map(midnight)
 }
 
+/// Parses a signed, fixed length of time into ms. Unlike the length of a bucket, it may be 0.
 fn parse_offset(text: &str) -> Option<i64> {
     let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
     if matches!(text.strip_prefix('0'), Some("" | "ms" | "s" | "m" | "h" | "d" | "w")) {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::ops::Range;
+use std::time::Duration;
 
 use stela_types::code::Refusal;
 use stela_types::row::{self, Field, Locator};
@@ -76,26 +77,30 @@ impl<'a> Evaluation<'a> {
         positions: &[Position],
         misses: &[Position],
     ) -> Vec<usize> {
-        let reaches_oldest = |position: &Position, range| {
-            let start = self.source.start(self.entities.times[position.entity], range);
-            self.rows.first().is_none_or(|(oldest, _)| start <= *oldest)
-        };
-        let is_full = |position: &Position, window: &Window| {
-            let visible = &self.rows[..position.visible_rows];
-            window.stored_rows().is_some_and(|rows| {
-                rows <= visible
-                    .partition_point(|(time, _)| !window.is_too_new(*time, position.time))
-            })
-        };
         let is_short = |position: &&Position| match step {
-            Step::Windows(windows) => windows
-                .iter()
-                .any(|window| reaches_oldest(position, window.range) && !is_full(position, window)),
-            Step::Lookup(lookup) => !lookup.is_latest && reaches_oldest(position, lookup.range),
+            Step::Windows(windows) => windows.iter().any(|window| {
+                self.reaches_oldest(position, window.range) && !self.is_full(position, window)
+            }),
+            Step::Lookup(lookup) => {
+                !lookup.is_latest && self.reaches_oldest(position, lookup.range)
+            }
         };
 
         let candidates = if matches!(step, Step::Lookup(_)) { misses } else { positions };
         candidates.iter().filter(is_short).map(|position| position.entity).collect()
+    }
+
+    /// Returns whether an entity's range extends back to the oldest row.
+    fn reaches_oldest(self, position: &Position, range: Option<Duration>) -> bool {
+        let start = self.source.start(self.entities.times[position.entity], range);
+        self.rows.first().is_none_or(|(oldest, _)| start <= *oldest)
+    }
+
+    /// Returns whether an entity sees enough rows to reach the row limit of a window.
+    fn is_full(self, position: &Position, window: &Window) -> bool {
+        let Some(max_rows) = window.stored_rows() else { return false };
+        let visible = &self.rows[..position.visible_rows];
+        max_rows <= visible.partition_point(|(time, _)| !window.is_too_new(*time, position.time))
     }
 
     /// Returns the number of the first row, from `start` on, whose time is not `is_skipped`.
@@ -151,7 +156,8 @@ impl<'a> Evaluation<'a> {
         let mut first_field = window.first_field;
         for aggregate in &window.query.aggregates {
             // Consecutive aggregates of one column share its decoded values.
-            if decoded_column.replace(aggregate.column) != Some(aggregate.column) {
+            if decoded_column != Some(aggregate.column) {
+                decoded_column = Some(aggregate.column);
                 let locator = aggregate.column.map(|index| Locator::new(columns, index));
                 inputs.clear();
                 for (time, row) in rows.iter() {
@@ -258,7 +264,8 @@ impl<'a> Evaluation<'a> {
             };
 
             // Consecutive entities that find the same row decode it only once.
-            if decoded_row.replace(newest) != Some(newest) {
+            if decoded_row != Some(newest) {
+                decoded_row = Some(newest);
                 values = row::decode(&self.source.table.columns, self.rows[*newest].1)
                     .map_err(invalid_row)?;
             }

@@ -25,7 +25,10 @@ pub(super) struct EventTimes<'a> {
 impl<'a> EventTimes<'a> {
     /// Returns `None` unless the step reads events through such an index.
     pub(super) fn new(source: &'a Source, step: &Step, entities: &'a Entities) -> Option<Self> {
-        let (column, unit) = entities.event_time.filter(|_| step.reads_events())?;
+        if !step.reads_events() {
+            return None;
+        }
+        let (column, unit) = entities.event_time?;
         let columns = &source.table.columns;
         let index_time = source.definition_in(&source.table)?.ts.as_ref();
         if index_time == Some(&columns[column].name) {
@@ -60,12 +63,12 @@ impl<'a> EventTimes<'a> {
         results: &mut Results,
     ) {
         let mut rows = evaluation.rows.iter().peekable();
-        let mut latest = None;
+        let mut latest: Option<u64> = None;
         for position in positions {
             while let Some((_, row)) = rows.next_if(|(time, _)| *time < position.time) {
                 latest = latest.max(Some(self.of_row(row)));
             }
-            if latest >= Some(self.of_entity(position)) {
+            if latest.is_some_and(|time| time >= self.of_entity(position)) {
                 results.ahead_of_clock.insert(position.entity);
             }
         }
@@ -98,9 +101,10 @@ impl<'a> EventTimes<'a> {
 
             // The index does not record whether another event with the same time was stored before this one.
             let mut tied = hidden.range((now, visible_rows)..=(now, usize::MAX));
-            if let Some((_, row)) = tied.next()
-                && (tied.next().is_some()
-                    || !self.is_own_row(evaluation.source, rows[*row].1, position.entity)?)
+            let Some((_, row)) = tied.next() else { continue };
+            let has_several_ties = tied.next().is_some();
+            if has_several_ties
+                || !self.is_own_row(evaluation.source, rows[*row].1, position.entity)?
             {
                 results.unordered.insert(position.entity);
             }
@@ -108,6 +112,7 @@ impl<'a> EventTimes<'a> {
         Ok(())
     }
 
+    /// Returns whether a stored row equals an event in all columns that were given.
     fn is_own_row(&self, source: &Source, row: &[u8], entity: usize) -> Result<bool, Refusal> {
         let mut values = row::decode(&source.table.columns, row).map_err(invalid_row)?;
         for value in &mut values {

@@ -53,8 +53,9 @@ impl<'a> OwnRows<'a> {
             events.chunk_by_mut(|a, b| event_fields(a.entity).eq(event_fields(b.entity)))
         {
             let entity = equal_events[0].entity;
-            let rest = &self.order
-                [self.order.partition_point(|row| row_fields(*row).lt(event_fields(entity)))..];
+            let first_match =
+                self.order.partition_point(|row| row_fields(*row).lt(event_fields(entity)));
+            let rest = &self.order[first_match..];
             let matches =
                 &rest[..rest.partition_point(|row| row_fields(*row).eq(event_fields(entity)))];
 
@@ -79,6 +80,7 @@ impl<'a> OwnRows<'a> {
         Ok(())
     }
 
+    /// Fills `fields` with the given columns of the candidates, one row after the other.
     fn decode(&mut self, candidates: Range<usize>) -> Result<(), Refusal> {
         let Evaluation { source, entities, rows } = self.evaluation;
         self.fields.clear();

@@ -172,10 +172,9 @@ fn earlier_events_warning(plan: &FeaturePlan, entities: &Entities) -> Option<Str
 
 /// Returns the entities whose windows or lookup reach back further than the TTL keeps rows today.
 fn expired_by_age(step: &Step, entities: &Entities, ttl: Ttl, now: Duration) -> Vec<usize> {
-    if ttl.abs == 0
-        || ttl.kind == TtlKind::Latest
-        || (ttl.kind == TtlKind::AbsAndLat && ttl.lat == 0)
-    {
+    let lacks_row_limit = ttl.kind == TtlKind::AbsAndLat && ttl.lat == 0;
+    let expires_by_age = ttl.abs != 0 && ttl.kind != TtlKind::Latest && !lacks_row_limit;
+    if !expires_by_age {
         return Vec::new();
     }
 

@@ -18,6 +18,9 @@ use crate::function::{Accumulator, Selection};
 use crate::partial::PartialAggregate;
 use crate::ranking::Order;
 
+/// The row number under which the current event is ranked. No stored row has it.
+const EVENT_ROW: usize = usize::MAX;
+
 /// The time of a row, and its value in the aggregated column.
 pub(super) type Input<'a> = (u64, Field<'a>);
 
@@ -81,8 +84,9 @@ impl<'a> SlidingAggregate<'a> {
 
     /// Moves the frame. It starts afresh if it moves back, or skips rows.
     pub(super) fn move_to(&mut self, frame: Range<usize>) -> Result<(), Malformed> {
-        if !(self.frame.start..=self.frame.end).contains(&frame.start) || frame.end < self.frame.end
-        {
+        let moves_back = frame.start < self.frame.start || frame.end < self.frame.end;
+        let skips_rows = frame.start > self.frame.end;
+        if moves_back || skips_rows {
             self.state = State::new(self.function);
             self.frame = frame.start..frame.start;
         }
@@ -167,6 +171,8 @@ impl<'a> SlidingAggregate<'a> {
     ) -> Result<PartialAggregate, Malformed> {
         let event_field =
             event.map(|(_, field)| field).filter(|field| !matches!(field, Field::Null));
+
+        // This aggregates the event and then the given rows, which are those that decide the result.
         let with_rows = |rows: &mut dyn Iterator<Item = usize>| {
             let mut partial = PartialAggregate::empty(self.function);
             for (time, field) in event.into_iter().chain(rows.map(|row| self.inputs[row])) {
@@ -201,7 +207,7 @@ impl<'a> SlidingAggregate<'a> {
             }
             State::Quantile(millionths, ranks) => {
                 // The event is not part of the frame, so it is ranked only while the percentile is read.
-                let entry = event_field.map(|field| (Ordered(field), usize::MAX));
+                let entry = event_field.map(|field| (Ordered(field), EVENT_ROW));
                 if let Some(entry) = entry {
                     ranks.add(entry);
                 }
