@@ -205,10 +205,12 @@ impl Client {
         if !definition.has_schema() || !spans_partitions {
             return Ok(());
         }
-        if deletion.newest == Some(0)
-            || deletion.newest.zip(deletion.oldest).is_some_and(|(newest, oldest)| newest < oldest)
-        {
-            return Ok(()); // the range is empty, or the partition rejects it
+
+        // The range is empty, or the partition rejects it.
+        let is_inverted =
+            deletion.newest.zip(deletion.oldest).is_some_and(|(newest, oldest)| newest < oldest);
+        if deletion.newest == Some(0) || is_inverted {
+            return Ok(());
         }
 
         self.scan_and_delete(table, definition, index, key, None, deletion).await.map(drop)
@@ -258,20 +260,22 @@ impl Client {
                 }
             }
 
-            let resume_time = page.rows.last().filter(|_| !page.finished).map(|(ts, _)| *ts);
-            match (resume_time, end.left) {
-                (None, _) => return Ok(outcome),
+            if page.finished {
+                return Ok(outcome);
+            }
+            let Some((last_time, _)) = page.rows.last() else { return Ok(outcome) };
+            match (*last_time, end.left) {
                 // The scan cannot resume here, because a tablet treats time 0 as unbounded.
-                (Some(0), _) => {
+                (0, _) => {
                     let text = "the key has too many rows with the time 0: delete them again";
                     return Err(WriteError::Unknown(text.to_owned()));
                 }
-                (Some(ts), Some(remaining_rows)) => {
+                (ts, Some(remaining_rows)) => {
                     range.st = ts;
                     cursor.left = Some(remaining_rows);
                 }
                 // An older tablet splits rows with the same time across pages only if they are very large.
-                (Some(ts), None) if ts > et.max(1) => range.st = ts - 1,
+                (ts, None) if ts > et.max(1) => range.st = ts - 1,
                 _ => return Ok(outcome),
             }
         }
@@ -346,9 +350,10 @@ impl DeletePlan<'_> {
         let is_ambiguous = self.matcher.is_some();
         for (pid, entry) in index_entries(self.definition, self.index, ts, value) {
             batch.bytes += ENTRY_OVERHEAD_BYTES + entry.key.len();
+            let is_deleted_by_client = is_ambiguous || pid != self.own_pid;
             if is_ambiguous && entry.index == self.index {
                 batch.scanned_index.entry(pid).or_default().push(entry);
-            } else if !self.deletion.only_there && (is_ambiguous || pid != self.own_pid) {
+            } else if is_deleted_by_client && !self.deletion.only_there {
                 batch.other_indexes.entry(pid).or_default().push(entry);
             }
         }

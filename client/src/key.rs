@@ -165,8 +165,8 @@ impl ExactKeyMatcher {
         let definition = table.indexes.get(index as usize)?;
         let values = row::decode(&table.columns, value).ok()?;
         let texts = table.key_texts(definition, &values);
-        let key = table.key_of(definition, &texts).1?;
-        Some(Self { table: table.clone(), index: index as usize, key })
+        let (_, exact_key) = table.key_of(definition, &texts);
+        exact_key.map(|key| Self { table: table.clone(), index: index as usize, key })
     }
 
     /// Returns whether the encoded row has this exact key.
@@ -176,7 +176,8 @@ impl ExactKeyMatcher {
     }
 }
 
-macro_rules! text {
+/// Implements [`Key`] for types whose string form is the key.
+macro_rules! text_keys {
     ($($kind:ty),*) => {
         $(impl Key for $kind {
             fn to_key(&self) -> Bytes {
@@ -186,9 +187,10 @@ macro_rules! text {
     };
 }
 
-text!(bool, i8, i16, i32, i64, u8, u16, u32, u64, str, String);
+text_keys!(bool, i8, i16, i32, i64, u8, u16, u32, u64, str, String);
 
-macro_rules! bytes {
+/// Implements [`Key`] for byte strings, which are already encoded.
+macro_rules! encoded_keys {
     ($($kind:ty),*) => {
         $(impl Key for $kind {
             fn to_key(&self) -> Bytes {
@@ -202,7 +204,7 @@ macro_rules! bytes {
     };
 }
 
-bytes!([u8], Vec<u8>);
+encoded_keys!([u8], Vec<u8>);
 
 impl Key for Bytes {
     fn to_key(&self) -> Bytes {
@@ -244,7 +246,8 @@ impl<K: Key> Key for Option<K> {
     }
 }
 
-macro_rules! lists {
+/// Implements [`Key`] for lists with one element per key column.
+macro_rules! list_keys {
     ($($kind:ty),*) => {
         $(impl<K: Key> Key for $kind {
             fn to_key(&self) -> Bytes {
@@ -258,9 +261,10 @@ macro_rules! lists {
     };
 }
 
-lists!([Option<K>], Vec<Option<K>>);
+list_keys!([Option<K>], Vec<Option<K>>);
 
-macro_rules! tuples {
+/// Implements [`Key`] for tuples, given the type parameter and the position of each element.
+macro_rules! tuple_keys {
     ($(($($name:ident $position:tt),*))*) => {
         $(impl<$($name: Key),*> Key for ($($name,)*) {
             fn to_key(&self) -> Bytes {
@@ -274,7 +278,7 @@ macro_rules! tuples {
     };
 }
 
-tuples! { (A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3) }
+tuple_keys! { (A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3) }
 
 #[cfg(test)]
 mod tests {

@@ -202,6 +202,7 @@ pub struct Client(Arc<Shared>, Arc<Tables>);
 /// Open tables by id. Each table has a single handle, so that each partition has a single session.
 type Tables = Mutex<HashMap<u32, Arc<TableHandle>>>;
 
+/// The state that the clones of a client share with its tables and background tasks.
 struct Shared {
     driver: Arc<Driver>,
     nameservers: Nameservers,
@@ -243,6 +244,7 @@ impl Client {
         Box::pin(Self::establish(options, security))
     }
 
+    /// Starts the I/O thread, chooses the cluster, and spawns the tasks that keep its nameservers up to date.
     async fn establish(options: Options, security: Security) -> Result<Self, ConnectError> {
         let no_thread = |e: std::io::Error| ConnectError::NoAnswer {
             tried: options.nameservers.clone(),

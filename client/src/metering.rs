@@ -80,6 +80,7 @@ enum Pool {
 }
 
 impl Usage {
+    /// Returns the total that the budget must have granted to cover both pools.
     fn needed(&self) -> usize {
         let [state, replies] = self.pools.map(|pool| pool.current.max(pool.peak));
         state.saturating_sub(self.prepaid) + replies
@@ -192,7 +193,8 @@ impl ReplyAllowance {
     /// Raises the allowance for a reply of this size, with a margin for rows that are added meanwhile.
     pub(crate) async fn raise_to(&mut self, needed: u64) -> Result<(), Refusal> {
         let needed = usize::try_from(needed.min(u32::MAX.into())).unwrap_or(usize::MAX);
-        let bytes = needed.saturating_add((needed / 4).min(1 << 20)).max(self.0.bytes);
+        let margin = (needed / 4).min(1 << 20);
+        let bytes = needed.saturating_add(margin).max(self.0.bytes);
         self.0.resize(bytes).await?;
 
         if let Some(meter) = &self.0.meter {

@@ -72,9 +72,11 @@ fn level_wait(replies: &[Result<ShowLevelReply, Refusal>], needed: Level) -> (Du
         return (if is_denied { LEVEL_WAIT_TIMEOUT } else { REPORT_WAIT_TIMEOUT }, NOT_RAISED);
     };
 
+    // A level of 0 has not been reported yet, so it does not count as old.
     let is_old = |level: u32| (1..needed.0).contains(&level);
-    let is_blocked = is_old(reply.next)
-        || reply.rows.iter().any(|row| row.needed && (row.holds || is_old(row.known)));
+    let has_blocking_server =
+        reply.rows.iter().any(|row| row.needed && (row.holds || is_old(row.known)));
+    let is_blocked = is_old(reply.next) || has_blocking_server;
     match (is_blocked, reply.waits.as_str()) {
         (true, "") => (Duration::ZERO, "a server runs an older release"),
         (true, blockers) => (Duration::ZERO, blockers),

@@ -395,30 +395,35 @@ fn schema_mismatch(requested: &Table, existing: &Table) -> Option<String> {
 
     if let Some(column) = requested.columns.iter().find(|column| !existing.columns.contains(column))
     {
-        let kind = |column: &Column| {
-            let may_be_null = if column.not_null { "may not be null" } else { "may be null" };
-            format!("{} that {may_be_null}", column.kind.to_string().to_lowercase())
-        };
         let name = &column.name;
         return Some(match existing.column(name) {
             Some(position) => {
-                let actual = kind(&existing.columns[position]);
-                format!("its column {name} is a {actual}, not a {}", kind(column))
+                let actual = describe_type(&existing.columns[position]);
+                format!("its column {name} is a {actual}, not a {}", describe_type(column))
             }
             None => format!("has no column {name}"),
         });
     }
 
-    let is_same_index = |a: &Index, b: &Index| {
-        (&a.name, &a.columns, &a.ts) == (&b.name, &b.columns, &b.ts)
-            && (b.time_unit.is_none() || a.time_unit == b.time_unit)
-    };
-    let mut indexes = requested.indexes.iter();
-    let index = indexes
-        .find(|index| !existing.live_indexes().any(|(_, other)| is_same_index(other, index)))?;
+    let index = requested.indexes.iter().find(|index| !has_matching_index(existing, index))?;
     let time = index.ts.as_ref().map_or_else(String::new, |ts| format!(" with the time of {ts}"));
     let unit = index.time_unit.map_or_else(String::new, |unit| format!(" in {unit}"));
     Some(format!("has no index {} of {}{time}{unit}", index.name, index.columns.join(" and ")))
+}
+
+/// Describes the type of a column and whether it is nullable, for an error message.
+fn describe_type(column: &Column) -> String {
+    let nullability = if column.not_null { "may not be null" } else { "may be null" };
+    format!("{} that {nullability}", column.kind.to_string().to_lowercase())
+}
+
+/// Returns whether a table has the requested index. A request without a time unit accepts any unit.
+fn has_matching_index(table: &Table, requested: &Index) -> bool {
+    table.live_indexes().any(|(_, index)| {
+        let has_same_columns = index.columns == requested.columns && index.ts == requested.ts;
+        let accepts_unit = requested.time_unit.is_none() || index.time_unit == requested.time_unit;
+        index.name == requested.name && has_same_columns && accepts_unit
+    })
 }
 
 impl TryFrom<pb::TableRow> for TableInfo {

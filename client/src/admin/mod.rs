@@ -64,7 +64,7 @@ pub struct Admin(pub(super) Arc<Shared>);
 // every crate that awaits it.
 
 /// Expands to the name of an RPC. The closure is never called: it makes the compiler check the request and reply types.
-macro_rules! call {
+macro_rules! rpc_name {
     ($call:ident($request:ident) -> $reply:ident) => {{
         let _ = |mut client: Client, request: pb::$request| async move {
             let _: Result<tonic::Response<pb::$reply>, _> = client.$call(request).await;
@@ -73,7 +73,9 @@ macro_rules! call {
     }};
 }
 
-macro_rules! reads {
+/// Defines methods whose requests have no request id: the reads, and `raise_level`. An entry has the form
+/// `method(arguments) -> Reply = rpc(request);`.
+macro_rules! requests_without_id {
     ($($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*) -> $reply:ident
         = $call:ident(pb::$request:ident { $($field:tt)* });)*) => {
         $($(#[$doc])*
@@ -82,7 +84,7 @@ macro_rules! reads {
         /// responds within the client's timeout.
         pub async fn $name(&self, $($arg: $type),*) -> Result<pb::$reply, Refusal> {
             fn send(this: &Admin, request: pb::$request) -> Sending<'_, Result<pb::$reply, Refusal>> {
-                let call = call!($call($request) -> $reply);
+                let call = rpc_name!($call($request) -> $reply);
                 this.0.nameservers.send_request(false, this.deadline(), call, &request)
             }
             send(self, pb::$request { $($field)* }).await
@@ -90,8 +92,9 @@ macro_rules! reads {
     };
 }
 
-/// Defines metadata writes. A write with `if check(..)` is sent only if that method succeeds.
-macro_rules! writes {
+/// Defines methods for metadata writes. An entry has the form `method(arguments) = rpc(|id| request);`, where `id` is
+/// the request id that all retries share. A write with `if check(..)` is sent only if that method succeeds.
+macro_rules! requests_with_id {
     ($($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*)
         = $call:ident(|$id:ident| pb::$request:ident { $($field:tt)* })
         $(if $check:ident($($check_arg:expr),*))?;)*) => {
@@ -102,7 +105,7 @@ macro_rules! writes {
         /// have been applied.
         pub async fn $name(&self, $($arg: $type),*) -> Result<pb::WriteReply, Refusal> {
             fn send(this: &Admin, request: pb::$request) -> Sending<'_, Result<pb::WriteReply, Refusal>> {
-                let call = call!($call($request) -> WriteReply);
+                let call = rpc_name!($call($request) -> WriteReply);
                 this.0.nameservers.send_request(true, this.deadline(), call, &request)
             }
             $(self.$check($($check_arg),*).await?;)?
@@ -120,7 +123,7 @@ impl Admin {
         Instant::now() + self.0.timeout
     }
 
-    reads! {
+    requests_without_id! {
         /// Returns the name of the cluster and its nameservers.
         cluster() -> ClusterReply = cluster(pb::ClusterRequest {});
         /// Returns all tablets.
@@ -169,7 +172,7 @@ impl Admin {
     /// nameserver's endpoint and reply. Nameservers of the first release reject this request as unknown.
     pub async fn show_level(&self) -> Vec<(String, Result<pb::ShowLevelReply, Refusal>)> {
         fn send(this: &Admin) -> Sending<'_, Vec<(String, Result<pb::ShowLevelReply, Refusal>)>> {
-            let call = call!(show_level(ShowLevelRequest) -> ShowLevelReply);
+            let call = rpc_name!(show_level(ShowLevelRequest) -> ShowLevelReply);
             Box::pin(this.0.nameservers.broadcast(this.deadline(), call, &pb::ShowLevelRequest {}))
         }
         send(self).await
@@ -181,7 +184,7 @@ impl Admin {
     pub async fn hold_level(&self, hold: bool) -> Vec<(String, Result<pb::WriteReply, Refusal>)> {
         type Answers = Vec<(String, Result<pb::WriteReply, Refusal>)>;
         fn send(this: &Admin, hold: bool) -> Sending<'_, Answers> {
-            let call = call!(hold_level(HoldLevelRequest) -> WriteReply);
+            let call = rpc_name!(hold_level(HoldLevelRequest) -> WriteReply);
             Box::pin(async move {
                 let request = pb::HoldLevelRequest { hold };
                 this.0.nameservers.broadcast(this.deadline(), call, &request).await
@@ -200,7 +203,7 @@ impl Admin {
     ) -> Result<pb::ChangeUserReply, Refusal> {
         type Answer = Result<pb::ChangeUserReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeUserRequest) -> Sending<'_, Answer> {
-            let call = call!(change_user(ChangeUserRequest) -> ChangeUserReply);
+            let call = rpc_name!(change_user(ChangeUserRequest) -> ChangeUserReply);
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
 
@@ -223,7 +226,7 @@ impl Admin {
         type Answer = Result<pb::ChangeReplicationReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeReplicationRequest) -> Sending<'_, Answer> {
             let call =
-                call!(change_replication(ChangeReplicationRequest) -> ChangeReplicationReply);
+                rpc_name!(change_replication(ChangeReplicationRequest) -> ChangeReplicationReply);
             if matches!(request.change, Some(Change::Add(_) | Change::Remove(_))) {
                 return this.0.nameservers.send_slow_write(this.deadline(), call, &request);
             }
@@ -248,22 +251,24 @@ impl Admin {
     ) -> Result<pb::WriteReply, Refusal> {
         type Answer = Result<pb::WriteReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeMembersRequest) -> Sending<'_, Answer> {
-            let call = call!(change_members(ChangeMembersRequest) -> WriteReply);
+            let call = rpc_name!(change_members(ChangeMembersRequest) -> WriteReply);
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
 
-        let is_done = async || {
-            let members = self.members().await.ok()?.members;
-            Some(is_membership_change_applied(&members, &request))
-        };
-        let before = is_done().await;
+        let was_pending = self.is_applied(&request).await == Some(false);
         let reply = send(self, request.clone()).await;
 
         // If the reply to the first attempt was lost, the retry is rejected because the change has already been
         // applied.
         let only_answer_was_lost =
-            reply.is_err() && before == Some(false) && is_done().await == Some(true);
+            reply.is_err() && was_pending && self.is_applied(&request).await == Some(true);
         if only_answer_was_lost { Ok(pb::WriteReply::default()) } else { reply }
+    }
+
+    /// Returns whether a membership change is in effect, or `None` if the members cannot be read.
+    async fn is_applied(&self, request: &pb::ChangeMembersRequest) -> Option<bool> {
+        let reply = self.members().await.ok()?;
+        Some(is_membership_change_applied(&reply.members, request))
     }
 
     /// Returns tables with their partitions and replicas: one table, all tables of a database if `name` is empty, or
@@ -424,7 +429,7 @@ impl Admin {
         self.change_options(db, name, &options.into()).await
     }
 
-    writes! {
+    requests_with_id! {
         /// Like [`change_leader`](Self::change_leader), with the table given by its id.
         hand_over(tid: u32, pid: u32, endpoint: &str)
             = change_leader(|request| pb::ChangeLeaderRequest {

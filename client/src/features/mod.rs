@@ -229,8 +229,10 @@ impl Features {
             reserved.add(size_of::<Value>() * width).await?;
             let mut values = vec![Value::Null; width];
             for _ in 0..steps {
-                let Computed { fields, reserved: step_memory } =
-                    computed.next().await.ok_or(Code::Malformed)??;
+                let Some(outcome) = computed.next().await else {
+                    return Err(Code::Malformed.into());
+                };
+                let Computed { fields, reserved: step_memory } = outcome?;
                 let strings: usize = fields.iter().map(|(_, value)| string_bytes(value)).sum();
                 result_bytes += strings;
                 check_result_size(result_bytes)?;
@@ -280,21 +282,6 @@ impl Features {
         entities: impl IntoIterator<Item = &'e E>,
     ) -> Result<Vec<Entity>, Refusal> {
         let now = Duration::from_millis(now());
-        let convert = |entity: &E| {
-            let (Fields::Columns(mut values), _) = fields::serialize_row(&self.plan.input, entity)?
-            else {
-                return Err(Code::Malformed.into());
-            };
-            for value in &mut values {
-                nan_to_null(value);
-            }
-            self.plan.set_missing_time(&mut values, now);
-
-            let time = self.plan.time_of(&values)?.unwrap_or(now);
-            let event = self.plan.event_of(&values);
-            Ok::<_, Refusal>(Entity { values, time, event })
-        };
-
         let max_entities =
             MAX_ENTITIES.min(MAX_RESULT_BYTES / FIELD_BYTES / self.plan.input.columns.len());
         let mut converted = Vec::new();
@@ -306,9 +293,27 @@ impl Features {
             let name_entity = |error: Refusal| {
                 Refusal::new(error.code, format!("entity {}: {}", i + 1, error.text))
             };
-            converted.push(convert(entity).map_err(name_entity)?);
+            converted.push(self.convert_entity(entity, now).map_err(name_entity)?);
         }
         Ok(converted)
+    }
+
+    /// Converts one entity, which gets the time `now` if it has none.
+    fn convert_entity<E: Serialize + ?Sized>(
+        &self,
+        entity: &E,
+        now: Duration,
+    ) -> Result<Entity, Refusal> {
+        let (row, _) = fields::serialize_row(&self.plan.input, entity)?;
+        let Fields::Columns(mut values) = row else { return Err(Code::Malformed.into()) };
+        for value in &mut values {
+            nan_to_null(value);
+        }
+        self.plan.set_missing_time(&mut values, now);
+
+        let time = self.plan.time_of(&values)?.unwrap_or(now);
+        let event = self.plan.event_of(&values);
+        Ok(Entity { values, time, event })
     }
 
     /// Computes the fields that one step of the plan contributes to an entity's result.
@@ -370,7 +375,9 @@ async fn aggregate<'a>(
 
     while let Some(fetch) = pass.next_fetch() {
         let mut rest = Some(scan().start(fetch.oldest).until(fetch.newest));
-        while let Some(scan) = rest.filter(|_| pass.wanted_rows(fetch) > 0) {
+        while let Some(scan) = rest
+            && pass.wanted_rows(fetch) > 0
+        {
             let (page, more) = scan.limit(pass.wanted_rows(fetch)).fetch().await?;
             let rows: Vec<TimedRow<'_>> =
                 page.iter().map(|(time, row)| (*time, &row[..])).collect();
@@ -418,10 +425,14 @@ async fn look_up(
 ) -> Result<Computed, Refusal> {
     let oldest = source.start(time, lookup.range);
     let newest = source.unit.floor(time);
+    if oldest > newest {
+        return Ok(Computed::default());
+    }
+
     let scan = if lookup.is_latest { scan } else { scan.start(oldest).until(newest) };
     let scan = lookup.filter.iter().fold(scan.limit(1), ScanRows::filter);
 
-    let mut rest = Some(scan).filter(|_| oldest <= newest);
+    let mut rest = Some(scan);
     while let Some(scan) = rest {
         let (page, more) = scan.fetch().await?;
         if let Some((_, row)) = page.first() {

@@ -111,7 +111,8 @@ async fn fetch_definition(table: &TableHandle) -> Option<Table> {
     let Either::Left((Ok(reply), _)) = select(request, timeout).await else { return None };
 
     let mut tables = reply.tables.iter().filter_map(|row| row.table.as_ref());
-    Table::try_from(tables.find(|other| other.db == table.db() && other.name == table.name())?).ok()
+    let definition = tables.find(|other| other.db == table.db() && other.name == table.name())?;
+    Table::try_from(definition).ok()
 }
 
 /// The reads of one step of the plan.
@@ -184,7 +185,9 @@ impl<'a> StepReader<'a> {
             // A scan cannot resume among rows with the time 0, so these are read in one piece.
             if page.len() == limit && page.last().is_some_and(|(time, _)| *time == 0) {
                 page.retain(|(time, _)| *time > 0);
-                page.extend(self.scan(key, pass).until(0).limit(usize::MAX).fetch().await?.0);
+                let (rows_at_zero, _) =
+                    self.scan(key, pass).until(0).limit(usize::MAX).fetch().await?;
+                page.extend(rows_at_zero);
                 rest = None;
             }
 
@@ -201,6 +204,7 @@ impl<'a> StepReader<'a> {
         }
     }
 
+    /// Returns a scan of a key in the step's index, with the filter of the pass.
     fn scan(&self, key: &GivenKey, pass: &KeyPass<'_, Bytes>) -> ScanRows<'a, ()> {
         pass.filter()
             .into_iter()

@@ -182,7 +182,8 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Conver
     };
     let values: Vec<Value> =
         values.into_iter().zip(&table.columns).map(value_or_null).collect::<Result<_, _>>()?;
-    check_index_times(table, &values).map(|()| Fields::Columns(values))
+    check_index_times(table, &values)?;
+    Ok(Fields::Columns(values))
 }
 
 /// Checks a row's time in every index. A tablet would reject an invalid one too, but the row's entries on other tablets
@@ -207,24 +208,33 @@ pub(super) fn check_index_times(table: &Table, values: &[Value]) -> Result<(), C
 
 /// Converts named fields to a row of a schemaless table.
 fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, ConversionError> {
-    let mut take = |field_name| {
-        let position = fields.iter().position(|(name, _)| name == field_name);
-        match position.map(|position| fields.swap_remove(position).1) {
-            Some(Field::Text(text)) => Ok(Bytes::from(text)),
-            Some(Field::Bytes(bytes)) => Ok(Bytes::from(bytes)),
-            Some(_) => Err(type_error(field_name, "text or bytes")),
-            None => Err(ConversionError(format!(
-                "the row has no field '{field_name}': a row of table {} has the fields key and value, and may have time",
-                table.name
-            ))),
-        }
-    };
-    let key = take(KEY)?;
-    let value = take(VALUE)?;
+    let key = take_bytes(table, &mut fields, KEY)?;
+    let value = take_bytes(table, &mut fields, VALUE)?;
 
     match fields.first() {
         None => Ok(Fields::Plain { key, value }),
         Some((name, _)) => Err(unknown_column_error(table, name)),
+    }
+}
+
+/// Removes the key or the value from the fields of a schemaless row, and returns it.
+fn take_bytes(
+    table: &Table,
+    fields: &mut Vec<(String, Field)>,
+    field_name: &str,
+) -> Result<Bytes, ConversionError> {
+    let Some(position) = fields.iter().position(|(name, _)| name == field_name) else {
+        return Err(ConversionError(format!(
+            "the row has no field '{field_name}': a row of table {} has the fields key and value, and may have time",
+            table.name
+        )));
+    };
+
+    let (_, field) = fields.swap_remove(position);
+    match field {
+        Field::Text(text) => Ok(Bytes::from(text)),
+        Field::Bytes(bytes) => Ok(Bytes::from(bytes)),
+        _ => Err(type_error(field_name, "text or bytes")),
     }
 }
 
@@ -255,9 +265,10 @@ fn is_in_ms(table: &Table, index: &Index) -> bool {
 }
 
 fn unknown_column_error(table: &Table, name: &str) -> ConversionError {
-    let columns: Vec<&str> = match table.has_schema() {
-        true => table.columns.iter().map(|column| column.name.as_str()).collect(),
-        false => vec![KEY, VALUE, TIME],
+    let columns: Vec<&str> = if table.has_schema() {
+        table.columns.iter().map(|column| column.name.as_str()).collect()
+    } else {
+        vec![KEY, VALUE, TIME]
     };
     ConversionError(format!(
         "table {} has no column '{name}': it has {}",
@@ -326,6 +337,8 @@ impl Field {
     /// Converts the field to the type of `column`.
     fn into_column_value(self, column: &Column) -> Result<Value, ConversionError> {
         let mismatch = |expected: &str| Err(type_error(&column.name, expected));
+
+        // This macro narrows an integer field to the type of the `Value` variant `$kind`.
         macro_rules! integer {
             ($kind:ident, $expected:expr) => {
                 match self {
@@ -341,10 +354,10 @@ impl Field {
         }
 
         if self == Self::Null {
-            return match column.not_null {
-                true => Err(ConversionError(format!("column {} may not be null", column.name))),
-                false => Ok(Value::Null),
-            };
+            if column.not_null {
+                return Err(ConversionError(format!("column {} may not be null", column.name)));
+            }
+            return Ok(Value::Null);
         }
 
         match column.kind {
@@ -365,12 +378,13 @@ impl Field {
                 if column.kind == ColumnType::Double {
                     return Ok(Value::Double(number));
                 }
-                match number as f32 {
-                    narrowed if narrowed.is_finite() || !number.is_finite() => {
-                        Ok(Value::Float(narrowed))
-                    }
-                    _ => mismatch("a number of 32 bits"),
+
+                let narrowed = number as f32;
+                let has_overflowed = number.is_finite() && !narrowed.is_finite();
+                if has_overflowed {
+                    return mismatch("a number of 32 bits");
                 }
+                Ok(Value::Float(narrowed))
             }
             ColumnType::Varchar => match self {
                 Self::Text(text) => Ok(Value::Varchar(text)),

@@ -31,6 +31,8 @@ pub(super) struct Listed(Vec<Field>);
 const INVALID_ROW_MESSAGE: &str =
     "a row is a struct or a map with a field for each column, or a tuple of all columns";
 
+/// Implements the listed `Serializer` methods and `serialize_newtype_variant`, so that they fail with `$message`.
+/// `-> Type` names the associated type that a method returns instead of `Ok`, which the `@` rules select.
 macro_rules! refuse {
     ($message:expr; $($method:ident($($argument:ty),*) $(-> $part:ident)?),* $(,)?) => {
         $(fn $method(self $(, _: $argument)*) -> Result<refuse!(@ $($part)?), ConversionError> { Err(ConversionError($message.into())) })*
@@ -144,6 +146,7 @@ impl SerializeStruct for Named {
     }
 }
 
+/// Implements each of serde's traits for sequences on [`Listed`], given the trait's method that adds an element.
 macro_rules! listed {
     ($($serializer:ident::$method:ident),*) => {
         $(impl $serializer for Listed {
@@ -166,6 +169,7 @@ listed! {
     SerializeSeq::serialize_element, SerializeTuple::serialize_element, SerializeTupleStruct::serialize_field
 }
 
+/// Serializes a named field. An error names the column.
 fn field<T: Serialize + ?Sized>(
     name: String,
     value: &T,
@@ -184,6 +188,7 @@ pub(super) struct BytesSerializer(Vec<u8>);
 
 const INVALID_FIELD_MESSAGE: &str = "a column takes a single value";
 
+/// Implements `Serializer` methods that convert their argument and wrap it in a variant of [`Field`].
 macro_rules! scalar {
     ($($method:ident($input:ty) => $field:ident($convert:expr)),* $(,)?) => {
         $(fn $method(self, value: $input) -> Result<Field, ConversionError> { Ok(Field::$field($convert(value))) })*

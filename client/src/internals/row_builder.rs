@@ -52,7 +52,8 @@ impl RowBuilder {
         }
 
         let row = requests::reject_empty_keys(table, Row { time, dimensions, value })?;
-        write::check_row_limits(&row).map(|_| row)
+        write::check_row_limits(&row)?;
+        Ok(row)
     }
 
     /// Returns the encoded bytes, and empties `scratch`.

@@ -188,7 +188,11 @@ async fn probe_seeds<'a>(
         let Some((seed, answer)) = next else { return round };
 
         // Once a nameserver has responded, the others get as long again, rather than the caller's whole timeout.
-        if answer.as_ref().err().is_none_or(ContactError::is_denial) {
+        let has_responded = match &answer {
+            Ok(_) => true,
+            Err(error) => error.is_denial(),
+        };
+        if has_responded {
             survey_end.get_or_insert(started_at + SURVEY_PERIOD.max(started_at.elapsed() * 2));
         }
 

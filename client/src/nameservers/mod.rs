@@ -129,7 +129,8 @@ impl Nameservers {
 
         self.advance_past(&peer);
         let second = self.send_request(false, deadline, call, request);
-        futures::future::select(first, second).await.factor_first().0
+        let (earliest_reply, _) = futures::future::select(first, second).await.factor_first();
+        earliest_reply
     }
 
     /// Like [`send_request`](Self::send_request), for a read with a streamed reply.
@@ -155,6 +156,7 @@ impl Nameservers {
         Box::pin(self.send_with_retries(is_write, deadline, attempt_timeout, request))
     }
 
+    /// Runs the retry loop of [`send_request`](Self::send_request) on a type-erased request.
     async fn send_with_retries(
         &self,
         is_write: bool,

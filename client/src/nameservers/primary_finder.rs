@@ -58,6 +58,7 @@ impl State {
         self.seeds.iter().any(|(_, cluster)| cluster.as_ref() != Some(&self.current))
     }
 
+    /// Returns whether a reply comes from another cluster that has never been seen in the group.
     fn is_unrelated(&self, reply: &ClusterReply) -> bool {
         let is_other = !self.current.is_empty() && reply.cluster_id != self.current;
         is_other
@@ -68,11 +69,17 @@ impl State {
 
 /// Returns the group and the role of a cluster that is a primary or a standby.
 pub(crate) fn role_of(reply: &ClusterReply) -> Option<(u64, Role)> {
-    reply.role.as_ref().and_then(|role| Some((role.group, role.try_into().ok()?)))
+    let message = reply.role.as_ref()?;
+    let role = Role::try_from(message).ok()?;
+    Some((message.group, role))
 }
 
+/// Returns the error with which a reply's cluster rejects writes, if it is a standby.
 fn standby_refusal_of(reply: &ClusterReply) -> Option<Refusal> {
-    let (_, role) = role_of(reply).filter(|(_, role)| role.mode() == Mode::Standby)?;
+    let (_, role) = role_of(reply)?;
+    if role.mode() != Mode::Standby {
+        return None;
+    }
     let details = reply.role.as_ref()?;
     role.check_writable(&details.primary_alias, &details.primary_nameservers).err()
 }
@@ -154,7 +161,8 @@ impl PrimaryFinder {
     /// Returns the error for a replicated write while the client uses a standby, but may find the primary.
     pub(crate) fn standby_refusal(&self) -> Option<Refusal> {
         let state = self.state.lock();
-        state.standby_refusal.as_ref().filter(|_| state.may_know_other_clusters()).cloned()
+        let refusal = state.standby_refusal.as_ref()?;
+        if state.may_know_other_clusters() { Some(refusal.clone()) } else { None }
     }
 
     /// Fails if the application may mean its writes for another listed cluster than the one that the client uses.

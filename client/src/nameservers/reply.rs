@@ -19,6 +19,7 @@ pub(crate) trait Reply: Any + Send {
     fn outcome(&self) -> Result<(), Refusal>;
 }
 
+/// Implements [`Reply`] for messages that have a `status` field.
 macro_rules! reply {
     ($($name:ident),*) => {
         $(impl Reply for pb::$name {
@@ -77,6 +78,7 @@ pub(super) fn unary_request<'a, R: Reply + Message + Default>(
     encoded_request(call, request.encode_to_vec().into(), decode)
 }
 
+/// Implements the part of [`unary_request`] that does not depend on the message types.
 fn encoded_request<'a>(
     call: &'static str,
     request: Bytes,

@@ -36,15 +36,21 @@ impl RequestIds {
             writes.set(writes.get().wrapping_add(1));
             RequestId { client: murmur64(key.as_bytes(), writes.get()).max(1), seq: 1 }
         });
-        derived.unwrap_or_else(|_| match self.0.lock().pop() {
+        if let Ok(id) = derived {
+            return id;
+        }
+
+        // There is no idempotency key, so continue the sequence of an idle client number, or start a new one.
+        match self.0.lock().pop() {
             Some(last) => RequestId { seq: last.seq + 1, ..last },
             None => RequestId { client: rand::random_range(1..=u64::MAX), seq: 1 },
-        })
+        }
     }
 
     /// Makes the client number of an answered write available again, unless a retry may still need its reply.
     pub(crate) fn release(&self, id: RequestId) {
-        if KEY.try_with(|_| ()).is_err() {
+        let has_idempotency_key = KEY.try_with(|_| ()).is_ok();
+        if !has_idempotency_key {
             self.0.lock().push(id);
         }
     }

@@ -178,7 +178,9 @@ impl PointWrite<'_> {
 
         let key = definition.key(index, &values);
         let ts = if index.ts.is_some() { definition.time(index, &values) } else { Some(time) };
-        let ts = ts.filter(|_| (1..=limits::KEY).contains(&key.len()));
+        if key.is_empty() || key.len() > limits::KEY {
+            return Ok(None);
+        }
         Ok(ts.map(|ts| Point { key, ts, time, value: value.clone() }))
     }
 }

@@ -40,6 +40,15 @@ pub(super) struct Lookup {
     pub(super) memory: Vec<Reserved>,
 }
 
+/// The stored points that the scan of one slot has found so far.
+struct SlotScan {
+    /// The position of each requested point, by its identity.
+    positions: HashMap<[Vec<u8>; 2], usize>,
+    points: Vec<Option<StoredPoint>>,
+    /// The total size of `points`.
+    bytes: usize,
+}
+
 /// Makes the points of each slot adjacent, and keeps their order.
 pub(super) fn group_by_slot(points: &mut [Point]) {
     points.sort_by(|a, b| (a.ts, &a.key).cmp(&(b.ts, &b.key)));
@@ -90,31 +99,12 @@ impl PointWrite<'_> {
             .map(|point| self.identity(&point.value).map(<[u8]>::to_vec))
             .zip(0..)
             .collect();
-        let mut points: Vec<Option<StoredPoint>> = vec![None; slot.len()];
-        let mut bytes = 0;
+        let mut scan = SlotScan { positions, points: vec![None; slot.len()], bytes: 0 };
+
+        // The visitor cannot return an error, so it saves the error and ends the scan.
         let mut outcome = Ok(());
-
-        let mut record = |value: &Bytes| -> Result<(), Refusal> {
-            let position = positions.get(&self.identity(value).map(<[u8]>::to_vec));
-            let Some(stored) = position.and_then(|i| points.get_mut(*i)) else { return Ok(()) };
-
-            // A copy does not keep the entire reply in memory.
-            let newest = Bytes::copy_from_slice(value);
-            let union = match stored {
-                Some(older) if older.union != newest => self.merge(&older.union, &[value])?,
-                _ => newest.clone(),
-            };
-            bytes = bytes + union.len() - size(stored.as_ref());
-            *stored = Some(StoredPoint { newest, union, is_expired: false });
-
-            while bytes > MAX_SLOT_BYTES && points.len() > 1 {
-                bytes -= size(points.pop().flatten().as_ref());
-            }
-            Ok(())
-        };
-
         let visit = |value: &Bytes| {
-            outcome = record(value);
+            outcome = self.record_row(&mut scan, value);
             outcome.is_ok()
         };
         self.table
@@ -125,7 +115,29 @@ impl PointWrite<'_> {
 
         // The merged rows and their request each need as much again.
         let mut memory = Reserved::default();
-        memory.resize(3 * bytes).await?;
-        Ok(Lookup { points, memory: vec![memory] })
+        memory.resize(3 * scan.bytes).await?;
+        Ok(Lookup { points: scan.points, memory: vec![memory] })
+    }
+
+    /// Adds a scanned row to its point, if that is requested. Drops the last points while the result is too large.
+    fn record_row(&self, scan: &mut SlotScan, value: &Bytes) -> Result<(), Refusal> {
+        let identity = self.identity(value).map(<[u8]>::to_vec);
+        let Some(&position) = scan.positions.get(&identity) else { return Ok(()) };
+        let Some(stored) = scan.points.get_mut(position) else { return Ok(()) };
+
+        // A copy does not keep the entire reply in memory.
+        let newest = Bytes::copy_from_slice(value);
+        let union = match stored {
+            Some(older) if older.union != newest => self.merge(&older.union, &[value])?,
+            _ => newest.clone(),
+        };
+        scan.bytes = scan.bytes + union.len() - size(stored.as_ref());
+        *stored = Some(StoredPoint { newest, union, is_expired: false });
+
+        while scan.bytes > MAX_SLOT_BYTES && scan.points.len() > 1 {
+            let dropped = scan.points.pop().flatten();
+            scan.bytes -= size(dropped.as_ref());
+        }
+        Ok(())
     }
 }

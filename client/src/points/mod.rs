@@ -126,6 +126,7 @@ impl<'a> PointWrite<'a> {
             .unwrap_or([value, &[]])
     }
 
+    /// Merges the rows into their points in the first index, and copies the results to the other indexes.
     async fn merge_all(&mut self, rows: Vec<Row>) -> Result<(), Refusal> {
         let patches = self.to_points(rows)?;
         let mut patches = self.combine(patches)?;
@@ -201,11 +202,15 @@ impl<'a> PointWrite<'a> {
                 .iter()
                 .map(|(_, position)| std::mem::take(&mut patches[*position].value))
                 .collect();
-            match self.merge(&patches[first].value, &later)? {
-                merged if merged.len() > limits::VALUE => self.oversized += later.len(),
-                merged => patches[first].value = merged,
+            let merged = self.merge(&patches[first].value, &later)?;
+            if merged.len() > limits::VALUE {
+                self.oversized += later.len();
+            } else {
+                patches[first].value = merged;
             }
         }
+
+        // The later patches have been emptied above.
         patches.retain(|patch| !patch.value.is_empty());
         Ok(patches)
     }

@@ -122,7 +122,10 @@ impl PointWrite<'_> {
             let results = client
                 .send_parts(self.table, &mut pending, size, Instant::now() + client.0.timeout)
                 .await;
-            let error = match results.and_then(|mut results| results.pop()).ok_or(Code::Busy)? {
+            let Some(result) = results.and_then(|mut results| results.pop()) else {
+                return Err(Code::Busy.into());
+            };
+            let error = match result {
                 Ok(_) => return Ok(std::mem::take(&mut pending[0].skipped_rows)),
                 Err(error) => error.refusal(),
             };

@@ -58,6 +58,7 @@ pub(super) struct ReadTarget<'a> {
 
 /// The reply to one kind of read.
 pub(super) trait Answer: Sized {
+    /// Extracts the reply, or returns `None` if it belongs to another kind of request.
     fn take(kind: pb::answer::Kind) -> Option<Self>;
 }
 
@@ -68,6 +69,7 @@ pub(super) struct ReplyHeader<'a> {
     epoch: u64,
 }
 
+/// Implements [`Answer`] for each reply type, and defines [`reply_header`] for all of them.
 macro_rules! answer {
     ($($kind:ident($reply:ident)),*) => {
         $(impl Answer for pb::$reply {
@@ -147,8 +149,9 @@ impl Client {
         range: Range,
         from: ReadFrom,
     ) -> Result<Scanned, Refusal> {
-        let page = self.scan_page(table, index, key, range, ScanOptions::default(), from).await?;
-        Ok(page.0)
+        let (page, _) =
+            self.scan_page(table, index, key, range, ScanOptions::default(), from).await?;
+        Ok(page)
     }
 
     /// Reads a page of a scan.

@@ -282,6 +282,7 @@ impl<'a, T> AggregateRows<'a, T> {
             }
         }
 
+        // If one of the keys needs no filter, it selects all rows with that encoding, so the source has none.
         let source = |(key, filters): (Bytes, Vec<_>)| Source {
             pid: table.partition_of(&key),
             key: Some(key),

@@ -69,10 +69,13 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
                 Fields::Plain { key: expected_key, value: expected_value } => {
                     expected_key == key && expected_value == value
                 }
-                Fields::Columns(values) => table.decode(value).is_ok_and(|stored| {
-                    restore_rounded_values(table, (values, &stored), &mut new_fields, rounded);
-                    columns_match(table, values, &stored, rounded)
-                }),
+                Fields::Columns(values) => match table.decode(value) {
+                    Ok(stored) => {
+                        restore_rounded_values(table, values, &stored, &mut new_fields, rounded);
+                        columns_match(table, values, &stored, rounded)
+                    }
+                    Err(_) => false,
+                },
             };
             has_same_fields && time.is_none_or(|time| time == *ts)
         }
@@ -82,8 +85,8 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
     if !is_expected && once.is_some() {
         // An earlier attempt may have stored the row. For a known id the leader returns the original result. It records
         // an unknown id as not stored, because no row matches this random expected value.
-        let newest =
-            Some(Some(pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() }));
+        let random_row = pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() };
+        let newest = Some(Some(random_row));
         let options = PutOptions { newest, once, ..PutMode::Always.into() };
         return Ok(!client.put_rows(table, vec![new], options).await?.existed);
     }
@@ -127,9 +130,11 @@ fn columns_match(
     rounded: &[&str],
 ) -> bool {
     let is_match = |(position, (stored, expected)): (usize, (&Value, &Value))| {
-        let column = table.schema().columns.get(position);
-        let is_rounded = || column.is_some_and(|column| rounded.contains(&column.name.as_str()));
-        values_equal(stored, expected) || is_rounded() && is_rounded_from(expected, stored)
+        if values_equal(stored, expected) {
+            return true;
+        }
+        let Some(column) = table.schema().columns.get(position) else { return false };
+        rounded.contains(&column.name.as_str()) && is_rounded_from(expected, stored)
     };
 
     // Columns that were added since are null.
@@ -139,7 +144,8 @@ fn columns_match(
 /// Replaces unchanged rounded integers in the new row with their exact stored values.
 fn restore_rounded_values(
     table: &TableHandle,
-    (expected, stored): (&[Value], &[Value]),
+    expected: &[Value],
+    stored: &[Value],
     new: &mut Fields,
     rounded: &[&str],
 ) {

@@ -266,7 +266,7 @@ impl TableHandle {
         let (name, key) = self.key_of(columns)?;
         let definition = self.routes.definition();
         let index = self.index(Some(&name))?;
-        let stored = key.encode_for_index(&definition, index).0;
+        let (stored, _) = key.encode_for_index(&definition, index);
 
         // The string form is usable only if it encodes to the same key again.
         let text = match key {
@@ -274,7 +274,8 @@ impl TableHandle {
             _ => None,
         };
         let text = text.unwrap_or_else(|| stored.clone());
-        if GivenKey::Text(text.clone()).encode_for_index(&definition, index).0 != stored {
+        let (reencoded, _) = GivenKey::Text(text.clone()).encode_for_index(&definition, index);
+        if reencoded != stored {
             let text = format!("null has no string form in index {name}: use the key None");
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
@@ -310,10 +311,9 @@ impl TableHandle {
         // The key lists the values in the order of the index's columns.
         let mut key = Vec::with_capacity(index.columns.len());
         for name in &index.columns {
-            let column = definition
-                .column(name)
-                .map(|position| Column { not_null: false, ..definition.columns[position].clone() });
-            let Some((column, (_, text))) = column.zip(named(name)) else { continue };
+            let Some(position) = definition.column(name) else { continue };
+            let Some((_, text)) = named(name) else { continue };
+            let column = Column { not_null: false, ..definition.columns[position].clone() };
             match Value::parse(text, &column) {
                 Ok(Value::Null) => key.push(None),
                 Ok(value) => key.push(Some(value.text().into())),

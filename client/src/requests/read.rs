@@ -202,9 +202,9 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
             )
         };
 
-        let (oldest_first, numbers) =
-            next.strip_prefix('o').map_or((false, next), |numbers| (true, numbers));
-        let numbers: Vec<&str> = numbers.split('.').collect();
+        // `page_token` describes the forms of a token.
+        let oldest_first = next.starts_with('o');
+        let numbers: Vec<&str> = next.strip_prefix('o').unwrap_or(next).split('.').collect();
         let (time, skip) = match numbers[..] {
             [time, skip] => {
                 self.left = (!oldest_first && self.has_creation_time()).then_some(0);
@@ -217,27 +217,28 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
             }
             _ => return Err(invalid_token()),
         };
-        let time = time.parse().map_err(|_| invalid_token())?;
+        let time: u64 = time.parse().map_err(|_| invalid_token())?;
         self.range.skip = skip.parse().map_err(|_| invalid_token())?;
 
-        match (oldest_first, self.oldest_first) {
-            (true, true) => self.resume_time = Some(time),
-            (false, false) if time == 0 => {
-                self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
-                self.range.st = 1;
-                self.left = None;
-                self.only_time_zero = true;
-            }
+        if oldest_first != self.oldest_first {
+            return Err(invalid_token());
+        }
+
+        let ends_before_page = self.range.st != 0 && self.range.st < time;
+        if oldest_first {
+            self.resume_time = Some(time);
+        } else if time == 0 {
+            self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
+            self.range.st = 1;
+            self.left = None;
+            self.only_time_zero = true;
+        } else if self.only_time_zero || ends_before_page {
             // The range ends before the page begins, so none of its rows was returned yet.
-            (false, false)
-                if self.only_time_zero || (self.range.st != 0 && self.range.st < time) =>
-            {
-                self.range.skip = 0;
-                self.left = None;
-                return Ok(self);
-            }
-            (false, false) => self.range.st = time,
-            _ => return Err(invalid_token()),
+            self.range.skip = 0;
+            self.left = None;
+            return Ok(self);
+        } else {
+            self.range.st = time;
         }
         self.is_resumed = !oldest_first;
         Ok(self)
@@ -269,6 +270,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
 }
 
 impl<T> ScanRows<'_, T> {
+    /// Returns whether the table was created at format level 3 or later, which decides the form of its page tokens.
     fn has_creation_time(&self) -> bool {
         self.selector.table.schema().created > 0
     }
@@ -298,17 +300,20 @@ impl<T> ScanRows<'_, T> {
         let mut bytes = 0;
         let mut rest = Some(self);
 
-        // A tablet examines a limited number of rows per reply, however few of them match.
-        while let Some(scan) = rest
-            .take_if(|scan| rows.is_empty() || is_filtered && scan.limit > 0 && bytes < PAGE_BYTES)
-        {
+        while let Some(scan) = rest {
+            // A tablet examines a limited number of rows per reply, however few of them match.
+            let wants_more_matches = is_filtered && scan.limit > 0 && bytes < PAGE_BYTES;
+            if !rows.is_empty() && !wants_more_matches {
+                return Ok(Page { rows, next: Some(scan.page_token()) });
+            }
+
             reserved.resize(bytes + size_of_val(&rows[..])).await?;
             let (page, more) = scan.fetch().await?;
             bytes += page.iter().map(|(_, value)| value.len()).sum::<usize>();
             rows.extend(page);
             rest = more;
         }
-        Ok(Page { rows, next: rest.map(|rest| rest.page_token()) })
+        Ok(Page { rows, next: None })
     }
 
     /// Reads a page. Also returns the remainder of the scan, if any.
@@ -384,7 +389,7 @@ impl<T> ScanRows<'_, T> {
         matching_rows: Option<Vec<(u64, Bytes)>>,
     ) -> Result<(Vec<(u64, Bytes)>, bool), Refusal> {
         // The tablet's count does not apply if the client may have truncated the page.
-        let remaining_rows = end.left.filter(|_| matching_rows.is_none());
+        let remaining_rows = if matching_rows.is_some() { None } else { end.left };
         let (last_time, rows_at_last_time) = match end.last_examined {
             Some(last) => (Some(last.ts), last.same as usize),
             None => {
@@ -392,7 +397,7 @@ impl<T> ScanRows<'_, T> {
                 (last, page.rows.iter().rev().take_while(|(time, _)| Some(*time) == last).count())
             }
         };
-        let last_time = last_time.filter(|_| !page.finished);
+        let last_time = if page.finished { None } else { last_time };
 
         let mut rows = matching_rows.unwrap_or(page.rows);
         let mut has_more_zeros = last_time == Some(0);

@@ -25,7 +25,7 @@ pub(super) struct RowSelector<'a> {
     pub(super) key: GivenKey,
     /// The name of the index.
     pub(super) index: Option<String>,
-    /// The range bounds as given by the application, in ms since 1970.
+    /// The lower and the upper bound of the range as given by the application, in ms since 1970.
     pub(super) times: [Option<u64>; 2],
     /// Whether the range cannot contain any row.
     pub(super) is_empty: bool,
@@ -108,7 +108,10 @@ impl RowSelector<'_> {
         while let Some(scan) = rest {
             let (rows, more) = scan.fetch().await?;
             if let Some((time, value)) = rows.into_iter().next() {
-                return Ok((!is_exact || time == get.ts).then_some((key, time, value)));
+                if is_exact && time != get.ts {
+                    return Ok(None);
+                }
+                return Ok(Some((key, time, value)));
             }
             rest = more;
         }

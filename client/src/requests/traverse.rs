@@ -41,10 +41,10 @@ impl Client {
         let target = Some(partition.target());
 
         // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
-        let client_filter = filter.filter(|_| {
-            newest && may_have_ambiguous_keys(&table.routes.definition(), index as usize)
-        });
-        let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::to_wire);
+        let filters_on_client = filter.is_some()
+            && newest
+            && may_have_ambiguous_keys(&table.routes.definition(), index as usize);
+        let tablet_filter = if filters_on_client { None } else { filter.map(RowFilter::to_wire) };
 
         let request = pb::TraverseRequest {
             target,
@@ -52,7 +52,7 @@ impl Client {
             limit,
             cursor,
             newest,
-            filter,
+            filter: tablet_filter,
             ..Default::default()
         };
         let reply: pb::TraverseReply = self
@@ -65,7 +65,7 @@ impl Client {
         let page = Traversed { rows, next: (!reply.finished).then_some(reply.cursor) };
         let mut page =
             if newest { Box::pin(split_ambiguous_keys(table, index, page)).await? } else { page };
-        if let Some(filter) = client_filter {
+        if filters_on_client && let Some(filter) = filter {
             page.rows.retain(|(_, _, value)| filter.passes(value));
         }
         Ok(page)

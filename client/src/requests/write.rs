@@ -92,7 +92,8 @@ impl PutRows<'_> {
             Some(stop) => stop.run_until_cancelled(encoding).await,
             None => Some(encoding.await),
         };
-        let rows = encoded.ok_or_else(disconnected_error)?.map_err(WriteError::Refused)?;
+        let Some(encoded) = encoded else { return Err(disconnected_error()) };
+        let rows = encoded.map_err(WriteError::Refused)?;
         check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
 
         send_batches(table, rows, &self.options, self.stop.as_ref()).await
@@ -149,12 +150,17 @@ async fn send_batches(
 fn take_batch(rows: &mut Peekable<impl Iterator<Item = Row>>, is_idempotent: bool) -> Vec<Row> {
     let mut batch = Vec::new();
     let mut size = 0;
-    while let Some(row) = rows.next_if(|row| match is_idempotent {
-        true => batch.len() < IDEMPOTENT_BATCH_ROWS,
-        false => size == 0 || size + row.size() <= BATCH_BYTES,
-    }) {
+    while let Some(row) = rows.peek() {
+        let fits = if is_idempotent {
+            batch.len() < IDEMPOTENT_BATCH_ROWS
+        } else {
+            size == 0 || size + row.size() <= BATCH_BYTES
+        };
+        if !fits {
+            break;
+        }
         size += row.size();
-        batch.push(row);
+        batch.extend(rows.next());
     }
     batch
 }
@@ -257,10 +263,13 @@ async fn encode_rows(
     for (i, fields) in row_fields.into_iter().enumerate() {
         let encoded =
             encode_row(table, fields, time).and_then(|row| check_row_limits(&row).map(|_| row));
-        let row = encoded.map_err(|error| match is_batch {
-            true => Refusal::new(error.code, format!("row {}: {}", i + 1, error.text)),
-            false => error,
-        })?;
+        let row = match encoded {
+            Ok(row) => row,
+            Err(error) if is_batch => {
+                return Err(Refusal::new(error.code, format!("row {}: {}", i + 1, error.text)));
+            }
+            Err(error) => return Err(error),
+        };
 
         // A row has a key for every index, so it can be far larger than its fields.
         unreserved_bytes += row.size() + (row.dimensions.len() + 1) * ALLOCATION_OVERHEAD_BYTES;

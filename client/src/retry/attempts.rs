@@ -225,9 +225,11 @@ impl<'a> Attempts<'a> {
         // The nameservers may already have marked the backfill as complete without the tablet knowing yet.
         if code == Code::IndexFilling && self.table.routes.refresh_now(self.shared).await.is_ok() {
             let definition = self.table.routes.definition();
-            let filling = definition.filling().map(|(position, _)| position);
-            if filling.is_none_or(|position| index.is_some_and(|index| index as usize != position))
-            {
+            let is_blocked = match definition.filling() {
+                Some((filling, _)) => index.is_none_or(|index| index as usize == filling),
+                None => false,
+            };
+            if !is_blocked {
                 return RetryAction::Retry;
             }
         }
@@ -279,11 +281,7 @@ impl<'a> Attempts<'a> {
         self.last_error = Some(refusal);
 
         // A new leader is tried without a pause, but only twice in a row.
-        let has_new_leader = redirect
-            && epoch != 0
-            && self.route.iter().flat_map(|route| &route.location).any(|(site, _)| {
-                self.table.routes.apply_leader_hint(site, self.pid, leader, epoch)
-            });
+        let has_new_leader = redirect && epoch != 0 && self.apply_leader_hint(leader, epoch);
         if has_new_leader && self.redirects < 2 {
             self.redirects += 1;
             return Instant::now() < self.deadline;
@@ -291,6 +289,13 @@ impl<'a> Attempts<'a> {
 
         self.table.routes.refresh(self.shared);
         self.back_off().await
+    }
+
+    /// Updates the route from the leader hint in the last attempt's reply. Returns whether the route changed.
+    fn apply_leader_hint(&self, leader: &str, epoch: u64) -> bool {
+        let Some(route) = &self.route else { return false };
+        let Some((site, _)) = &route.location else { return false };
+        self.table.routes.apply_leader_hint(site, self.pid, leader, epoch)
     }
 
     /// Backs off because no target replica is known. Returns `false` if the deadline has passed or the table was

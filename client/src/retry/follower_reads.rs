@@ -54,7 +54,11 @@ impl ReplicaChooser {
         pid: u32,
         key: &[u8],
     ) -> Option<Self> {
-        let zone = Some(*shared.zone.lock()).filter(|zone| !zone.is_none())?;
+        let zone = *shared.zone.lock();
+        if zone.is_none() {
+            return None;
+        }
+
         routes.refresh_if_older(shared, ROUTE_REFRESH_INTERVAL);
         let affinity = murmur64(key, shared.affinity_seed ^ u64::from(pid));
         Some(Self { zone, affinity, tried: Vec::new() })

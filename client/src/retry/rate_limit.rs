@@ -50,9 +50,11 @@ impl<'a> RateLimitRetries<'a> {
 
 /// Returns the longest stated delay if some parts of a write have failed, and all of them only because of the rate.
 pub(crate) fn longest_delay<T>(results: &[Result<T, WriteError>]) -> Option<Duration> {
-    let mut errors = results.iter().filter_map(|result| result.as_ref().err());
-    errors.try_fold(None, |longest, error| match error {
-        WriteError::Refused(refusal) => Some(longest.max(Some(retry_after(refusal)?))),
-        WriteError::Unknown(_) => None,
-    })?
+    let mut longest = None;
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
+        let WriteError::Refused(refusal) = error else { return None };
+        let delay = retry_after(refusal)?;
+        longest = Some(delay.max(longest.unwrap_or(Duration::ZERO)));
+    }
+    longest
 }

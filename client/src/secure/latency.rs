@@ -178,9 +178,10 @@ impl NetworkPath<'_> {
         }
     }
 
+    /// Opens a connection, starts HTTP/2, and waits for the first byte of the response.
     async fn greet(self) -> io::Result<()> {
         let to: Uri = format!("http://{}", self.endpoint).parse().map_err(io::Error::other)?;
-        let (mut wire, _) = stream::open(self.security, self.source, &to, &|_| {}).await?;
+        let mut wire = stream::open(self.security, self.source, &to, &|_| {}).await?.wire;
         wire.write_all(HTTP2_GREETING).await?;
         wire.flush().await?;
         wire.read_u8().await.map(drop)

@@ -38,7 +38,7 @@ impl Security {
         on_connected: &(dyn Fn(Duration) + Sync),
     ) -> io::Result<Wire> {
         let to: Uri = format!("http://{endpoint}").parse().map_err(io::Error::other)?;
-        let (mut wire, _) = open(self, None, &to, on_connected).await?;
+        let mut wire = open(self, None, &to, on_connected).await?.wire;
         request_upgrade(&mut wire, endpoint).await?;
         Ok(wire)
     }

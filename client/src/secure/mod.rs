@@ -293,7 +293,8 @@ impl Security {
             failures.remove(address);
             return;
         };
-        if failures.insert(address.to_owned(), reason.clone()).as_ref() != Some(reason) {
+        let previous_reason = failures.insert(address.to_owned(), reason.clone());
+        if previous_reason.as_ref() != Some(reason) {
             tracing::warn!(address, reason, "a server did not accept the peer secret");
         }
     }

@@ -86,6 +86,7 @@ struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
+    /// Computes the proof of one side: `asks` is the client, and `answers` the server.
     fn proof(&self, secret: &str, side: &str) -> String {
         let mut context = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, secret.as_bytes()));
         for part in [side.as_bytes(), self.client_nonce.as_bytes(), self.server_nonce.as_bytes()] {
@@ -177,7 +178,7 @@ pub(super) async fn prove(
     if !answer.starts_with(b"HTTP/1.1 101 ") {
         return Ok(Outcome::Unsupported);
     }
-    let values = parse_handshake_values(&answer).filter(|_| rest.is_empty());
+    let values = if rest.is_empty() { parse_handshake_values(&answer) } else { None };
     let (server_nonce, number, server_proof) = match values.as_deref() {
         Some(["none", reason @ ..]) => return Ok(Outcome::Unproven(reason.join(" "))),
         Some([server_nonce, number, server_proof]) => {
@@ -234,34 +235,47 @@ pub async fn accept_handshake(
         return Err(invalid_data("unexpected data before the peer's proof"));
     }
 
+    // Without a common secret and a binding, the connection continues unauthenticated.
     let choice = choose_secret(&secrets(), client_nonce, fingerprints);
-    let (secret, answer) = match choice {
-        Err(reason) => (None, format!("none {reason}")),
-        // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
-        Ok((number, secret)) => match bind(to.parse().ok()).await {
-            Err(reason) => (None, format!("none {reason}")),
-            Ok(binding) => {
-                let server_nonce = random_nonce();
-                let exchange = Exchange { client_nonce, server_nonce: &server_nonce, binding };
-                let server_proof = exchange.proof(&secret, "answers");
-                let expected = exchange.proof(&secret, "asks");
-                (Some((secret, expected)), format!("{server_nonce} {number} {server_proof}"))
-            }
-        },
+    let (number, secret) = match choice {
+        Ok(choice) => choice,
+        Err(reason) => return decline(stream, reason).await,
+    };
+    // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
+    let binding = match bind(to.parse().ok()).await {
+        Ok(binding) => binding,
+        Err(reason) => return decline(stream, &reason).await,
     };
 
-    let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stela-peer";
-    stream.write_all(format!("{head}{HANDSHAKE_HEADER}{answer}\r\n\r\n").as_bytes()).await?;
-    stream.flush().await?;
+    // The server proves itself first, and then verifies the client's proof.
+    let server_nonce = random_nonce();
+    let exchange = Exchange { client_nonce, server_nonce: &server_nonce, binding };
+    let server_proof = exchange.proof(&secret, "answers");
+    let expected = exchange.proof(&secret, "asks");
+    send_answer(stream, &format!("{server_nonce} {number} {server_proof}")).await?;
 
-    // Without a chosen secret, the connection continues unauthenticated.
-    let Some((secret, expected)) = secret else { return Ok(AcceptedHandshake::default()) };
     let mut client_proof = vec![0; expected.len()];
     stream.read_exact(&mut client_proof).await?;
     if verify_slices_are_equal(&client_proof, expected.as_bytes()).is_err() {
         return Err(invalid_data("the other side failed to prove that it knows the secret"));
     }
     Ok(AcceptedHandshake { rest: Vec::new(), secret: Some(secret) })
+}
+
+/// Ends a handshake without authenticating either side, and sends the client the reason.
+async fn decline(
+    stream: &mut (impl AsyncWrite + Unpin),
+    reason: &str,
+) -> io::Result<AcceptedHandshake> {
+    send_answer(stream, &format!("none {reason}")).await?;
+    Ok(AcceptedHandshake::default())
+}
+
+/// Sends the server's handshake values.
+async fn send_answer(stream: &mut (impl AsyncWrite + Unpin), answer: &str) -> io::Result<()> {
+    let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stela-peer";
+    stream.write_all(format!("{head}{HANDSHAKE_HEADER}{answer}\r\n\r\n").as_bytes()).await?;
+    stream.flush().await
 }
 
 /// Returns the first offered secret that this server knows and its position in the offer, or the reason why there is

@@ -59,6 +59,7 @@ impl Resolver {
         Self { look_up, names: Mutex::new(BTreeMap::new()) }
     }
 
+    /// Returns the host's current addresses, or the last known ones if DNS is slow or unavailable.
     async fn resolve(&'static self, host: &str) -> io::Result<Addresses> {
         let (cached, lookup) = self.start_lookup(host)?;
         let Some(cached) = cached else { return lookup.finish().await };
@@ -103,7 +104,8 @@ impl Resolver {
         if self.names.lock().get(host).is_some_and(|name| name.addresses.is_some()) {
             return Ok(());
         }
-        self.start_lookup(host)?.1.finish().await.map(drop)
+        let (_, lookup) = self.start_lookup(host)?;
+        lookup.finish().await.map(drop)
     }
 
     /// Starts a lookup unless one is running. Returns the last known addresses and the lookup.
@@ -149,11 +151,12 @@ fn is_dns_outage(error: &io::Error) -> bool {
 }
 
 fn split_endpoint(endpoint: &str) -> io::Result<(&str, u16)> {
-    let parts = endpoint.rsplit_once(':');
-    let parts =
-        parts.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    let invalid = || format!("'{endpoint}' is not host:port");
-    parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, invalid()))
+    if let Some((host, port)) = endpoint.rsplit_once(':')
+        && let Ok(port) = port.parse::<u16>()
+    {
+        return Ok((host.trim_matches(['[', ']']), port));
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidInput, format!("'{endpoint}' is not host:port")))
 }
 
 /// Returns the addresses of `host:port`.

@@ -33,6 +33,13 @@ const OPENING_ROUND_TRIPS: u32 = 4;
 /// Receives the time that the TCP handshake has taken.
 type OnConnected<'a> = &'a (dyn Fn(Duration) + Sync);
 
+/// A connection whose handshakes are complete.
+pub(super) struct OpenConnection {
+    pub(super) wire: Wire,
+    /// Whether requests carry the credentials, if there are any, in an `Authorization` header.
+    sends_auth_header: bool,
+}
+
 /// The connector that opens tonic's HTTP/2 connections.
 pub(super) struct Connector {
     pub(super) security: Security,
@@ -66,11 +73,12 @@ impl Service<Uri> for Connector {
         let timeout = self.timeout;
 
         Box::pin(async move {
-            let (wire, needs_auth_header) = match timeout {
+            let connection = match timeout {
                 Some(base) => open_within(base, &security, source, &to).await?,
                 None => open(&security, source, &to, &|_| {}).await?,
             };
-            sends_auth_header.store(needs_auth_header, Ordering::Release);
+            sends_auth_header.store(connection.sends_auth_header, Ordering::Release);
+            let wire = connection.wire;
             encrypted.store(matches!(wire, Wire::Tls(_)), Ordering::Release);
             Ok(TokioIo::new(CountingStream { wire, received }))
         })
@@ -84,7 +92,7 @@ async fn open_within(
     security: &Security,
     source: Option<IpAddr>,
     to: &Uri,
-) -> io::Result<(Wire, bool)> {
+) -> io::Result<OpenConnection> {
     let round_trip = OnceLock::new();
     let on_connected = |elapsed: Duration| {
         round_trip.get_or_init(|| elapsed);
@@ -97,14 +105,13 @@ async fn open_within(
     NetworkPath { security, source, endpoint }.timeout(limit, opening).await?
 }
 
-/// Opens a connection and runs the peer handshake if there are peer secrets. Also returns whether requests need an
-/// `Authorization` header.
+/// Opens a connection and runs the peer handshake if there are peer secrets.
 pub(super) async fn open(
     security: &Security,
     source: Option<IpAddr>,
     to: &Uri,
     on_connected: OnConnected<'_>,
-) -> io::Result<(Wire, bool)> {
+) -> io::Result<OpenConnection> {
     let invalid = |text: &str| io::Error::new(io::ErrorKind::InvalidInput, text);
     let host = to.host().ok_or_else(|| invalid("the address has no host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -114,7 +121,7 @@ pub(super) async fn open(
     // Never send a password, token or secret over a connection that fell back to plaintext.
     let fell_back = security.0.tls.is_some() && matches!(wire, Wire::Plain(_));
     let AuthMethod::Secrets(secrets) = &security.0.auth_method else {
-        return Ok((wire, !fell_back));
+        return Ok(OpenConnection { wire, sends_auth_header: !fell_back });
     };
 
     let binding = match &wire {
@@ -131,15 +138,18 @@ pub(super) async fn open(
     security.record_peer_handshake(address, &outcome);
 
     match outcome {
-        Outcome::Proven => Ok((wire, false)),
         Outcome::Unproven(reason) if security.0.requires_peer_auth.load(Ordering::Relaxed) => Err(
             io::Error::other(format!("{host}:{port} is not a server of this cluster: {reason}")),
         ),
-        Outcome::Unproven(_) => Ok((wire, false)),
-        // An older server expects the secret itself, in a header.
+        // A server that supports the handshake is never sent the secret.
+        Outcome::Proven | Outcome::Unproven(_) => {
+            Ok(OpenConnection { wire, sends_auth_header: false })
+        }
+        // An older server expects the secret itself, in a header. The handshake has made this connection unusable.
         Outcome::Unsupported => {
-            let sends_secret = !fell_back && security.may_send_secret(address);
-            Ok((connect_transport(security, source, host, port, on_connected).await?, sends_secret))
+            let sends_auth_header = !fell_back && security.may_send_secret(address);
+            let new_wire = connect_transport(security, source, host, port, on_connected).await?;
+            Ok(OpenConnection { wire: new_wire, sends_auth_header })
         }
     }
 }
@@ -209,13 +219,18 @@ async fn connect_to_any(
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
 
     loop {
-        attempts.extend(addresses.next().map(|to| connect_to(source, to)));
+        if let Some(address) = addresses.next() {
+            attempts.push(connect_to(source, address));
+        }
+
+        // If no attempt ends within the delay, the next address joins those that are pending.
         let delay = if addresses.len() > 0 { NEXT_ADDRESS_DELAY } else { Duration::MAX };
-        match tokio::time::timeout(delay, attempts.next()).await {
-            Ok(Some(Ok(tcp))) => return Ok(tcp),
-            Ok(Some(Err(error))) => last_error = error,
-            Ok(None) => return Err(last_error),
-            Err(_) => {}
+        let Ok(finished) = tokio::time::timeout(delay, attempts.next()).await else { continue };
+        match finished {
+            Some(Ok(tcp)) => return Ok(tcp),
+            Some(Err(error)) => last_error = error,
+            // Every address has failed.
+            None => return Err(last_error),
         }
     }
 }

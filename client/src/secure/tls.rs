@@ -52,7 +52,9 @@ pub fn key(file: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// # Errors
 /// Fails if there is no certificate, or if one in the file is invalid.
 pub fn trusted(ca: &Path, file: Option<&Vec<u8>>) -> Result<RootCertStore, String> {
-    if let Some(file) = file.filter(|_| ca != Path::new(SYSTEM)) {
+    if let Some(file) = file
+        && ca != Path::new(SYSTEM)
+    {
         return roots(file);
     }
 

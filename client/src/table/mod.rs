@@ -42,6 +42,7 @@ pub struct Row {
 }
 
 impl Row {
+    /// Returns the approximate size of the row in a request, with a fixed overhead for each key and for the row.
     pub(super) fn size(&self) -> usize {
         self.value.len() + self.dimensions.iter().map(|(_, key)| key.len() + 8).sum::<usize>() + 16
     }
@@ -129,14 +130,14 @@ impl TableHandle {
     /// Refreshes the schema if any of these rows has more columns than are known.
     pub(super) async fn refresh_if_wider(&self, rows: impl IntoIterator<Item = &Bytes>) {
         let known_columns = || self.schema().columns.len();
-        let max_columns = match known_columns() {
-            0 => None,
-            _ => rows.into_iter().filter_map(|row| row::columns_of(row)).max(),
-        };
-        let Some(max_columns) = max_columns.filter(|max_columns| *max_columns > known_columns())
-        else {
+        if known_columns() == 0 {
             return;
-        };
+        }
+        let max_columns =
+            rows.into_iter().filter_map(|row| row::columns_of(row)).max().unwrap_or(0);
+        if max_columns <= known_columns() {
+            return;
+        }
 
         // Many concurrent reads may see such rows, so the lock lets only one of them refresh.
         let mut last_failure = self.last_failed_refresh.lock().await;
@@ -200,14 +201,14 @@ impl TableHandle {
     pub fn row(&self, values: &[Value], time: u64) -> Result<Row, RowError> {
         let schema = self.schema();
         // The application may not know about newly added columns, which default to null.
-        let added = schema.columns.len().checked_sub(values.len());
-        let values = match added {
-            Some(1..) if values.len() >= schema.first_columns() => {
-                let mut padded = values.to_vec();
-                padded.resize(schema.columns.len(), Value::Null);
-                Cow::Owned(padded)
-            }
-            _ => Cow::Borrowed(values),
+        let lacks_added_columns =
+            (schema.first_columns()..schema.columns.len()).contains(&values.len());
+        let values = if lacks_added_columns {
+            let mut padded = values.to_vec();
+            padded.resize(schema.columns.len(), Value::Null);
+            Cow::Owned(padded)
+        } else {
+            Cow::Borrowed(values)
         };
         let value = Bytes::from(row::encode(&schema.columns, &values)?);
 
@@ -250,11 +251,15 @@ impl TableHandle {
     /// Returns the time of a row in the index of its first key.
     pub(super) fn time_in_first_index(&self, row: &Row) -> u64 {
         let definition = self.routes.definition();
-        let index = row.dimensions.first().and_then(|(id, _)| definition.indexes.get(*id as usize));
-        let column_time = index.filter(|index| index.ts.is_some()).and_then(|index| {
-            definition.time(index, &row::decode(&definition.columns, &row.value).ok()?)
-        });
-        column_time.unwrap_or(row.time)
+        if let Some((id, _)) = row.dimensions.first()
+            && let Some(index) = definition.indexes.get(*id as usize)
+            && index.ts.is_some()
+            && let Ok(values) = row::decode(&definition.columns, &row.value)
+            && let Some(column_time) = definition.time(index, &values)
+        {
+            return column_time;
+        }
+        row.time
     }
 
     /// Builds a row of a table without a schema. `time` is in ms since 1970.

@@ -76,16 +76,21 @@ impl Route {
 
     /// Returns whether the replica at `endpoint` has lost the leadership or the in-sync status that it had in `before`.
     pub(crate) fn replaces(&self, before: &Self, endpoint: &str) -> bool {
-        let leads = |route: &Self| {
-            route.leader.as_ref().is_some_and(|leader| leader.endpoint() == endpoint)
-        };
-        let is_in_sync = |route: &Self| {
-            route
-                .replicas
-                .iter()
-                .any(|replica| replica.is_in_sync && replica.connection.endpoint() == endpoint)
-        };
-        !leads(self) && (leads(before) || (is_in_sync(before) && !is_in_sync(self)))
+        if self.is_leader(endpoint) {
+            return false;
+        }
+        let has_left_in_sync_set = before.is_in_sync(endpoint) && !self.is_in_sync(endpoint);
+        before.is_leader(endpoint) || has_left_in_sync_set
+    }
+
+    fn is_leader(&self, endpoint: &str) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.endpoint() == endpoint)
+    }
+
+    fn is_in_sync(&self, endpoint: &str) -> bool {
+        self.replicas
+            .iter()
+            .any(|replica| replica.is_in_sync && replica.connection.endpoint() == endpoint)
     }
 }
 
@@ -227,7 +232,7 @@ impl Routes {
 
         let mut changed = epoch > route.epoch;
         route.epoch = epoch;
-        if !leader.is_empty() && route.leader.as_ref().is_none_or(|old| old.endpoint() != leader) {
+        if !leader.is_empty() && !route.is_leader(leader) {
             route.leader = Some(site.connection(leader));
             changed = true;
         }
@@ -283,6 +288,7 @@ impl Routes {
         Ok(())
     }
 
+    /// Stores a definition unless its version is older. A newer version wakes the waiting requests.
     fn update_definition(&self, table: Table) {
         let mut definition = self.definition.lock();
         let is_newer = table.version() > definition.version();

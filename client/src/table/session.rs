@@ -43,9 +43,14 @@ impl State {
         }
     }
 
+    /// Returns how many more requests may be sent now.
     fn available_slots(&self) -> u64 {
+        // Only the first request may be sent until the partition knows the session.
+        if !self.established {
+            return u64::from(self.next == 1);
+        }
+
         match self.in_flight.first() {
-            _ if !self.established => u64::from(self.next == 1),
             Some(lowest) => (lowest + DEDUP_RANGE).saturating_sub(self.next),
             None => DEDUP_RANGE,
         }

@@ -78,11 +78,13 @@ impl Waiter {
         self.complete(Err(CallFailure { sent: false, denied: true, text: text.to_owned() }));
     }
 
+    /// Counts the silent sweeps, and notifies the caller when the call becomes stalled.
     pub(super) fn on_sweep(&mut self, is_silent: bool) {
         self.silent_sweeps = if is_silent { self.silent_sweeps.saturating_add(1) } else { 0 };
         if self.silent_sweeps == STALLED_AFTER_SWEEPS {
             let (answer, reply) = oneshot::channel();
-            let _ = std::mem::replace(&mut self.answer, answer).send(CallEvent::Stalled(reply));
+            let previous = std::mem::replace(&mut self.answer, answer);
+            let _ = previous.send(CallEvent::Stalled(reply));
         }
     }
 }

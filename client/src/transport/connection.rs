@@ -58,8 +58,10 @@ struct Upload(Option<(Instant, Instant)>);
 impl Upload {
     /// Records a report, and returns how long the upload has taken so far.
     fn extend(&mut self, now: Instant) -> Duration {
-        let current = self.0.filter(|(_, last)| now - *last < TRANSFER_GRACE);
-        let first = current.map_or(now, |(first, _)| first);
+        let first = match self.0 {
+            Some((first, last)) if now - last < TRANSFER_GRACE => first,
+            _ => now,
+        };
         self.0 = Some((first, now));
         now - first
     }
@@ -255,14 +257,14 @@ impl TabletConnection {
         };
 
         // The call that finds the connection closed opens it.
-        let (connect, waker) = {
-            let mut state = self.state.lock();
-            state.queue.push_back(queued);
-            let connect = !std::mem::replace(&mut state.connected, true);
-            (connect.then_some(state.generation), state.waker.take())
-        };
+        let mut state = self.state.lock();
+        state.queue.push_back(queued);
+        let was_connected = std::mem::replace(&mut state.connected, true);
+        let generation = state.generation;
+        let waker = state.waker.take();
+        drop(state);
 
-        if let Some(generation) = connect {
+        if !was_connected {
             runtime.spawn(self.clone().run_connection(generation));
         }
         if let Some(waker) = waker {
@@ -419,16 +421,18 @@ impl TabletConnection {
                 },
                 _ = sweep.tick() => {
                     let total = received.load(Ordering::Relaxed);
-                    let arrived = total - std::mem::replace(&mut previous_total, total);
+                    let arrived = total - previous_total;
+                    previous_total = total;
                     silence = if arrived == 0 { silence + SWEEP_INTERVAL } else { Duration::ZERO };
                     if silence > SILENCE_TIMEOUT {
                         return Err(format!("nothing received for {} s", SILENCE_TIMEOUT.as_secs()).into());
                     }
 
                     // Bytes that complete no frame belong to a large response.
-                    if !std::mem::take(&mut has_frame) && arrived >= MIN_PROGRESS_BYTES {
+                    if !has_frame && arrived >= MIN_PROGRESS_BYTES {
                         self.extend_deadlines(TRANSFER_GRACE);
                     }
+                    has_frame = false;
                     self.expire_calls();
                     self.report_stalled_calls(arrived == 0);
                 }

@@ -42,6 +42,8 @@ impl ConnectionPin {
         PinnedConnection { _guard: connection.read().await, is_bulk }
     }
 
+    /// Returns the lock of the connection to use, and whether that is the bulk connection. A small write uses it too
+    /// while it has unanswered writes.
     fn choose(&self, is_bulk: bool) -> (&RwLock<()>, bool) {
         let is_bulk = is_bulk || self.bulk.try_write().is_err();
         (if is_bulk { &self.bulk } else { &self.primary }, is_bulk)

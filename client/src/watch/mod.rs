@@ -48,7 +48,7 @@ const DECODED_SIZE_FACTOR: usize = 16;
 /// The watched partitions with their encoded keys. An empty list selects all keys.
 type KeysByPartition = BTreeMap<u32, Vec<Bytes>>;
 
-/// For each ambiguous encoded key, the matchers that select the watched rows.
+/// For each ambiguous encoded key, the matchers that select the watched rows. `None` selects all of its rows.
 type KeyMatchers = HashMap<Bytes, Vec<Option<ExactKeyMatcher>>>;
 
 /// A new row, and the token that resumes the watch after it.
@@ -228,11 +228,12 @@ struct Batch {
 }
 
 impl<'a> WatchedPartition<'a> {
+    /// Long-polls for the rows after a position. Without one, the reply reports the partition's current end.
     async fn fetch_changes(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
         let partition =
             ReadTarget { table: self.table, pid: self.pid, index: self.index, key: &[], size: 0 };
         let Position { offset, uncleans, .. } = after.unwrap_or_default();
-        let sent_filter = self.filter.as_deref().filter(|_| self.sends_filter);
+        let sent_filter = if self.sends_filter { self.filter.as_deref() } else { None };
         let call = |epoch| {
             pb::call::Kind::Changes(pb::ChangesRequest {
                 target: Some(pb::Target { epoch, ..partition.target() }),
@@ -269,6 +270,7 @@ impl<'a> WatchedPartition<'a> {
 
     /// Streams the rows after a position, in batches.
     fn batches(self, from: Position) -> BoxStream<'a, Result<Batch, Refusal>> {
+        // Each step yields an item and the state for the next one, which is `None` after a fatal error.
         let next = |state: Option<(Self, Position)>| async move {
             let (this, from) = state?;
             loop {
@@ -305,6 +307,7 @@ fn is_fatal(code: Code) -> bool {
 }
 
 impl Batch {
+    /// Gives each row of a reply the position after it, and drops the rows that `from` already covers.
     fn new(pid: u32, from: Position, reply: pb::ChangesReply) -> Self {
         let pb::ChangesReply { rows, offset, uncleans, .. } = reply;
         let end = Position { offset, rows: 0, uncleans };

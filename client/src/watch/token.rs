@@ -60,31 +60,45 @@ impl FromStr for WatchToken {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let parse = || {
-            if let Some((tid, packed)) = text.split_once(PACKED_MARKER) {
-                let packed = BASE64_URL_SAFE_NO_PAD.decode(packed).ok()?;
-                let positions = unpack(&packed)?;
-                return Some(Self { tid: tid.parse().ok()?, positions, packed: true });
-            }
-
-            // The long form has `_pid.offset.rows.uncleans` for each partition.
-            let (tid, rest) = text.split_once('_')?;
-            let position = |part: &str| {
-                let mut numbers = part.split('.').map(|number| number.parse::<u64>().ok());
-                let mut next = || numbers.next().flatten();
-                let pid = u32::try_from(next()?).ok()?;
-                let position = Position { offset: next()?, rows: next()?, uncleans: next()? };
-                numbers.next().is_none().then_some((pid, position))
-            };
-            let positions = rest.split('_').map(position).collect::<Option<_>>()?;
-            Some(Self { tid: tid.parse().ok()?, positions, packed: false })
+        let token = match text.split_once(PACKED_MARKER) {
+            Some((tid, encoded)) => parse_packed_form(tid, encoded),
+            None => parse_long_form(text),
         };
 
         // Released applications match on this message.
-        parse().ok_or_else(|| {
+        token.ok_or_else(|| {
             Refusal::new(Code::InvalidParameter, format!("'{text}' is no token of a watch"))
         })
     }
+}
+
+/// Parses the parts before and after the marker of a packed token.
+fn parse_packed_form(tid: &str, encoded: &str) -> Option<WatchToken> {
+    let tid = tid.parse().ok()?;
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    let positions = unpack(&bytes)?;
+    Some(WatchToken { tid, positions, packed: true })
+}
+
+/// Parses a table ID that is followed by `_` and a position for each partition.
+fn parse_long_form(text: &str) -> Option<WatchToken> {
+    let (tid, rest) = text.split_once('_')?;
+    let tid = tid.parse().ok()?;
+    let positions = rest.split('_').map(parse_position).collect::<Option<_>>()?;
+    Some(WatchToken { tid, positions, packed: false })
+}
+
+/// Parses `pid.offset.rows.uncleans`.
+fn parse_position(text: &str) -> Option<(u32, Position)> {
+    let (pid, rest) = text.split_once('.')?;
+    let (offset, rest) = rest.split_once('.')?;
+    let (rows, uncleans) = rest.split_once('.')?;
+
+    let pid = pid.parse().ok()?;
+    let offset = offset.parse().ok()?;
+    let rows = rows.parse().ok()?;
+    let uncleans = uncleans.parse().ok()?;
+    Some((pid, Position { offset, rows, uncleans }))
 }
 
 impl WatchToken {
@@ -102,8 +116,8 @@ impl WatchToken {
             let has_details = *rows != 0 || *uncleans != 0 || *pid != next_pid;
             let change = offset.wrapping_sub(last_offset).cast_signed();
             // Zigzag encoding keeps small differences of either sign small.
-            let change = (i128::from(change) << 1) ^ (i128::from(change) >> 127);
-            let header = change.cast_unsigned() << 1 | u128::from(has_details);
+            let zigzag = (i128::from(change) << 1) ^ (i128::from(change) >> 127);
+            let header = zigzag.cast_unsigned() << 1 | u128::from(has_details);
 
             if header == 0 {
                 repeats += 1;
@@ -140,22 +154,22 @@ fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
 
     while !packed.is_empty() {
         let header = varint::read::<u128>(&mut packed)?;
-        let change = header >> 1;
-        let change = (change >> 1).cast_signed() ^ -(change & 1).cast_signed();
+        let has_details = header & 1 == 1;
+        let zigzag = header >> 1;
+        let change = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
         let offset = last_offset.wrapping_add(i64::try_from(change).ok()?.cast_unsigned());
 
         let mut pid = next_pid;
         let mut position = Position { offset, ..Position::default() };
-        if header & 1 == 1 {
-            let mut number = || u64::try_from(varint::read::<u128>(&mut packed)?).ok();
-            pid = next_pid.checked_add(u32::try_from(number()?).ok()?)?;
-            position.rows = number()?;
-            position.uncleans = number()?;
+        if has_details {
+            let gap: u32 = read_number(&mut packed)?;
+            pid = next_pid.checked_add(gap)?;
+            position.rows = read_number(&mut packed)?;
+            position.uncleans = read_number(&mut packed)?;
         }
 
         // The limit keeps a short token from expanding into a huge map.
-        let count =
-            if header == 0 { u32::try_from(varint::read::<u128>(&mut packed)?).ok()? } else { 1 };
+        let count: u32 = if header == 0 { read_number(&mut packed)? } else { 1 };
         if count as usize > limits::PARTITIONS as usize - positions.len() {
             return None;
         }
@@ -164,6 +178,12 @@ fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
         positions.extend((pid..next_pid).map(|pid| (pid, position)));
     }
     Some(positions)
+}
+
+/// Consumes a varint. Returns `None` if it is invalid or does not fit `T`.
+fn read_number<T: TryFrom<u128>>(packed: &mut &[u8]) -> Option<T> {
+    let number = varint::read::<u128>(packed)?;
+    T::try_from(number).ok()
 }
 
 #[cfg(test)]

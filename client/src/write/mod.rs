@@ -56,7 +56,7 @@ pub(crate) struct PutOptions {
     pub(crate) mode: PutMode,
     /// The idempotency key, which identifies the request even if another process retries it.
     pub(crate) once: Option<String>,
-    /// For a compare-and-put of a single row, the expected newest row of its first key.
+    /// For a compare-and-put of a single row, the expected newest row of its first key. `Some(None)` expects no row.
     pub(crate) newest: Option<Option<pb::ScanRow>>,
     /// Whether earlier batches of the same request are stored.
     pub(crate) is_continuation: bool,
@@ -85,7 +85,7 @@ pub(crate) enum PartitionWrite {
         mode: PutMode,
         /// The schema version for whose indexes the rows have keys.
         version: u32,
-        /// For a compare-and-put, the expected newest row of the first key.
+        /// For a compare-and-put, the expected newest row of the first key. `Some(None)` expects no row.
         newest: Option<Option<pb::ScanRow>>,
         /// For a put of points, the versions that the rows may replace.
         merge: Option<Box<pb::Merge>>,
@@ -110,7 +110,7 @@ impl PartitionWrite {
     }
 }
 
-/// The condition under which a row is stored.
+/// The condition under which a row is stored, ordered from the weakest to the strictest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum PutMode {
     /// Store the row unconditionally.
@@ -235,10 +235,12 @@ impl Client {
         }
 
         if !parts.is_empty() {
-            let before = match (outcome.parts.is_empty(), options.is_continuation) {
-                (false, _) => Stored::OtherParts,
-                (true, true) => Stored::EarlierBatches,
-                (true, false) => Stored::Nothing,
+            let before = if !outcome.parts.is_empty() {
+                Stored::OtherParts
+            } else if options.is_continuation {
+                Stored::EarlierBatches
+            } else {
+                Stored::Nothing
             };
             let stored = self.write_partitions(table, parts, size, once, before).await;
             outcome = if outcome.parts.is_empty() {

@@ -122,7 +122,8 @@ pub(super) async fn write_part(
     let mut should_retry = true;
     while should_retry {
         // A standby would accept the write if it has been removed since the client last asked for its role.
-        if let Some(refusal) = table.schema().stream.and_then(|_| finder.standby_refusal()) {
+        let is_replicated = table.schema().stream.is_some();
+        if is_replicated && let Some(refusal) = finder.standby_refusal() {
             finder.suspect_primary();
             should_retry = attempts.on_rejection(refusal, "", 0).await;
             continue;

@@ -80,14 +80,14 @@ impl Client {
         before: Stored,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
-        let pending = |(pid, part)| PendingWrite {
+        let to_pending = |(pid, part)| PendingWrite {
             pid,
             part,
             once: once.map(|ids| ids.next(pid)),
             is_continuation: before == Stored::OtherParts,
             skipped_rows: Vec::new(),
         };
-        let mut pending: Vec<_> = parts.into_iter().map(pending).collect();
+        let mut pending: Vec<_> = parts.into_iter().map(to_pending).collect();
 
         let mut retries = RateLimitRetries::new(&self.0, deadline);
         let mut results = Vec::new();
@@ -117,6 +117,7 @@ impl Client {
             }
         }
 
+        // Nothing was sent, because the in-flight budget stayed exhausted.
         if results.is_empty() && !pending.is_empty() {
             return Err(WriteError::Refused(Code::Busy.into()));
         }
@@ -174,15 +175,15 @@ fn merge_outcomes(
     // An unknown outcome takes precedence over a rejection.
     let is_unknown = |error: &WriteError| matches!(error, WriteError::Unknown(_));
     let gravest_error = errors.into_iter().reduce(|a, b| if is_unknown(&a) { a } else { b });
-    match gravest_error {
-        None => Ok(PutOutcome { parts, existed: all_existed }),
-        Some(error) if !is_split || (parts.is_empty() && !is_unknown(&error)) => Err(error),
-        Some(error) => {
-            let stored: Vec<String> = parts.iter().map(|token| token.pid.to_string()).collect();
-            let stored = if stored.is_empty() { "none".into() } else { stored.join(",") };
-            Err(WriteError::Unknown(format!(
-                "{error} (partitions that have acknowledged their part: {stored})"
-            )))
-        }
+    let Some(error) = gravest_error else { return Ok(PutOutcome { parts, existed: all_existed }) };
+    let are_all_refused = parts.is_empty() && !is_unknown(&error);
+    if !is_split || are_all_refused {
+        return Err(error);
     }
+
+    let pids: Vec<String> = parts.iter().map(|token| token.pid.to_string()).collect();
+    let stored = if pids.is_empty() { "none".into() } else { pids.join(",") };
+    Err(WriteError::Unknown(format!(
+        "{error} (partitions that have acknowledged their part: {stored})"
+    )))
 }

@@ -9,9 +9,15 @@ use stela_types::schema::Table;
 use super::{PartitionWrite, PutMode};
 use crate::{Row, TableHandle};
 
-/// Groups the dimensions of a row that are sent together: by partition, by put mode, and by index if that is checked
-/// separately.
-type DimensionGroup = (u32, PutMode, Option<u32>);
+/// The properties that the dimensions of a row must share to be sent together.
+#[derive(PartialEq, Eq)]
+struct DimensionGroup {
+    pid: u32,
+    mode: PutMode,
+    /// The index, if its key is sent as a separate row. A tablet checks only a row's first key for existence, which
+    /// says nothing about an index that was added later.
+    separate_index: Option<u32>,
+}
 
 /// Splits rows by partition and put mode. Each part has only the dimensions that belong to its partition.
 pub(super) fn split_by_partition(
@@ -19,25 +25,24 @@ pub(super) fn split_by_partition(
     definition: &Table,
     rows: Vec<Row>,
     ack: pb::AckLevel,
-    mode: impl Fn(u32) -> PutMode,
+    mode_for_index: impl Fn(u32) -> PutMode,
 ) -> Vec<(u32, PartitionWrite)> {
-    // A tablet checks only a row's first key for existence. That says nothing about an index added later, so such a key
-    // is sent as a separate row.
-    let separate_index = |index: u32, mode| {
-        let added = definition.indexes.get(index as usize).is_some_and(|i| i.added.version > 0);
-        (mode != PutMode::Always && added).then_some(index)
-    };
-    let mut parts: BTreeMap<(u32, PutMode), Vec<pb::Row>> = BTreeMap::new();
     let group_of = |(index, key): &(u32, Bytes)| {
-        let mode = mode(*index);
-        (table.partition_of(key), mode, separate_index(*index, mode))
+        let mode = mode_for_index(*index);
+        let is_separate = mode != PutMode::Always && is_added_index(definition, *index);
+        DimensionGroup {
+            pid: table.partition_of(key),
+            mode,
+            separate_index: is_separate.then_some(*index),
+        }
     };
     let to_wire = |(index, key)| pb::Dimension { index, key };
 
+    let mut parts: BTreeMap<(u32, PutMode), Vec<pb::Row>> = BTreeMap::new();
     for Row { time, dimensions, value } in rows {
         if let [only] = &dimensions[..] {
             // This row needs no copy, and its list of dimensions is converted in place.
-            let (pid, mode, _) = group_of(only);
+            let DimensionGroup { pid, mode, .. } = group_of(only);
             let dimensions = dimensions.into_iter().map(to_wire).collect();
             parts.entry((pid, mode)).or_default().push(pb::Row { time, dimensions, value });
             continue;
@@ -52,7 +57,7 @@ pub(super) fn split_by_partition(
             }
         }
 
-        for ((pid, mode, _), dimensions) in groups {
+        for (DimensionGroup { pid, mode, .. }, dimensions) in groups {
             let row = pb::Row { time, dimensions, value: value.clone() };
             parts.entry((pid, mode)).or_default().push(row);
         }
@@ -63,4 +68,9 @@ pub(super) fn split_by_partition(
         (pid, PartitionWrite::Rows { rows, ack, mode, version, newest: None, merge: None })
     };
     parts.into_iter().map(part).collect()
+}
+
+/// Returns whether an index was added after the table was created.
+fn is_added_index(table: &Table, id: u32) -> bool {
+    table.indexes.get(id as usize).is_some_and(|index| index.added.version > 0)
 }

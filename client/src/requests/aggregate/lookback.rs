@@ -54,8 +54,10 @@ impl<T> Search<'_, T> {
         let are_exact =
             index.columns.len() == 1 || keys.iter().all(|key| matches!(key, GivenKey::Columns(_)));
         let are_distinct = self.request.sources(Some(keys))?.len() == keys.len();
-        let per_key = self.lookback.per_key(&index.columns, keys.len());
-        let Some(lookback) = per_key.filter(|_| are_exact && are_distinct) else {
+        if !are_exact || !are_distinct {
+            return Ok(vec![self]);
+        }
+        let Some(lookback) = self.lookback.per_key(&index.columns, keys.len()) else {
             return Ok(vec![self]);
         };
 
