@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+/// Defines [`Code`] and its lookups from entries of the form `Name = number, "default message";`.
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $text:literal;)*) => {
         /// A return code.

@@ -115,7 +115,10 @@ impl TableDefaults {
     #[must_use]
     pub fn number(&self, name: &str) -> Option<u32> {
         let is_numeric = TableOption::named(name).is_none_or(TableOption::is_numeric);
-        self.0.get(name).filter(|_| is_numeric)?.parse().ok()
+        if !is_numeric {
+            return None;
+        }
+        self.0.get(name)?.parse().ok()
     }
 
     /// Returns these defaults with `changes` applied. An empty value removes a default.
@@ -134,7 +137,9 @@ impl TableDefaults {
         }
 
         // A sample table reveals invalid option values, and defaults that contradict each other.
-        let mut sample = Table::new("sample", 1, changed.number(REPLICAS).unwrap_or(u32::MAX));
+        // Without a default for the replicas, no in-sync minimum is too high.
+        let replicas = changed.number(REPLICAS).unwrap_or(u32::MAX);
+        let mut sample = Table::new("sample", 1, replicas);
         for (name, value) in changed.iter().filter(|(name, _)| is_option(name)) {
             sample.options.set(name, value).map_err(|error| invalid(error.to_string()))?;
         }
@@ -152,13 +157,15 @@ impl TableDefaults {
             }
         }
 
-        let inherited = |name: &str| self.number(name).filter(|_| unspecified.contains(name));
+        let inherited =
+            |name: &str| if unspecified.contains(name) { self.number(name) } else { None };
 
         // An inherited replica count must satisfy the in-sync minimums, as far as the cluster has enough tablets.
         if unspecified.contains(REPLICAS) {
             let own_minimum = table.options.min_insync.max(table.options.min_insync_zones);
             let replicas =
                 inherited(REPLICAS).map_or(table.replica_num, |count| count.max(own_minimum));
+            // `None` is less than any number, so this is the higher of the minimums that are inherited.
             let inherited_minimum = inherited(MIN_INSYNC).max(inherited(MIN_INSYNC_ZONES));
             table.replica_num =
                 replicas.max(inherited_minimum.unwrap_or(1)).min(cluster.tablets.max(1));

@@ -58,7 +58,8 @@ impl Table {
             (None, Some(Hidden::Restoring(_))) => return None,
             (None, None) => 0,
         };
-        if self.created > time || (dropped != 0 && dropped <= time) {
+        let was_dropped = dropped != 0 && dropped <= time;
+        if self.created > time || was_dropped {
             return None;
         }
 

@@ -46,6 +46,7 @@ impl Escapes {
         }
     }
 
+    /// Appends the value of one column to a key, with escapes if it needs them.
     fn write(self, text: &[u8], key: &mut Vec<u8>) {
         if !self.are_needed(text) {
             return key.extend_from_slice(text);
@@ -142,7 +143,9 @@ impl Index {
 
             // An escape sequence is copied as a unit, so that an escaped `|` does not start a column.
             dashes.push(*byte);
-            dashes.extend(bytes.next_if(|_| *byte == b'\\'));
+            if *byte == b'\\' {
+                dashes.extend(bytes.next());
+            }
             at_column_start = *byte == b'|';
         }
         (dashes != key).then(|| dashes.into())
@@ -247,10 +250,12 @@ impl Table {
         // Without escapes, the string `-` looks like null, and a `|` could belong to either of two string columns.
         let has_several_strings = are_text.iter().filter(|is_string| **is_string).count() > 1;
         let is_ambiguous = |(text, is_string): (Option<&[u8]>, &bool)| {
-            *is_string
-                && text.is_none_or(|text| {
-                    text == NULL || (has_several_strings && text.contains(&b'|'))
-                })
+            if !*is_string {
+                return false;
+            }
+            let Some(text) = text else { return true };
+            let has_ambiguous_separator = has_several_strings && text.contains(&b'|');
+            text == NULL || has_ambiguous_separator
         };
         let is_shared = !index.escaped && texts().zip(&are_text).any(is_ambiguous);
         let exact = is_shared.then(|| Escapes::for_column_count(index.columns.len()).join(texts()));
@@ -283,7 +288,9 @@ impl Table {
     /// the value is null or negative.
     #[must_use]
     pub fn time(&self, index: &Index, values: &[Value]) -> Option<u64> {
-        match values.get(self.column(index.ts.as_ref()?)?) {
+        let name = index.ts.as_ref()?;
+        let position = self.column(name)?;
+        match values.get(position) {
             Some(Value::BigInt(ts) | Value::Timestamp(ts)) => u64::try_from(*ts).ok(),
             _ => None,
         }

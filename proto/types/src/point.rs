@@ -59,6 +59,7 @@ pub fn layout_of(table: &Table) -> Option<Vec<u8>> {
 
     let series = table.column(SERIES_COLUMN)?;
     let nanos = table.column(NANOS_COLUMN);
+    // A column with that name but another type cannot be part of the identity.
     if nanos != nanos_column(table) {
         return None;
     }
@@ -113,7 +114,9 @@ pub fn merge(
     for row in rows() {
         let mut unvisited = fields.iter_mut();
         row::decode_with(columns, row, |_, new| {
-            if let Some(field) = unvisited.next().filter(|_| new != Field::Null) {
+            if let Some(field) = unvisited.next()
+                && new != Field::Null
+            {
                 *field = new;
             }
             Ok(())

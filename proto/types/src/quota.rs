@@ -54,11 +54,14 @@ pub fn retry_after(error: &Refusal) -> Option<Duration> {
         return None;
     }
 
-    let stated_delay = || {
-        let (_, delay) = error.text.rsplit_once(RETRY_AFTER_PREFIX)?;
-        Some(Duration::from_millis(delay.split_once(" ms")?.0.parse().ok()?))
-    };
-    Some(stated_delay().unwrap_or(DEFAULT_RETRY_DELAY))
+    Some(stated_delay(&error.text).unwrap_or(DEFAULT_RETRY_DELAY))
+}
+
+/// Parses the delay in the message of [`Quota::rate_error`].
+fn stated_delay(message: &str) -> Option<Duration> {
+    let (_, delay) = message.rsplit_once(RETRY_AFTER_PREFIX)?;
+    let (millis, _) = delay.split_once(" ms")?;
+    millis.parse().ok().map(Duration::from_millis)
 }
 
 /// Returns whether a write rate quota has caused an error. For a partly stored put, only the message shows that.

@@ -24,35 +24,40 @@ impl Survival {
     /// A server without a zone may be in any zone, so it is assumed to fail with each of them.
     #[must_use]
     pub fn of(servers: &[&Locality], sufficient: impl Fn(&[&Locality]) -> bool) -> Self {
-        let may_share_zone =
-            |a: &Locality, b: &Locality| a.zone == b.zone || a.zone.is_none() || b.zone.is_none();
-        let fails_with_host = |lost: usize, other: usize| {
-            servers[lost].host == servers[other].host
-                && may_share_zone(servers[lost], servers[other])
-        };
-        let fails_with_zone = |lost: usize, other: usize| {
-            servers[other].zone == servers[lost].zone || servers[other].zone.is_none()
-        };
+        if servers.is_empty() {
+            return Self::Nothing;
+        }
 
-        // Each server is lost in turn, together with all servers that fail with it.
+        let mut survived = Self::Nothing;
         let mut remaining = Vec::with_capacity(servers.len());
-        let mut survives = |fails_with: &dyn Fn(usize, usize) -> bool| {
-            (0..servers.len()).all(|lost| {
+        for domain in [Self::Server, Self::Host, Self::Zone] {
+            // Each server is lost in turn, together with all servers that fail with it.
+            for (lost_position, lost) in servers.iter().enumerate() {
                 remaining.clear();
-                let others = (0..servers.len()).filter(|other| !fails_with(lost, *other));
-                remaining.extend(others.map(|other| servers[other]));
-                sufficient(&remaining)
-            })
-        };
+                for (position, other) in servers.iter().enumerate() {
+                    if position != lost_position && !domain.also_fails(lost, other) {
+                        remaining.push(*other);
+                    }
+                }
+                if !sufficient(&remaining) {
+                    return survived;
+                }
+            }
+            survived = domain;
+        }
+        survived
+    }
 
-        if servers.is_empty() || !survives(&|lost, other| lost == other) {
-            Self::Nothing
-        } else if !survives(&fails_with_host) {
-            Self::Server
-        } else if !survives(&fails_with_zone) {
-            Self::Host
-        } else {
-            Self::Zone
+    /// Returns whether the loss of this failure domain of the server `lost` also takes down another server.
+    fn also_fails(self, lost: &Locality, other: &Locality) -> bool {
+        match self {
+            Self::Nothing | Self::Server => false,
+            Self::Host => {
+                let may_share_zone =
+                    lost.zone == other.zone || lost.zone.is_none() || other.zone.is_none();
+                lost.host == other.host && may_share_zone
+            }
+            Self::Zone => other.zone == lost.zone || other.zone.is_none(),
         }
     }
 

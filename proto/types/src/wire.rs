@@ -260,11 +260,10 @@ impl TryFrom<&pb::Column> for Column {
     type Error = Malformed;
 
     fn try_from(column: &pb::Column) -> Result<Self, Malformed> {
-        let kind = COLUMN_TYPES
+        let &(kind, _) = COLUMN_TYPES
             .iter()
             .find(|(_, wire)| *wire as i32 == column.r#type)
-            .ok_or(Malformed("column.type"))?
-            .0;
+            .ok_or(Malformed("column.type"))?;
         Ok(Self { name: column.name.clone(), kind, not_null: column.not_null })
     }
 }
@@ -282,8 +281,8 @@ pub fn ttl(ttl: &Ttl) -> pb::Ttl {
 /// # Errors
 /// Fails if the TTL kind is unknown.
 pub fn ttl_of(ttl: &pb::Ttl) -> Result<Ttl, Malformed> {
-    let kind = TTL_KINDS.iter().find(|(_, wire)| *wire as i32 == ttl.kind);
-    let kind = kind.ok_or(Malformed("ttl.kind"))?.0;
+    let &(kind, _) =
+        TTL_KINDS.iter().find(|(_, wire)| *wire as i32 == ttl.kind).ok_or(Malformed("ttl.kind"))?;
     Ok(Ttl { kind, abs: ttl.abs, lat: ttl.lat })
 }
 

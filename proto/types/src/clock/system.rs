@@ -95,6 +95,7 @@ pub fn skew(skew: Skew) {
     IS_SKEWED.store(true, Ordering::Release);
 }
 
+/// Reads a simulated clock, or returns `None` if no skew has been set.
 #[inline]
 fn skewed(read_clock: impl FnOnce(&SkewState) -> u64) -> Option<u64> {
     IS_SKEWED.load(Ordering::Acquire).then(|| read_clock(&SKEWED.lock()))

@@ -184,9 +184,8 @@ fn decode_columns<'a>(
 ) -> Result<(), RowError> {
     // The row may lack columns that were added later, but only if they can be null.
     let (stored_columns, added_columns) = columns.split_at(count.min(columns.len()));
-    if (stored_columns.is_empty() && !columns.is_empty())
-        || added_columns.iter().any(|column| column.not_null)
-    {
+    let lacks_all_columns = stored_columns.is_empty() && !columns.is_empty();
+    if lacks_all_columns || added_columns.iter().any(|column| column.not_null) {
         return Err(RowError::Bytes);
     }
 
@@ -257,6 +256,7 @@ pub fn first<'a>(
     visit_fields(columns, column_mask.iter().copied(), bytes, visit)
 }
 
+/// Implements [`first`] for a mask that need not be stored.
 #[inline]
 fn visit_fields<'a>(
     columns: &[Column],
@@ -368,6 +368,7 @@ impl<'a> Locator<'a> {
         }
     }
 
+    /// The slow path of [`field`](Self::field), which walks over all earlier columns.
     fn field_among_nulls<'r>(&self, row: &'r [u8]) -> Result<Field<'r>, RowError> {
         let mut last_field = Field::Null;
         let column_mask = (0..=self.position).map(|position| position == self.position);

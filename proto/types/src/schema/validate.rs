@@ -221,6 +221,7 @@ impl Table {
         index: &Index,
         columns: &HashMap<&str, ColumnType>,
     ) -> Result<(), SchemaError> {
+        // An index has key columns exactly if its table has a schema.
         if self.has_schema() == index.columns.is_empty() {
             return Err(SchemaError::KeyColumnCount(index.name.clone()));
         }
