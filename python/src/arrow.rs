@@ -44,6 +44,7 @@ pub(crate) fn to_buffers<'py>(
     buffers.iter().map(|buffer| PyBytes::new(py, buffer)).collect()
 }
 
+/// Packs one bit for each value, starting at the lowest bit of each byte.
 fn bitmap(values: &[Value], is_set: impl Fn(&Value) -> bool) -> Vec<u8> {
     let byte = |chunk: &[Value]| {
         chunk.iter().rfold(0, |bits, value| (bits << 1) | u8::from(is_set(value)))
@@ -75,25 +76,40 @@ impl Array<'_> {
             [0, 1, 2].map(|i| buffers.get(i).map_or(&[][..], |buffer| buffer.as_bytes()));
         let (words, _) = words.as_chunks::<8>();
 
-        let offset = |i: usize| usize::try_from(i64::from_ne_bytes(*words.get(i)?)).ok();
-        let element = |i: usize| match kind.as_str() {
-            _ if validity.get(i / 8).is_some_and(|bits| (bits >> (i % 8)) & 1 == 0) => {
-                Some(Element::Null)
-            }
-            "int64" => Some(Element::Int(i64::from_ne_bytes(*words.get(i)?))),
-            "double" => Some(Element::Float(f64::from_ne_bytes(*words.get(i)?))),
-            "large_string" => {
-                std::str::from_utf8(text.get(offset(i)?..offset(i + 1)?)?).ok().map(Element::Text)
-            }
-            _ => None,
-        };
-
         let mut values = Vec::with_capacity(words.len());
         for i in 0..*length {
-            let invalid =
-                || PyValueError::new_err(format!("value {} of a {kind} array is invalid", i + 1));
-            values.push(convert(i, element(i).ok_or_else(invalid)?)?);
+            let is_null = validity.get(i / 8).is_some_and(|bits| (bits >> (i % 8)) & 1 == 0);
+            let element =
+                if is_null { Some(Element::Null) } else { read_element(kind, words, text, i) };
+            let Some(element) = element else {
+                let message = format!("value {} of a {kind} array is invalid", i + 1);
+                return Err(PyValueError::new_err(message));
+            };
+            values.push(convert(i, element)?);
         }
         Ok(values)
+    }
+}
+
+/// Reads the non-null element `i`, or returns `None` if the array is invalid. `words` holds the numbers, or the offsets
+/// of the strings in `text`.
+fn read_element<'a>(
+    kind: &str,
+    words: &[[u8; 8]],
+    text: &'a [u8],
+    i: usize,
+) -> Option<Element<'a>> {
+    let word = *words.get(i)?;
+    match kind {
+        "int64" => Some(Element::Int(i64::from_ne_bytes(word))),
+        "double" => Some(Element::Float(f64::from_ne_bytes(word))),
+        "large_string" => {
+            let next_word = *words.get(i + 1)?;
+            let start = usize::try_from(i64::from_ne_bytes(word)).ok()?;
+            let end = usize::try_from(i64::from_ne_bytes(next_word)).ok()?;
+            let bytes = text.get(start..end)?;
+            std::str::from_utf8(bytes).ok().map(Element::Text)
+        }
+        _ => None,
     }
 }

@@ -13,8 +13,8 @@ use super::value::{FieldKind, Fields, ReadRow, Value};
 fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<&'a Value>> {
     let added_columns = fields.len().saturating_sub(row.0.len());
     let has_row_time = fields.last().is_some_and(|(_, kind)| *kind == FieldKind::RowTime);
-    let (columns, time) =
-        row.0.split_at(row.0.len() - usize::from(has_row_time && !row.0.is_empty()));
+    let column_count = if has_row_time { row.0.len().saturating_sub(1) } else { row.0.len() };
+    let (columns, time) = row.0.split_at(column_count);
     let missing = std::iter::repeat_n(None, added_columns);
     columns.iter().map(Some).chain(missing).chain(time.iter().map(Some))
 }

@@ -112,16 +112,20 @@ fn row_or_write_error<'py>(
         return write_error(error);
     }
 
-    // If there are several rows, the message starts with the row number.
-    let number = text.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse().ok());
-    let number: usize = number.unwrap_or(1);
-
+    let number = row_number(text).unwrap_or(1);
     let exception = exception_with_code::<RowError>(text.clone(), *code);
     let object = exception.value(py);
     // Setting an attribute on an exception cannot fail.
     let _ = object.setattr("number", number);
     let _ = object.setattr("row", row(number.saturating_sub(1)));
     exception
+}
+
+/// Parses the 1-based row number with which an error message starts if the write has several rows.
+fn row_number(message: &str) -> Option<usize> {
+    let rest = message.strip_prefix("row ")?;
+    let (number, _) = rest.split_once(':')?;
+    number.parse().ok()
 }
 
 fn column_type(name: &str, kind: &str) -> PyResult<ColumnType> {

@@ -53,7 +53,12 @@ pub(crate) fn run<'py, T: Send + 'static>(
         let waiting = &mut receiver;
         match py.detach(move || waiting.recv_timeout(SIGNAL_POLL_INTERVAL)) {
             Ok(result) => return Ok(convert(py, result?)?.into_bound(py)),
-            Err(RecvTimeoutError::Timeout) => py.check_signals().inspect_err(|_| task.abort())?,
+            Err(RecvTimeoutError::Timeout) => {
+                if let Err(interrupt) = py.check_signals() {
+                    task.abort();
+                    return Err(interrupt);
+                }
+            }
             Err(RecvTimeoutError::Disconnected) => return Err(no_result()),
         }
     }

@@ -69,7 +69,9 @@ impl SelectionArgs<'_> {
         let after = Time::from_python(self.after)?;
         let end = Time::from_python(self.end)?;
         let until = Time::from_python(self.until)?;
-        if start.is_some() && after.is_some() || end.is_some() && until.is_some() {
+        let has_two_lower_bounds = start.is_some() && after.is_some();
+        let has_two_upper_bounds = end.is_some() && until.is_some();
+        if has_two_lower_bounds || has_two_upper_bounds {
             return Err(PyValueError::new_err("give start and end, or after and until"));
         }
 

@@ -429,7 +429,8 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let table = self.checked_handle()?;
-        let ttl = Ttl::either(limits.0, limits.1);
+        let (minutes, rows) = limits;
+        let ttl = Ttl::either(minutes, rows);
         let set = async move { table.set_ttl(ttl, index.as_deref()).await.map_err(request_error) };
         run(py, blocking, set, none)
     }
@@ -476,22 +477,25 @@ impl Table {
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
         let (started_tx, started) = tokio::sync::oneshot::channel();
         process_runtime(py)?.spawn(async move {
-            let watch = async {
-                let mut watch =
+            let forward = async {
+                let mut request =
                     condition.into_iter().fold(table.watch::<ReadRow>(), WatchRows::filter);
                 for key in keys {
-                    watch = watch.key(key);
+                    request = request.key(key);
                 }
                 if let Some(index) = &index {
-                    watch = watch.index(index);
+                    request = request.index(index);
                 }
                 if let Some(after) = after {
-                    watch = watch.after(after);
+                    request = request.after(after);
                 }
 
-                let watch = match watch.await {
+                let watch = match request.await {
                     Ok(watch) => watch,
-                    Err(e) => return drop(started_tx.send(Err(e))),
+                    Err(error) => {
+                        let _ = started_tx.send(Err(error));
+                        return;
+                    }
                 };
                 let _ = started_tx.send(Ok(watch.token().to_string()));
                 forward_watch(watch, &sender).await;
@@ -500,7 +504,7 @@ impl Table {
             // Even a watch without new rows must end when the application drops its iterator.
             tokio::select! {
                 () = sender.closed() => {}
-                () = watch => {}
+                () = forward => {}
             }
         });
 
@@ -531,23 +535,23 @@ impl Table {
 
         let put = async move {
             convert_instants(&table, &mut rows, &is_checked).await?;
-            let put = async || {
-                let mut put = table.put_all(&rows);
+            let attempt = async || {
+                let mut request = table.put_all(&rows);
                 if if_absent {
-                    put = put.if_absent();
+                    request = request.if_absent();
                 }
                 if let Some(once) = &once {
-                    put = put.once(once);
+                    request = request.once(once);
                 }
-                put.await
+                request.await
             };
 
             let column_count = table.schema().columns.len();
-            let mut outcome = put().await;
+            let mut outcome = attempt().await;
             // A column may have been added since the table was opened.
             let is_refused = matches!(outcome, Err(WriteError::Refused(_)));
             if is_refused && table.schema().columns.len() > column_count {
-                outcome = put().await;
+                outcome = attempt().await;
             }
             Ok((outcome, rows))
         };

@@ -56,10 +56,12 @@ impl Instant {
         Self { nanos, millis: saturate(nanos.div_euclid(1_000_000)) }
     }
 
+    /// Converts the instant to a count of `unit`. The value in ms is already rounded, so `rounding` does not affect it.
     pub(crate) fn in_unit(self, unit: TimeUnit, rounding: Rounding) -> i64 {
         match (unit, rounding) {
             (TimeUnit::Milliseconds, _) => self.millis,
             (_, Rounding::Down) => saturate(self.nanos.div_euclid(nanos_of(unit))),
+            // Rounding the negated value down rounds the value itself up.
             (_, Rounding::Up) => saturate(-(-self.nanos).div_euclid(nanos_of(unit))),
         }
     }

@@ -378,6 +378,8 @@ impl Serialize for InputRow {
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Any;
+
+        // This macro implements visitor methods that each convert their argument with the given function.
         macro_rules! visits {
             ($($method:ident($of:ty) => $value:expr),*) => {
                 $(fn $method<E>(self, value: $of) -> Result<Value, E> { Ok($value(value)) })*
