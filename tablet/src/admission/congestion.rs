@@ -161,7 +161,8 @@ impl CongestionLimit {
         if self.drain_rounds > 0 || self.bases[level_index].samples.is_empty() {
             let first_acknowledged = *self.first_acknowledged.get_or_insert(now);
             let is_new = now.duration_since(first_acknowledged) < FIRST_DRAIN_DURATION;
-            self.drain_rounds = self.drain_rounds.saturating_sub(1).max(u8::from(is_new));
+            let min_drain_rounds = if is_new { 1 } else { 0 };
+            self.drain_rounds = self.drain_rounds.saturating_sub(1).max(min_drain_rounds);
             self.bases[level_index].add(latency);
         } else {
             if self.bytes == self.min_bytes {

@@ -28,6 +28,7 @@ impl DemandMeter {
         ((self.previous_bytes + self.current_bytes) as f64 / span.as_secs_f64()).ceil() as u64
     }
 
+    /// Moves to the interval that contains `now`, and forgets all but the one before it.
     fn advance(&mut self, now: Instant) {
         let elapsed = now.duration_since(self.interval_start);
         if elapsed >= INTERVAL * 2 {

@@ -31,8 +31,13 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// How often writes that a limit holds back are reconsidered, because stalls are detected by the passing of time.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A request, its entry if that was encoded in advance, and its caller.
-type WaitingWrite = (Request, Option<Box<EncodedWrite>>, Caller);
+/// A write in a shard's queue.
+struct WaitingWrite {
+    request: Request,
+    /// The entry, if it was encoded in advance.
+    encoded: Option<Box<EncodedWrite>>,
+    caller: Caller,
+}
 
 /// The queued writes of one shard.
 #[derive(Default)]
@@ -58,7 +63,7 @@ impl ShardQueue {
             .writes
             .lock()
             .advancing()
-            .filter_map(|(.., caller)| caller.session_call())
+            .filter_map(|write| write.caller.session_call())
             .collect();
         for (queue, id) in calls {
             queue.fill(|answers| answers.report_queued(id));
@@ -154,7 +159,7 @@ impl Inbox {
         }
 
         let queue = self.queue_of(key);
-        queue.writes.lock().push(key, size, (request, encoded, caller));
+        queue.writes.lock().push(key, size, WaitingWrite { request, encoded, caller });
         queue.changed.notify_one();
     }
 
@@ -179,7 +184,7 @@ impl Inbox {
 
         // If the victim's writes have been taken in the meantime, that has made room too.
         let evicted = self.queue_of(victim).writes.lock().evict(victim);
-        if let Some((size, (.., caller))) = evicted {
+        if let Some((size, WaitingWrite { caller, .. })) = evicted {
             self.bytes.fetch_sub(size.charge, Ordering::Relaxed);
             reject_as_busy(caller);
         }
@@ -216,7 +221,7 @@ impl Inbox {
             queue.changed.notify_one();
         }
 
-        batch.writes.into_iter().map(move |(flight, (request, encoded, caller))| {
+        batch.writes.into_iter().map(move |(flight, WaitingWrite { request, encoded, caller })| {
             let permit = || WritePermit { queue: queue.clone(), flight, acknowledged_at: None };
             QueuedWrite {
                 request,

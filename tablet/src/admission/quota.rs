@@ -97,11 +97,12 @@ impl Quotas {
         for grant in grants {
             // A renewed grant keeps its grace period and its debt.
             let old_grant = old_grants.remove(&grant.db);
-            let full = old_grant.as_ref().and_then(|old| old.full);
-            let previous = old_grant.and_then(|old| old.rate);
+            let already_full = old_grant.as_ref().and_then(|old| old.full);
+            let old_rate = old_grant.and_then(|old| old.rate);
 
-            let full = grant.full.then(|| full.unwrap_or(Full { since: now, admitted_bytes: 0 }));
-            let rate = RateShare::renew(previous, grant.share_bytes_per_second, now);
+            let newly_full = Full { since: now, admitted_bytes: 0 };
+            let full = if grant.full { Some(already_full.unwrap_or(newly_full)) } else { None };
+            let rate = RateShare::renew(old_rate, grant.share_bytes_per_second, now);
             let quota = grant.quota.unwrap_or_default().into();
             self.databases.insert(grant.db.clone(), Grant { quota, full, rate });
         }

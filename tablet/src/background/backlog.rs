@@ -88,6 +88,7 @@ impl Backlog {
         self.is_converting || self.memtable_bytes > self.memtable_limit
     }
 
+    /// Returns for how much of each period writes must pause.
     fn pause_ms(&self) -> u64 {
         if self.unapplied_entries >= UNAPPLIED_ENTRIES.end {
             return PERIOD_MS;
@@ -101,9 +102,10 @@ impl Backlog {
 
         let limit = self.memtable_limit;
         let memtables = limit.saturating_add(limit / 2)..limit.saturating_mul(5) / 2;
-        let for_memtables = match self.is_converting || memtables.is_empty() {
-            true => 0,
-            false => ramp(self.memtable_bytes, memtables),
+        let for_memtables = if self.is_converting || memtables.is_empty() {
+            0
+        } else {
+            ramp(self.memtable_bytes, memtables)
         };
         let for_entries = ramp(self.unapplied_entries, UNAPPLIED_ENTRIES);
         for_memtables.max(ramp(self.excess_runs, EXCESS_RUNS)).max(for_entries)

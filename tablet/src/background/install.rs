@@ -269,15 +269,16 @@ impl Maintenance {
                 }
 
                 let common = common.unwrap_or_else(|| replica.applied.min(replica.core.commit()));
-                let leader_log = match replica.health.is_intact() {
-                    true => PeerLog { common, ..PeerLog::default() },
+                let leader_log = if replica.health.is_intact() {
+                    PeerLog { common, ..PeerLog::default() }
+                } else {
                     // A corrupt replica does not know which of its entries are readable.
-                    false => PeerLog {
+                    PeerLog {
                         common,
                         epochs: new.epochs.clone(),
                         last: new.offset,
                         own_runs: Vec::new(),
-                    },
+                    }
                 };
                 suspend(context, key, SUSPEND_INDEFINITELY);
                 Ok(Some(leader_log))

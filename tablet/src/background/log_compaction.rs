@@ -10,6 +10,7 @@ use stela_engine::expiry::index_expiry::IndexExpiry;
 use stela_types::ids::{Offset, PartitionKey};
 
 use crate::background::Maintenance;
+use crate::node::Node;
 use crate::replica::LocalReplica;
 
 /// The delay before an automatic snapshot that made no progress is retried, since it is likely to fail again.
@@ -49,10 +50,38 @@ impl SnapshotProgress {
     }
 }
 
+/// The last automatic attempt to snapshot a partition.
+struct Attempt {
+    /// The active snapshot before the attempt.
+    progress: SnapshotProgress,
+    started_at: Millis,
+}
+
+/// Returns whether a snapshot may be attempted now, and if so records the attempt. A partition whose snapshot has not
+/// changed since the last attempt waits for the retry delay.
+fn claim_attempt(
+    node: &Node,
+    attempts: &mut BTreeMap<PartitionKey, Attempt>,
+    key: PartitionKey,
+) -> bool {
+    let progress =
+        node.shard(key).partitions.get(&key).map(SnapshotProgress::of).unwrap_or_default();
+    let now = Millis::now();
+    if let Some(previous) = attempts.get(&key)
+        && previous.progress == progress
+        && now.since(previous.started_at) <= SNAPSHOT_RETRY_DELAY
+    {
+        return false;
+    }
+
+    attempts.insert(key, Attempt { progress, started_at: now });
+    true
+}
+
 /// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
 pub async fn run_log_compaction(maintenance: Arc<Maintenance>) {
     let node = &maintenance.node;
-    let mut attempts: BTreeMap<PartitionKey, (SnapshotProgress, Millis)> = BTreeMap::new();
+    let mut attempts: BTreeMap<PartitionKey, Attempt> = BTreeMap::new();
     let mut daily = DailySchedule { hour: node.config.snapshots.hour, last_day: None };
 
     loop {
@@ -66,20 +95,7 @@ pub async fn run_log_compaction(maintenance: Arc<Maintenance>) {
             maintenance.snapshot_all().await;
         }
 
-        // A partition whose snapshot has not changed since the last attempt waits for the retry delay.
-        let mut may_try = |key: PartitionKey| {
-            let progress = node.shard(key).partitions.get(&key).map(SnapshotProgress::of);
-            let progress = progress.unwrap_or_default();
-            let now = Millis::now();
-            let is_repetition = |(previous, attempted_at): &(SnapshotProgress, Millis)| {
-                *previous == progress && now.since(*attempted_at) <= SNAPSHOT_RETRY_DELAY
-            };
-            if attempts.get(&key).is_some_and(is_repetition) {
-                return false;
-            }
-            attempts.insert(key, (progress, now));
-            true
-        };
+        let mut may_try = |key: PartitionKey| claim_attempt(node, &mut attempts, key);
         maintenance.compact_log(&mut may_try).await;
 
         attempts.retain(|key, _| {

@@ -146,7 +146,9 @@ impl Maintenance {
         // Divergent entries that the log no longer has exist only in the snapshot.
         let first_in_log = replica.offset_index.first().unwrap_or(replica.last.next());
         let mut next = first.max(first_in_log);
-        if let Some(snapshot) = replica.snapshot.as_ref().filter(|_| first_in_log > first) {
+        if first_in_log > first
+            && let Some(snapshot) = &replica.snapshot
+        {
             self.save_snapshot_files(key, snapshot.files().map(|file| file.path()), origin)?;
             // Each row is saved once, unless the tablet may return to a version that reads only the records.
             if self.node.level() >= ORIGIN_LEVEL {

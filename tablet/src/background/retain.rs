@@ -72,11 +72,9 @@ impl Maintenance {
         let last_segment = self.node.log.end().0 / self.segment_length();
 
         // While standbys retain the log, a snapshot would not shorten it, so only old entries force one.
-        let target_start = self
-            .retained_for_standbys()
-            .map(|_| self.node.log.end().0.saturating_sub(self.log_keep()));
-        position.0 / self.segment_length() < last_segment
-            && target_start.is_none_or(|start| position.0 < start)
+        let is_old_enough = self.retained_for_standbys().is_none()
+            || position.0 < self.node.log.end().0.saturating_sub(self.log_keep());
+        position.0 / self.segment_length() < last_segment && is_old_enough
     }
 
     /// Frees the log that a replica retains, by snapshotting it or, if it is corrupt or orphaned, by moving its records

@@ -167,9 +167,11 @@ impl Maintenance {
         let growth = store.bytes_since_snapshot();
         let entries = replica.applied.0.saturating_sub(store.base().0);
         let is_worth_rewriting =
-            || may_rewrite && growth > store.snapshot().map_or(0, |snapshot| snapshot.bytes());
-        let has_grown = (policy.entry_threshold != 0 && entries >= policy.entry_threshold)
-            || (growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting()));
+            may_rewrite && growth > store.snapshot().map_or(0, |snapshot| snapshot.bytes());
+        let has_enough_entries = policy.entry_threshold != 0 && entries >= policy.entry_threshold;
+        let has_enough_bytes =
+            growth > policy.min_growth_bytes && (uses_runs || is_worth_rewriting);
+        let has_grown = has_enough_entries || has_enough_bytes;
 
         let is_postponed = store.is_applying_long_entry();
         if has_grown && !is_postponed {
@@ -225,11 +227,8 @@ impl Maintenance {
     /// Returns whether a flush would let a run be deleted or rewritten. A removal takes effect on disk only once a
     /// manifest records it.
     fn flush_frees_space(&self, key: PartitionKey, replica: &LocalReplica) -> bool {
-        let Some(active) = replica.store.snapshot().filter(|_| replica.store.has_changed_runs())
-        else {
-            return false;
-        };
-        if self.merges.is_merging(key) {
+        let Some(active) = replica.store.snapshot() else { return false };
+        if !replica.store.has_changed_runs() || self.merges.is_merging(key) {
             return false;
         }
 

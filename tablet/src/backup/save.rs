@@ -79,8 +79,8 @@ impl BackupPlan {
                 && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch));
         let is_incremental = has_same_history && after.next() >= replica.entries.floor();
 
-        let snapshot =
-            replica.store.snapshot().filter(|_| request.whole || !is_incremental).cloned();
+        let needs_snapshot = request.whole || !is_incremental;
+        let snapshot = if needs_snapshot { replica.store.snapshot().cloned() } else { None };
         let (after, starts_over) = match &snapshot {
             // Also back up the log between the previous backup and the snapshot.
             Some(_) if is_incremental && request.log => (after, false),

@@ -77,6 +77,13 @@ pub struct Fences {
     pub encrypted: bool,
 }
 
+impl Fences {
+    /// Returns whether the decision at this Raft index came from an earlier cluster.
+    pub(crate) fn is_foreign(&self, index: u64) -> bool {
+        self.foreign.is_some_and(|last_foreign| index <= last_foreign)
+    }
+}
+
 /// A table that has partitions on this tablet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HostedTable {
@@ -386,6 +393,7 @@ impl Files {
         TailFile::open(&self.disk, &self.lost_and_found(), name)
     }
 
+    /// Reads and verifies a JSON file. Returns `None` if it does not exist.
     fn load<T: for<'a> Deserialize<'a>>(&self, path: &Path) -> io::Result<Option<T>> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -403,6 +411,7 @@ impl Files {
         })
     }
 
+    /// Atomically replaces a JSON file, with space from the ballast if the disk is full.
     fn store(&self, path: &Path, value: &impl Serialize) -> io::Result<()> {
         let bytes = encode(value)?;
         ballast::retry_if_full(&self.dir, bytes.len(), || fs::replace(&self.disk, path, &bytes))

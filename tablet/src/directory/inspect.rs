@@ -180,9 +180,10 @@ impl Inspector {
         for corruption in report.corruption {
             let suspects: Vec<String> =
                 corruption.suspects.iter().map(ToString::to_string).collect();
-            let suspects = match suspects.is_empty() {
-                true => "every partition is intact without them".to_owned(),
-                false => format!("partitions that may lack something: {}", suspects.join(" ")),
+            let suspects = if suspects.is_empty() {
+                "every partition is intact without them".to_owned()
+            } else {
+                format!("partitions that may lack something: {}", suspects.join(" "))
             };
             let text = format!(
                 "{} bytes at {}: {}; {suspects}",

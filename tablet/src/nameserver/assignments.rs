@@ -148,22 +148,26 @@ fn warn_of_missing_copies(node: &Node, untrusted_keys: &[PartitionKey]) {
     }
 }
 
+/// Returns whether the local data of a partition, if there is any, is known to belong to this creation of its table.
+fn matches_local_data(node: &Node, table: &Table, key: PartitionKey) -> bool {
+    let hosted_index =
+        node.control().tables.get(&table.tid).map(|hosted| hosted.table.created_index);
+    match (hosted_index, node.shard(key).orphans.get(&key)) {
+        (Some(created_index), _) => created_index == table.created_index,
+        (None, Some(orphan)) => match &orphan.snapshot {
+            Some(snapshot) => snapshot.header().created_index == table.created_index,
+            None => orphan.last == Offset(0),
+        },
+        (None, None) => true,
+    }
+}
+
 /// Returns the views that can be applied. A view is skipped if the local replica belongs to a different or unknown
 /// creation of the table, which happens when the catalog was lost and the table ID was reused (H26). Such a replica is
 /// kept but not served.
 fn filter_applicable_views(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, View)> {
-    let (applicable, foreign) = views.into_iter().partition::<Vec<_>, _>(|(table, view)| {
-        let hosted_index =
-            node.control().tables.get(&table.tid).map(|hosted| hosted.table.created_index);
-        match (hosted_index, node.shard(view.key).orphans.get(&view.key)) {
-            (Some(created_index), _) => created_index == table.created_index,
-            (None, Some(orphan)) => match &orphan.snapshot {
-                Some(snapshot) => snapshot.header().created_index == table.created_index,
-                None => orphan.last == Offset(0),
-            },
-            (None, None) => true,
-        }
-    });
+    let (applicable, foreign): (Vec<_>, Vec<_>) =
+        views.into_iter().partition(|(table, view)| matches_local_data(node, table, view.key));
 
     for key in foreign.iter().map(|(_, view)| view.key) {
         // The leader of the new table has no data that could replace this replica.

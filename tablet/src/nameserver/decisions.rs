@@ -74,7 +74,9 @@ impl DecisionQueue {
         let node = &applier.node;
 
         // Grants need no disk, so they are not queued, where a later lease could supersede their message.
-        if let Some(granted) = down.quotas.as_ref().filter(|_| is_current(node, &down)) {
+        if let Some(granted) = &down.quotas
+            && is_current(node, &down)
+        {
             let mut quotas = applier.admission.quotas.lock();
             quotas.replace(&granted.grants, Instant::now());
             applier.admission.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
@@ -188,8 +190,11 @@ fn is_lease_only(down: &pb::HeartbeatDown) -> bool {
     let pb::HeartbeatDown {
         views, drops, tablets, drains, more, tables, nameservers, access, ..
     } = down;
-    let changes = [views.len(), drops.len(), tablets.len(), drains.len(), tables.len()];
-    changes == [0; 5]
+    views.is_empty()
+        && drops.is_empty()
+        && tablets.is_empty()
+        && drains.is_empty()
+        && tables.is_empty()
         && !more
         && nameservers.is_empty()
         && access.is_empty()
@@ -284,10 +289,9 @@ fn apply_message(
         freshness.confirm();
     }
 
-    secure::Security::process_default().set_secret_recipients(match node.level() >= PROOFS {
-        true => SendsSecret::ToNobody,
-        false => SendsSecret::ToAll,
-    });
+    let recipients =
+        if node.level() >= PROOFS { SendsSecret::ToNobody } else { SendsSecret::ToAll };
+    secure::Security::process_default().set_secret_recipients(recipients);
     if !down.nameservers.is_empty() {
         node.cluster.known_nameservers.write().clone_from(&down.nameservers);
     }
@@ -313,7 +317,8 @@ fn advance_fences(applier: &Applier, down: &pb::HeartbeatDown) -> Result<(), Hea
     let node = &applier.node;
     let has_orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
     let fences = node.control().fences.clone();
-    if !is_current(node, down) || (has_orders && down.index < fences.decision) {
+    let has_stale_orders = has_orders && down.index < fences.decision;
+    if !is_current(node, down) || has_stale_orders {
         tracing::warn!(
             controller = down.controller_epoch,
             index = down.index,
@@ -323,7 +328,8 @@ fn advance_fences(applier: &Applier, down: &pb::HeartbeatDown) -> Result<(), Hea
     }
 
     // A message without orders from the same leader, such as a lease renewal, needs no write to the disk.
-    if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision) {
+    let has_new_orders = has_orders && down.index > fences.decision;
+    if down.controller_epoch > fences.controller || has_new_orders {
         set_fences(applier, |fences| {
             fences.controller = down.controller_epoch;
             fences.decision = fences.decision.max(down.index);

@@ -45,11 +45,8 @@ pub(crate) async fn run(node: Arc<Node>) {
         let now = Millis::now();
         let until = node.lease.until();
         let is_renewed = until.since(now) > lease * 5 / 8;
-        if lease.is_zero()
-            || now >= until
-            || is_renewed
-            || !is_quorum_lost(&node.nameservers(), pause).await
-        {
+        let is_running_out = !lease.is_zero() && now < until && !is_renewed;
+        if !is_running_out || !is_quorum_lost(&node.nameservers(), pause).await {
             continue;
         }
 

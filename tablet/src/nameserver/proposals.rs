@@ -45,7 +45,9 @@ pub(crate) async fn run(node: Arc<Node>, mut leader: watch::Receiver<Option<Lead
         // Proposals stay in their shards until there is a leader and a free request slot.
         let limits = if node.level() >= BATCH_LEVEL { BATCHED } else { UNBATCHED };
         let client = leader.borrow_and_update().clone();
-        while let Some(client) = client.as_ref().filter(|_| requests.len() < limits.requests) {
+        while let Some(client) = &client
+            && requests.len() < limits.requests
+        {
             let batch = take_batch(&node, limits.proposals_per_request);
             if batch.is_empty() {
                 break;

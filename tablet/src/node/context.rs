@@ -210,13 +210,10 @@ impl Host for ShardContext<'_> {
         }
 
         // Only the transitions are logged, so that a full disk does not cause a message for every write.
+        let was_failing = std::mem::replace(&mut self.shard.append_failing, appended.is_err());
         match &appended {
-            Ok(_) if std::mem::take(&mut self.shard.append_failing) => {
-                tracing::info!("log appends succeed again");
-            }
-            Err(error) if !std::mem::replace(&mut self.shard.append_failing, true) => {
-                tracing::error!(%error, "cannot append to the log");
-            }
+            Ok(_) if was_failing => tracing::info!("log appends succeed again"),
+            Err(error) if !was_failing => tracing::error!(%error, "cannot append to the log"),
             _ => {}
         }
         appended
@@ -376,10 +373,11 @@ impl Host for ShardContext<'_> {
 
     fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
         // A replica that is being removed stays suspended.
-        let is_leaving = self.shard.leaving.contains_key(&key);
-        let Some(replica) = self.shard.partitions.get_mut(&key).filter(|_| !is_leaving) else {
+        if self.shard.leaving.contains_key(&key) {
             return false;
-        };
+        }
+
+        let Some(replica) = self.shard.partitions.get_mut(&key) else { return false };
         let identity = self.node.identity(key, replica.store.table());
         replica.restart(identity, written, Millis::now());
         true

@@ -8,7 +8,7 @@ use std::io;
 
 use stela_common::fs::{self, SyncReason};
 use stela_engine::reaper;
-use stela_engine::snapshot::files;
+use stela_engine::snapshot::{Snapshot, files};
 use stela_shard::batch::Record;
 use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
@@ -79,45 +79,57 @@ impl Node {
     /// # Errors
     /// Fails if a file cannot be removed.
     pub(crate) fn remove_snapshots(&self, key: PartitionKey) -> io::Result<()> {
-        let disk = self.files.disk();
-        let dir = self.files.snapshots_of(key);
-
-        let keep = {
-            let shard = self.shard(key);
-            match shard.partitions.get(&key) {
-                Some(replica) if !replica.health.is_intact() || replica.loading().is_some() => {
-                    return Ok(());
-                }
-                Some(replica) => Some(replica.store.snapshot().cloned()),
-                None if shard.orphans.contains_key(&key) => return Ok(()),
-                None => {
-                    // Until the purge record is synced, a crash would bring the replica back.
-                    let synced = self.log.synced();
-                    let is_synced = |end: &Option<_>| end.is_some_and(|end| end <= synced);
-                    if !shard.purging.get(&key).is_none_or(is_synced) {
-                        return Ok(());
-                    }
-                    None
-                }
-            }
-        };
-
-        // The replica is gone for good, so its entire directory is removed.
-        let Some(keep) = keep else {
-            if !fs::exists(&dir) {
+        let shard = self.shard(key);
+        if let Some(replica) = shard.partitions.get(&key) {
+            if !replica.health.is_intact() || replica.loading().is_some() {
                 return Ok(());
             }
-            fs::remove_dir_all(&dir)?;
-            return disk.sync_dir(&self.files.snapshots(), SyncReason::Replace);
-        };
+            let active = replica.store.snapshot().cloned();
+            drop(shard);
+            return self.remove_replaced_files(key, active.as_deref());
+        }
+        if shard.orphans.contains_key(&key) {
+            return Ok(());
+        }
 
-        let remove = |paths: &[std::path::PathBuf]| {
-            paths.iter().try_for_each(|path| disk.remove_file(path))?;
-            if paths.is_empty() { Ok(()) } else { disk.sync_dir(&dir, SyncReason::Replace) }
-        };
+        // Until the purge record is synced, a crash would bring the replica back.
+        let synced = self.log.synced();
+        if let Some(purge_end) = shard.purging.get(&key)
+            && purge_end.is_none_or(|end| end > synced)
+        {
+            return Ok(());
+        }
+        drop(shard);
+
+        // The replica is gone for good, so its entire directory is removed.
+        let dir = self.files.snapshots_of(key);
+        if !fs::exists(&dir) {
+            return Ok(());
+        }
+        fs::remove_dir_all(&dir)?;
+        self.files.disk().sync_dir(&self.files.snapshots(), SyncReason::Replace)
+    }
+
+    /// Durably removes the snapshots and runs of a partition, except for the files of `active`.
+    fn remove_replaced_files(
+        &self,
+        key: PartitionKey,
+        active: Option<&Snapshot>,
+    ) -> io::Result<()> {
+        let disk = self.files.disk();
+        let dir = self.files.snapshots_of(key);
+        let (snapshots, runs) = files::list_except(&dir, active)?;
+
         // In this order, a crash cannot leave a manifest without its runs.
-        let (snapshots, runs) = files::list_except(&dir, keep.as_deref())?;
-        remove(&snapshots).and_then(|()| remove(&runs))
+        for paths in [snapshots, runs] {
+            for path in &paths {
+                disk.remove_file(path)?;
+            }
+            if !paths.is_empty() {
+                disk.sync_dir(&dir, SyncReason::Replace)?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes obsolete snapshots, logging any failure.

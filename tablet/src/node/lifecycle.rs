@@ -65,6 +65,7 @@ impl Lifecycle {
         has_replicas: bool,
         now: Instant,
     ) -> bool {
+        // A nameserver that does not support the counts leaves nothing to wait for.
         let to_join = pending.map_or(Some(0), |pending| pending.replicas_to_join);
         self.state.send_modify(|state| {
             state.pending = pending;
@@ -77,7 +78,8 @@ impl Lifecycle {
         });
 
         let state = self.state.borrow();
-        pending.is_some() && (state.is_stopping || !state.has_joined && to_join.is_none())
+        let awaits_join_count = !state.has_joined && to_join.is_none();
+        pending.is_some() && (state.is_stopping || awaits_join_count)
     }
 
     /// Forgets the counts. The next nameserver reports them again, for example after its predecessor has been stopped.
@@ -107,9 +109,14 @@ impl Lifecycle {
     /// Checks whether the next tablet may be restarted.
     pub(crate) fn readiness(&self) -> Result<(), NotReady> {
         let state = *self.state.borrow();
+        if state.is_stopping {
+            return Err(NotReady::Stopping);
+        }
+        if state.has_joined {
+            return Ok(());
+        }
+
         match state.pending.and_then(|pending| pending.replicas_to_join) {
-            _ if state.is_stopping => Err(NotReady::Stopping),
-            _ if state.has_joined => Ok(()),
             Some(replicas) if state.was_reached => Err(NotReady::CatchingUp(replicas)),
             Some(replicas) => Err(NotReady::Unreachable(replicas)),
             None => Err(NotReady::Unknown),

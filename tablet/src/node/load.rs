@@ -59,12 +59,11 @@ impl Node {
 
     /// Rebuilds the store of a replica whose applied entries were truncated.
     pub(crate) fn rebuild_store(&self, key: PartitionKey) {
-        let rebuild = {
-            let shard = self.shard(key);
-            let replica = shard.partitions.get(&key);
-            replica.and_then(|replica| Some((replica.rebuild_plan(), replica.loading()?.clone())))
-        };
-        let Some((plan, progress)) = rebuild else { return };
+        let shard = self.shard(key);
+        let Some(replica) = shard.partitions.get(&key) else { return };
+        let Some(progress) = replica.loading().cloned() else { return };
+        let plan = replica.rebuild_plan();
+        drop(shard);
 
         // The store is filled without the lock, and is incomplete if the tablet stops meanwhile.
         let store = plan.fill(&self.log, key, &|| !self.stop.is_cancelled());
@@ -92,7 +91,7 @@ impl Node {
 
             let was_intact = replica.health.is_intact();
             replica.install_loaded_store(store);
-            if let Some(reason) = replica.health.quarantine().filter(|_| was_intact) {
+            if was_intact && let Some(reason) = replica.health.quarantine() {
                 tracing::error!(%key, why = %reason, "replica is quarantined");
             }
 

@@ -359,10 +359,8 @@ impl Node {
         reason: String,
     ) {
         self.with_shard(key, |context| {
-            let replica = context.shard.partitions.get(&key);
-            if replica.is_some_and(|replica| {
-                replica.rebuild_count == rebuilt && replica.health.is_intact()
-            }) {
+            let Some(replica) = context.shard.partitions.get(&key) else { return };
+            if replica.rebuild_count == rebuilt && replica.health.is_intact() {
                 quarantine(context, key, reason);
             }
         });

@@ -33,28 +33,36 @@ impl Node {
         offset_index: &OffsetIndex,
         common: Offset,
     ) {
-        let put_at = |offset| {
-            let record =
-                read_entries(&self.log, offset_index, key, offset, offset, 0).ok()?.pop()?;
-            let Content::Rows(rows) = Entry::parse(record.body()).ok()?.content() else {
-                return None;
-            };
-
-            let mut row = Origin::stored_rows(Some(origin), offset, rows).next()?;
-            let first = row.dimensions.find(|dimension| dimension.index == 0)?;
-            Some(SharedPut {
-                offset,
-                key_hash: hash(first.key),
-                ts: first.ts,
-                value_hash: hash(row.value),
-            })
-        };
-
         if !origin.table.options.replace.is_nothing() {
-            let shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE);
-            origin.shared_put = shared.map(Offset).find_map(put_at);
+            let mut shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE).map(Offset);
+            origin.shared_put =
+                shared.find_map(|offset| self.identify_put(origin, key, offset_index, offset));
         }
 
         origin.skipped_puts.forget_up_to(common);
+    }
+
+    /// Identifies the put at `offset` by its first stored row. Returns `None` if the entry is unreadable or not a put,
+    /// if it stored nothing, or if that row is not in the first index.
+    fn identify_put(
+        &self,
+        origin: &Origin,
+        key: PartitionKey,
+        offset_index: &OffsetIndex,
+        offset: Offset,
+    ) -> Option<SharedPut> {
+        let mut records = read_entries(&self.log, offset_index, key, offset, offset, 0).ok()?;
+        let record = records.pop()?;
+        let entry = Entry::parse(record.body()).ok()?;
+        let Content::Rows(rows) = entry.content() else { return None };
+
+        let mut row = Origin::stored_rows(Some(origin), offset, rows).next()?;
+        let first = row.dimensions.find(|dimension| dimension.index == 0)?;
+        Some(SharedPut {
+            offset,
+            key_hash: hash(first.key),
+            ts: first.ts,
+            value_hash: hash(row.value),
+        })
     }
 }

@@ -40,13 +40,17 @@ impl DiskWait {
 
     /// Records the end of a step, and the read that it needs.
     pub(super) fn on_step(&mut self, read: Option<Box<PendingRead>>) {
-        if !self.reads.is_empty() && (read.is_none() || self.reads.len() == MAX_REMEMBERED_READS) {
+        let must_forget = read.is_none() || self.reads.len() == MAX_REMEMBERED_READS;
+        if must_forget && !self.reads.is_empty() {
             self.reads = HashSet::new();
             self.repeated_reads = 0;
         }
 
         if let Some(read) = read {
-            self.repeated_reads += u32::from(!self.reads.insert(read.fingerprint()));
+            let is_new = self.reads.insert(read.fingerprint());
+            if !is_new {
+                self.repeated_reads += 1;
+            }
             self.requested = Some(read);
             self.is_waiting = true;
         }

@@ -74,7 +74,9 @@ pub(super) async fn serve_changes(
         // The entries had no row for this client, but more may follow. Yield to other tasks first.
         request.after = Some(reply.offset);
         tokio::task::yield_now().await;
-        if let Some(next) = next.filter(|_| reply.offset == after) {
+        if reply.offset == after
+            && let Some(next) = next
+        {
             // The deadline is checked above.
             let _ = tokio::time::timeout_at(deadline, next).await;
         }
@@ -131,6 +133,7 @@ impl SkippedRows {
         }
     }
 
+    /// Infers the forgotten outcome of a conditional put from the rows that the store has now.
     fn from_stored_rows(replica: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
         let entry = Entry::parse(record.body());
         let entry = entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;

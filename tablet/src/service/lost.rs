@@ -29,7 +29,7 @@ pub(super) fn list(files: &Files, request: &pb::LostListRequest) -> pb::LostList
 }
 
 fn list_page(files: &Files, request: &pb::LostListRequest) -> Result<pb::LostListReply, Refusal> {
-    let after = (!request.after.is_empty()).then(|| parse_name(&request.after)).transpose()?;
+    let after = if request.after.is_empty() { None } else { Some(parse_name(&request.after)?) };
     let names = directory::list(files, |key| {
         request.tid.is_none_or(|tid| tid == key.tid.0)
             && request.pid.is_none_or(|pid| pid == key.pid.0)
@@ -39,7 +39,9 @@ fn list_page(files: &Files, request: &pb::LostListRequest) -> Result<pb::LostLis
     })?;
 
     names.retain(|name| {
-        Some(name) > after.as_ref() && (request.snapshots || matches!(name, SavedName::Tail(_)))
+        let follows_cursor = after.as_ref().is_none_or(|after| name > after);
+        let is_requested_kind = request.snapshots || matches!(name, SavedName::Tail(_));
+        follows_cursor && is_requested_kind
     });
 
     let finished = names.len() <= MAX_FILES_PER_REPLY;

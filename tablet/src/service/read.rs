@@ -28,8 +28,15 @@ pub(super) struct ReplyMetadata {
     pub(super) leader: String,
     pub(super) epoch: Epoch,
     pub(super) commit: Offset,
-    /// The replica's rebuild count and the ID of its snapshot at the time of the read.
-    generation: (u64, Option<u64>),
+    /// The generation of the replica at the time of the read.
+    generation: Generation,
+}
+
+/// Identifies the files from which a replica reads. A view of another generation is outdated.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct Generation {
+    rebuild_count: u64,
+    snapshot_id: Option<u64>,
 }
 
 /// A read of one partition.
@@ -177,8 +184,11 @@ impl ReadTarget<'_> {
     }
 }
 
-fn generation(replica: &LocalReplica) -> (u64, Option<u64>) {
-    (replica.rebuild_count, replica.store.snapshot().map(|snapshot| snapshot.header().id))
+fn generation(replica: &LocalReplica) -> Generation {
+    Generation {
+        rebuild_count: replica.rebuild_count,
+        snapshot_id: replica.store.snapshot().map(|snapshot| snapshot.header().id),
+    }
 }
 
 /// Locks the shard, checks that the replica may serve a read that arrived at `since`, and captures its view.
@@ -423,7 +433,9 @@ pub(super) fn check_key(
     key: &[u8],
 ) -> Result<(), Refusal> {
     let table = replica.store.table();
-    table.indexes.get(index as usize).map_or(Ok(()), |index| index.check_key(key))?;
+    if let Some(definition) = table.indexes.get(index as usize) {
+        definition.check_key(key)?;
+    }
     route::check(key, target.pid, table.partition_num)
 }
 

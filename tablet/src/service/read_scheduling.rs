@@ -177,7 +177,9 @@ fn read_within<R: Read>(
 ) -> Result<(R::Reply, usize), ReadFailure> {
     let allowance = SmallRead::new(max_reply_bytes);
     let read = R::read(view, &reads.node.log, &allowance);
-    if let Some(key) = request.key().filter(|_| allowance.has_found_large_value()) {
+    if allowance.has_found_large_value()
+        && let Some(key) = request.key()
+    {
         reads.large_keys.insert(request.target(), key, Millis::now());
     }
     read
@@ -185,14 +187,20 @@ fn read_within<R: Read>(
 
 /// Returns whether a read is long, and not confined to a few rows that can be read without blocking.
 fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
+    if !request.is_long() {
+        return false;
+    }
+
     let key = key_of(request.target());
-    let is_short = || {
-        let (view, start, end) = request.extent(node.shard(key).partitions.get(&key)?)?;
-        let may_block =
-            view.has_runs() && node.resources.exceeds_page_cache.load(Ordering::Relaxed);
-        Some(!may_block && view.count_between(start, end).ok()? <= SHORT_QUERY_ROWS)
-    };
-    request.is_long() && is_short() != Some(true)
+    let extent = node.shard(key).partitions.get(&key).and_then(|replica| request.extent(replica));
+    let Some((view, start, end)) = extent else { return true };
+
+    let may_block = view.has_runs() && node.resources.exceeds_page_cache.load(Ordering::Relaxed);
+    if may_block {
+        return true;
+    }
+    let Ok(rows) = view.count_between(start, end) else { return true };
+    rows > SHORT_QUERY_ROWS
 }
 
 /// The reason why a read was not served immediately.

@@ -58,12 +58,11 @@ impl Read for pb::GetRequest {
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
         check_key(replica, self.target(), self.index, &self.key)?;
 
-        let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let get = Get {
             ts: self.ts,
-            kind: kind(self.r#type, Match::Eq)?,
+            kind: decode_time_match(self.r#type, Match::Eq)?,
             oldest: self.et,
-            oldest_kind: kind(self.et_type, Match::Ge)?,
+            oldest_kind: decode_time_match(self.et_type, Match::Ge)?,
         };
 
         Ok((replica.store.view_for_get(self.index, &self.key, &get, node.time.now())?, get))
@@ -281,15 +280,14 @@ impl Read for pb::CountRequest {
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
         check_key(replica, self.target(), self.index, &self.key)?;
 
-        let kind = |kind, default| decode_time_match(kind).map(|kind| kind.unwrap_or(default));
         let filter = CountFilter {
             newest: self.st,
-            newest_kind: match kind(self.st_type, Match::Le)? {
+            newest_kind: match decode_time_match(self.st_type, Match::Le)? {
                 Match::Eq => Match::Le,
                 kind => kind,
             },
             oldest: self.et,
-            oldest_kind: kind(self.et_type, Match::Gt)?,
+            oldest_kind: decode_time_match(self.et_type, Match::Gt)?,
             distinct: self.distinct,
         };
 
@@ -417,11 +415,9 @@ impl Read for pb::AggregateRequest {
     }
 
     fn extent(&self, replica: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
-        Some((
-            replica.store.view_key(self.index, self.key.as_deref()?, 0).ok()?,
-            self.start,
-            self.end,
-        ))
+        let key = self.key.as_deref()?;
+        let view = replica.store.view_key(self.index, key, 0).ok()?;
+        Some((view, self.start, self.end))
     }
 
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
@@ -486,15 +482,15 @@ impl SessionRead for pb::AggregateRequest {
     }
 }
 
-/// Decodes a timestamp comparison. Returns `None` if the request leaves it at the default.
-fn decode_time_match(kind: i32) -> Result<Option<Match>, Refusal> {
-    Ok(match pb::TimeMatch::try_from(kind) {
-        Ok(pb::TimeMatch::Default) => None,
-        Ok(pb::TimeMatch::Eq) => Some(Match::Eq),
-        Ok(pb::TimeMatch::Le) => Some(Match::Le),
-        Ok(pb::TimeMatch::Lt) => Some(Match::Lt),
-        Ok(pb::TimeMatch::Gt) => Some(Match::Gt),
-        Ok(pb::TimeMatch::Ge) => Some(Match::Ge),
-        Err(_) => return Err(Malformed("type").into()),
-    })
+/// Decodes a timestamp comparison. Returns `default` if the request does not choose one.
+fn decode_time_match(kind: i32, default: Match) -> Result<Match, Refusal> {
+    match pb::TimeMatch::try_from(kind) {
+        Ok(pb::TimeMatch::Default) => Ok(default),
+        Ok(pb::TimeMatch::Eq) => Ok(Match::Eq),
+        Ok(pb::TimeMatch::Le) => Ok(Match::Le),
+        Ok(pb::TimeMatch::Lt) => Ok(Match::Lt),
+        Ok(pb::TimeMatch::Gt) => Ok(Match::Gt),
+        Ok(pb::TimeMatch::Ge) => Ok(Match::Ge),
+        Err(_) => Err(Malformed("type").into()),
+    }
 }

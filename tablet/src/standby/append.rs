@@ -197,12 +197,10 @@ fn decide(
 
 /// Verifies the checksums of the records, and that they match the history and the definition in the reply.
 fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>, Refusal> {
-    let invalid = |reason: &dyn std::fmt::Display| {
-        Refusal::new(Code::Malformed, format!("the primary sent an invalid entry: {reason}"))
-    };
-    let parse_record = |record: Result<log::Record<'_>, log::Malformed>| {
-        let record = record.map_err(|error| invalid(&error))?;
-        let entry = Entry::parse(record.body).map_err(|error| invalid(&error))?;
+    let mut entries = Vec::new();
+    for record in log::parse(&data.records) {
+        let record = record.map_err(|error| invalid_entry(&error))?;
+        let entry = Entry::parse(record.body).map_err(|error| invalid_entry(&error))?;
         let marker = match entry.content() {
             Content::Marker(marker) => Some(marker),
             Content::Rows(_)
@@ -221,18 +219,21 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
             || !matches_history
             || entry.indexes() > data.indexes as usize
         {
-            return Err(invalid(&format_args!("entry {} does not match the reply", record.offset)));
+            return Err(invalid_entry(&format_args!(
+                "entry {} does not match the reply",
+                record.offset
+            )));
         }
 
         let request = RequestId { session: entry.session(), seq: entry.seq() };
-        Ok(RemoteEntry {
-            offset: record.offset,
-            request,
-            body: data.records.slice_ref(record.body),
-            marker,
-        })
-    };
-    log::parse(&data.records).map(parse_record).collect()
+        let body = data.records.slice_ref(record.body);
+        entries.push(RemoteEntry { offset: record.offset, request, body, marker });
+    }
+    Ok(entries)
+}
+
+fn invalid_entry(reason: &dyn std::fmt::Display) -> Refusal {
+    Refusal::new(Code::Malformed, format!("the primary sent an invalid entry: {reason}"))
 }
 
 /// Checks that the replica can store the data: it must know its columns, indexes and TTLs (X12), and have space.

@@ -12,15 +12,22 @@ use crate::write::replicated_leader::Leader;
 /// Collects the reports, and triggers a heartbeat when the nameserver is waiting for one of them.
 #[derive(Default)]
 pub(super) struct Reporter {
-    /// The numbers of sealed partitions and of requested resets in the last reports.
-    awaited: (usize, usize),
+    /// The counts in the last reports.
+    awaited: AwaitedCounts,
+}
+
+/// The numbers of partitions in the states that the nameserver waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct AwaitedCounts {
+    sealed: usize,
+    requested_resets: usize,
 }
 
 impl Reporter {
     pub(super) fn report(&mut self, standby: &Arc<Standby>) {
         let node = &standby.node;
         let Some(role) = node.cluster.sites.copying_role() else {
-            self.awaited = (0, 0);
+            self.awaited = AwaitedCounts::default();
             return;
         };
 
@@ -48,10 +55,10 @@ impl Reporter {
             reset::start(standby, key, goal);
         }
 
-        let count = |is_awaited: fn(&&pb::StandbyReport) -> bool| {
-            partitions.iter().filter(is_awaited).count()
+        let awaited = AwaitedCounts {
+            sealed: partitions.iter().filter(|report| report.sealed).count(),
+            requested_resets: partitions.iter().filter(|report| report.wants_reset).count(),
         };
-        let awaited = (count(|report| report.sealed), count(|report| report.wants_reset));
         let generation = Some(role.generation().into());
         *standby.reports.lock() = Some(pb::StandbyReports { generation, partitions });
         if std::mem::replace(&mut self.awaited, awaited) != awaited {

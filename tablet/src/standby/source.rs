@@ -129,25 +129,9 @@ impl Source for SourceService {
         let pb::FetchRequest { caller, partitions } = request.into_inner();
         let (role, tables) = self.accept(caller.as_ref())?;
 
-        // The partitions share one budget, and an error in one of them does not fail the others.
         let node = self.0.node.clone();
         let collect = move || {
-            let mut budget = MAX_REPLY_BYTES;
-            let answer = |request: &pb::PartitionFetch| {
-                let key = tables
-                    .get(&request.stream)
-                    .map(|tid| PartitionKey { tid: *tid, pid: PartitionId(request.pid) });
-                let data = key.ok_or(Code::TableNotFound.into()).and_then(|key| {
-                    read_partition(&node, role, key, transfer_id(caller), request, budget)
-                });
-                let data = data.unwrap_or_else(|refusal| pb::PartitionData {
-                    offer: wire::refused(&refusal).map(OfferMessage::Error),
-                    ..Default::default()
-                });
-                budget = budget.saturating_sub(data.records.len());
-                data
-            };
-            compress(&pb::Fetched { partitions: partitions.iter().map(answer).collect() })
+            compress(&read_partitions(&node, role, &tables, transfer_id(caller), &partitions))
         };
         let compressed = tokio::task::spawn_blocking(collect)
             .await
@@ -258,6 +242,35 @@ impl EntryLocation {
     }
 }
 
+/// Answers the requests of one fetch. The partitions share one budget, and an error in one does not fail the others.
+fn read_partitions(
+    node: &Node,
+    role: Role,
+    tables: &BTreeMap<u64, TableId>,
+    standby: TabletId,
+    requests: &[pb::PartitionFetch],
+) -> pb::Fetched {
+    let mut budget = MAX_REPLY_BYTES;
+    let mut partitions = Vec::with_capacity(requests.len());
+    for request in requests {
+        let outcome = match tables.get(&request.stream) {
+            Some(tid) => {
+                let key = PartitionKey { tid: *tid, pid: PartitionId(request.pid) };
+                read_partition(node, role, key, standby, request, budget)
+            }
+            None => Err(Code::TableNotFound.into()),
+        };
+        let data = outcome.unwrap_or_else(|refusal| pb::PartitionData {
+            offer: wire::refused(&refusal).map(OfferMessage::Error),
+            ..Default::default()
+        });
+
+        budget = budget.saturating_sub(data.records.len());
+        partitions.push(data);
+    }
+    pb::Fetched { partitions }
+}
+
 /// Answers the request for one partition, with up to `budget` bytes of entries. This may wait for the disk.
 fn read_partition(
     node: &Node,
@@ -271,14 +284,16 @@ fn read_partition(
         node.with_shard(key, |context| offer(context, role, key, request))?;
 
     // A standby that needs no old entries has caught up after its copy, if it had one.
-    if matches!(
-        (&data.offer, &location),
-        (Some(OfferMessage::EntriesAfter(_)), None | Some(EntryLocation::Recent(_)))
-    ) {
+    let offers_entries = matches!(data.offer, Some(OfferMessage::EntriesAfter(_)));
+    let needs_old_entries = matches!(location, Some(EntryLocation::Indexed { .. }));
+    if offers_entries && !needs_old_entries {
         node.transfers.on_follower_joined(key, standby);
     }
 
-    if let Some(location) = location.filter(|_| budget > 0 && !request.history_only) {
+    if let Some(location) = location
+        && budget > 0
+        && !request.history_only
+    {
         let is_first_copy = data.offer == Some(OfferMessage::EntriesAfter(0));
         let budget =
             if is_first_copy { MAX_PARTITION_BYTES } else { budget.min(MAX_PARTITION_BYTES) };

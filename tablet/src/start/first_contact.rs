@@ -137,5 +137,6 @@ async fn fetch_cluster_name(endpoint: &str) -> Result<String, Status> {
     let mut client = NameserverClient::new(channel.map_err(to_status)?);
 
     let call = client.cluster(ns::ClusterRequest {});
-    Ok(secure::timeout(endpoint, REQUEST_TIMEOUT, call).await??.into_inner().cluster)
+    let outcome = secure::timeout(endpoint, REQUEST_TIMEOUT, call).await?;
+    Ok(outcome?.into_inner().cluster)
 }

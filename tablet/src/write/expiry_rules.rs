@@ -40,6 +40,7 @@ fn rules_to_log(store: &Store, index: usize, now: u64) -> ExpiryRules {
     store.ttl_rules(index, now.saturating_sub(margin))
 }
 
+/// Returns whether this replica is a leader that may log rules. A standby receives them from its primary.
 fn may_log(node: &Node, replica: &LocalReplica) -> bool {
     node.level() >= EXPIRY_RULES_LEVEL
         && replica.core.serving()
@@ -120,6 +121,7 @@ fn due_unlogged_rules(replica: &LocalReplica) -> Option<Vec<ExpiryRules>> {
     (rules.after == (replica.core.epoch(), replica.core.last())).then(|| rules.by_index.clone())
 }
 
+/// Appends the rules that a change of the definition has left to be logged, and makes reads wait for them.
 fn log_unlogged_rules(
     node: &Node,
     replica: &mut LocalReplica,

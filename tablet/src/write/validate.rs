@@ -27,6 +27,8 @@ use crate::replica::LocalReplica;
 
 /// The first format level at which a deletion can carry a standalone request ID.
 const DELETE_ONCE_LEVEL: Level = Level(4);
+/// The table version of a write that is valid for every definition of its table.
+const ANY_TABLE_VERSION: u32 = u32::MAX;
 
 /// A client's write, while its shard is locked.
 pub(super) struct ClientWrite<'a> {
@@ -129,7 +131,7 @@ fn check_leadership(replica: &LocalReplica, write: &ClientWrite<'_>) -> Result<(
 #[inline]
 fn check_definition(table: &Table, table_version: u32, request: &Request) -> Result<(), Refusal> {
     let client_version = request.version();
-    if client_version > table_version && client_version != u32::MAX {
+    if client_version > table_version && client_version != ANY_TABLE_VERSION {
         // The client knows a newer table version, which this tablet will receive soon.
         return Err(Code::NotServing.into());
     }

@@ -15,6 +15,8 @@ use crate::replica::LocalReplica;
 
 /// The ID by which a pass refers to a replica's snapshot file, which it reads after the runs.
 const SNAPSHOT_FILE_ID: u64 = u64::MAX;
+/// The number of verified chunks that stands for an entire file, whatever its size.
+const ALL_CHUNKS: usize = usize::MAX;
 
 /// Iterates over the files of a replica's active snapshot, with their IDs.
 pub(super) fn files_of(replica: &LocalReplica) -> impl Iterator<Item = (u64, &Arc<MappedFile>)> {
@@ -54,7 +56,7 @@ impl ScrubPass {
             }
             Cursor::Replica(key) => (key, 0, 0),
             Cursor::File { key, id, chunk } => (key, id, chunk),
-            Cursor::Entries { key, .. } => (key, SNAPSHOT_FILE_ID, usize::MAX),
+            Cursor::Entries { key, .. } => (key, SNAPSHOT_FILE_ID, ALL_CHUNKS),
             Cursor::StateFiles => return 1,
             Cursor::Finished => return 0,
         };
@@ -64,7 +66,7 @@ impl ScrubPass {
             for (key, replica) in shard.partitions.range(first_key..) {
                 for (id, file) in files_of(replica) {
                     let verified_chunks = match (*key, id).cmp(&(first_key, first_id)) {
-                        Ordering::Less => usize::MAX,
+                        Ordering::Less => ALL_CHUNKS,
                         Ordering::Equal => first_chunk,
                         Ordering::Greater => 0,
                     };

@@ -120,8 +120,9 @@ fn verify_file(
             let is_active = |replica: &LocalReplica| {
                 files_of(replica).any(|(_, active)| Arc::ptr_eq(active, &file))
             };
-            pass.corrupt +=
-                u64::from(quarantine_if_affected(node, key, &error.to_string(), is_active));
+            if quarantine_if_affected(node, key, &error.to_string(), is_active) {
+                pass.corrupt += 1;
+            }
             next_file
         }
         Err(error) => {

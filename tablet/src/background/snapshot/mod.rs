@@ -224,8 +224,8 @@ impl Maintenance {
         let disk = self.node.files.disk();
         // Temporary files and unlisted runs are removed at the next start too, so errors about them are ignored.
         let _ = disk.remove_file(&files::temp_path_for(path));
-        if plan.previous.as_ref().map(|snapshot| snapshot.path()) != Some(path) && fs::exists(path)
-        {
+        let is_active = plan.previous.as_ref().is_some_and(|snapshot| snapshot.path() == path);
+        if !is_active && fs::exists(path) {
             fs::remove(disk, path)?;
         }
         for run in new_runs {

@@ -56,7 +56,7 @@ impl SnapshotPlan {
 
         let from = previous.map_or(Offset(0), |snapshot| snapshot.header().offset).next();
         let must_not_slice = source.has_deletion_by_position(from, self.header.offset)?;
-        Ok(self.slice_bytes.filter(|_| !must_not_slice))
+        Ok(if must_not_slice { None } else { self.slice_bytes })
     }
 }
 

@@ -167,10 +167,10 @@ fn unchanged_replica<'a>(
     let replica = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
 
     let id = |snapshot: Option<&Arc<Snapshot>>| snapshot.map(|snapshot| snapshot.header().id);
-    if replica.rebuild_count != plan.rebuild_count
-        || id(replica.store.snapshot()) != id(plan.previous.as_ref())
-        || replica.health.is_intact() == plan.header.corruption.is_some()
-    {
+    let was_rebuilt = replica.rebuild_count != plan.rebuild_count;
+    let has_other_snapshot = id(replica.store.snapshot()) != id(plan.previous.as_ref());
+    let was_intact = plan.header.corruption.is_none();
+    if was_rebuilt || has_other_snapshot || replica.health.is_intact() != was_intact {
         return Err(SnapshotError::Aborted(
             "entries were rolled back, or the replica became corrupt",
         ));

@@ -61,7 +61,7 @@ pub(super) fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
         slow: followers.slow.into_iter().collect(),
         load: heartbeats.utilization.load.load(Ordering::Relaxed),
         threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
-        known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
+        known_term: if control.fences.is_foreign(known_index) { 0 } else { control.known_term },
         locality: Some((&node.config.locality).into()),
         resources,
         sync_us,

@@ -49,8 +49,9 @@ pub(super) async fn register(
     let (request, last_decision) = build_request(node);
 
     let call = client.registry.register(request);
-    let reply = secure::timeout(&client.endpoint, SILENCE_TIMEOUT * 2, call).await;
-    let reply = reply.map_err(Status::from)??.into_inner();
+    let outcome =
+        secure::timeout(&client.endpoint, SILENCE_TIMEOUT * 2, call).await.map_err(Status::from)?;
+    let reply = outcome?.into_inner();
     check_reply(&reply)?;
 
     // The Raft group recorded this registration at `reply.index`. If the tablet knows a later index, that decision came
@@ -83,6 +84,10 @@ fn build_request(node: &Node) -> (pb::RegisterRequest, u64) {
     let known_term = control.known_term;
     drop(control);
 
+    let inventory = report::inventory(node);
+    // An incarnation that registers again has lost nothing, so it reports the synced end of its log.
+    let log_end = if fences.log_end.is_start() { node.log.synced() } else { fences.log_end };
+
     let request = pb::RegisterRequest {
         cluster: node.config.cluster.clone(),
         endpoint: node.config.endpoint.clone(),
@@ -90,11 +95,10 @@ fn build_request(node: &Node) -> (pb::RegisterRequest, u64) {
         dir_uuid: identity.map(|identity| identity.dir_uuid).unwrap_or_default(),
         boot_id: stela_common::clock::boot_id(),
         clean: !fences.unclean,
-        inventory: report::inventory(node),
+        inventory,
         level: Level::KNOWN.0,
-        // An incarnation that registers again has lost nothing, so it reports the synced end of its log.
-        log_end: if fences.log_end.is_start() { node.log.synced() } else { fences.log_end }.0,
-        known_index: if Some(last_decision) > fences.foreign { last_decision } else { 0 },
+        log_end: log_end.0,
+        known_index: if fences.is_foreign(last_decision) { 0 } else { last_decision },
         cluster_id: fences.cluster_id.clone(),
         known_term,
         locality: Some((&node.config.locality).into()),

@@ -80,7 +80,10 @@ pub(super) async fn exchange_heartbeats(
                     current.get_or_insert_with(|| client.clone());
                     is_new
                 });
-                ready.send_if_modified(|is_ready| !down.more && !std::mem::replace(is_ready, true));
+                if !down.more {
+                    // Only the first complete update wakes the receivers.
+                    ready.send_if_modified(|is_ready| !std::mem::replace(is_ready, true));
+                }
             }
         }
     }
@@ -99,8 +102,9 @@ async fn open_stream(
     send_heartbeat(heartbeats, up);
 
     let call = client.registry.heartbeat(ReceiverStream::new(requests));
-    let response = secure::timeout(&client.endpoint, SILENCE_TIMEOUT, call).await;
-    Ok(response.map_err(Status::from)??.into_inner())
+    let outcome =
+        secure::timeout(&client.endpoint, SILENCE_TIMEOUT, call).await.map_err(Status::from)?;
+    Ok(outcome?.into_inner())
 }
 
 /// Tracks the initial sync and the tablet's lifecycle after a message has been applied.

@@ -122,7 +122,9 @@ impl<P, S: Clone> SnapshotSources<P, S> {
         let mut released_pins = std::mem::take(&mut self.released_pins);
         self.retained.retain(|_, retained| {
             let is_in_use = now.since(retained.last_used) < SOURCE_IDLE_TIMEOUT;
-            released_pins.extend(retained.pin.take_if(|_| !is_in_use));
+            if !is_in_use {
+                released_pins.extend(retained.pin.take());
+            }
             is_in_use
         });
 
@@ -131,7 +133,8 @@ impl<P, S: Clone> SnapshotSources<P, S> {
         for (follower, retained) in &mut self.retained {
             let log_growth = end.0.saturating_sub(retained.log_end_at_start.0);
             let is_outrun = !retained.unbounded && log_growth > retained.source.total * 2;
-            if let Some(pin) = retained.pin.take_if(|_| is_outrun || disk_is_full) {
+            let must_release = is_outrun || disk_is_full;
+            if must_release && let Some(pin) = retained.pin.take() {
                 released_pins.push(pin);
                 self.outrun.insert(*follower);
                 outrun.push(*follower);

@@ -232,10 +232,12 @@ async fn rebuild(
     let installed = maintenance
         .install_snapshot(key, path.clone(), Some(request.common), awaits_snapshot)
         .await;
-    installed.map_err(|reason| match fs::exists(&path) {
-        true => RebuildError::Transient(reason.text),
-        false => RebuildError::Refused(reason.text),
-    })?;
+    if let Err(refusal) = installed {
+        if fs::exists(&path) {
+            return Err(RebuildError::Transient(refusal.text));
+        }
+        return Err(RebuildError::Refused(refusal.text));
+    }
 
     tracing::info!(%key, peer = %request.peer, id = format!("{id:016x}"), %offset, "the copy here was replaced by a snapshot of the leader");
     Ok(())

@@ -133,6 +133,30 @@ async fn start_transfer(
     Ok(source)
 }
 
+/// Returns the active snapshot and pins the log after it, if the snapshot includes `reaching` and that log exists.
+fn pin_usable_snapshot(
+    maintenance: &Maintenance,
+    key: PartitionKey,
+    reaching: Offset,
+) -> Option<(Arc<Snapshot>, Pin)> {
+    let node = &maintenance.node;
+    let shard = node.shard(key);
+    let replica = shard.partitions.get(&key)?;
+    let snapshot = replica.store.snapshot()?.clone();
+    if snapshot.header().offset < replica.entries.last_trimmed().max(reaching) {
+        return None;
+    }
+    let log_from = replica.needs_log_from().unwrap_or_else(|| node.log.end());
+    drop(shard);
+
+    // The log may have been trimmed just before it was pinned.
+    let pin = maintenance.pin(log_from);
+    if log_from < node.log.start() {
+        return None;
+    }
+    Some((snapshot, pin))
+}
+
 /// Returns the newest snapshot that includes `reaching` and from which the log continues, and a pin that retains that
 /// log. Makes a snapshot if necessary.
 async fn newest_usable_snapshot(
@@ -140,25 +164,8 @@ async fn newest_usable_snapshot(
     key: PartitionKey,
     reaching: Offset,
 ) -> Result<(Arc<Snapshot>, Pin), Status> {
-    let node = &maintenance.node;
-    let pin_usable_snapshot = || {
-        let (snapshot, log_from) = {
-            let shard = node.shard(key);
-            let replica = shard.partitions.get(&key)?;
-            let min_offset = replica.entries.last_trimmed().max(reaching);
-            let snapshot = replica
-                .store
-                .snapshot()
-                .filter(|snapshot| snapshot.header().offset >= min_offset)?;
-            (snapshot.clone(), replica.needs_log_from().unwrap_or_else(|| node.log.end()))
-        };
-        let pin = maintenance.pin(log_from);
-        // The log may have been trimmed just before it was pinned.
-        (log_from >= node.log.start()).then_some((snapshot, pin))
-    };
-
     for _ in 0..2 {
-        if let Some(pinned_snapshot) = pin_usable_snapshot() {
+        if let Some(pinned_snapshot) = pin_usable_snapshot(maintenance, key, reaching) {
             return Ok(pinned_snapshot);
         }
         let snapshot_offset =

@@ -85,8 +85,10 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> FollowerStre
         queue: BatchQueue<LeaderOutbox>,
     ) -> Result<Self, Status> {
         let node = &streams.node;
-        let first = timeout(STREAM_IDLE_TIMEOUT, frames.next()).await.ok().flatten().transpose()?;
-        let first = first.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
+        let first = match timeout(STREAM_IDLE_TIMEOUT, frames.next()).await {
+            Ok(Some(frame)) => frame?,
+            Ok(None) | Err(_) => return Err(Status::invalid_argument("missing handshake")),
+        };
         let open =
             first.open.as_ref().ok_or_else(|| Status::invalid_argument("missing handshake"))?;
 

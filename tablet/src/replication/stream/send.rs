@@ -159,7 +159,8 @@ async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wir
 
     // Starting over would cost a distant follower its place in the in-sync sets.
     let allowance = node.with_shard_at(0, |context| context.shard.paces.join_allowance(peer));
-    Ok(timeout(allowance, opening).await.map_err(|_| timed_out)??)
+    let outcome = timeout(allowance, opening).await.map_err(|_| timed_out)?;
+    Ok(outcome?)
 }
 
 /// Reports a round trip that was measured while connecting to a follower.
@@ -301,11 +302,15 @@ impl LeaderStream<'_> {
         replies: &mut (impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin),
     ) -> Result<(), Status> {
         let started_at = Instant::now();
-        let first = timeout(STREAM_IDLE_TIMEOUT, replies.next()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
-        let first = first.ok_or_else(|| {
-            Status::unavailable("the follower closed the stream before the handshake")
-        })??;
+        let first = match timeout(STREAM_IDLE_TIMEOUT, replies.next()).await {
+            Ok(Some(reply)) => reply?,
+            Ok(None) => {
+                return Err(Status::unavailable(
+                    "the follower closed the stream before the handshake",
+                ));
+            }
+            Err(_) => return Err(Status::deadline_exceeded("it does not answer")),
+        };
 
         let open = first.open.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
         if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
