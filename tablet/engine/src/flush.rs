@@ -58,12 +58,7 @@ impl Store {
         let new_keys = count_new_keys(memtable.iter_from(b"").map(|(key, _)| key), runs)?;
 
         // The new run absorbs the newest runs, so that small ones do not accumulate.
-        let mut merged_bytes = 0;
-        let fits = |layer: &&Layer| {
-            merged_bytes += layer.file.file().bytes();
-            merged_bytes <= max_merged_bytes
-        };
-        let merged_runs = layers.iter().take_while(fits).count();
+        let merged_runs = count_runs_within(&layers, max_merged_bytes);
 
         let pointers = memtable.iter_from(b"").flat_map(|(_, list)| list.iter_from(0));
         let values =
@@ -92,4 +87,16 @@ impl Store {
         self.runs = runs;
         self.same_time_rows = None;
     }
+}
+
+/// Returns how many of the newest runs total at most `max_bytes`.
+fn count_runs_within(layers: &[Layer], max_bytes: u64) -> usize {
+    let mut total_bytes = 0;
+    for (i, layer) in layers.iter().enumerate() {
+        total_bytes += layer.file.file().bytes();
+        if total_bytes > max_bytes {
+            return i;
+        }
+    }
+    layers.len()
 }

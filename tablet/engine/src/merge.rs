@@ -104,10 +104,12 @@ pub(crate) fn rows_removed_during_merge(
             let current_dead = &current[run].dead;
             let mut start = rows.start;
             while start < rows.end {
-                let from = current_dead.first_dead(start..rows.end);
-                start = current_dead.first_live(from..rows.end);
-                unmapped_rows -= dead
-                    .insert(output_row + (from - rows.start)..output_row + (start - rows.start));
+                let dead_start = current_dead.first_dead(start..rows.end);
+                let dead_end = current_dead.first_live(dead_start..rows.end);
+                let output_start = output_row + (dead_start - rows.start);
+                let output_end = output_row + (dead_end - rows.start);
+                unmapped_rows -= dead.insert(output_start..output_end);
+                start = dead_end;
             }
             output_row += rows.end - rows.start;
         }

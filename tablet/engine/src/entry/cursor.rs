@@ -25,12 +25,10 @@ impl<'a> Cursor<'a> {
         Bookmark { position: self.position, remaining: self.remaining }
     }
 
+    /// Continues at a bookmark of the same body, if there is one.
     pub(super) fn resume(self, bookmark: Option<Bookmark>) -> Self {
-        bookmark.map_or(self, |Bookmark { position, remaining }| Self {
-            position,
-            remaining,
-            ..self
-        })
+        let Some(Bookmark { position, remaining }) = bookmark else { return self };
+        Self { position, remaining, ..self }
     }
 
     pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
@@ -61,6 +59,7 @@ impl<'a> Cursor<'a> {
         self.take(len)
     }
 
+    /// Reads a TTL, whose first byte has the time unit in its high half and the kind in its low half.
     pub(super) fn ttl(&mut self) -> Option<Retention> {
         let [unit_and_kind] = self.array()?;
         let unit = match unit_and_kind >> 4 {

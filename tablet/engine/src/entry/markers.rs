@@ -76,7 +76,8 @@ impl Markers {
 
     /// Records the next marker.
     pub fn push(&mut self, entry: MarkerEntry) {
-        if std::mem::replace(&mut self.stream, entry.stream) != entry.stream {
+        if self.stream != entry.stream {
+            self.stream = entry.stream;
             self.list.clear();
         }
 

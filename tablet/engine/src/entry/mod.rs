@@ -73,7 +73,11 @@ const EXPIRY_RULES: u8 = 11;
 const UNIQUE_MARKER: u8 = 12;
 const MERGING: u8 = 13;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
+/// The bytes of the header that hold the session and the sequence number.
+const REQUEST_ID_RANGE: std::ops::Range<usize> = 1..17;
 
+/// The value of `everywhere` in a deletion from all indexes below format level 4.
+const EVERYWHERE_BY_POSITION: u8 = 1;
 /// The value of `everywhere` in a deletion from format level 4.
 const EVERYWHERE_BY_VALUE: u8 = 2;
 
@@ -100,6 +104,7 @@ pub fn accepted_at(body: &[u8]) -> u64 {
     }
 }
 
+/// Returns whether entries of this kind have the leader's wall-clock time right after their header.
 fn is_timed(kind: u8) -> bool {
     matches!(
         kind,
@@ -127,7 +132,7 @@ pub fn is_conditional_put(body: &[u8]) -> bool {
 #[must_use]
 pub fn without_request_id(body: &[u8]) -> Bytes {
     let mut body = body.to_vec();
-    if let Some(id) = body.get_mut(1..17) {
+    if let Some(id) = body.get_mut(REQUEST_ID_RANGE) {
         id.fill(0);
     }
     body.into()
@@ -222,7 +227,7 @@ impl<'a> Entry<'a> {
                     [scope] = cursor.array().ok_or(TRUNCATED)?;
                 }
                 let by_value = scope == EVERYWHERE_BY_VALUE;
-                let everywhere = scope == 1 || by_value;
+                let everywhere = scope == EVERYWHERE_BY_POSITION || by_value;
                 Content::Deletes(Deletes { cursor, plain, now, everywhere, by_value })
             }
             EXPIRY => {

@@ -110,6 +110,7 @@ impl Slot {
 }
 
 impl Bucket {
+    /// Returns the number of the slot that holds a key.
     fn find(&self, tag: u32, key: &[u8]) -> Option<usize> {
         const LANES: usize = 8;
         for (chunk, tags) in self.tags.chunks(LANES).enumerate() {
@@ -437,20 +438,16 @@ impl Memtable {
         count: usize,
         rules: &ExpiryRules,
     ) -> (Option<RangeInclusive<u64>>, Option<u64>) {
-        let mut hashes = None;
+        let mut hashes: Option<RangeInclusive<u64>> = None;
         let mut next = Some(from);
         for _ in 0..count {
             let Some(first) = next else { return (hashes, None) };
             let Some((bucket, last)) = self.covering(first) else { return (hashes, None) };
 
-            if self.buckets[bucket]
-                .slots
-                .iter()
-                .any(|slot| rows_to_keep(&slot.list, rules).is_some())
-            {
-                hashes = Some(
-                    hashes.map_or(first, |hashes: RangeInclusive<u64>| *hashes.start())..=last,
-                );
+            let slots = &self.buckets[bucket].slots;
+            if slots.iter().any(|slot| rows_to_keep(&slot.list, rules).is_some()) {
+                let start = hashes.map_or(first, |hashes| *hashes.start());
+                hashes = Some(start..=last);
             }
             next = last.checked_add(1);
         }

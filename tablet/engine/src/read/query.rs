@@ -15,6 +15,8 @@ use crate::store::{ROW_OVERHEAD_BYTES, Store};
 
 /// The maximum number of rows located for one request. A scan may exceed it to finish the rows of one timestamp.
 const MAX_ROWS_PER_SCAN: usize = 16_384;
+/// A scan may exceed its limits on rows and bytes by this factor to finish the rows of one timestamp.
+const MAX_OVERSHOOT_FACTOR: usize = 4;
 /// The capacity for which a scan allocates before it knows how many rows exist.
 const INITIAL_SCAN_ROWS: usize = 1024;
 /// The number of rows by which prefetching runs ahead of reading.
@@ -163,8 +165,8 @@ impl FoundRows {
 
         for (i, pointer) in self.pointers.iter().enumerate() {
             let is_new_timestamp = last_ts.is_some_and(|last_ts| last_ts != pointer.ts);
-            let is_full =
-                bytes > self.bytes && (is_new_timestamp || bytes > self.bytes.saturating_mul(4));
+            let is_full = bytes > self.bytes
+                && (is_new_timestamp || bytes > self.bytes.saturating_mul(MAX_OVERSHOOT_FACTOR));
             if !wants_more || is_full {
                 return Ok(self.remainder_from(i, last_ts));
             }
@@ -175,11 +177,11 @@ impl FoundRows {
                 values.values.prefetch_head(upcoming.position);
             }
 
-            bytes += ROW_OVERHEAD_BYTES
-                + values.with_value(&self.pointers[i..], |value| {
-                    wants_more = row(pointer.ts, value);
-                    value.len()
-                })?;
+            let value_len = values.with_value(&self.pointers[i..], |value| {
+                wants_more = row(pointer.ts, value);
+                value.len()
+            })?;
+            bytes += ROW_OVERHEAD_BYTES + value_len;
             last_ts = Some(pointer.ts);
         }
         Ok(self.rest)
@@ -326,7 +328,8 @@ impl KeyView {
             return Err(invalid(INVALID_MATCH_KIND).into());
         }
         let is_exact = kind == Match::Eq && oldest_kind == Match::Eq;
-        if ts != 0 && (ts < oldest || (is_exact && ts != oldest)) {
+        let contradicts_bound = ts < oldest || (is_exact && ts != oldest);
+        if ts != 0 && contradicts_bound {
             return Err(invalid(INVALID_ARGS).into());
         }
 
@@ -334,9 +337,12 @@ impl KeyView {
         let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
         rows.seek(get.newest_candidate());
         let is_live = |pointer: &RowPointer| !self.index.expiry.is_expired(pointer.ts, position);
-        let pointer =
-            rows.next_row()?.filter(|pointer| get.matches(pointer.ts) && is_live(pointer));
-        Ok(self.found(log, vec![pointer.ok_or(Code::KeyNotFound)?], NO_REMAINDER, usize::MAX))
+        match rows.next_row()? {
+            Some(pointer) if get.matches(pointer.ts) && is_live(&pointer) => {
+                Ok(self.found(log, vec![pointer], NO_REMAINDER, usize::MAX))
+            }
+            _ => Err(Code::KeyNotFound.into()),
+        }
     }
 
     /// Returns the number of rows newer than `ts` if the TTL depends on it, and otherwise 0 without reading anything.
@@ -393,6 +399,7 @@ impl KeyView {
         Ok((pointers, ScanRemainder { finished: begin <= from, left: 0 }))
     }
 
+    /// Returns the newest unexpired rows of a range, in descending order.
     fn find_newest_first(
         &self,
         range: &Range,
@@ -423,7 +430,8 @@ impl KeyView {
             position += 1;
             if pointer.ts <= range.oldest && pointers.len() >= at_least {
                 // A client that wants rows with timestamp 0 sets `at_least` to its limit.
-                finished = range.oldest != 0 || limit == 0 || at_least != limit;
+                let wants_time_zero = range.oldest == 0 && limit != 0 && at_least == limit;
+                finished = !wants_time_zero;
                 return false;
             }
 
@@ -434,8 +442,9 @@ impl KeyView {
 
             // Unlike the client's limit, the server's yields a little to keep the rows of one timestamp together.
             let is_full = pointers.len() >= MAX_ROWS_PER_SCAN
-                && (!same_timestamp || pointers.len() >= MAX_ROWS_PER_SCAN * 4);
-            if (limit != 0 && pointers.len() >= limit) || is_full {
+                && (!same_timestamp || pointers.len() >= MAX_ROWS_PER_SCAN * MAX_OVERSHOOT_FACTOR);
+            let is_at_client_limit = limit != 0 && pointers.len() >= limit;
+            if is_at_client_limit || is_full {
                 finished = false;
                 return false;
             }
@@ -470,6 +479,7 @@ impl KeyView {
         Ok(end.saturating_sub(rows.newer_than(*times.end())?))
     }
 
+    /// Pins the files of located rows. `bytes` is the approximate size limit of the result.
     fn found(
         &self,
         log: &Log,
@@ -518,7 +528,8 @@ impl KeyView {
         let mut distinct = 0;
         rows.seek_position(from)?;
         rows.visit(count, |pointer| {
-            distinct += u64::from(last_ts.replace(pointer.ts) != Some(pointer.ts));
+            distinct += u64::from(last_ts != Some(pointer.ts));
+            last_ts = Some(pointer.ts);
             true
         })?;
         Ok(distinct)
@@ -535,7 +546,11 @@ impl KeyView {
     /// # Errors
     /// Fails if a run is corrupt.
     pub fn count_between(&self, start: u64, end: Option<u64>) -> Result<usize, ReadError> {
-        let newest = end.map_or(Some(u64::MAX), |end| end.checked_sub(1));
-        newest.map_or(Ok(0), |newest| self.rows().count_between(start..=newest))
+        let newest = match end {
+            None => u64::MAX,
+            Some(0) => return Ok(0),
+            Some(end) => end - 1,
+        };
+        self.rows().count_between(start..=newest)
     }
 }

@@ -148,10 +148,11 @@ impl Cursor {
 
     /// Returns a cursor that resumes at rows which were found but not returned. `unread_rows` of these rows have this
     /// key and timestamp, and `next` is the cursor after all found rows.
-    fn for_unread_rows(key: &Bytes, (ts, unread_rows): (u64, usize), next: Option<&Self>) -> Self {
-        let after_next = next
-            .filter(|next| next.key == *key && next.ts == ts)
-            .map_or(0, |next| next.remaining_rows);
+    fn for_unread_rows(key: &Bytes, ts: u64, unread_rows: usize, next: Option<&Self>) -> Self {
+        let after_next = match next {
+            Some(next) if next.key == *key && next.ts == ts => next.remaining_rows,
+            _ => 0,
+        };
         let unread_rows = u32::try_from(unread_rows).unwrap_or(u32::MAX);
         Self { key: key.clone(), ts, remaining_rows: unread_rows.saturating_add(after_next) }
     }
@@ -275,7 +276,8 @@ impl PageView {
         let mut is_full = false;
         rows.seek_position(position)?;
         rows.visit(live.saturating_sub(position), |pointer| {
-            let is_duplicate = last.replace(pointer).is_some_and(|last| last.ts == pointer.ts);
+            let is_duplicate = last.is_some_and(|last| last.ts == pointer.ts);
+            last = Some(pointer);
             if !(distinct && is_duplicate) {
                 is_full = pointers.len() >= limit;
                 if is_full {
@@ -306,10 +308,11 @@ impl FoundPage {
         for (i, (key, pointer)) in keys.iter().zip(&pointers).enumerate() {
             if bytes >= MAX_PAGE_BYTES {
                 let unread = keys[i..].iter().zip(&pointers[i..]);
-                let unread = unread
+                let same_time_rows = unread
                     .take_while(|(other_key, other)| *other_key == key && other.ts == pointer.ts)
                     .count();
-                next = Some(Cursor::for_unread_rows(key, (pointer.ts, unread), next.as_ref()));
+                next =
+                    Some(Cursor::for_unread_rows(key, pointer.ts, same_time_rows, next.as_ref()));
                 break;
             }
 

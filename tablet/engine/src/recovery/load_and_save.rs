@@ -210,8 +210,9 @@ impl Store {
             None => {
                 let stored_len =
                     Writer::stored_len(format, values.value_len(from).unwrap_or_default());
+                let position = next_position;
                 next_position += stored_len;
-                next_position - stored_len
+                position
             }
         };
 

@@ -382,10 +382,11 @@ pub fn load_group(
         if !should_continue() {
             return;
         }
-        loaders.push(ReplicaLoader::new(pending));
-        while loaders.last().is_some_and(|last| last.next().is_none()) {
-            let Some(last) = loaders.pop() else { break };
-            on_loaded(last.key, &last.progress.clone(), last.finish(&mut reader));
+        let loader = ReplicaLoader::new(pending);
+        if loader.next().is_some() {
+            loaders.push(loader);
+        } else {
+            on_loaded(loader.key, &loader.progress.clone(), loader.finish(&mut reader));
         }
     }
 
@@ -427,20 +428,19 @@ impl Reader<'_> {
     }
 }
 
+/// Loads the store from a replica's snapshot, or creates an empty one if there is none.
 fn load_base_store(
     table: &Arc<Table>,
     snapshot: Option<Arc<Snapshot>>,
 ) -> Result<Store, LoadError> {
-    if let Some(snapshot) = &snapshot
-        && ![0, table.created_index].contains(&snapshot.header().created_index)
-    {
+    let Some(snapshot) = snapshot else { return Ok(Store::new(table.clone())) };
+
+    // A snapshot records 0 if it does not know when its table was created.
+    let created_index = snapshot.header().created_index;
+    if created_index != 0 && created_index != table.created_index {
         return Err(LoadError::ForeignSnapshot(snapshot.path().to_owned()));
     }
-
-    match snapshot {
-        Some(snapshot) => Ok(Store::load(table.clone(), snapshot)?),
-        None => Ok(Store::new(table.clone())),
-    }
+    Ok(Store::load(table.clone(), snapshot)?)
 }
 
 /// Splits the replicas into groups, aiming for at least one group per core.
@@ -461,6 +461,7 @@ pub fn in_parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync
 
     let drain = || -> Vec<R> {
         std::iter::from_fn(|| {
+            // The lock is released before the work starts.
             let item = items.lock().next();
             item.map(&work)
         })

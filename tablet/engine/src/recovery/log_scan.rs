@@ -129,8 +129,10 @@ impl RecoveredReplica {
     /// Returns the position at which the next recovery starts to replay. Earlier records are not needed.
     #[must_use]
     pub fn replay_start(&self) -> Position {
-        let first = self.entries.first().filter(|_| !self.installed);
-        first.map_or(self.replay_from, |first| first.at)
+        match self.entries.first() {
+            Some(first) if !self.installed => first.at,
+            _ => self.replay_from,
+        }
     }
 
     /// Releases the replica's part of the log after its entries have been moved to `lost+found`, and marks the replica

@@ -64,10 +64,10 @@ impl OffsetIndex {
     /// `start`, remains findable.
     pub fn trim(&mut self, start: Position, needed: Option<(Offset, Position)>) {
         self.0.drain(..self.0.partition_point(|(_, position)| *position < start));
-        if let Some(needed) =
-            needed.filter(|(offset, _)| self.first().is_none_or(|first| first > *offset))
+        if let Some((offset, position)) = needed
+            && self.first().is_none_or(|first| first > offset)
         {
-            self.0.insert(0, needed);
+            self.0.insert(0, (offset, position));
         }
     }
 
@@ -79,7 +79,8 @@ impl OffsetIndex {
         let marks =
             usize::try_from(bytes / MARK_INTERVAL_BYTES).unwrap_or(usize::MAX).saturating_add(1);
         let end = self.0.len().min(first.saturating_add(marks));
-        (Self(self.0[first..end].to_vec()), self.0.get(end).map(|(next, _)| Offset(next.0 - 1)))
+        let last_offset = self.0.get(end).map(|(next, _)| Offset(next.0 - 1));
+        (Self(self.0[first..end].to_vec()), last_offset)
     }
 
     /// Returns a log position at or before the entries from `offset` on.

@@ -98,7 +98,8 @@ impl<I: Iterator<Item = RowPointer>> MemtableRows<'_, I> {
                 }
                 io::Result::Ok(rows.len())
             });
-            let copied_rows = outcome.map_err(ReadError::from)??;
+            let write_outcome = outcome.map_err(ReadError::from)?;
+            let copied_rows = write_outcome?;
             self.written_rows += copied_rows;
             count -= copied_rows;
         }

@@ -105,7 +105,8 @@ impl ValueFiles {
 
         match contents {
             Some((first, bytes)) => {
-                Span { first: first | position & (IN_SNAPSHOT | NO_CHECKSUM), bytes }
+                let flags = position & (IN_SNAPSHOT | NO_CHECKSUM);
+                Span { first: first | flags, bytes }
             }
             None => Span::default(),
         }
@@ -164,10 +165,11 @@ impl ValueFiles {
 
         // A value usually ends in the page of its header, or in the next one.
         let checked = (offset + MAX_HEADER_BYTES).next_multiple_of(MIN_PAGE_BYTES);
-        map.is_resident(offset..checked) && {
-            let end = offset + stored_len(self.bytes_from(position)).unwrap_or(0);
-            end <= checked || map.is_resident(checked..end)
+        if !map.is_resident(offset..checked) {
+            return false;
         }
+        let end = offset + stored_len(self.bytes_from(position)).unwrap_or(0);
+        end <= checked || map.is_resident(checked..end)
     }
 
     /// Reads the value at `position` into the page cache.
@@ -278,10 +280,11 @@ impl<'a> ValueReader<'a> {
         Self { snapshot_read_to: Some(0), ..self }
     }
 
+    /// Reads ahead in the snapshot, if that is enabled and `position` closely follows the previous value.
     #[inline(always)]
     fn read_ahead(&mut self, position: u64) {
-        if let Some(read_to) =
-            self.snapshot_read_to.as_mut().filter(|_| position & IN_SNAPSHOT != 0)
+        if let Some(read_to) = &mut self.snapshot_read_to
+            && position & IN_SNAPSHOT != 0
             && let Some((map, offset)) = self.values.locate(position)
         {
             let from = std::mem::replace(read_to, offset);

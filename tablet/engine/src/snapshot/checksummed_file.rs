@@ -29,6 +29,13 @@ pub const CHECKSUM_CHUNK_BYTES: usize = 64 << 10;
 /// Number of bytes written to the file at a time; a multiple of [`CHECKSUM_CHUNK_BYTES`].
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
+// These are the byte offsets of the footer's fields, which follow its magic.
+const VERSION_FIELD: usize = 8;
+const FOOTER_CRC_FIELD: usize = 12;
+const HEADER_AT_FIELD: usize = 16;
+const SUMS_AT_FIELD: usize = 24;
+const SUMS_CRC_FIELD: usize = 32;
+
 /// A description of the corruption in a file, including its position.
 pub struct FileCorruption(pub String);
 
@@ -133,12 +140,12 @@ impl Writer {
 
         let mut footer = [0; FILE_FOOTER_BYTES];
         footer[..8].copy_from_slice(&self.magic);
-        footer[8..12].copy_from_slice(&self.version.to_le_bytes());
-        footer[16..24].copy_from_slice(&header_at.to_le_bytes());
-        footer[24..32].copy_from_slice(&self.file_offset.to_le_bytes());
-        footer[32..36].copy_from_slice(&crc32c::crc32c(&self.sums).to_le_bytes());
+        footer[VERSION_FIELD..][..4].copy_from_slice(&self.version.to_le_bytes());
+        footer[HEADER_AT_FIELD..][..8].copy_from_slice(&header_at.to_le_bytes());
+        footer[SUMS_AT_FIELD..][..8].copy_from_slice(&self.file_offset.to_le_bytes());
+        footer[SUMS_CRC_FIELD..][..4].copy_from_slice(&crc32c::crc32c(&self.sums).to_le_bytes());
         let crc = foot_crc(&footer);
-        footer[12..16].copy_from_slice(&crc.to_le_bytes());
+        footer[FOOTER_CRC_FIELD..][..4].copy_from_slice(&crc.to_le_bytes());
 
         self.file.write_at(&[&self.sums[..], &footer].concat(), self.file_offset)?;
         self.file.sync(SyncReason::Replace)
@@ -177,8 +184,8 @@ pub(crate) fn check_frame(
     // The footer has its own checksum, and locates everything else.
     let truncated = || FileCorruption(format!("it ends after {} bytes", file.len()));
     let (body, footer) = file.split_last_chunk::<FILE_FOOTER_BYTES>().ok_or_else(truncated)?;
-    let version = u32_at(footer, 8).ok_or_else(truncated)?;
-    if footer[..8] != magic || u32_at(footer, 12) != Some(foot_crc(footer)) {
+    let version = u32_at(footer, VERSION_FIELD).ok_or_else(truncated)?;
+    if footer[..8] != magic || u32_at(footer, FOOTER_CRC_FIELD) != Some(foot_crc(footer)) {
         return corruption(format!("no foot at byte {}", body.len()));
     }
     if version > newest {
@@ -188,19 +195,17 @@ pub(crate) fn check_frame(
     let read_offset = |field: usize| {
         u64_at(footer, field).and_then(|offset| usize::try_from(offset).ok()).ok_or_else(truncated)
     };
-    let header_at = read_offset(16)?;
-    let sums_at = read_offset(24)?;
+    let header_at = read_offset(HEADER_AT_FIELD)?;
+    let sums_at = read_offset(SUMS_AT_FIELD)?;
     let (data, sums) = body
         .split_at_checked(sums_at)
         .ok_or_else(|| FileCorruption("the footer does not match the file size".into()))?;
 
     // There must be one checksum per chunk, and the footer has the checksum of them all.
-    let Some(sums_crc) =
-        u32_at(footer, 32).filter(|_| sums.len() == data.len().div_ceil(CHECKSUM_CHUNK_BYTES) * 4)
-    else {
+    if sums.len() != data.len().div_ceil(CHECKSUM_CHUNK_BYTES) * 4 {
         return corruption(format!("it has {} bytes of checksums at byte {sums_at}", sums.len()));
-    };
-    if crc32c::crc32c(sums) != sums_crc {
+    }
+    if u32_at(footer, SUMS_CRC_FIELD) != Some(crc32c::crc32c(sums)) {
         return corruption(format!("the checksums at byte {sums_at} are corrupt"));
     }
 
@@ -219,10 +224,15 @@ pub(crate) fn check_frame(
 #[must_use]
 pub fn header(tail: &[u8], header_at: u64) -> Option<&[u8]> {
     let footer = tail.last_chunk::<FILE_FOOTER_BYTES>()?;
-    if u32_at(footer, 12) != Some(foot_crc(footer)) || u64_at(footer, 16) != Some(header_at) {
+    if u32_at(footer, FOOTER_CRC_FIELD) != Some(foot_crc(footer))
+        || u64_at(footer, HEADER_AT_FIELD) != Some(header_at)
+    {
         return None;
     }
-    tail.get(..usize::try_from(u64_at(footer, 24)?.checked_sub(header_at)?).ok()?)
+
+    let sums_at = u64_at(footer, SUMS_AT_FIELD)?;
+    let header_len = sums_at.checked_sub(header_at)?;
+    tail.get(..usize::try_from(header_len).ok()?)
 }
 
 /// Returns the number of checksummed chunks in a verified file.
@@ -287,11 +297,13 @@ pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Resu
 /// Splits a file into its checksummed data and the checksums.
 fn split_data_and_checksums(file: &[u8]) -> Option<(&[u8], &[u8])> {
     let (body, footer) = file.split_last_chunk::<FILE_FOOTER_BYTES>()?;
-    body.split_at_checked(usize::try_from(u64_at(footer, 24)?).ok()?)
+    let sums_at = u64_at(footer, SUMS_AT_FIELD)?;
+    body.split_at_checked(usize::try_from(sums_at).ok()?)
 }
 
+/// Returns the checksum of a footer, which covers everything but its own field.
 pub(crate) fn foot_crc(footer: &[u8; FILE_FOOTER_BYTES]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&footer[..12]), &footer[16..])
+    crc32c::crc32c_append(crc32c::crc32c(&footer[..FOOTER_CRC_FIELD]), &footer[HEADER_AT_FIELD..])
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {

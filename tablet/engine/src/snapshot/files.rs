@@ -132,14 +132,18 @@ pub fn list(dir: &Path) -> io::Result<BTreeMap<PartitionKey, Vec<PathBuf>>> {
     }
 
     for path in fs::read_dir(dir)? {
-        let name =
-            path.file_name().and_then(|name| name.to_str()).and_then(|name| name.split_once('_'));
-        let Some((Ok(tid), Ok(pid))) = name.map(|(tid, pid)| (tid.parse(), pid.parse())) else {
-            continue;
-        };
-        by_partition.insert(PartitionKey::new(tid, pid), fs::read_dir(&path)?);
+        if let Some(key) = partition_of(&path) {
+            by_partition.insert(key, fs::read_dir(&path)?);
+        }
     }
     Ok(by_partition)
+}
+
+/// Returns the partition of a directory named `<tid>_<pid>`, or `None` for any other name.
+fn partition_of(dir: &Path) -> Option<PartitionKey> {
+    let name = dir.file_name()?.to_str()?;
+    let (tid, pid) = name.split_once('_')?;
+    Some(PartitionKey::new(tid.parse().ok()?, pid.parse().ok()?))
 }
 
 impl FoundSnapshots {

@@ -46,8 +46,12 @@ impl Layer {
     #[must_use]
     pub fn dead_share(&self) -> f64 {
         let share = self.dead.len() as f64 / self.run().rows().max(1) as f64;
-        let sample = self.file.time_sample().filter(|_| !self.dead.is_empty());
-        sample.map_or(share, |sample| sample.weighted(share, |row, _| self.is_dead(row)))
+        match self.file.time_sample() {
+            Some(sample) if !self.dead.is_empty() => {
+                sample.weighted(share, |row, _| self.is_dead(row))
+            }
+            _ => share,
+        }
     }
 }
 

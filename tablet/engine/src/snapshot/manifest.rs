@@ -116,36 +116,38 @@ impl SnapshotFile {
         disk: &Disk,
         path_of: impl Fn(u64) -> PathBuf,
     ) -> io::Result<Vec<IndexRuns>> {
-        let open_layer = |listed: &ManifestRun| {
-            let file = RunFile::open(disk, &path_of(listed.id), listed.id)?;
-            if file.file().bytes() != listed.bytes {
-                return Err(file.file().invalid("its length differs from that in the manifest"));
-            }
+        let Some(manifest) = &self.header().manifest else { return Ok(Vec::new()) };
 
-            let encoded = self.map().get(span(listed.dead.0, listed.dead.1));
-            let dead = encoded.and_then(|encoded| DeadRows::decode(encoded, file.run().rows()));
-            let dead = dead.ok_or_else(|| self.invalid("the dead rows of a run are malformed"))?;
-            Ok(Layer { file: Arc::new(file), dead: Arc::new(dead) })
-        };
-
-        let open_index = |index: &ManifestIndex| {
+        let mut by_index = Vec::new();
+        for index in &manifest.indexes {
             if index.runs.len() > MAX_RUNS {
                 return Err(self.invalid("an index has too many runs"));
             }
 
-            let layers = index.runs.iter().map(open_layer).collect::<io::Result<_>>()?;
+            let mut layers = Vec::new();
+            for listed in &index.runs {
+                layers.push(self.open_layer(disk, &path_of(listed.id), listed)?);
+            }
+
             let runs = IndexRuns::new(layers, index.keys);
             if runs.keys > runs.rows() {
                 return Err(self.invalid("an index has more keys than rows"));
             }
-            Ok(runs)
-        };
+            by_index.push(runs);
+        }
+        Ok(by_index)
+    }
 
-        self.header()
-            .manifest
-            .iter()
-            .flat_map(|manifest| &manifest.indexes)
-            .map(open_index)
-            .collect()
+    /// Opens one listed run, and decodes its dead rows from the manifest's body.
+    fn open_layer(&self, disk: &Disk, path: &Path, listed: &ManifestRun) -> io::Result<Layer> {
+        let file = RunFile::open(disk, path, listed.id)?;
+        if file.file().bytes() != listed.bytes {
+            return Err(file.file().invalid("its length differs from that in the manifest"));
+        }
+
+        let encoded = self.map().get(span(listed.dead.0, listed.dead.1));
+        let dead = encoded.and_then(|encoded| DeadRows::decode(encoded, file.run().rows()));
+        let dead = dead.ok_or_else(|| self.invalid("the dead rows of a run are malformed"))?;
+        Ok(Layer { file: Arc::new(file), dead: Arc::new(dead) })
     }
 }

@@ -97,8 +97,12 @@ impl MappedFile {
         let range = checksummed_file::span(offset, offset.saturating_add(len as u64));
         self.map.read_ahead(range.clone());
         let bytes = self.map.get(range.clone()).map(<[u8]>::to_vec);
-        let bytes = bytes.filter(|_| !self.map.is_unreadable(range));
-        bytes.ok_or_else(|| self.invalid(&format!("the bytes from {offset} cannot be read")))
+
+        // A disk error shows only after the bytes have been accessed.
+        match bytes {
+            Some(bytes) if !self.map.is_unreadable(range) => Ok(bytes),
+            _ => Err(self.invalid(&format!("the bytes from {offset} cannot be read"))),
+        }
     }
 
     /// Verifies the entire file by reading it from disk.

@@ -71,6 +71,7 @@ struct Body {
     end: usize,
 }
 
+/// Translates a byte range of the run into one of its file.
 fn in_file(range: Range<usize>) -> Range<usize> {
     range.start + PREAMBLE_BYTES..range.end + PREAMBLE_BYTES
 }
@@ -128,7 +129,8 @@ impl RunFile {
     pub fn open(disk: &Disk, path: &Path, id: u64) -> io::Result<Self> {
         let file = Arc::new(MappedFile::open(disk, path, &KIND)?);
         let is_small = file.bytes() <= MAX_VERIFIED_ON_OPEN_BYTES;
-        let end = if is_small { file.check()? } else { file.check_frame()? }.header_at;
+        let verified = if is_small { file.check()? } else { file.check_frame()? };
+        let end = verified.header_at;
         Self::from_body(id, Body { file, end })
     }
 

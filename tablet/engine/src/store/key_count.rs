@@ -120,7 +120,11 @@ impl Store {
 
     /// Captures a sample of keys, whose overlap with the runs can be measured without the lock.
     pub fn sample_keys(&self) -> Option<KeySample> {
-        let state = self.key_counts().filter(|_| self.needs_key_sample())?;
+        if !self.needs_key_sample() {
+            return None;
+        }
+
+        let state = self.key_counts()?;
         let keys = self.memtables[state.index]
             .sample_keys(SAMPLE_KEYS)
             .map(|(key, _)| Key::from_slice(key));

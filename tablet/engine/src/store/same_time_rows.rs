@@ -97,6 +97,7 @@ impl SameTimeRows {
         self.indexed_rows * INDEXED_ROW_BYTES
     }
 
+    /// Returns the keyed hash of an index, a key and a timestamp, which is the first part of a [`GroupId`].
     pub(crate) fn locate(&self, dimension: &Dimension<'_>) -> [u64; 2] {
         let location = (dimension.index, dimension.key, dimension.ts);
         self.hashers.each_ref().map(|hasher| hasher.hash_one(location))

@@ -270,12 +270,15 @@ impl Store {
             self.finish_same_time_lookups();
 
             // A put-if-absent reports the rows that it skips, as ranges.
-            let number = progress.items as u32;
-            match progress.skipped_rows.last_mut() {
-                _ if outcome == RowOutcome::Stored => self.insert_row(position, &row),
-                Some(last) if last.end == number => last.end += 1,
-                _ if is_if_absent => progress.skipped_rows.push(number..number + 1),
-                _ => {}
+            if outcome == RowOutcome::Stored {
+                self.insert_row(position, &row);
+            } else {
+                let number = progress.items as u32;
+                match progress.skipped_rows.last_mut() {
+                    Some(last) if last.end == number => last.end += 1,
+                    _ if is_if_absent => progress.skipped_rows.push(number..number + 1),
+                    _ => {}
+                }
             }
             progress.has_conflicts |= outcome == RowOutcome::Conflict;
             progress.items += 1;
@@ -335,8 +338,10 @@ impl Store {
                 groups.on_insert(&dimension, row.value, position);
             }
             self.sizes[index].add_row(size::row_bytes(dimension.key.len(), row.value.len()));
-            if let Some(hash) =
-                self.memtables[index].insert(dimension.key, pointer, self.row_limits[index])
+
+            let overfull_hash =
+                self.memtables[index].insert(dimension.key, pointer, self.row_limits[index]);
+            if let Some(hash) = overfull_hash
                 && self.overfull_keys.len() < MAX_OVERFULL_KEYS
             {
                 self.overfull_keys.push((index, hash));

@@ -74,7 +74,7 @@ impl RunExpiryScan {
     /// Fails if a run is corrupt.
     pub fn run(&self) -> Result<(Option<ExpiryRange>, ExpiryCursor), ReadError> {
         let mut walk = self.excerpt.walk(&self.index.runs)?;
-        let mut hashes = None;
+        let mut hashes: Option<RangeInclusive<u64>> = None;
         let mut visited_keys = 0;
 
         let next = loop {
@@ -87,8 +87,8 @@ impl RunExpiryScan {
             let Some((hash, _)) = reached else { break None };
 
             if !swept_rows(walk.rows(), &self.index.expiry)?.is_empty() {
-                hashes =
-                    Some(hashes.map_or(hash, |keys: RangeInclusive<u64>| *keys.start())..=hash);
+                let start = hashes.map_or(hash, |hashes| *hashes.start());
+                hashes = Some(start..=hash);
             }
             visited_keys += 1;
         };
@@ -167,10 +167,14 @@ impl Store {
     /// Removes and returns the keys that have exceeded their row limit since the last call.
     pub fn take_overfull_keys(&mut self) -> Vec<ExpiryRange> {
         let overfull = std::mem::take(&mut self.overfull_keys);
+        if !self.expires {
+            return Vec::new();
+        }
+
         let range = |(index, hash): (usize, u64)| {
             expiry_range(index, Some(hash..=hash), self.table.indexes.get(index)?.retention())
         };
-        overfull.into_iter().filter(|_| self.expires).filter_map(range).collect()
+        overfull.into_iter().filter_map(range).collect()
     }
 
     /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms). The index must have no

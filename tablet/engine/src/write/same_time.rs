@@ -26,17 +26,19 @@ impl Store {
         values_read: &mut usize,
     ) -> Result<Option<Vec<RowPointer>>, ReadError> {
         let mut groups = self.same_time_rows.take();
-        let matches = self.find_in(&mut groups, step, dimension, (target, limit), values_read);
+        let matches = self.find_in(&mut groups, step, dimension, target, limit, values_read);
         self.same_time_rows = groups;
         matches
     }
 
+    /// Performs the search. The groups are outside the store meanwhile, because they change while it is borrowed.
     fn find_in(
         &self,
         groups: &mut Option<Box<SameTimeRows>>,
         step: Step<'_>,
         dimension: &Dimension<'_>,
-        (target, limit): (ValueMatch<'_>, usize),
+        target: ValueMatch<'_>,
+        limit: usize,
         values_read: &mut usize,
     ) -> Result<Option<Vec<RowPointer>>, ReadError> {
         let kind = target.hash_kind();

@@ -136,10 +136,8 @@ impl Store {
                 let current = search.current.get_or_insert_with(|| ValueSearch::new(secondaries));
                 self.find_next_secondary_entries(step, index, &key, current)?
             } else {
-                (
-                    self.find_by_position(step, (source, index), &key, secondaries)?,
-                    secondaries.len(),
-                )
+                let removal = self.find_by_position(step, source, index, &key, secondaries)?;
+                (removal, secondaries.len())
             };
             self.remove(index, &key, removal);
 
@@ -214,8 +212,9 @@ impl Store {
         search: &mut ValueSearch,
     ) -> Result<(Removal, usize), ReadError> {
         // A scan is cheaper, unless it has stopped among many rows with the same timestamp.
-        let Some(ts) = search.next_time().filter(|_| search.passed > 0) else {
-            return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP);
+        let ts = match search.next_time() {
+            Some(ts) if search.passed > 0 => ts,
+            _ => return self.find_by_value(step, index, key, search, CANDIDATES_PER_STEP),
         };
         let rows = self.key_rows(step, index, key).count_between(ts..=ts)?;
         if !self.prefers_lookups(search.targets_at(ts).count(), rows) {
@@ -279,6 +278,8 @@ impl Store {
         let mut examined = 0;
         self.visit_values(step, &mut rows, &candidates, |pointer, value| {
             let hash = entry::hash(value);
+
+            // A missing count is `None`, which compares below every other count.
             let is_wanted = |id: &(Option<u64>, u64)| search.targets.get(id) > match_counts.get(id);
             match [(Some(pointer.ts), hash), (None, hash)].into_iter().find(is_wanted) {
                 Some(id) => {
@@ -309,7 +310,8 @@ impl Store {
     fn find_by_position(
         &self,
         step: Step<'_>,
-        (source, index): (usize, usize),
+        source: usize,
+        index: usize,
         key: &[u8],
         secondaries: &[SecondaryEntry],
     ) -> Result<Removal, ReadError> {

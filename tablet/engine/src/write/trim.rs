@@ -149,7 +149,8 @@ impl Store {
     pub fn needs_trimming(&self, index: usize) -> bool {
         let expiry = &self.expiry[index];
         let has_rules = !expiry.in_force().is_empty() || expiry.lifted_rule().is_some();
-        expiry.has_stale_key_count || ((has_rules || expiry.has_pass()) && self.needs_pass(index))
+        let may_need_pass = has_rules || expiry.has_pass();
+        expiry.has_stale_key_count || (may_need_pass && self.needs_pass(index))
     }
 
     /// Estimates the bytes of the runs that belong to dead rows, or to rows that have expired by age.

@@ -434,6 +434,7 @@ fn row_selector(key: Option<&[u8]>, times: Option<TimeRange>) -> RowSelector<'_>
 /// The approximate size of a row or dimension, excluding its content.
 const ITEM_OVERHEAD_BYTES: usize = 16;
 
+/// Checks a put against the size limit, and returns the approximate size of its entry.
 fn checked_request_size(request: &pb::PutRequest) -> Result<usize, Refusal> {
     let row_bytes = |row: &pb::Row| {
         row.value.len()
@@ -453,11 +454,14 @@ fn checked_request_size(request: &pb::PutRequest) -> Result<usize, Refusal> {
 
 /// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which uses 0 (R32).
 fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
-    match once {
-        true if session == 0 || seq != 0 => Err(Malformed("session").into()),
-        false if session != 0 && seq == 0 => Err(Malformed("seq").into()),
-        _ => Ok(()),
+    let is_single_request_id = session != 0 && seq == 0;
+    if once && !is_single_request_id {
+        return Err(Malformed("session").into());
     }
+    if !once && is_single_request_id {
+        return Err(Malformed("seq").into());
+    }
+    Ok(())
 }
 
 fn too_large(subject: &str, len: usize, limit: usize) -> Refusal {
@@ -469,6 +473,7 @@ fn is_for_deleted_index(table: &Table, dimension: &pb::Dimension) -> bool {
     table.indexes.get(dimension.index as usize).is_some_and(|index| index.deleted)
 }
 
+/// Checks the key and the index of a dimension, and returns the number of the index.
 fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refusal> {
     if dimension.key.len() > limits::KEY {
         return Err(too_large("a key", dimension.key.len(), limits::KEY));
@@ -505,7 +510,8 @@ fn check_row(
 }
 
 fn timestamp_of(integer: Option<i64>) -> Result<u64, &'static str> {
-    u64::try_from(integer.ok_or("get ts failed")?).map_err(|_| "ts is negative")
+    let integer = integer.ok_or("get ts failed")?;
+    u64::try_from(integer).map_err(|_| "ts is negative")
 }
 
 #[cfg(test)]

@@ -128,7 +128,8 @@ impl Store {
         // The copy of a list starts at its newest row, but only the rows within the range count towards the page.
         let select = |_: &[u8], list: &List| {
             let needed = list.not_older_than(start);
-            (needed, needed.saturating_sub(end.map_or(0, |end| list.not_older_than(end))))
+            let too_new = end.map_or(0, |end| list.not_older_than(end));
+            (needed, needed.saturating_sub(too_new))
         };
         let keys = match range.key {
             Some(key) => QueryKeys::One(Key::from_slice(key), memtable.get(key).cloned()),

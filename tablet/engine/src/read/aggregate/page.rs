@@ -110,7 +110,8 @@ impl QueryView {
         let mut page = LocatedPage::default();
         let excerpt = match &self.keys {
             QueryKeys::One(key, _) => {
-                return self.locate_key(&mut self.rows_of(key), &mut page).map(|()| page);
+                self.locate_key(&mut self.rows_of(key), &mut page)?;
+                return Ok(page);
             }
             QueryKeys::All(excerpt) => excerpt,
         };
@@ -121,15 +122,21 @@ impl QueryView {
             && self.index.expiry.is_empty();
 
         for visited in 0.. {
+            // The page ends where the copy of the memtable does, even if the runs have more keys.
             let reached = walk.advance()?.then(|| (walk.hash(), walk.rows().key()));
-            let is_full = visited == MAX_KEYS_PER_PAGE
-                || page.key_bytes.len() > MAX_KEY_BYTES_PER_PAGE
-                || page.capacity(self.max_rows).is_none();
-            if let Some((_, key)) = excerpt.end_before(reached).or(reached.filter(|_| is_full)) {
+            if let Some((_, key)) = excerpt.end_before(reached) {
                 page.next = Some(Cursor::first(key));
                 break;
             }
             let Some((_, key)) = reached else { break };
+
+            let is_full = visited == MAX_KEYS_PER_PAGE
+                || page.key_bytes.len() > MAX_KEY_BYTES_PER_PAGE
+                || page.capacity(self.max_rows).is_none();
+            if is_full {
+                page.next = Some(Cursor::first(key));
+                break;
+            }
 
             // Only the first key can be one that an earlier page has begun.
             if takes_whole_keys

@@ -190,10 +190,13 @@ impl<'a> KeyRows<'a> {
 
         let (Some(first), second) = self.first_heads()? else { return Ok(None) };
 
-        // The span ends at its first row with a timestamp of at most this.
-        let end_ts = second.and_then(|second| {
-            if first.source < second.source { second.ts.checked_sub(1) } else { Some(second.ts) }
-        });
+        // The span ends at its first row with a timestamp of at most this. The lower source wins a tie, so it also
+        // takes the rows at the other's timestamp.
+        let end_ts = match second {
+            Some(second) if first.source < second.source => second.ts.checked_sub(1),
+            Some(second) => Some(second.ts),
+            None => None,
+        };
 
         let Some(number) = first.source else {
             let Some(list) = self.memtable else { return Ok(None) };
@@ -220,7 +223,10 @@ impl<'a> KeyRows<'a> {
     /// Returns the row at the cursor and advances it, or returns `None` at the end.
     pub(crate) fn next_row(&mut self) -> Result<Option<RowPointer>, ReadError> {
         let mut row = None;
-        self.visit(1, |pointer| row.replace(pointer).is_none())?;
+        self.visit(1, |pointer| {
+            row = Some(pointer);
+            true
+        })?;
         Ok(row)
     }
 

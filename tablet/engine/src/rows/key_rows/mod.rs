@@ -118,8 +118,10 @@ impl<'a> RunRows<'a> {
         }
 
         let start = self.first_row_up_to(*times.end())?;
-        let end =
-            times.start().checked_sub(1).map_or(Ok(rows.end), |ts| self.first_row_up_to(ts))?;
+        let end = match times.start().checked_sub(1) {
+            Some(before) => self.first_row_up_to(before)?,
+            None => rows.end,
+        };
         Ok(self.layer.dead.count_live(start..end) as usize)
     }
 }
@@ -270,9 +272,13 @@ impl<'a> KeyRows<'a> {
     #[inline]
     #[must_use]
     pub(crate) fn as_single_span(&self) -> Option<Span<'a>> {
+        if self.memtable.is_some() {
+            return None;
+        }
+
         let mut holders =
             self.runs.iter().enumerate().filter(|(_, run)| run.presence != Presence::Absent);
-        let (number, run) = holders.next().filter(|_| self.memtable.is_none())?;
+        let (number, run) = holders.next()?;
         let rows = run.present()?.rows.clone();
         let is_single =
             holders.next().is_none() && run.layer.dead.first_dead(rows.clone()) == rows.end;

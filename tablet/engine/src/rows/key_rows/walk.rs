@@ -52,9 +52,10 @@ impl<'a, I: Iterator<Item = (&'a [u8], &'a List)>> KeyWalk<'a, I> {
                 run.entry = run.read(|reader| reader.next_key(&entry))?;
                 run.presence = Presence::Absent;
             }
-            let run_key = run.entry.as_ref().map(|entry| (entry.hash, entry.key));
-            if run_key.is_some() && (next.is_none() || run_key < next) {
-                next = run_key;
+            let Some(entry) = &run.entry else { continue };
+            let run_key = (entry.hash, entry.key);
+            if next.is_none_or(|smallest| run_key < smallest) {
+                next = Some(run_key);
             }
         }
         let Some((hash, key)) = next else { return Ok(false) };
