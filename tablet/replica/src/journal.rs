@@ -147,10 +147,10 @@ impl Journal {
     /// Records that all writes up to `write` are synced.
     pub(crate) fn mark_synced(&mut self, write: Write) {
         self.synced_write = self.synced_write.max(write);
-        while let Some((_, offset)) =
-            self.unsynced.front().filter(|(pending_write, _)| *pending_write <= write)
+        while let Some(&(pending_write, offset)) = self.unsynced.front()
+            && pending_write <= write
         {
-            self.synced = self.synced.max(*offset);
+            self.synced = self.synced.max(offset);
             self.unsynced.pop_front();
         }
     }

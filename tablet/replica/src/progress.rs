@@ -110,15 +110,14 @@ impl FollowerProgress {
     pub(crate) fn counted_offset(&self, member: &Member) -> Option<Offset> {
         let same_incarnation =
             self.connection.is_some_and(|connection| connection.incarnation == member.incarnation);
-        self.acked().filter(|_| same_incarnation && !self.untrusted)
+        if same_incarnation && !self.untrusted { self.acked() } else { None }
     }
 
     /// Returns the connection on which `incarnation` has joined in this epoch.
     pub(crate) fn joined_connection(&self, incarnation: Incarnation) -> Option<Conn> {
-        let connection = self
-            .connection
-            .filter(|connection| !connection.left && connection.incarnation == incarnation)?;
-        connection.handshake.map(|_| connection.conn)
+        let connection = self.connection?;
+        let has_joined = connection.handshake.is_some() && !connection.left;
+        (has_joined && connection.incarnation == incarnation).then_some(connection.conn)
     }
 
     /// Updates the lag tracking. `counted` is the follower's offset, and `last` is the end of the leader's log.

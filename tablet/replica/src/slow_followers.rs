@@ -206,9 +206,12 @@ impl FollowerLatencies {
         timing.slow_follower.is_zero() || self.slow_since(tablet, now, timing).is_none()
     }
 
+    /// Returns the time since which the follower has been slow, unless its last sample is too old to count.
     fn slow_since(&self, tablet: TabletId, now: Millis, timing: &Timing) -> Option<Millis> {
         let latency = self.by_tablet.get(&tablet)?;
-        latency.slow.filter(|_| now.since(latency.measured) < EXPIRY_PERIODS * timing.slow_for)
+        let since = latency.slow?;
+        let is_recent = now.since(latency.measured) < EXPIRY_PERIODS * timing.slow_for;
+        is_recent.then_some(since)
     }
 
     /// Returns the slow followers with their average write delay.

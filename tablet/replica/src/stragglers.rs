@@ -137,13 +137,13 @@ impl Stragglers {
             // A late permit counts only if another follower has granted one meanwhile.
             let owes_permit = follower.granted_at.is_some_and(|granted_at| {
                 clock >= granted_at + timing.permit_interval() + lag
-                    && latest_grant >= Some(granted_at + lag)
+                    && latest_grant.is_some_and(|latest| latest >= granted_at + lag)
             });
             let max_delay = lag + latencies.round_trip(*tablet);
             let owes_entry = follower.awaited.is_some_and(|entry| clock >= entry.since + max_delay);
 
-            let was_straggling =
-                std::mem::replace(&mut follower.is_straggling, owes_permit || owes_entry);
+            let was_straggling = follower.is_straggling;
+            follower.is_straggling = owes_permit || owes_entry;
             if follower.is_straggling && !was_straggling {
                 follower.count_lapse(clock, timing);
                 lapsed.push(*tablet);
@@ -178,6 +178,7 @@ impl Stragglers {
 }
 
 impl FollowerLag {
+    /// Counts a new lapse, after discounting earlier ones for the time in which the follower has kept up.
     fn count_lapse(&mut self, clock: Duration, timing: &Timing) {
         let quiet_time = clock - self.straggled_at;
         let decay_period = timing.backoff_unit() * DECAY_PERIODS;

@@ -20,6 +20,8 @@ use crate::mutations::Mutations;
 
 /// How long a new leader waits for enough replicas to confirm its last entries: 15 s at default settings.
 const TAIL_TIMEOUT_UNITS: u32 = 15;
+/// The highest offset that a leader may commit while no replica is eligible.
+const UNLIMITED_COMMIT: Offset = Offset(u64::MAX);
 
 impl CommonState {
     /// Returns the eligible replicas of the last view.
@@ -37,7 +39,7 @@ impl CommonState {
     /// Returns the highest offset that the eligible replicas allow a leader to commit.
     pub(super) fn max_commit<V: Mutations>(&self) -> Offset {
         if self.eligible_replicas().is_empty() || V::COMMIT_WITHOUT_ELIGIBLE {
-            return Offset(u64::MAX);
+            return UNLIMITED_COMMIT;
         }
         self.commit_limit().unwrap_or_default().max(self.commit)
     }
@@ -47,8 +49,10 @@ impl Leader {
     /// Returns the offset that a new leader must commit before it serves, because no later entry can have been
     /// acknowledged. With `ack=leader`, entries after the commit limit may have been acknowledged too (R34).
     pub(super) fn initial_commit(&self, base: &CommonState) -> Offset {
-        let limit = base.commit_limit().filter(|_| base.me.options.ack == Ack::All);
-        limit.map_or(self.barrier_offset, |limit| limit.min(self.barrier_offset))
+        match base.commit_limit() {
+            Some(limit) if base.me.options.ack == Ack::All => limit.min(self.barrier_offset),
+            _ => self.barrier_offset,
+        }
     }
 
     /// Returns whether the log has entries that cannot commit until more replicas are in sync.
@@ -138,8 +142,10 @@ impl Leader {
             return false;
         }
 
-        let confirmed =
-            self.followers.iter().filter(|follower| follower.acked() >= Some(self.barrier_offset));
+        let confirmed = self
+            .followers
+            .iter()
+            .filter(|follower| follower.acked().is_some_and(|acked| acked >= self.barrier_offset));
         let holders = confirmed.map(|follower| follower.tablet).chain([base.me.tablet]);
         !Minimums::of_tablets(holders, view, options).are_met()
     }

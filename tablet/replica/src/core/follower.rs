@@ -430,7 +430,8 @@ impl Follower {
         };
 
         let offset = base.log.durable_offset::<V>(base.me.options.sync);
-        if *last_ack == Some(offset) || !(base.log.is_settled() || V::ACK_BEFORE_SYNC) {
+        let may_send = base.log.is_settled() || V::ACK_BEFORE_SYNC;
+        if *last_ack == Some(offset) || !may_send {
             return;
         }
 

@@ -446,15 +446,14 @@ impl Leader {
             // Resending restarts the handshake, which takes two round trips.
             let resend_interval =
                 base.me.timing.propose_again + 2 * ctx.env.paces.distance(follower.tablet);
-            let is_silent = follower.connection.is_some_and(|connection| {
-                !connection.left
-                    && connection.handshake.is_none_or(|handshake| handshake.acked.is_none())
-                    && connection
-                        .lead_sent_at
-                        .is_some_and(|sent_at| now.since(sent_at) >= resend_interval)
-            });
+            let Some(connection) = &follower.connection else { continue };
+            let has_acked = connection.handshake.is_some_and(|handshake| handshake.acked.is_some());
+            if connection.left || has_acked {
+                continue;
+            }
 
-            if is_silent {
+            if connection.lead_sent_at.is_some_and(|sent_at| now.since(sent_at) >= resend_interval)
+            {
                 send_lead(follower, base.log.epoch(), now, out);
             }
         }
@@ -464,8 +463,8 @@ impl Leader {
 impl FollowerProgress {
     /// Restarts the handshake of a follower that has joined or is joining.
     pub(super) fn restart_handshake(&mut self, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
-        if let Some(connection) =
-            self.connection.as_mut().filter(|connection| connection.handshake.is_some())
+        if let Some(connection) = &mut self.connection
+            && connection.handshake.is_some()
         {
             connection.handshake = None;
             out.push(Output::StopShip(connection.conn));

@@ -143,12 +143,8 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        if applied
-            || !self
-                .pending_proposal
-                .as_ref()
-                .is_some_and(|proposal| proposal.proposes(expected, in_sync))
-        {
+        let Some(pending) = &self.pending_proposal else { return };
+        if applied || !pending.proposes(expected, in_sync) {
             return;
         }
 
@@ -268,21 +264,21 @@ impl Leader {
             .in_sync
             .iter()
             .any(|member| member.tablet != me && is_healthy(member, Duration::ZERO));
-        let stays = |member: &Member, reconnect_grace| {
+        let reconnect_grace =
+            if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
+        let stays = |member: &Member| {
             is_healthy(member, reconnect_grace)
                 || (!others_stay && self.is_receiving(member, base, ctx))
         };
-        let reconnect_grace =
-            if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
 
         // Avoid the allocation in the common case that all members stay.
-        if view.in_sync.iter().all(|member| stays(member, reconnect_grace)) {
+        if view.in_sync.iter().all(stays) {
             return None;
         }
 
         // If the meta group has rejected the set with substitutes, the plain removal is the fallback.
         let remaining: Vec<Member> =
-            view.in_sync.iter().filter(|member| stays(member, reconnect_grace)).copied().collect();
+            view.in_sync.iter().filter(|member| stays(member)).copied().collect();
         let substitutes =
             self.followers.iter().filter(|_| ctx.env.stragglers.is_enabled(&base.me.timing));
         let proposals = [
@@ -406,40 +402,50 @@ impl Leader {
         debug_assert!(member.tablet != base.me.tablet, "a leader must not remove itself");
 
         let Some(follower) = self.follower(member.tablet) else { return false };
-        let lag = base.me.timing.replica_lag;
         let is_disconnected =
             follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= reconnect_grace);
-
-        // A member gets extra time to create the replicas of a new table, and to connect from a distance (R7d).
-        let is_new = base.log.epoch() == Epoch(1) && !self.serving;
-        let max_lag = if is_new { lag + base.me.creation_time } else { lag };
-        let is_lagging = follower.behind_since().is_some_and(|since| {
-            let includes_connecting =
-                follower.connection.is_none_or(|connection| since <= connection.since);
-            let allowance = if includes_connecting {
-                ctx.env.paces.join_allowance(member.tablet)
-            } else {
-                Duration::ZERO
-            };
-            self.has_elapsed(since, max_lag + allowance, ctx.now)
-        });
 
         member.untrusted
             || follower.untrusted
             || is_disconnected
-            || is_lagging
-            || self.is_silent(follower, lag, ctx)
+            || self.has_lagged_too_long(follower, base, ctx)
+            || self.is_silent(follower, base.me.timing.replica_lag, ctx)
+    }
+
+    /// Returns whether a member has lacked an entry for long enough to be removed.
+    fn has_lagged_too_long(
+        &self,
+        follower: &FollowerProgress,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> bool {
+        let Some(since) = follower.behind_since() else { return false };
+
+        // A member gets extra time to create the replicas of a new table, and to connect from a distance (R7d).
+        let mut max_lag = base.me.timing.replica_lag;
+        let is_new = base.log.epoch() == Epoch(1) && !self.serving;
+        if is_new {
+            max_lag += base.me.creation_time;
+        }
+        let includes_connecting =
+            follower.connection.is_none_or(|connection| since <= connection.since);
+        if includes_connecting {
+            max_lag += ctx.env.paces.join_allowance(follower.tablet);
+        }
+
+        self.has_elapsed(since, max_lag, ctx.now)
     }
 
     /// Whether a trusted member has recently reported progress on a large message.
     fn is_receiving(&self, member: &Member, base: &CommonState, ctx: StepContext<'_>) -> bool {
-        let follower = self
-            .follower(member.tablet)
-            .filter(|follower| !follower.untrusted && !member.untrusted);
-        let reported_at =
-            follower.and_then(|follower| ctx.env.permits.receiving(follower.connection?.conn));
-        reported_at
-            .is_some_and(|reported_at| ctx.now.since(reported_at) < base.me.timing.replica_lag)
+        let Some(follower) = self.follower(member.tablet) else { return false };
+        if follower.untrusted || member.untrusted {
+            return false;
+        }
+
+        let Some(connection) = &follower.connection else { return false };
+        let Some(reported_at) = ctx.env.permits.receiving(connection.conn) else { return false };
+        ctx.now.since(reported_at) < base.me.timing.replica_lag
     }
 
     /// Returns whether the follower has granted no permit that was requested within `lag`. A hung follower blocks reads
@@ -494,8 +500,8 @@ impl Leader {
         let is_fast = follower.removed_at.is_none()
             || (ctx.env.paces.is_fast(member.tablet, ctx.now, timing)
                 && !stragglers.is_in_backoff(member.tablet, timing));
-        let is_wanted = (is_fast && !stragglers.is_straggling(member.tablet))
-            || !self.is_sufficient(&view.in_sync, view, base);
+        let keeps_up = is_fast && !stragglers.is_straggling(member.tablet);
+        let is_wanted = keeps_up || !self.is_sufficient(&view.in_sync, view, base);
         (is_wanted && follower.has_settled(ctx.now, stragglers.rejoin_delay(timing)))
             .then_some(member)
     }
@@ -536,8 +542,8 @@ impl Leader {
 
     /// Returns whether the meta group has rejected this proposal too recently for a retry.
     fn was_rejected(&self, version: Version, proposed: &ProposedSet, now: Millis) -> bool {
-        let rejected = self.rejected.as_ref().filter(|(_, retry_at)| now < *retry_at);
-        rejected.is_some_and(|(proposal, _)| proposal.proposes(version, proposed.in_sync()))
+        let Some((proposal, retry_at)) = &self.rejected else { return false };
+        now < *retry_at && proposal.proposes(version, proposed.in_sync())
     }
 }
 

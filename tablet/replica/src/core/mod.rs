@@ -298,11 +298,15 @@ impl<V: Mutations> Replica<V> {
 
     /// Returns whether `sender` may be the leader in `epoch`, according to the last known view.
     fn may_follow(&self, sender: Sender, epoch: Epoch) -> bool {
-        let epoch_view = self.base.view.as_ref().filter(|view| view.epoch == epoch);
-        V::RESUME_EPOCH
-            || epoch_view.is_none_or(|view| {
-                (view.leader, view.leader_incarnation) == (sender.peer, sender.incarnation)
-            })
+        if V::RESUME_EPOCH {
+            return true;
+        }
+        match &self.base.view {
+            Some(view) if view.epoch == epoch => {
+                view.leader == sender.peer && view.leader_incarnation == sender.incarnation
+            }
+            _ => true,
+        }
     }
 
     /// Returns the acknowledgement level of a write: the requested level, or else the table's default (R34). A table
@@ -555,13 +559,15 @@ impl<V: Mutations> Replica<V> {
 
         // A leader's own announcement takes precedence, unless the view has a later epoch.
         let view = base.view.as_ref();
-        let announced_leader =
-            follower.leader().filter(|_| view.is_none_or(|view| view.epoch <= base.log.epoch()));
-        announced_leader
-            .or_else(|| view.map(|view| (view.leader, view.leader_incarnation)))
-            // This tablet is not leading: either an earlier incarnation was the leader, or the election has not been
-            // applied yet.
-            .filter(|(tablet, _)| *tablet != me.tablet)
+        let has_later_view = view.is_some_and(|view| view.epoch > base.log.epoch());
+        let leader = match follower.leader() {
+            Some(announced) if !has_later_view => Some(announced),
+            _ => view.map(|view| (view.leader, view.leader_incarnation)),
+        };
+
+        // This tablet is not leading: either an earlier incarnation was the leader, or the election has not been
+        // applied yet.
+        leader.filter(|(tablet, _)| *tablet != me.tablet)
     }
 
     /// Returns the epoch in which this replica has diverged, because that epoch's leader lacks entries that are

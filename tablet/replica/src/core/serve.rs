@@ -199,13 +199,14 @@ impl Leader {
         base: &CommonState,
         now: Millis,
     ) -> Result<(), Refusal> {
+        let has_replicas = self.minimums.has_replicas || V::REPLICAS_ONLY_AT_ADMISSION;
+        let has_zones = self.minimums.has_zones || V::ZONES_ONLY_AT_ADMISSION;
+
         if !self.serving() {
             Err(Refusal::NotServing)
         } else if !self.may_commit(base, now) {
             Err(Refusal::LeaseExpired)
-        } else if !(self.minimums.has_replicas || V::REPLICAS_ONLY_AT_ADMISSION)
-            || !(self.minimums.has_zones || V::ZONES_ONLY_AT_ADMISSION)
-        {
+        } else if !has_replicas || !has_zones {
             Err(Refusal::NotEnoughInSync)
         } else {
             Ok(())
@@ -231,7 +232,8 @@ impl Leader {
             return Err(Refusal::NotServing);
         }
 
-        if self.is_stalled(base, now) || (level == Ack::Leader && !base.has_lease(now)) {
+        let lacks_required_lease = level == Ack::Leader && !base.has_lease(now);
+        if self.is_stalled(base, now) || lacks_required_lease {
             return Err(Refusal::LeaseExpired);
         }
 
