@@ -142,21 +142,23 @@ impl DeadRows {
 
     /// Returns the first row of a range that is dead, or live if `dead` is false. Defaults to the end of the range.
     fn find(&self, rows: Range<u64>, dead: bool) -> u64 {
-        let in_page = |(number, rows): (usize, Range<u64>)| {
+        for (number, page_rows) in split(rows.clone(), PAGE_ROWS) {
             let page = self.pages.get(number).unwrap_or(&Page::LIVE);
             let has_match = if dead { page.dead != 0 } else { page.dead != PAGE_ROWS };
             if !has_match {
-                return None;
+                continue;
             }
 
-            masks(rows).find_map(|(word, mask)| {
-                let bits = mask & if dead { page.word(word) } else { !page.word(word) };
-                let base = number as u64 * PAGE_ROWS + word as u64 * 64;
-                (bits != 0).then(|| base + u64::from(bits.trailing_zeros()))
-            })
-        };
-
-        split(rows.clone(), PAGE_ROWS).find_map(in_page).unwrap_or(rows.end)
+            for (word, mask) in masks(page_rows) {
+                let matching = if dead { page.word(word) } else { !page.word(word) };
+                let bits = matching & mask;
+                if bits != 0 {
+                    let base = number as u64 * PAGE_ROWS + word as u64 * 64;
+                    return base + u64::from(bits.trailing_zeros());
+                }
+            }
+        }
+        rows.end
     }
 
     /// Skips `count` live rows of a range. Returns the next live row, or the end of the range if there is none.

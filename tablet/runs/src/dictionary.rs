@@ -110,11 +110,14 @@ impl DictionaryBuilder {
             }
             let code = match previous {
                 Some((previous_string, code)) if previous_string == string => code,
-                _ => dictionary.codes.get(string).copied().unwrap_or_else(|| {
-                    missing += 1;
-                    missing_bytes += string.len();
-                    MISSING
-                }),
+                _ => match dictionary.codes.get(string) {
+                    Some(code) => *code,
+                    None => {
+                        missing += 1;
+                        missing_bytes += string.len();
+                        MISSING
+                    }
+                },
             };
             previous = Some((string, code));
             codes.push(code);

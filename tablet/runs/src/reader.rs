@@ -254,7 +254,8 @@ impl<'a> RunReader<'a> {
         let end = end.min(rows.end);
 
         let row_range = (rows.start - first) as usize..(end - first) as usize;
-        out.decode(&self.block, &self.footer.types, self, row_range).map(|()| end)
+        out.decode(&self.block, &self.footer.types, self, row_range)?;
+        Ok(end)
     }
 
     /// Returns the row that lies at a fraction, from 0 to 1, of the bytes of all rows. A large row is therefore chosen
@@ -280,11 +281,13 @@ impl<'a> RunReader<'a> {
         let weight = |row: u64| values.get(row).map_or(0, <[u8]>::len) + 1;
         let target = (within_block * rows.clone().map(weight).sum::<usize>() as f64) as usize;
         let mut cumulative_weight = 0;
-        let chosen = rows.clone().find(|row| {
-            cumulative_weight += weight(*row);
-            cumulative_weight > target
-        });
-        Ok(chosen.unwrap_or(rows.end - 1))
+        for row in rows.clone() {
+            cumulative_weight += weight(row);
+            if cumulative_weight > target {
+                return Ok(row);
+            }
+        }
+        Ok(rows.end - 1)
     }
 
     /// Decodes one column of the block that contains `row`, which must [have columns](Block::has_columns).
@@ -355,7 +358,10 @@ impl<'a> RunReader<'a> {
         let offset = fence.offset as usize;
         let end = if is_last { section_end } else { next.offset as usize };
         let corrupt = || RunError::corrupt("block", offset);
-        let len = end.checked_sub(offset).filter(|_| end <= section_end).ok_or_else(corrupt)?;
+        if end < offset || end > section_end {
+            return Err(corrupt());
+        }
+        let len = end - offset;
 
         let padded = self.source.get("block", offset, len + PADDING_BYTES)?;
         self.read_ahead(number, offset..end);
@@ -364,8 +370,8 @@ impl<'a> RunReader<'a> {
         // Parsing overwrites the previous block, so no block is current if it fails.
         self.current = None;
         self.block.parse(padded).ok_or_else(corrupt)?;
-        let rows = next.row.checked_sub(fence.row).filter(|_| next.row <= self.footer.rows);
-        if rows != Some(self.block.times().len() as u64) {
+        let rows = next.row.checked_sub(fence.row);
+        if next.row > self.footer.rows || rows != Some(self.block.times().len() as u64) {
             return Err(corrupt());
         }
 
@@ -377,6 +383,7 @@ impl<'a> RunReader<'a> {
         Ok(())
     }
 
+    /// Requests the bytes ahead of a sequential reader, or else all of a large block.
     fn read_ahead(&mut self, number: usize, block: Range<usize>) {
         let is_consecutive = self.current.is_some_and(|current| current + 1 == number);
         self.consecutive_blocks = if is_consecutive { self.consecutive_blocks + 1 } else { 0 };
@@ -393,9 +400,10 @@ impl<'a> RunReader<'a> {
     }
 
     fn fence(&self, number: usize) -> Result<Fence, RunError> {
-        let section = self.footer.sections.get(number / SECTION_BLOCKS);
-        let section = section.filter(|_| number < self.footer.blocks);
-        let section = section.ok_or_else(|| RunError::corrupt("footer", 0))?;
+        let section = match self.footer.sections.get(number / SECTION_BLOCKS) {
+            Some(section) if number < self.footer.blocks => section,
+            _ => return Err(RunError::corrupt("footer", 0)),
+        };
 
         if number.is_multiple_of(SECTION_BLOCKS) {
             return Ok(section.first);

@@ -8,6 +8,8 @@ use crate::RunError;
 /// The granularity at which a reader remembers that bytes are in memory.
 const PAGE_BYTES: usize = 4096;
 const REMEMBERED_PAGES: usize = 4;
+/// Marks a slot that remembers no page yet.
+const NO_PAGE: usize = usize::MAX;
 
 /// The storage of a run.
 pub trait RunBytes: Send + Sync {
@@ -49,7 +51,7 @@ pub(crate) struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub(crate) fn new(storage: &'a dyn RunBytes, access: DiskAccess) -> Self {
-        let resident_pages = [const { Cell::new(usize::MAX) }; REMEMBERED_PAGES];
+        let resident_pages = [const { Cell::new(NO_PAGE) }; REMEMBERED_PAGES];
         Self { storage, bytes: storage.bytes(), access, resident_pages }
     }
 

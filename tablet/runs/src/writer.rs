@@ -119,7 +119,8 @@ impl<W: Write> RunWriter<W> {
 
         // A block that continues a key takes no other keys.
         let is_continuation = self.staged_key_row + self.staged.rows() as u64 != self.footer.rows;
-        if self.staged.rows() > 0 && (is_full(self) || (is_new_key && is_continuation)) {
+        let ends_continuation = is_new_key && is_continuation;
+        if self.staged.rows() > 0 && (is_full(self) || ends_continuation) {
             self.write_block(self.footer.rows)?;
         }
 

@@ -153,8 +153,7 @@ impl BlockEncoder {
 
         // The first encoding that fits is used, starting with those that store no values.
         if types[index] == ColumnType::Varchar {
-            let string =
-                |value: &u64| &rows.value_bytes[(value >> 32) as usize..][..*value as u32 as usize];
+            let string = |value: &u64| staged_string(rows, *value);
             let equals_key = |key: usize| {
                 let key_values = &values[range_of(&rows.row_ends, key)];
                 key_values.iter().all(|value| string(value) == rows.key(key))
@@ -181,6 +180,14 @@ impl BlockEncoder {
         }
         Ok(StoredStrings::default())
     }
+}
+
+/// Returns the string that a value of a [`SplitColumn`] refers to.
+#[inline]
+fn staged_string(rows: &StagedRows, value: u64) -> &[u8] {
+    let start = (value >> 32) as usize;
+    let len = value as u32 as usize;
+    &rows.value_bytes[start..][..len]
 }
 
 /// Reads the next field of a row that ends at `row_end` in the staged values.

@@ -44,6 +44,7 @@ impl Precision {
         }
     }
 
+    /// Returns the integer that reproduces a number exactly at this power of ten, or `None` for an exception.
     #[inline(always)]
     fn encode(self, bits: u64, power: f64) -> Option<u64> {
         let number = match self {

@@ -112,6 +112,8 @@ impl<'a> Packed<'a> {
     /// Unpacks whole groups with code that is compiled for the width. Returns the count of unpacked numbers.
     fn unpack_groups(&self, first_group: usize, out: &mut [u64]) -> usize {
         let bits = self.bits.get(first_group * self.width..).unwrap_or_default();
+
+        // The macro expands to one match arm for each listed width. The caller unpacks wider numbers one by one.
         macro_rules! by_width {
             ($($width:literal)*) => {
                 match self.width {

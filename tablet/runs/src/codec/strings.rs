@@ -96,7 +96,11 @@ impl<'a> Strings<'a> {
         }));
 
         // The limit keeps malformed lengths from exhausting the memory.
-        let compressed_len = input.size().filter(|_| total <= MAX_TOTAL_BYTES)?;
+        if total > MAX_TOTAL_BYTES {
+            return None;
+        }
+
+        let compressed_len = input.size()?;
         if compressed_len == 0 {
             self.stored = Some(input.take(total)?);
             return Some(());
