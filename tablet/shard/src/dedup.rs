@@ -67,8 +67,8 @@ impl SingleRequests {
     }
 
     fn truncated(&mut self, to: Offset) {
-        while let Some((offset, session)) =
-            self.order.back().copied().filter(|(offset, _)| *offset > to)
+        while let Some(&(offset, session)) = self.order.back()
+            && offset > to
         {
             self.order.pop_back();
             self.forget(offset, session);
@@ -76,13 +76,15 @@ impl SingleRequests {
     }
 
     fn committed(&mut self, to: Offset) {
-        let is_expired = |(offset, _): &(Offset, u64)| offset.0 + SINGLE_REQUEST_LIFETIME <= to.0;
-        while let Some((offset, session)) = self.order.front().copied().filter(is_expired) {
+        while let Some(&(offset, session)) = self.order.front()
+            && offset.0 + SINGLE_REQUEST_LIFETIME <= to.0
+        {
             self.order.pop_front();
             self.forget(offset, session);
         }
     }
 
+    /// Forgets a session, unless its ID now belongs to an entry at another offset.
     fn forget(&mut self, offset: Offset, session: u64) {
         if self.offsets.get(&session) == Some(&offset) {
             self.offsets.remove(&session);
@@ -265,7 +267,8 @@ impl Dedup {
 
         // An unknown session may have been evicted, together with the record of this request.
         let Some(state) = self.sessions.get(&session) else {
-            let is_new = seq == 1 && !(is_retry && self.forgotten > 0);
+            let may_be_evicted = is_retry && self.forgotten > 0;
+            let is_new = seq == 1 && !may_be_evicted;
             return if is_new { RequestStatus::New } else { RequestStatus::Unknown };
         };
         if seq.saturating_add(REMEMBERED_SEQUENCES) <= state.highest {
@@ -362,19 +365,17 @@ impl Dedup {
 
         while self.undo.front().is_some_and(|undo| undo.offset <= to) {
             let Some(undo) = self.undo.pop_front() else { break };
+            let Some(state) = self.sessions.get_mut(&undo.session) else { continue };
+
             // Skip a session that was evicted and recreated since this entry.
-            let Some(state) =
-                self.sessions.get_mut(&undo.session).filter(|state| state.since <= undo.offset)
-            else {
+            if state.since > undo.offset {
                 continue;
-            };
+            }
 
             // The entry can no longer be reverted, so the sequence numbers that it displaced are not needed again.
             let highest = undo.before.map_or(undo.seq, |(_, highest)| highest.max(undo.seq));
-            while state
-                .seen
-                .front()
-                .is_some_and(|(seq, _)| seq.saturating_add(REMEMBERED_SEQUENCES) <= highest)
+            while let Some(&(seq, _)) = state.seen.front()
+                && seq.saturating_add(REMEMBERED_SEQUENCES) <= highest
             {
                 state.seen.pop_front();
             }

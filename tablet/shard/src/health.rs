@@ -18,6 +18,8 @@ use stela_types::wire::View;
 /// The initial and the maximum suspension after a failed write.
 const SUSPENSION_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
+/// The last epoch of a permanent divergence, which no election reaches.
+const FINAL_EPOCH: Epoch = Epoch(u64::MAX);
 
 /// The health of one replica.
 #[derive(Debug)]
@@ -107,7 +109,7 @@ impl Health {
     /// Returns the last epoch in which the replica is diverged.
     #[must_use]
     pub fn diverged_until(&self) -> Option<Epoch> {
-        self.divergence.as_ref().map(|divergence| divergence.epoch.unwrap_or(Epoch(u64::MAX)))
+        self.divergence.as_ref().map(|divergence| divergence.epoch.unwrap_or(FINAL_EPOCH))
     }
 
     /// Returns whether the core is stopped.
@@ -118,7 +120,8 @@ impl Health {
 
     /// Stops the core until the given time. `view` is the core's view, which a deferred one supersedes.
     pub fn suspend(&mut self, until: Millis, view: Option<View>) {
-        let view = self.resume().into_iter().chain(view).max_by_key(|view| view.version);
+        let deferred_view = self.resume();
+        let view = deferred_view.into_iter().chain(view).max_by_key(|view| view.version);
         self.suspended = Some(Suspended { until, view });
     }
 

@@ -151,17 +151,23 @@ impl LeaderOutbox {
     /// included, so the grant may be too (R11).
     #[must_use]
     pub fn take_batch(&mut self) -> Self {
-        let mut epoch_count = 0;
-        let first_excess = self.hellos.iter().find(|(_, hello)| {
-            epoch_count += hello.history.len() + 2;
-            epoch_count > MAX_EPOCHS_PER_MESSAGE
-        });
-
-        let deferred_hellos = match first_excess.map(|(key, _)| *key) {
+        let deferred_hellos = match self.first_excess_hello() {
             Some(key) => self.hellos.split_off(&key),
             None => BTreeMap::new(),
         };
         std::mem::replace(self, Self { hellos: deferred_hellos, ..Self::default() })
+    }
+
+    /// Returns the partition of the first `Hello` that does not fit into one message.
+    fn first_excess_hello(&self) -> Option<PartitionKey> {
+        let mut epoch_count = 0;
+        for (key, hello) in &self.hellos {
+            epoch_count += hello.history.len() + 2;
+            if epoch_count > MAX_EPOCHS_PER_MESSAGE {
+                return Some(*key);
+            }
+        }
+        None
     }
 
     /// Adds a core's message, which replaces an earlier one of its kind.

@@ -149,8 +149,9 @@ impl<R: Replica> Shard<R> {
     /// Schedules a replica for the next tick.
     pub(crate) fn wake(&mut self, key: PartitionKey) {
         if let Some(replica) = self.partitions.get_mut(&key)
-            && !std::mem::replace(&mut replica.awake, true)
+            && !replica.awake
         {
+            replica.awake = true;
             self.awake.push(key);
         }
     }
@@ -173,7 +174,7 @@ impl<R: Replica> Shard<R> {
 
         // After the last replica, the next slice starts from the beginning.
         let is_last = keys.last() == self.partitions.last_key_value().map(|(key, _)| key);
-        self.ticked = keys.last().copied().filter(|_| !is_last);
+        self.ticked = if is_last { None } else { keys.last().copied() };
         keys
     }
 

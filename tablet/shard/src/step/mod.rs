@@ -170,10 +170,18 @@ fn watch_stragglers<H: Host>(host: &mut H, interval: Duration) {
 
 /// Extends the lease of the partitions that `filter` selects (R17).
 pub fn renew<H: Host>(host: &mut H, until: Millis, filter: impl Fn(PartitionKey) -> bool) {
-    let replicas = host.shard().partitions.iter_mut().filter(|(key, _)| filter(**key));
-    let waiting =
-        replicas.filter_map(|(key, replica)| replica.core.extend_lease(until).then_some(*key));
-    for key in waiting.collect::<Vec<_>>() {
+    let mut waiting = Vec::new();
+    for (key, replica) in &mut host.shard().partitions {
+        if !filter(*key) {
+            continue;
+        }
+        let awaits_lease = replica.core.extend_lease(until);
+        if awaits_lease {
+            waiting.push(*key);
+        }
+    }
+
+    for key in waiting {
         step(host, key, Input::MetaLease(until), &[]);
     }
 }

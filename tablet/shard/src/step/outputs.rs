@@ -132,11 +132,10 @@ pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: O
 /// Applies the entries up to `to`, on leaders and followers alike, and acknowledges them. Work that takes too long for
 /// one critical section continues in later ones.
 pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
-    let Some(replica) =
-        host.shard().partitions.get_mut(&key).filter(|replica| replica.health.is_intact())
-    else {
+    let Some(replica) = host.shard().partitions.get_mut(&key) else { return };
+    if !replica.health.is_intact() {
         return;
-    };
+    }
 
     // A store that is still loading applies the entries later.
     replica.advance_committed(to);
@@ -163,8 +162,8 @@ pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
 
 /// Acknowledges the writes that the core has released and that are visible to reads.
 fn acknowledge<H: Host>(host: &mut H, key: PartitionKey) {
-    let replica = host.shard().partitions.get_mut(&key);
-    let writes = replica.map(|replica| replica.take_acknowledged()).unwrap_or_default();
+    let Some(replica) = host.shard().partitions.get_mut(&key) else { return };
+    let writes = replica.take_acknowledged();
     if !writes.is_empty() {
         host.acknowledge(key, writes);
     }

@@ -121,14 +121,16 @@ pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
     step(host, key, Input::MetaLease(until), &[]);
 
     // Announce the connections that were opened before this replica needed them.
-    let is_new_follower =
-        |tablet| replicas.contains(tablet) && !(was_leader && former_replicas.contains(tablet));
-    let conns =
-        host.shard().outgoing.iter().filter(|(_, outgoing)| is_new_follower(&outgoing.peer));
-    let conns: Vec<_> =
-        conns.map(|(conn, outgoing)| (*conn, outgoing.peer, outgoing.incarnation)).collect();
-    for (conn, peer, incarnation) in conns {
-        step(host, key, Input::Connected { conn, peer, incarnation }, &[]);
+    let mut announcements = Vec::new();
+    for (&conn, outgoing) in &host.shard().outgoing {
+        let peer = outgoing.peer;
+        let was_follower = was_leader && former_replicas.contains(&peer);
+        if replicas.contains(&peer) && !was_follower {
+            announcements.push(Input::Connected { conn, peer, incarnation: outgoing.incarnation });
+        }
+    }
+    for input in announcements {
+        step(host, key, input, &[]);
     }
 
     !was_leader
