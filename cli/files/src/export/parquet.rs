@@ -115,6 +115,7 @@ fn write_column<'a>(
     kind: ColumnKind,
     fields: impl Iterator<Item = Option<&'a Field>>,
 ) -> WriteResult {
+    // The macro writes the column as `$type`, converting the fields that match one of the patterns.
     macro_rules! typed {
         ($type:ty, $($pattern:pat => $value:expr),+) => {
             write::<$type>(group, fields.map(|field| match field {
@@ -145,6 +146,7 @@ fn write_column<'a>(
     }
 }
 
+/// Writes the next column of a row group, with `None` for null.
 fn write<T: DataType>(
     group: &mut SerializedRowGroupWriter<'_, File>,
     fields: impl Iterator<Item = Option<T::T>>,

@@ -97,12 +97,12 @@ impl RowReader {
         }
 
         // The decoder substitutes U+FFFD for bytes that it cannot decode.
-        let has_replacement =
-            || memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some();
-        let validity = validity.and_then(|()| match self.encoding {
-            Some(encoding) if has_replacement() => Err(InvalidRecord::Undecodable { encoding }),
-            _ => Ok(()),
-        });
+        if validity.is_ok()
+            && let Some(encoding) = self.encoding
+            && memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some()
+        {
+            return Ok(Some((line, Err(InvalidRecord::Undecodable { encoding }))));
+        }
         Ok(Some((line, validity)))
     }
 }

@@ -15,6 +15,27 @@ pub(super) fn is_same_name(first: &str, second: &str) -> bool {
     words(first).eq(words(second))
 }
 
+/// A way to compare column names.
+#[derive(Clone, Copy)]
+enum NameMatch {
+    Exact,
+    IgnoringCase,
+    SameWords,
+}
+
+impl NameMatch {
+    /// Returns whether `name` refers to the file's `column`.
+    fn accepts(self, column: &str, name: &str) -> bool {
+        // A commented-out header starts with `#`, which is not part of the name.
+        let bare_name = name.trim_start_matches('#');
+        match self {
+            Self::Exact => column == name,
+            Self::IgnoringCase => column.eq_ignore_ascii_case(bare_name),
+            Self::SameWords => words(bare_name).next().is_some() && is_same_name(column, bare_name),
+        }
+    }
+}
+
 /// The number of columns, and their names if there are any.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Columns {
@@ -74,22 +95,14 @@ impl Columns {
     /// Finds a column by name: first an exact match, then ignoring case, then ignoring word separators. Returns `None`
     /// if there is no match or the match is ambiguous.
     pub(super) fn by_name(&self, name: &str) -> Option<usize> {
-        // The outer option tells whether any name matches, and the inner one whether only one does.
-        let find_unique = |is_match: &dyn Fn(&str) -> bool| {
-            let mut matches = (0..).zip(&self.names).filter(|(_, column)| is_match(column));
-            let (position, _) = matches.next()?;
-            Some(matches.next().is_none().then_some(position))
-        };
-
-        // A commented-out header starts with `#`, which is not part of the name.
-        let bare_name = name.trim_start_matches('#');
-        let has_same_words =
-            |column: &str| words(bare_name).next().is_some() && is_same_name(column, bare_name);
-
-        find_unique(&|column| column == name)
-            .or_else(|| find_unique(&|column| column.eq_ignore_ascii_case(bare_name)))
-            .or_else(|| find_unique(&has_same_words))
-            .flatten()
+        for rule in [NameMatch::Exact, NameMatch::IgnoringCase, NameMatch::SameWords] {
+            let mut matches = (0..self.names.len()).filter(|i| rule.accepts(&self.names[*i], name));
+            if let Some(position) = matches.next() {
+                let is_unique = matches.next().is_none();
+                return is_unique.then_some(position);
+            }
+        }
+        None
     }
 
     /// Resolves the value of a flag to a column, by name or by 1-based number.

@@ -155,7 +155,7 @@ fn split(text: &[u8], delimiter: Delimiter, record: &mut Record) -> bool {
         let Some(end) = parse_field(rest, delimiter, record, &mut seen_unclosed) else {
             return false;
         };
-        let Some((_, remainder)) = rest.split_at(end).1.split_first() else { return true };
+        let [_separator, remainder @ ..] = &rest[end..] else { return true };
         rest = if delimiter.merges_repeats { remainder.trim_ascii_start() } else { remainder };
     }
 }

@@ -164,15 +164,7 @@ impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
 
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
         while let Some(name) = map.next_key::<String>()? {
-            // In a `jq` path, a name that is not an identifier needs brackets and quotes.
-            let is_identifier = name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
-                && !name.starts_with(|c: char| c.is_ascii_digit());
-            let path = match is_identifier && !name.is_empty() {
-                true => format!("{}.{name}", self.path),
-                false => {
-                    format!("{}[{name:?}]", if self.path.is_empty() { "." } else { &self.path })
-                }
-            };
+            let path = field_path(&self.path, &name);
             map.next_value_seed(NodeVisitor { path, callbacks: &mut *self.callbacks })?;
         }
         Ok(())
@@ -181,8 +173,9 @@ impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
     fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
         let path = if self.path.is_empty() { "." } else { &self.path };
         while let Some(element) = list.next_element::<Box<RawValue>>()? {
-            let other = self.callbacks.other.as_mut().filter(|_| !element.get().starts_with('{'));
-            if let Some(other) = other {
+            if let Some(other) = self.callbacks.other.as_mut()
+                && !element.get().starts_with('{')
+            {
                 other(path, element.get().starts_with('['));
             } else if !(self.callbacks.take)(path, element) {
                 return Err(serde::de::Error::custom("the rest is not needed"));
@@ -214,6 +207,20 @@ impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
     fn visit_unit<E>(self) -> Result<(), E> {
         Ok(())
     }
+}
+
+/// Returns the `jq` path of a field of the object at `parent`. A name that is not an identifier needs brackets and
+/// quotes.
+fn field_path(parent: &str, name: &str) -> String {
+    let is_identifier = !name.is_empty()
+        && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
+        && !name.starts_with(|c: char| c.is_ascii_digit());
+    if is_identifier {
+        return format!("{parent}.{name}");
+    }
+
+    let parent = if parent.is_empty() { "." } else { parent };
+    format!("{parent}[{name:?}]")
 }
 
 /// Suggests a `jq` command that extracts rows from a document that has no array of objects.

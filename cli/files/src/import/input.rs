@@ -251,19 +251,22 @@ pub(super) fn expand_paths(paths: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, V
 /// hidden.
 pub(super) fn stem(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_string_lossy().into_owned();
-    let strip_extension = |name: &str, extensions: &[&str]| {
-        let extension = extensions.iter().find(|extension| {
-            let start = name.len().checked_sub(extension.len());
-            start
-                .and_then(|start| name.get(start..))
-                .is_some_and(|suffix| suffix.eq_ignore_ascii_case(extension))
-        });
-        extension.map(|extension| name[..name.len() - extension.len()].to_owned())
-    };
-
     let unpacked = strip_extension(&name, &COMPRESSED_EXTENSIONS).unwrap_or(name);
     strip_extension(&unpacked, &DATA_EXTENSIONS)
         .filter(|stem| !stem.is_empty() && !stem.starts_with('.'))
+}
+
+/// Removes the first of `extensions` with which `name` ends, ignoring case. Returns `None` if it has none of them.
+fn strip_extension(name: &str, extensions: &[&str]) -> Option<String> {
+    for extension in extensions {
+        if let Some(start) = name.len().checked_sub(extension.len())
+            && let Some((stem, suffix)) = name.split_at_checked(start)
+            && suffix.eq_ignore_ascii_case(extension)
+        {
+            return Some(stem.to_owned());
+        }
+    }
+    None
 }
 
 #[cfg(test)]

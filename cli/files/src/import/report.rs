@@ -55,10 +55,14 @@ pub(super) struct Report<W = io::Stderr> {
 
 impl Report {
     pub(super) fn new(db: &str, table: &str, progress: bool, quiet: bool) -> Self {
-        let progress = match (quiet, io::stderr().is_terminal(), progress) {
-            (true, ..) | (false, false, false) => ProgressLine::None,
-            (_, true, _) => ProgressLine::Live,
-            (_, false, true) => ProgressLine::Lines,
+        let progress = if quiet {
+            ProgressLine::None
+        } else if io::stderr().is_terminal() {
+            ProgressLine::Live
+        } else if progress {
+            ProgressLine::Lines
+        } else {
+            ProgressLine::None
         };
         let table = if db.is_empty() { table.to_owned() } else { format!("{db}.{table}") };
         Self::with_writer(io::stderr(), table, progress, quiet)
@@ -75,11 +79,11 @@ impl Report {
         }
 
         writeln!(io::stdout(), "{}", self.summary())?;
-        Ok(match self.is_success() {
-            false => ExitCode::FAILURE,
-            true if self.bad + self.skipped_totals > 0 => EXIT_PARTIAL.into(),
-            true => ExitCode::SUCCESS,
-        })
+        if !self.is_success() {
+            return Ok(ExitCode::FAILURE);
+        }
+        let is_partial = self.bad + self.skipped_totals > 0;
+        Ok(if is_partial { EXIT_PARTIAL.into() } else { ExitCode::SUCCESS })
     }
 }
 
@@ -188,15 +192,19 @@ impl<W: Write> Report<W> {
     /// Finishes a file after all its batches have completed. After a failure, reports that nothing after line `last` is
     /// stored, and returns `false` so that no further file is read.
     pub(super) fn finish_file(&mut self, last: u64) -> io::Result<bool> {
-        match (self.failed, last) {
-            (false, _) => {}
-            (true, 0) => self.print_line(&format!("{}no row is stored", self.file_prefix))?,
-            (true, _) => self
-                .print_line(&format!("{}nothing after line {last} is stored", self.file_prefix))?,
+        if !self.failed {
+            return Ok(true);
         }
-        Ok(!self.failed)
+
+        if last == 0 {
+            self.print_line(&format!("{}no row is stored", self.file_prefix))?;
+        } else {
+            self.print_line(&format!("{}nothing after line {last} is stored", self.file_prefix))?;
+        }
+        Ok(false)
     }
 
+    /// Reports a failure, and returns `false` so that reading stops.
     fn fail(&mut self, text: &str) -> io::Result<bool> {
         self.failed = true;
         self.print_line(text)?;
@@ -260,6 +268,7 @@ impl<W: Write> Report<W> {
         writeln!(self.out, "{}", print::quoted(text, MAX_LINE_CHARS))
     }
 
+    /// Erases the live progress line, if it is visible.
     fn clear(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.live) { write!(self.out, "\r\x1b[K") } else { Ok(()) }
     }

@@ -13,8 +13,18 @@ const TIME_NOW_HINT: &str = "; if the file has no times, --time-now gives rows t
 pub(super) struct Located {
     pub(super) layout: RowLayout,
     pub(super) time_sources: Vec<TimeSource>,
-    /// The index of the time source of the row's timestamp, or the number of time sources if there is none.
-    pub(super) row_time_index: usize,
+    /// The index of the time source of the row's timestamp, if there is one.
+    pub(super) row_time_index: Option<usize>,
+}
+
+/// The origin of a row's timestamp, which indexes without a time column use.
+enum RowTime {
+    /// The table's own columns supply the time of every index.
+    InColumns,
+    /// These fields of the file supply the timestamp.
+    Fields(Vec<usize>),
+    /// The row gets the time at which it is read.
+    Current,
 }
 
 impl Located {
@@ -37,6 +47,7 @@ impl Located {
     }
 }
 
+/// Returns the source of the time that `fields` form, or of the current time if there are none.
 fn time_source(fields: Vec<usize>, is_day: bool) -> TimeSource {
     TimeSource { fields, is_day, ..TimeSource::default() }
 }
@@ -47,22 +58,8 @@ pub(super) fn locate_plain(
     columns: &Columns,
     options: &MappingOptions,
 ) -> Result<Located> {
-    let time_now = options.time_now;
-    let find = |flag: &str, names: Option<&str>| match (names, columns.by_name(flag)) {
-        (Some(names), _) => columns.find_all(flag, names),
-        (None, Some(field)) => Ok(vec![field]),
-        (None, None) if flag == "time" && time_now => Ok(Vec::new()),
-        (None, None) => bail!(
-            "table {} has no schema: name the file's column of the {flag} with --{flag} (it has {}){}",
-            table.name,
-            columns.list(),
-            match flag {
-                "key" => ", or give the key with --key-value",
-                "time" => TIME_NOW_HINT,
-                _ => "",
-            }
-        ),
-    };
+    let find =
+        |flag: &str, names: Option<&str>| find_plain_fields(table, columns, options, flag, names);
 
     let key = match &options.key_value {
         Some(key) => Key::Constant(key.clone().into()),
@@ -77,8 +74,39 @@ pub(super) fn locate_plain(
     Ok(Located {
         layout: RowLayout::Plain { key, value },
         time_sources: vec![time],
-        row_time_index: 0,
+        row_time_index: Some(0),
     })
+}
+
+/// Returns the fields that `--key`, `--time` or `--value` names, or else the column that has the name of that flag.
+/// With `--time-now`, a missing time has no fields.
+fn find_plain_fields(
+    table: &Table,
+    columns: &Columns,
+    options: &MappingOptions,
+    flag: &str,
+    names: Option<&str>,
+) -> Result<Vec<usize>> {
+    if let Some(names) = names {
+        return columns.find_all(flag, names);
+    }
+    if let Some(field) = columns.by_name(flag) {
+        return Ok(vec![field]);
+    }
+    if flag == "time" && options.time_now {
+        return Ok(Vec::new());
+    }
+
+    let hint = match flag {
+        "key" => ", or give the key with --key-value",
+        "time" => TIME_NOW_HINT,
+        _ => "",
+    };
+    bail!(
+        "table {} has no schema: name the file's column of the {flag} with --{flag} (it has {}){hint}",
+        table.name,
+        columns.list()
+    )
 }
 
 /// Finds the source of each column for a table with a schema.
@@ -96,12 +124,12 @@ pub(super) fn locate_schema(
     let sources = table.columns.iter().map(by_name).collect();
     let mut matcher = SchemaMatcher { table, first_index, columns, options, sources };
     matcher.match_key()?;
-    let row_time_fields = matcher.match_time()?;
+    let row_time = matcher.match_time()?;
     matcher.match_value()?;
 
     let constant_column = constant_key_column(table, first_index, options)?;
     matcher.check_complete(constant_column)?;
-    Ok(matcher.into_located(constant_column, row_time_fields))
+    Ok(matcher.into_located(constant_column, row_time))
 }
 
 /// Matches the columns of a file to those of a table with a schema.
@@ -140,25 +168,24 @@ impl SchemaMatcher<'_> {
         Ok(())
     }
 
-    /// Applies `--time`. Returns the fields of the row's timestamp if it needs a source besides the table's columns.
-    /// An empty list stands for the current time.
-    fn match_time(&mut self) -> Result<Option<Vec<usize>>> {
+    /// Applies `--time`, and returns the origin of the row's timestamp.
+    fn match_time(&mut self) -> Result<RowTime> {
         let Self { table, first_index, columns, options, .. } = *self;
         let has_time_columns = table.live_indexes().all(|(_, index)| index.ts.is_some());
 
         if let Some(names) = &options.time {
             let fields = columns.find_all("time", names)?;
-            let Some(time_column) = &first_index.ts else { return Ok(Some(fields)) };
+            let Some(time_column) = &first_index.ts else { return Ok(RowTime::Fields(fields)) };
             self.set_source(time_column, fields.clone());
-            return Ok((!has_time_columns).then_some(fields));
+            return Ok(if has_time_columns { RowTime::InColumns } else { RowTime::Fields(fields) });
         }
 
         // The file may have the extra column that `stela export` writes.
         if let Some(field) = columns.by_name(&time::column_name(table, has_time_columns)) {
-            return Ok(Some(vec![field]));
+            return Ok(RowTime::Fields(vec![field]));
         }
         if has_time_columns {
-            return Ok(None);
+            return Ok(RowTime::InColumns);
         }
 
         ensure!(
@@ -168,7 +195,7 @@ impl SchemaMatcher<'_> {
             table.name,
             columns.list()
         );
-        Ok(Some(Vec::new()))
+        Ok(RowTime::Current)
     }
 
     /// Applies `--value` to the only column that is neither a key nor a time.
@@ -193,12 +220,14 @@ impl SchemaMatcher<'_> {
     /// Checks that every column is supplied by the file, a constant or the current time.
     fn check_complete(&self, constant_column: Option<usize>) -> Result<()> {
         let Self { table, columns, options, .. } = *self;
-        let missing: Vec<&str> = (0..)
-            .zip(table.columns.iter().zip(&self.sources))
-            .filter(|(i, (_, source))| source.is_none() && Some(*i) != constant_column)
-            .filter(|(_, (column, _))| !(options.time_now && is_time(table, &column.name)))
-            .map(|(_, (column, _))| &*column.name)
-            .collect();
+        let mut missing = Vec::new();
+        for (i, column) in table.columns.iter().enumerate() {
+            let is_supplied = self.sources[i].is_some() || constant_column == Some(i);
+            let gets_current_time = options.time_now && is_time(table, &column.name);
+            if !is_supplied && !gets_current_time {
+                missing.push(column.name.as_str());
+            }
+        }
 
         let lacks_time = missing.iter().any(|name| is_time(table, name));
         let hint = if lacks_time { TIME_NOW_HINT } else { "" };
@@ -221,11 +250,7 @@ impl SchemaMatcher<'_> {
     }
 
     /// Builds the row layout from the matched fields.
-    fn into_located(
-        self,
-        constant_column: Option<usize>,
-        row_time_fields: Option<Vec<usize>>,
-    ) -> Located {
+    fn into_located(self, constant_column: Option<usize>, row_time: RowTime) -> Located {
         let Self { table, first_index, options, sources, .. } = self;
 
         let mut time_sources = Vec::new();
@@ -238,19 +263,23 @@ impl SchemaMatcher<'_> {
             columns.push((column.clone(), source));
         }
 
+        let row_time_source = match row_time {
+            RowTime::InColumns => None,
+            RowTime::Fields(fields) => Some(time_source(fields, false)),
+            RowTime::Current => Some(time_source(Vec::new(), false)),
+        };
         let mut time = None;
-        if let Some(fields) = row_time_fields {
+        if let Some(source) = row_time_source {
             time = Some(time_sources.len());
-            time_sources.push(time_source(fields, false));
+            time_sources.push(source);
         }
 
         // The time column of the first index takes precedence as the row's timestamp.
-        let first_index_time =
-            first_index.ts.as_ref().and_then(|name| match columns.get(table.column(name)?)?.1 {
-                ColumnSource::Time(source_index) => Some(source_index),
-                _ => None,
-            });
-        let row_time_index = first_index_time.or(time).unwrap_or(time_sources.len());
+        let time_column = first_index.ts.as_ref().and_then(|name| table.column(name));
+        let row_time_index = match time_column.and_then(|i| columns.get(i)) {
+            Some((_, ColumnSource::Time(source_index))) => Some(*source_index),
+            _ => time,
+        };
         Located { layout: RowLayout::Schema { columns, time }, time_sources, row_time_index }
     }
 }

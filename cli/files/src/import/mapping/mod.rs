@@ -49,9 +49,9 @@ pub(super) struct Mapping {
     width: usize,
     layout: RowLayout,
     time_sources: Vec<TimeSource>,
-    /// The index of the time source that supplies the row's timestamp, as opposed to a column value. It is out of range
-    /// if the file has none.
-    row_time_index: usize,
+    /// The index of the time source that supplies the row's timestamp, as opposed to a column value, if the file has
+    /// one.
+    row_time_index: Option<usize>,
     /// The names of the columns for which the current time stands in.
     pub(super) stamped_columns: Vec<String>,
     numbers: NumberFormat,
@@ -147,10 +147,8 @@ impl Mapping {
         }
 
         // The current time does not count as a timestamp that the file supplies.
-        let find::Located { layout, time_sources, mut row_time_index } = located;
-        if time_sources.get(row_time_index).is_some_and(TimeSource::is_current_time) {
-            row_time_index = time_sources.len();
-        }
+        let find::Located { layout, time_sources, row_time_index } = located;
+        let row_time_index = row_time_index.filter(|i| !time_sources[*i].is_current_time());
 
         Ok(Self {
             width: columns.width(),
@@ -182,9 +180,10 @@ impl Mapping {
                     ColumnSource::Time(i) => in_time_source(*i),
                     ColumnSource::Constant(_) => false,
                 };
-                let column = columns.iter().find(|(_, source)| uses_field(source));
-                let time = || time.filter(|i| in_time_source(*i)).map(|_| "time".into());
-                column.map(|(column, _)| column.name.clone()).or_else(time)
+                if let Some((column, _)) = columns.iter().find(|(_, source)| uses_field(source)) {
+                    return Some(column.name.clone());
+                }
+                time.is_some_and(in_time_source).then(|| "time".into())
             }
         }
     }
@@ -204,9 +203,14 @@ impl Mapping {
         matches!(&texts[..], [text] if text.starts_with('#') || text.contains(' '))
     }
 
+    /// Returns the source of the row's timestamp, if the file has one.
+    fn row_time_source(&self) -> Option<&TimeSource> {
+        self.time_sources.get(self.row_time_index?)
+    }
+
     /// Returns the file columns that hold the row's timestamp.
     pub(super) fn time_fields(&self) -> &[usize] {
-        self.time_sources.get(self.row_time_index).map_or(&[], |source| &source.fields)
+        self.row_time_source().map_or(&[], |source| &source.fields)
     }
 
     /// Returns the file columns that hold the row's key.
@@ -274,11 +278,11 @@ impl Mapping {
             }
             RowLayout::Plain { value, .. } if self.non_numeric_value.is_none() => {
                 let field = record.field(*value);
-                let text = text(field, *value).ok();
+                let Ok(text) = text(field, *value) else { return };
                 let may_convert = self.numbers.decimal.is_some() && field.kind != FieldKind::Number;
-                let lookalike =
-                    text.filter(|text| may_convert && self.numbers.is_number_lookalike(text));
-                self.non_numeric_value = lookalike.map(Cow::into_owned);
+                if may_convert && self.numbers.is_number_lookalike(&text) {
+                    self.non_numeric_value = Some(text.into_owned());
+                }
             }
             RowLayout::Plain { .. } => {}
         }
@@ -298,7 +302,7 @@ impl Mapping {
         columns: &Columns,
     ) -> anyhow::Result<Vec<String>> {
         let mut notes = Vec::new();
-        let has_no_row_time = self.row_time_index >= self.time_sources.len();
+        let has_no_row_time = self.row_time_index.is_none();
         for (i, source) in self.time_sources.iter_mut().enumerate() {
             if source.is_current_time() {
                 continue;
@@ -317,12 +321,10 @@ impl Mapping {
             let inferred_parser = source.stats.infer_parser();
             let warning = source.stats.small_number_warning();
             let flag_parser = flag_parser.map(|flag_parser| flag_parser.clone().in_zone(zone));
-            let flags_apply = i == self.row_time_index || has_no_row_time || source.is_number;
+            let flags_apply = self.row_time_index == Some(i) || has_no_row_time || source.is_number;
+            let is_in_doubt = inferred_parser.is_err() || warning.is_some();
             if let Some(flag_parser) = &flag_parser
-                && (flags_apply
-                    || flag_parser.is_for_all_columns
-                    || inferred_parser.is_err()
-                    || warning.is_some())
+                && (flags_apply || flag_parser.is_for_all_columns || is_in_doubt)
             {
                 source.parser = flag_parser.clone();
                 source.is_given = true;
@@ -360,14 +362,14 @@ impl Mapping {
     /// Whether a flag, the header or a value gives the row's timestamp a time zone. Call it after the formats are
     /// [resolved](Self::resolve_time_formats).
     pub(super) fn row_time_has_zone(&self) -> bool {
-        let source = self.time_sources.get(self.row_time_index);
+        let source = self.row_time_source();
         source.is_some_and(|source| source.has_zone_in_values || source.parser.has_zone())
     }
 
     /// Records the time of a row, so that local times repeated by a DST change can be resolved. Call it after the
     /// formats are [resolved](Self::resolve_time_formats).
     pub(super) fn track_repeated_time(&mut self, record: &Record) {
-        let Some(source) = self.time_sources.get(self.row_time_index) else { return };
+        let Some(source) = self.row_time_source() else { return };
         match source.read(record, &self.numbers) {
             Ok(Some(ResolvedTime::Unique(ms))) => {
                 self.repeated_times.observe(self.key_hash(record), ms)
@@ -381,7 +383,7 @@ impl Mapping {
 
     /// Returns the text of the row's timestamp, or `None` if the table takes no timestamp from the file.
     pub(super) fn row_time_text<'a>(&self, record: &'a Record) -> Option<Cow<'a, str>> {
-        self.time_sources.get(self.row_time_index)?.text(record).ok()
+        self.row_time_source()?.text(record).ok()
     }
 
     /// Returns the value of time source `source_index` in milliseconds since 1970, or `None` if it is null.
@@ -401,18 +403,16 @@ impl Mapping {
             Some(ResolvedTime::Unique(ms)) => Ok(Some(ms)),
             Some(local_time) => {
                 // The order of the rows can resolve a repeated local time, but only for the row's timestamp.
-                let instant = match local_time {
-                    ResolvedTime::Repeated(first, second)
-                        if source_index == self.row_time_index =>
-                    {
+                if let ResolvedTime::Repeated(first, second) = local_time
+                    && self.row_time_index == Some(source_index)
+                    && let Some(ms) =
                         self.repeated_times.choose(self.key_hash(record), (first, second))
-                    }
-                    _ => None,
-                };
-                let dst_error = || {
-                    source.parser.dst_error(&source.text(record).unwrap_or_default(), local_time)
-                };
-                Ok(Some(instant.ok_or_else(dst_error)?))
+                {
+                    return Ok(Some(ms));
+                }
+
+                let text = source.text(record).unwrap_or_default();
+                Err(source.parser.dst_error(&text, local_time).into())
             }
         }
     }
@@ -476,6 +476,7 @@ impl Mapping {
         Ok(mapped)
     }
 
+    /// Parses the fields of a record that the table needs.
     fn content(&self, record: &Record, now: u64) -> Result<Content, InvalidRow> {
         if self.is_untimed_remark(record) {
             return Err(InvalidRow::Remark);
@@ -503,6 +504,7 @@ impl Mapping {
         }
     }
 
+    /// Returns the key of a row of a table without a schema.
     fn key(&self, record: &Record, fields: &[usize]) -> Result<Bytes, InvalidRow> {
         if let [position] = fields {
             let field = record.field(*position);
@@ -543,6 +545,7 @@ impl Mapping {
         if is_spaced { text.trim_start() } else { text }
     }
 
+    /// Returns the value that a record supplies for a column of the table.
     fn column(
         &self,
         column: &Column,

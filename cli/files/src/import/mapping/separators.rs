@@ -36,8 +36,8 @@ impl SeparatorCheck {
             self.ambiguity = Some(format!(
                 "'{text}' in column {name}: the comma is ambiguous; give --decimal comma or --decimal point"
             ));
-        } else if let Some(evidence) =
-            numbers.point_evidence(column, text).filter(|_| !numbers.is_null(field, text))
+        } else if let Some(evidence) = numbers.point_evidence(column, text)
+            && !numbers.is_null(field, text)
         {
             let (first_evidence, first) =
                 self.first.entry(position).or_insert_with(|| (evidence, text.into()));

@@ -71,6 +71,7 @@ impl TimeSource {
         text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(sub_millis))
     }
 
+    /// Returns the text of the time, with its fields joined by spaces.
     pub(super) fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, InvalidRow> {
         if let [position] = self.fields[..] {
             return Ok(match text(record.field(position), position)? {
@@ -124,10 +125,13 @@ impl TimeSource {
         }
 
         let result = self.parser.parse_local(&text);
-        let try_fallback = |error| {
-            self.fallback.as_ref().and_then(|parser| parser.parse_local(&text).ok()).ok_or(error)
-        };
-        Ok(Some(result.or_else(try_fallback)?))
+        if result.is_err()
+            && let Some(fallback) = &self.fallback
+            && let Ok(time) = fallback.parse_local(&text)
+        {
+            return Ok(Some(time));
+        }
+        Ok(Some(result?))
     }
 
     /// Learns from a record how the column formats its times.

@@ -106,7 +106,8 @@ impl NumberFormat {
         let is_group = |group: &str| group.len() == 3 && digits(group);
         let first = first.strip_prefix(['-', '+']).unwrap_or(first);
         let may_lead = (1..=3).contains(&first.len()) && !first.starts_with('0');
-        if !digits(first) || integer.contains(separates) && !may_lead || !groups.all(is_group) {
+        let has_invalid_lead = integer.contains(separates) && !may_lead;
+        if !digits(first) || has_invalid_lead || !groups.all(is_group) {
             return text.into();
         }
 
@@ -116,13 +117,15 @@ impl NumberFormat {
 
     /// Whether the comma in `text` is ambiguous, so that `--decimal` is required.
     pub(super) fn has_ambiguous_comma(&self, column: &Column, text: &str) -> bool {
-        let decimal = matches!(column.kind, ColumnType::Float | ColumnType::Double);
+        let is_real = matches!(column.kind, ColumnType::Float | ColumnType::Double);
+        if !is_real || self.decimal.is_some() {
+            return false;
+        }
+
+        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let Some((integer, decimals)) = unsigned.split_once(',') else { return false };
         let digits = |part: &str| !part.is_empty() && part.bytes().all(|c| c.is_ascii_digit());
-        let one_comma = || {
-            let (integer, decimals) = text.strip_prefix('-').unwrap_or(text).split_once(',')?;
-            Some(digits(&integer.replace('.', "")) && digits(decimals))
-        };
-        decimal && self.decimal.is_none() && one_comma() == Some(true)
+        digits(&integer.replace('.', "")) && digits(decimals)
     }
 
     /// Returns the evidence that a number gives about the points in its column, if the flags leave their meaning open.
@@ -136,7 +139,9 @@ impl NumberFormat {
             None if is_integer => !text.contains('.'),
             _ => return None,
         };
-        text.parse::<f64>().ok().filter(|number| number.is_finite())?;
+        if !text.parse::<f64>().is_ok_and(f64::is_finite) {
+            return None;
+        }
 
         // A point is ambiguous if it would also be valid as a thousands separator.
         let comma = Self { decimal: Some(Decimal::Comma), nulls: Vec::new() };
@@ -176,27 +181,22 @@ pub(super) fn parse(
 ) -> Result<Value, InvalidValue> {
     let halfwidth = to_halfwidth(text);
     let trimmed = halfwidth.trim();
-    let null = || match column.not_null {
-        true => Err(RowError::Null(column.name.clone()).into()),
-        false => Ok(Value::Null),
-    };
 
     // In a string column, quotes distinguish the empty string and a literal `\N` from null.
     if column.kind == ColumnType::Varchar {
         let is_plain = field.kind == FieldKind::Plain;
         let may_be_empty = is_key || column.not_null;
-        if field.kind == FieldKind::Null
-            || numbers.is_null_marker(trimmed)
-            || is_plain && (trimmed == NULL_MARKER || text.is_empty() && !may_be_empty)
-        {
-            return null();
+        let is_omitted = text.is_empty() && !may_be_empty;
+        let is_unquoted_null = is_plain && (trimmed == NULL_MARKER || is_omitted);
+        if field.kind == FieldKind::Null || numbers.is_null_marker(trimmed) || is_unquoted_null {
+            return null_value(column);
         }
         let text = if is_key && is_plain { text.trim() } else { text };
         return Ok(Value::Varchar(text.to_owned()));
     }
 
     if numbers.is_null(field, trimmed) {
-        return null();
+        return null_value(column);
     }
     if column.kind == ColumnType::Bool {
         return parse_bool(trimmed).map(Value::Bool).ok_or_else(|| InvalidValue::InvalidBool {
@@ -217,6 +217,14 @@ pub(super) fn parse(
     parse(&normalized).or_else(|error| {
         parse_zero_fraction(column, &normalized).ok_or_else(|| explain(error, trimmed, numbers))
     })
+}
+
+/// Returns null, or an error if the column does not allow it.
+fn null_value(column: &Column) -> Result<Value, InvalidValue> {
+    if column.not_null {
+        return Err(RowError::Null(column.name.clone()).into());
+    }
+    Ok(Value::Null)
 }
 
 /// Converts full-width characters, as typed on East Asian keyboards, to ASCII.
@@ -259,7 +267,7 @@ fn normalize_sign(text: &str) -> Cow<'_, str> {
 /// Parses an integer that was written with zero decimals, such as `5.0`.
 fn parse_zero_fraction(column: &Column, text: &str) -> Option<Value> {
     let (integer, zeroes) = text.split_once('.')?;
-    zeroes.bytes().all(|c| c == b'0').then(|| Value::parse(integer, column).ok()).flatten()
+    if zeroes.bytes().all(|c| c == b'0') { Value::parse(integer, column).ok() } else { None }
 }
 
 /// Converts a parse error to one that names the likely remedy.

@@ -195,6 +195,7 @@ impl Parquet {
     }
 }
 
+/// Appends the text of a field to the record, and returns how that text is to be interpreted.
 fn write_field(
     field: &Field,
     time: Option<TimestampType>,

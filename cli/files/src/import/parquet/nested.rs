@@ -19,21 +19,26 @@ pub(super) fn write_json(field: &Field, out: &mut impl Write) -> io::Result<()> 
         }
         Field::Str(text) => Ok(serde_json::to_writer(out, text)?),
         // Dates, times and numbers that are not finite become strings.
-        scalar => match scalar.to_string().trim_end_matches('.').to_owned() {
-            text if serde_json::from_str::<IgnoredAny>(&text).is_ok() => {
+        scalar => {
+            let formatted = scalar.to_string();
+            let text = formatted.trim_end_matches('.');
+            if serde_json::from_str::<IgnoredAny>(text).is_ok() {
                 out.write_all(text.as_bytes())
+            } else {
+                Ok(serde_json::to_writer(out, text)?)
             }
-            text => Ok(serde_json::to_writer(out, &text)?),
-        },
+        }
     }
 }
 
+/// Writes one member of a JSON object.
 fn member(name: &str, value: &Field, out: &mut impl Write) -> io::Result<()> {
     serde_json::to_writer(&mut *out, name)?;
     out.write_all(b": ")?;
     write_json(value, out)
 }
 
+/// Writes the items between two brackets, separated by commas.
 fn sequence<T, W: Write>(
     [open, close]: [u8; 2],
     items: impl IntoIterator<Item = T>,

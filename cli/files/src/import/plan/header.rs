@@ -57,10 +57,10 @@ pub(super) fn find(
     }
 
     // The comment nearest to the rows is tried first.
-    for comment in comments.iter().rev().filter(|(_, row)| Some(row.len()) == width) {
-        let columns = Columns::new(comment.1.texts(), comment.1.len());
+    for (line, comment) in comments.iter().rev().filter(|(_, row)| Some(row.len()) == width) {
+        let columns = Columns::new(comment.texts(), comment.len());
         if let Ok(mapping) = Mapping::new(table, &columns, &flags.mapping_options) {
-            let note = Some(format!("the comment in line {} is the header", comment.0));
+            let note = Some(format!("the comment in line {line} is the header"));
             return Ok(Header { line: rows[0].0, is_row: true, columns, mapping, note });
         }
     }
@@ -127,14 +127,14 @@ fn interpret_record(
 
     // Try without header names first, which works if `--columns` or column numbers identify all columns.
     let unnamed = map_columns(flag_names.clone());
-    let is_row = |mapping: &Mapping| {
+    let is_first_row = |mapping: &Mapping| {
         let is_untimed_row =
             mapping.time_fields().is_empty() && !names_columns(mapping, record, table, flags);
         flags.no_header || is_untimed_row || is_row(mapping, record, flags)
     };
 
     match unnamed {
-        Ok((columns, mapping)) if is_row(&mapping) => {
+        Ok((columns, mapping)) if is_first_row(&mapping) => {
             let note = no_header_note(line, flags);
             Ok(Header { line, is_row: true, columns, mapping, note })
         }

@@ -46,8 +46,10 @@ fn non_blank_lines(head: &[u8], end: u8) -> impl Iterator<Item = &[u8]> {
 pub(super) fn first_non_json_line(head: &[u8]) -> Option<u64> {
     let mut lines = (1..).zip(head.split(|byte| *byte == b'\n'));
     let is_row = |line: &[u8]| line.trim_ascii_start().starts_with(b"{\"");
-    let other = lines.clone().find(|(_, line)| !line.trim_ascii().is_empty() && !is_row(line));
-    lines.any(|(_, line)| is_row(line)).then_some(other?.0)
+    let (number, _) =
+        lines.clone().find(|(_, line)| !line.trim_ascii().is_empty() && !is_row(line))?;
+    let has_json_rows = lines.any(|(_, line)| is_row(line));
+    has_json_rows.then_some(number)
 }
 
 /// Finds where the rows are, and their columns.
@@ -165,10 +167,12 @@ impl JsonInput<'_> {
         }
 
         // Exactly one array must fit. Otherwise the user has to extract the rows.
-        match (candidates.pop(), candidates.is_empty(), &lists[..]) {
-            (Some(format), true, _) => Ok(format),
-            (None, _, [_]) => Err(mapping_error.unwrap_or_else(|| anyhow!("{name} has no rows"))),
-            (None, _, []) => match mapping_error {
+        if candidates.len() == 1 {
+            return Ok(candidates.remove(0));
+        }
+        match lists.len() {
+            1 => Err(mapping_error.unwrap_or_else(|| anyhow!("{name} has no rows"))),
+            0 => match mapping_error {
                 Some(error) if contents.other.is_none() => Err(error),
                 _ => bail!(
                     "{name} has no list of objects: write a row as an object on each line, as in: {}",

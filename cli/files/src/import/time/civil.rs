@@ -167,7 +167,8 @@ pub(super) fn split_clock_digits(text: &str) -> Option<(&str, &str)> {
 
     let words = || date.split(DATE_SEPARATORS).filter(|word| !word.is_empty());
     let has_year = || words().any(|word| word.len() == 4 && digits(word));
-    let is_date = date.len() == 8 && digits(date) || words().count() == 3 && has_year();
+    let is_compact_date = date.len() == 8 && digits(date);
+    let is_date = is_compact_date || (words().count() == 3 && has_year());
     (is_date && matches!(clock.len(), 1..=4) && digits(clock)).then_some((date, clock))
 }
 
@@ -175,34 +176,43 @@ pub(super) fn split_clock_digits(text: &str) -> Option<(&str, &str)> {
 /// `2024-060`.
 fn parse_period(text: &str) -> Option<i64> {
     let compact = text.replace(['-', ' ', '/'], "").to_ascii_uppercase();
-    let number = |text: Option<&str>| text?.parse::<u32>().ok();
-    let year = |text: Option<&str>| text.filter(|digits| digits.len() == 4)?.parse::<i32>().ok();
-    let quarter = |year: i32, quarter: u32| {
-        NaiveDate::from_ymd_opt(year, (1..=4).contains(&quarter).then(|| quarter * 3 - 2)?, 1)
-    };
-
-    let date = if let Some(rest) = compact.strip_prefix('Q') {
-        quarter(year(rest.get(1..))?, number(rest.get(..1))?)
-    } else {
-        let year = year(compact.get(..4))?;
-        let rest = compact.get(4..)?;
-        if let Some(rest) = rest.strip_prefix('Q') {
-            quarter(year, number(Some(rest))?)
-        } else if let Some(week) = rest.strip_prefix('W').filter(|week| matches!(week.len(), 2 | 3))
-        {
-            let day = week
-                .get(2..)
-                .filter(|day| !day.is_empty())
-                .map_or(Some(1), |day| number(Some(day)))?;
-            let day = Weekday::try_from(u8::try_from(day.checked_sub(1)?).ok()?).ok()?;
-            NaiveDate::from_isoywd_opt(year, number(week.get(..2))?, day)
-        } else if rest.len() == 3 && text.len() == 8 {
-            NaiveDate::from_yo_opt(year, number(Some(rest))?)
-        } else {
-            None
+    if let Some(rest) = compact.strip_prefix('Q') {
+        let (quarter, year) = rest.split_at_checked(1)?;
+        if year.len() != 4 {
+            return None;
         }
-    }?;
-    Some(midnight_ms(date))
+        return parse_quarter(year.parse().ok()?, quarter).map(midnight_ms);
+    }
+
+    // All other forms start with the year.
+    let (year, rest) = compact.split_at_checked(4)?;
+    let year: i32 = year.parse().ok()?;
+    let date = if let Some(quarter) = rest.strip_prefix('Q') {
+        parse_quarter(year, quarter)
+    } else if let Some(week) = rest.strip_prefix('W')
+        && matches!(week.len(), 2 | 3)
+    {
+        parse_week(year, week)
+    } else if rest.len() == 3 && text.len() == 8 {
+        NaiveDate::from_yo_opt(year, rest.parse().ok()?)
+    } else {
+        None
+    };
+    date.map(midnight_ms)
+}
+
+/// Parses the number of a quarter to its first day.
+fn parse_quarter(year: i32, digits: &str) -> Option<NaiveDate> {
+    let Ok(quarter @ 1..=4) = digits.parse::<u32>() else { return None };
+    NaiveDate::from_ymd_opt(year, quarter * 3 - 2, 1)
+}
+
+/// Parses the two digits of an ISO week, and an optional third one for the day, which defaults to Monday.
+fn parse_week(year: i32, digits: &str) -> Option<NaiveDate> {
+    let (week, day) = digits.split_at_checked(2)?;
+    let day: u8 = if day.is_empty() { 1 } else { day.parse().ok()? };
+    let weekday = Weekday::try_from(day.checked_sub(1)?).ok()?;
+    NaiveDate::from_isoywd_opt(year, week.parse().ok()?, weekday)
 }
 
 /// Returns the start of a day in milliseconds since 1970.
@@ -254,8 +264,11 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), Civil
             && let Some(index) = find_name(&MONTHS, word)
         {
             month = Some((index + 1, numbers.len()));
-        } else if !(is_utc(word) || numbers.is_empty() && find_name(&WEEKDAYS, word).is_some()) {
-            return Err(CivilError::Invalid);
+        } else if !is_utc(word) {
+            let is_leading_weekday = numbers.is_empty() && find_name(&WEEKDAYS, word).is_some();
+            if !is_leading_weekday {
+                return Err(CivilError::Invalid);
+            }
         }
     }
 
@@ -328,6 +341,7 @@ pub(super) fn implied_order(text: &str) -> Option<DateOrder> {
     }
 }
 
+/// Validates a time of day, and converts it to milliseconds since midnight.
 fn clock_ms(hour: u32, minute: u32, second: u32) -> Result<i64, CivilError> {
     let end_of_day = hour == 24 && minute == 0 && second == 0;
     // 60 is a leap second.

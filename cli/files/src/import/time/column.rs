@@ -83,7 +83,8 @@ impl NumberStats {
         self.ascending = ascends.then_some(value);
 
         // The example for messages is the first number with decimals, or else the first number.
-        if has_decimals && self.decimals == 1 || self.example.is_empty() {
+        let is_first_with_decimals = has_decimals && self.decimals == 1;
+        if is_first_with_decimals || self.example.is_empty() {
             text.clone_into(&mut self.example);
         }
 
@@ -134,9 +135,13 @@ impl NumberStats {
         }
 
         let dominant = (0..UNITS.len()).rev().max_by_key(|i| self.units[*i]);
-        let dominant = dominant.filter(|i| self.units[*i] > 0);
+        let Some(dominant) = dominant.filter(|i| self.units[*i] > 0) else {
+            return Ok((Unit::Millis, false));
+        };
+
         // A column that starts in 1970 legitimately has numbers of all magnitudes.
-        Ok((dominant.map_or(Unit::Millis, |i| UNITS[i]), self.small == 0 && dominant.is_some()))
+        let check_magnitude = self.small == 0;
+        Ok((UNITS[dominant], check_magnitude))
     }
 }
 
@@ -170,6 +175,7 @@ impl HourStats {
         }
     }
 
+    /// Returns whether the digits after the point are a fraction. Fails if they could be quarter hours or minutes.
     fn has_decimal_hours(&self) -> Result<bool, AmbiguousFormat> {
         let quarters = self.seen.iter().all(|minute| [0, 25, 50].contains(minute));
         if self.decimals || !quarters || self.example.is_empty() {

@@ -15,12 +15,10 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn new(text: &str) -> Result<Self, InvalidPattern> {
-        let items = StrftimeItems::new(text).parse_to_owned();
-        let items = items
-            .ok()
-            .filter(|_| text.contains('%'))
-            .ok_or_else(|| InvalidPattern { pattern: text.into() })?;
-        Ok(Self { text: text.to_owned(), items })
+        match StrftimeItems::new(text).parse_to_owned() {
+            Ok(items) if text.contains('%') => Ok(Self { text: text.to_owned(), items }),
+            _ => Err(InvalidPattern { pattern: text.into() }),
+        }
     }
 
     pub(super) fn text(&self) -> &str {

@@ -113,25 +113,31 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
     let cache = CACHE.get_or_init(Mutex::default);
     let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
 
-    let names = cache.entry((year, zone.map(Tz::name))).or_insert_with(|| {
-        let mut names = AbbreviationOffsets::new();
-        let candidates: Vec<Zone> =
-            zone.map_or_else(|| zones::all().collect(), |zone| vec![zone.0.1.clone()]);
+    let names = cache
+        .entry((year, zone.map(Tz::name)))
+        .or_insert_with(|| collect_abbreviations(year, zone));
+    names.get(&name.to_ascii_uppercase()).cloned().unwrap_or_default()
+}
 
-        // Sampling each month finds the abbreviations of both standard and daylight saving time.
-        for (zone, month) in
-            candidates.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month)))
-        {
+/// Collects the abbreviations that were in use in `year`, in `zone` or in all zones.
+fn collect_abbreviations(year: i32, zone: Option<Tz>) -> AbbreviationOffsets {
+    let candidates: Vec<Zone> = match zone {
+        Some(Tz((_, rules))) => vec![rules.clone()],
+        None => zones::all().collect(),
+    };
+
+    // Sampling each month finds the abbreviations of both standard and daylight saving time.
+    let mut names = AbbreviationOffsets::new();
+    for zone in &candidates {
+        for month in 1..=12 {
             let Some(day) = NaiveDate::from_ymd_opt(year, month, 15) else { continue };
             let time = day.and_time(NaiveTime::MIN).and_utc().timestamp();
             if let Some((abbreviation, offset)) = zone.abbreviation_at(time) {
                 names.entry(abbreviation).or_default().insert(i64::from(offset) * 1000);
             }
         }
-        names
-    });
-
-    names.get(&name.to_ascii_uppercase()).cloned().unwrap_or_default()
+    }
+    names
 }
 
 /// The US zone abbreviations of RFC 5322, with their offsets in hours. Some have other meanings elsewhere.
