@@ -61,8 +61,10 @@ impl ChangeDecoder {
         let key = self.decoder.key(&record);
 
         if !record.delete {
-            let row = key.map(|_| self.decoder.row(&bytes, &record));
-            return Ok(row.transpose()?.map_or(Change::Nothing, Change::Put));
+            if key.is_none() {
+                return Ok(Change::Nothing);
+            }
+            return self.decoder.row(&bytes, &record).map(Change::Put);
         }
 
         // A delete without a key affects the first index only if it names that index's time column.

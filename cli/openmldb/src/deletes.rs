@@ -109,20 +109,25 @@ impl DeleteSet {
         }
 
         let time = time();
-        let hits = |key: KeyHash| {
-            let bucket = bucket(key, (self.bucket_starts.len() - 1).ilog2());
-            let range =
-                self.bucket_starts[bucket] as usize..self.bucket_starts[bucket + 1] as usize;
-            let spans = &self.spans[range];
-            let i = spans.partition_point(|span| (span.key, span.until) < (key, time));
-            spans.get(i).is_some_and(|span| {
-                span.key == key && span.from <= time && span.log_index > log_index
-            })
-        };
-
-        hits(KeyHash::from_key(key)) || self.has_keyless && hits(KeyHash::ANY)
+        if self.covers(KeyHash::from_key(key), time, log_index) {
+            return true;
+        }
+        self.has_keyless && self.covers(KeyHash::ANY, time, log_index)
     }
 
+    /// Whether a delete of `key` that is later than entry `log_index` covers `time`.
+    fn covers(&self, key: KeyHash, time: u64, log_index: u64) -> bool {
+        let bucket = bucket(key, (self.bucket_starts.len() - 1).ilog2());
+        let range = self.bucket_starts[bucket] as usize..self.bucket_starts[bucket + 1] as usize;
+        let spans = &self.spans[range];
+
+        let i = spans.partition_point(|span| (span.key, span.until) < (key, time));
+        spans
+            .get(i)
+            .is_some_and(|span| span.key == key && span.from <= time && span.log_index > log_index)
+    }
+
+    /// Sorts the spans and removes their overlaps.
     fn merge(&mut self) {
         self.spans.sort_unstable_by_key(|span| (span.key, span.from));
         let mut merged: Vec<DeletedSpan> = Vec::with_capacity(self.spans.len());

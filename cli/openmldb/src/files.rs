@@ -119,27 +119,14 @@ impl LogFile {
 
     /// Returns the entry with this log index, searching from the end of the file.
     fn entry_at(&self, index: u64) -> Option<EntryId> {
-        let identify = |item| {
-            let RecordOrCorruption::Record(bytes) = item else { return None };
-            let record = Record::parse(&bytes)?;
-            Some((
-                record.log_index,
-                EntryId { term: record.term, fingerprint: record.fingerprint() },
-            ))
-        };
-
         let mut tail = 16 * PLAIN_BLOCK_BYTES as u64;
         loop {
             let from = self.len.saturating_sub(tail);
-            let mut entries = RecordReader::open(&self.path, self.form, from, self.len)
-                .ok()?
-                .filter_map(identify)
-                .peekable();
+            let records = RecordReader::open(&self.path, self.form, from, self.len).ok()?;
+            let mut entries = records.filter_map(identify_entry).peekable();
             if from == 0 || entries.peek().is_some_and(|(first, _)| *first <= index) {
-                return entries
-                    .find(|(log_index, _)| *log_index >= index)
-                    .filter(|(log_index, _)| *log_index == index)
-                    .map(|(_, id)| id);
+                let (log_index, id) = entries.find(|(log_index, _)| *log_index >= index)?;
+                return (log_index == index).then_some(id);
             }
             tail *= 8;
         }
@@ -150,6 +137,14 @@ impl LogFile {
     }
 }
 
+/// Returns the log index and the id of a record, or `None` if it is not a valid entry.
+fn identify_entry(item: RecordOrCorruption) -> Option<(u64, EntryId)> {
+    let RecordOrCorruption::Record(bytes) = item else { return None };
+    let record = Record::parse(&bytes)?;
+    Some((record.log_index, EntryId { term: record.term, fingerprint: record.fingerprint() }))
+}
+
+/// Returns the position of a record, or `None` if it is not a valid entry.
 fn position_of(item: RecordOrCorruption) -> Option<LogPosition> {
     let RecordOrCorruption::Record(bytes) = item else { return None };
     Record::parse(&bytes)
@@ -216,10 +211,10 @@ impl ReplicaFiles {
 
     /// Returns the log index of the last entry that the snapshot covers, or 0 without a snapshot.
     pub(crate) fn snapshot_offset(&self) -> u64 {
-        self.manifest
-            .as_ref()
-            .filter(|_| self.snapshot.is_some())
-            .map_or(0, |manifest| manifest.offset)
+        match &self.manifest {
+            Some(manifest) if self.snapshot.is_some() => manifest.offset,
+            _ => 0,
+        }
     }
 
     /// Returns the position of the last entry.

@@ -62,17 +62,18 @@ pub(crate) fn find_partitions(roots: &[PathBuf]) -> Result<FoundPartitions, Surv
 /// Parses a directory name of the form `TID_PID`.
 fn parse_partition_id(path: &Path) -> Option<PartitionId> {
     let (tid, pid) = path.file_name()?.to_str()?.split_once('_')?;
-    let number =
-        |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok())?;
-    Some(PartitionId::new(number(tid)?, number(pid)?))
+    if !tid.bytes().chain(pid.bytes()).all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    Some(PartitionId::new(tid.parse().ok()?, pid.parse().ok()?))
 }
 
 /// Whether the directory is left from a dropped table: `TID_PID_TIME` or `TID_PID_binlog_TIME`.
 fn is_dropped(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("");
-    let mut parts = name.split('_').filter(|part| *part != "binlog");
-    let mut digits = || parts.next().is_some_and(|part| part.parse::<u64>().is_ok());
-    digits() && digits() && digits()
+    let parts = name.split('_').filter(|part| *part != "binlog");
+    let leading_numbers = parts.take_while(|part| part.parse::<u64>().is_ok()).count();
+    leading_numbers >= 3
 }
 
 /// Whether the path is a directory, or its type is hidden because its parent may be listed but not searched. The search

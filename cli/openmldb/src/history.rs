@@ -76,6 +76,7 @@ pub(crate) fn skipped_replicas(
     replicas.iter().filter(|other| other.dir != latest.dir).filter_map(describe).collect()
 }
 
+/// Determines which of two replicas has the later history, and where their logs diverge.
 fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
     let files = [first, second].map(|replica| ReplicaFiles::find(&replica.dir, replica.pid));
     let entries_at = |index| files[0].entry_at(index).zip(files[1].entry_at(index));
@@ -87,18 +88,8 @@ fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
     let comparable =
         (1..=end).rev().take(MAX_UNKNOWN_ENTRIES).find(|index| entries_at(*index).is_some());
     let Some(differing) = comparable.filter(|index| differs(*index)) else {
-        // A snapshot with a later term than the other replica's entries proves an election that the other replica
-        // missed.
-        let has_later_snapshot = |side: usize, other: &ReplicaSummary| {
-            files[side].manifest.as_ref().is_some_and(|manifest| {
-                comparable < Some(manifest.offset)
-                    && files[1 - side]
-                        .entry_at(manifest.offset)
-                        .is_some_and(|entry| manifest.term > entry.term.max(other.term))
-            })
-        };
-        let first_was_elected = has_later_snapshot(0, second);
-        let second_was_elected = has_later_snapshot(1, first);
+        let first_was_elected = has_later_snapshot(&files[0], &files[1], second.term, comparable);
+        let second_was_elected = has_later_snapshot(&files[1], &files[0], first.term, comparable);
 
         let is_ambiguous = first_was_elected != second_was_elected;
         return Comparison {
@@ -130,6 +121,23 @@ fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
         && shared_term.is_none_or(|shared_term| earlier == shared_term)
         && loser.term == earlier;
     Comparison { first_is_later, diverges_at: Some(diverged), is_ambiguous: !is_election }
+}
+
+/// Whether a replica's snapshot has a later term than the other replica's entries, which proves an election that the
+/// other replica missed. Only a snapshot that ends after `last_shared`, the last entry that both have, counts.
+fn has_later_snapshot(
+    files: &ReplicaFiles,
+    other_files: &ReplicaFiles,
+    other_term: u64,
+    last_shared: Option<u64>,
+) -> bool {
+    let Some(manifest) = &files.manifest else { return false };
+    if last_shared.is_some_and(|index| index >= manifest.offset) {
+        return false;
+    }
+
+    let other_entry = other_files.entry_at(manifest.offset);
+    other_entry.is_some_and(|entry| manifest.term > entry.term.max(other_term))
 }
 
 /// Returns the log index at which two logs begin to differ, given that they differ at `diverged` but not at 0.

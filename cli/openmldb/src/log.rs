@@ -95,7 +95,9 @@ impl LogReader {
         // Preceding corruption matters only if the log indexes skip an entry.
         let corruption = self.corruption.take();
         if self.in_snapshot {
-            if let Some((_, reason)) = corruption.filter(|_| log_index > self.snapshot_last + 1) {
+            if let Some((_, reason)) = corruption
+                && log_index > self.snapshot_last + 1
+            {
                 self.snapshot_problem(reason, self.snapshot_last + 1, log_index - 1);
             }
             self.snapshot_last = self.snapshot_last.max(log_index);
@@ -125,6 +127,7 @@ impl LogReader {
         }
     }
 
+    /// Returns the problem that a binlog has lost entries. Without known corruption, it names the current binlog.
     fn log_problem(&self, corruption: Option<(usize, String)>, lost: LostRange) -> Problem {
         let (file, reason) = corruption.unwrap_or((
             self.next_binlog,
@@ -165,6 +168,7 @@ impl LogReader {
         }
     }
 
+    /// Reports a snapshot that is incomplete or contradicts `MANIFEST`.
     fn finish_snapshot(&mut self, records: Option<RecordReader>) {
         self.in_snapshot = false;
         let files = Arc::clone(&self.files);
@@ -215,6 +219,7 @@ impl LogReader {
         Problem::Rows { pid: self.files.pid, dir: self.files.dir.clone(), lost, why: reason }
     }
 
+    /// Reports corruption after the last entry, or a binlog that ends before the snapshot.
     fn finish_log(&mut self) {
         self.done = true;
         let offset = self.files.snapshot_offset();

@@ -55,9 +55,13 @@ fn group_user_replicas(
     let mut tables: BTreeMap<u32, Vec<assemble::FoundReplica>> = BTreeMap::new();
     for (path, PartitionId { tid, pid }) in partitions {
         let file = path.join("table_meta.txt");
-        let meta = read_meta(&file)
-            .map_err(|error| skipped.push(Skipped { path: file, reason: error.to_string() }))
-            .ok();
+        let meta = match read_meta(&file) {
+            Ok(meta) => Some(meta),
+            Err(error) => {
+                skipped.push(Skipped { path: file, reason: error.to_string() });
+                None
+            }
+        };
 
         let system = ["__INTERNAL_DB", "INFORMATION_SCHEMA", "__PRE_AGG_DB"];
         let reason = match &meta {

@@ -21,17 +21,23 @@ pub(super) struct Tally {
 /// Returns a row's contribution to the checksum, from its key and time in the first index and its value. The result is
 /// the same whether the row was stored before or after a column was added.
 pub(super) fn row_checksum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u64 {
+    let normalized = without_added_nulls(table, value);
+    murmur64(normalized.as_deref().unwrap_or(value), murmur64(key, time))
+}
+
+/// Drops the trailing nulls in added columns, which gives a row's encoding from before they were added. Returns `None`
+/// if the table has no added columns or the row is invalid.
+fn without_added_nulls(table: &TableHandle, value: &[u8]) -> Option<Vec<u8>> {
     let schema = table.schema();
     let original_columns = schema.first_columns();
+    if schema.columns.len() <= original_columns {
+        return None;
+    }
 
-    // Trailing nulls in added columns are dropped, which gives the encoding from before they were added.
-    let normalized = (schema.columns.len() > original_columns).then(|| {
-        let mut values = table.decode(value).ok()?;
-        let last = values.iter().rposition(|value| *value != Value::Null);
-        values.truncate(last.map_or(0, |last| last + 1).max(original_columns));
-        row::encode(&schema.columns[..values.len()], &values).ok()
-    });
-    murmur64(normalized.flatten().as_deref().unwrap_or(value), murmur64(key, time))
+    let mut values = table.decode(value).ok()?;
+    let last = values.iter().rposition(|value| *value != Value::Null);
+    values.truncate(last.map_or(0, |last| last + 1).max(original_columns));
+    row::encode(&schema.columns[..values.len()], &values).ok()
 }
 
 /// Returns the row count of a table without fetching its rows, or `None` if the cluster's format level is too low for

@@ -64,12 +64,13 @@ pub(super) fn convert_values(
 /// # Errors
 /// Returns an error that names the time column.
 pub(super) fn check_times(table: &schema::Table, values: &[row::Value]) -> Result<(), InvalidRow> {
-    let index_without_time =
-        table.live_indexes().next().filter(|(_, index)| table.time(index, values).is_none());
-    match index_without_time.and_then(|(_, index)| index.ts.as_ref()) {
-        Some(column) => Err(InvalidRow::MissingTime { column: column.clone() }),
-        None => Ok(()),
+    if let Some((_, index)) = table.live_indexes().next()
+        && let Some(column) = &index.ts
+        && table.time(index, values).is_none()
+    {
+        return Err(InvalidRow::MissingTime { column: column.clone() });
     }
+    Ok(())
 }
 
 /// Converts a row to a JSON object with its insertion time and its columns.
@@ -89,6 +90,7 @@ pub(super) fn row_to_json(
     json!({ "put": row.inserted_at, "row": fields })
 }
 
+/// Converts a string to JSON, as Base64 if it cannot be decoded.
 fn text(bytes: &[u8], fallback: FallbackEncoding) -> serde_json::Value {
     match strings::decode_text(bytes, fallback) {
         Some(text) => text.into(),

@@ -123,15 +123,13 @@ async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<
         }
     }
 
-    match checkpoints.drop_if_complete().await {
-        Err(error) if !failed => return Err(error),
-        _ => {} // the cause was already reported
+    // After a failure, the cause of an error in the cleanup has already been reported.
+    let cleanup = checkpoints.drop_if_complete().await;
+    if failed {
+        return Ok(ExitCode::FAILURE);
     }
-    Ok(match (failed, is_partial) {
-        (true, _) => ExitCode::FAILURE,
-        (false, true) => EXIT_PARTIAL.into(),
-        (false, false) => ExitCode::SUCCESS,
-    })
+    cleanup?;
+    Ok(if is_partial { EXIT_PARTIAL.into() } else { ExitCode::SUCCESS })
 }
 
 /// The import of one table.
@@ -172,7 +170,9 @@ impl TableImport<'_> {
     pub(super) async fn import(&self, defined: &schema::Table) -> Result<bool> {
         let evident = evident_problems(&self.table);
         let table_name = defined.full_name();
-        if let Some(first) = evident.first().filter(|_| !self.args.skip_corrupt) {
+        if !self.args.skip_corrupt
+            && let Some(first) = evident.first()
+        {
             let more = match evident.len() {
                 1 => String::new(),
                 count => format!(" ({} more: see stela openmldb inspect)", count - 1),

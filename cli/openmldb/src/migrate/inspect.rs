@@ -34,10 +34,10 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode> {
-    inspect(args).or_else(|error| match stela_terminal::is_broken_pipe(&error) {
-        true => Ok(ExitCode::SUCCESS),
-        false => Err(error),
-    })
+    match inspect(args) {
+        Err(error) if stela_terminal::is_broken_pipe(&error) => Ok(ExitCode::SUCCESS),
+        result => result,
+    }
 }
 
 fn inspect(args: &Args) -> Result<ExitCode> {
@@ -132,25 +132,28 @@ fn encoding_error(table: &Table, row: &Row, fallback: FallbackEncoding) -> Optio
     Some(format!("column {} is {}", column.name, strings::decode_error_text(fallback)))
 }
 
+/// Returns the next row of a partition, and adds the new problems that precede it to `problems`.
+fn next_row(rows: &mut Rows, problems: &mut Vec<String>) -> Option<Row> {
+    for row in rows {
+        match row.map_err(|problem| problem.to_string()) {
+            Ok(row) => return Some(row),
+            Err(problem) if problems.contains(&problem) => {}
+            Err(problem) => problems.push(problem),
+        }
+    }
+    None
+}
+
 /// Prints the rows of all partitions, merged by insertion time.
 fn print_rows(table: &Table, fallback: FallbackEncoding) -> Result<ExitCode> {
     let mut problems = evident_problems(table);
     let replicas = table.parts.iter().filter_map(best_replica);
     let mut parts =
         replicas.map(|replica| rows(table, replica)).collect::<Result<Vec<Rows>, _>>()?;
-    let count = parts.len();
-    let mut next = |i: usize| -> Option<Row> {
-        loop {
-            match parts[i].next()?.map_err(|problem| problem.to_string()) {
-                Ok(row) => return Some(row),
-                Err(problem) if problems.contains(&problem) => {}
-                Err(problem) => problems.push(problem),
-            }
-        }
-    };
 
     // The heap orders the partitions by the insertion time of their next row.
-    let mut heads: Vec<Option<Row>> = (0..count).map(&mut next).collect();
+    let mut heads: Vec<Option<Row>> =
+        parts.iter_mut().map(|part| next_row(part, &mut problems)).collect();
     let entry = |i: usize, row: &Option<Row>| row.as_ref().map(|row| Reverse((row.inserted_at, i)));
     let mut heap: BinaryHeap<_> =
         heads.iter().enumerate().filter_map(|(i, row)| entry(i, row)).collect();
@@ -160,7 +163,7 @@ fn print_rows(table: &Table, fallback: FallbackEncoding) -> Result<ExitCode> {
         if let Some(row) = heads[i].take() {
             writeln!(out, "{}", fields::row_to_json(table, &row, fallback))?;
         }
-        heads[i] = next(i);
+        heads[i] = next_row(&mut parts[i], &mut problems);
         heap.extend(entry(i, &heads[i]));
     }
 

@@ -35,6 +35,8 @@ use crate::entry::Entry;
 
 /// The limit on the entries plus keys in one request. A typical request has 32 entries, each with one key per index.
 const MAX_NESTED_MESSAGES: usize = 1 << 16;
+/// The protobuf field numbers of the entries in a request, and of the keys in an entry.
+const NESTED_FIELDS: [u32; 2] = [4, 6];
 
 /// The reason why the receiver rejects the entries of a request. `E` is the error of the [`Sink`].
 #[derive(Debug, thiserror::Error)]
@@ -239,7 +241,8 @@ async fn handle_file_call(
 }
 
 impl<S: Sink> Receiver<S> {
-    /// Stores the new entries, and returns the last stored log index.
+    /// Stores the new entries, and returns the last stored log index. The outer error fails the call itself, whereas
+    /// the inner one becomes the status of its response.
     async fn append(
         &self,
         partition @ PartitionId { tid, pid }: PartitionId,
@@ -255,8 +258,8 @@ impl<S: Sink> Receiver<S> {
             return refused(AppendError::NotFollowed);
         };
 
-        if count_nested_messages(&request, &[4, 6]).is_none_or(|parts| parts > MAX_NESTED_MESSAGES)
-        {
+        let message_count = count_nested_messages(&request, &NESTED_FIELDS);
+        if message_count.is_none_or(|count| count > MAX_NESTED_MESSAGES) {
             return Err(Failure::bad_request(&"it has too many entries, or is malformed"));
         }
         let request = AppendEntries::decode(request).map_err(|e| Failure::bad_request(&e))?;

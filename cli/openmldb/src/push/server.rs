@@ -313,9 +313,8 @@ impl FrameReader {
 
     /// Reads until the buffer holds at least `length` bytes.
     async fn fill_to(&mut self, length: usize) -> io::Result<()> {
-        while let Some(missing) =
-            length.checked_sub(self.buffer.len()).filter(|missing| *missing > 0)
-        {
+        while self.buffer.len() < length {
+            let missing = length - self.buffer.len();
             self.buffer.reserve(missing);
             if self.read.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

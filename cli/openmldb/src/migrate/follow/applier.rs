@@ -27,12 +27,19 @@ use super::progress::{BatchEnd, PartitionProgress, PendingDelete};
 use super::source::SourceTable;
 use super::status::PartitionStatus;
 
+/// The last checkpoint that was written for a partition.
+#[derive(Default)]
+struct Checkpoint {
+    /// The timestamp of its row in the checkpoint table, which that of the next checkpoint must exceed.
+    time: u64,
+    progress: PartitionProgress,
+}
+
 /// The state of a followed partition.
 #[derive(Default)]
 pub(super) struct FollowedPartition {
     pub(super) pid: u32,
-    /// The timestamp of the last checkpoint, and the current progress.
-    checkpoint: tokio::sync::Mutex<(u64, PartitionProgress)>,
+    checkpoint: tokio::sync::Mutex<Checkpoint>,
     /// Held shared while entries are stored, and exclusively while the rows are compared.
     compare_lock: tokio::sync::RwLock<()>,
     pub(super) status: Mutex<PartitionStatus>,
@@ -78,7 +85,7 @@ impl FollowedPartition {
             status.progress = progress.clone();
             status.fetched_in = fetched_in;
         }
-        *self.checkpoint.lock().await = (time, progress);
+        *self.checkpoint.lock().await = Checkpoint { time, progress };
         Ok(())
     }
 
@@ -97,7 +104,7 @@ impl FollowedPartition {
         self.status.lock().validate_entries()?;
 
         // An interrupted batch is formed again with the same end, so that it gets the same request id.
-        if let Some(batch) = checkpoint.1.batch {
+        if let Some(batch) = checkpoint.progress.batch {
             let Some(end) = entries.iter().position(|entry| entry.log_index == batch.last) else {
                 // Re-register the receiver, which makes the leader send as many entries as it can in one request.
                 self.status.lock().needs_reregistration = true;
@@ -116,15 +123,16 @@ impl FollowedPartition {
         self.apply_entries(context, source, &mut checkpoint, entries).await
     }
 
+    /// Applies entries in order. The rows between two deletes are stored as one batch.
     async fn apply_entries(
         &self,
         context: WriteContext<'_>,
         source: &SourceTable,
-        checkpoint: &mut (u64, PartitionProgress),
+        checkpoint: &mut Checkpoint,
         entries: Vec<Entry>,
     ) -> Result<()> {
         // `done` is the progress already stored, and `next` the progress once the pending rows are stored.
-        let mut done = PartitionProgress { batch: None, ..checkpoint.1.clone() };
+        let mut done = PartitionProgress { batch: None, ..checkpoint.progress.clone() };
         let mut next = done.clone();
         let mut rows = Vec::new();
 
@@ -152,15 +160,16 @@ impl FollowedPartition {
                     self.store_batch(
                         context,
                         checkpoint,
-                        (&done, &mut next),
+                        &done,
+                        &mut next,
                         std::mem::take(&mut rows),
                     )
                     .await?;
-                    self.apply_delete((context, source), checkpoint, &mut next, index, &range)
+                    self.apply_delete(context, source, checkpoint, &mut next, index, &range)
                         .await?;
                 }
                 Err(RowError::Version(version)) => {
-                    self.store_batch(context, checkpoint, (&done, &mut next), rows).await?;
+                    self.store_batch(context, checkpoint, &done, &mut next, rows).await?;
                     self.write_checkpoint(context, checkpoint, &next).await?;
                     bail!("entry {index} has version {version} of the columns, which is new");
                 }
@@ -178,7 +187,7 @@ impl FollowedPartition {
             }
         }
 
-        self.store_batch(context, checkpoint, (&done, &mut next), rows).await?;
+        self.store_batch(context, checkpoint, &done, &mut next, rows).await?;
         self.write_checkpoint(context, checkpoint, &next).await
     }
 
@@ -191,14 +200,15 @@ impl FollowedPartition {
     async fn store_batch(
         &self,
         context: WriteContext<'_>,
-        checkpoint: &mut (u64, PartitionProgress),
-        (done, next): (&PartitionProgress, &mut PartitionProgress),
+        checkpoint: &mut Checkpoint,
+        done: &PartitionProgress,
+        next: &mut PartitionProgress,
         rows: Vec<(BatchEnd, ConvertedRow)>,
     ) -> Result<()> {
         let Some((end, _)) = rows.last() else { return Ok(()) };
 
         // The end of the batch is checkpointed before its rows are sent, unless an earlier attempt has done so.
-        let end = match checkpoint.1.batch {
+        let end = match checkpoint.progress.batch {
             Some(pending) if pending.last > done.last => pending,
             _ => {
                 let pending = PartitionProgress { batch: Some(*end), ..done.clone() };
@@ -227,8 +237,9 @@ impl FollowedPartition {
     /// Applies a delete. All rows before the entry must already be stored.
     async fn apply_delete(
         &self,
-        (context, source): (WriteContext<'_>, &SourceTable),
-        checkpoint: &mut (u64, PartitionProgress),
+        context: WriteContext<'_>,
+        source: &SourceTable,
+        checkpoint: &mut Checkpoint,
         next: &mut PartitionProgress,
         entry: u64,
         range: &DeleteRange,
@@ -291,13 +302,13 @@ impl FollowedPartition {
     async fn write_checkpoint(
         &self,
         context: WriteContext<'_>,
-        checkpoint: &mut (u64, PartitionProgress),
+        checkpoint: &mut Checkpoint,
         next: &PartitionProgress,
     ) -> Result<()> {
         // The clock may have been set back.
-        let time = wall_ms().max(checkpoint.0 + 1);
+        let time = wall_ms().max(checkpoint.time + 1);
         context.checkpoints.set_at(&progress_key(context.table, self.pid), next, time).await?;
-        *checkpoint = (time, next.clone());
+        *checkpoint = Checkpoint { time, progress: next.clone() };
         self.status.lock().progress = next.clone();
         Ok(())
     }

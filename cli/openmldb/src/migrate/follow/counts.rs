@@ -51,10 +51,12 @@ impl FollowSession<'_> {
         let stored = expected_tally(target).rows;
         let fewer = target.source_rows().filter(|rows| ttl.is_forever() && *rows < stored);
         let mut since = target.surplus_since.lock();
-        *since = fewer.map(|_| since.unwrap_or(now));
-        if let (Some(rows), Some(since)) = (fewer, *since)
-            && now - since > SURPLUS_TIMEOUT
-        {
+        let Some(rows) = fewer else {
+            *since = None;
+            return Ok(());
+        };
+        let surplus_start = *since.get_or_insert(now);
+        if now - surplus_start > SURPLUS_TIMEOUT {
             bail!("OpenMLDB has {rows} rows, and {stored} are stored: {REMEDY}");
         }
         Ok(())

@@ -13,40 +13,52 @@ use super::round::{FollowSession, partial_unless_failed};
 use super::target::FollowedTable;
 use super::verify::expected_tally;
 
+/// A table whose rows in Stela have been tallied.
+struct TalliedTable {
+    tid: u32,
+    target: Arc<FollowedTable>,
+    stored: Tally,
+    /// The last stored log index of each partition when the tally began.
+    log_indexes: Vec<u64>,
+}
+
+impl TalliedTable {
+    /// Whether entries have been stored since the tally began.
+    fn is_outdated(&self) -> bool {
+        last_stored_indexes(&self.target) != self.log_indexes
+    }
+}
+
 impl FollowSession<'_> {
     /// Compares every table with what was received, and with OpenMLDB's offsets and counts. Returns `false` if new
     /// entries arrived meanwhile. Otherwise, all tables that match are marked complete. Applications are waiting during
     /// this step, so a table that was verified earlier is only counted.
     pub(super) async fn finish(&mut self) -> Result<bool> {
-        let mut compared = Vec::new();
+        let mut tallied = Vec::new();
         for (tid, target) in self.store.followed_tables() {
             let Some(handle) = target.handle.get() else { continue };
-            let before = last_stored_indexes(&target);
-            let counted = match target.is_verified.load(Ordering::Relaxed) {
-                true => compare::count_rows(handle).await?,
-                false => None,
+            let log_indexes = last_stored_indexes(&target);
+            let counted = if target.is_verified.load(Ordering::Relaxed) {
+                compare::count_rows(handle).await?
+            } else {
+                None
             };
             let stored = match counted {
                 Some(rows) => Tally { rows, ..expected_tally(&target) },
                 None => compare::tally_stored(self.client, handle).await?,
             };
-            compared.push((tid, target, stored, before));
+            tallied.push(TalliedTable { tid, target, stored, log_indexes });
         }
 
         // The tallies are final only if another round finds that nothing has changed.
         let all_stored = self.poll_round().await?;
-        // A table may have appeared meanwhile.
-        let is_compared = |(tid, _): &(u32, Arc<FollowedTable>)| {
-            compared.iter().any(|(compared_tid, ..)| compared_tid == tid)
-        };
-        if !all_stored
-            || !self.store.followed_tables().iter().all(is_compared)
-            || compared.iter().any(|(_, target, _, before)| last_stored_indexes(target) != *before)
-        {
+        let is_tallied = |tid: u32| tallied.iter().any(|table| table.tid == tid);
+        let has_new_table = self.store.followed_tables().iter().any(|(tid, _)| !is_tallied(*tid));
+        if !all_stored || has_new_table || tallied.iter().any(TalliedTable::is_outdated) {
             return Ok(false);
         }
 
-        for (tid, target, stored, _) in compared {
+        for TalliedTable { tid, target, stored, .. } in tallied {
             if self.store.target(tid).is_some() {
                 self.complete(tid, &target, stored).await?;
             }
@@ -91,18 +103,17 @@ impl FollowSession<'_> {
             None => false,
         };
         self.checkpoints.set_state(&table_name, MigrationState::Complete).await?;
+        if refused > 0 || may_be_truncated {
+            self.status = partial_unless_failed(self.status);
+        }
 
-        let state = match refused {
-            0 if may_be_truncated => {
-                self.status = partial_unless_failed(self.status);
-                "but OpenMLDB may have truncated some of them (compare with SELECT COUNT(*) there)"
-                    .into()
-            }
-            0 => "complete".into(),
-            _ => {
-                self.status = partial_unless_failed(self.status);
-                format!("but {refused} changes were left out")
-            }
+        let state = if refused > 0 {
+            format!("but {refused} changes were left out")
+        } else if may_be_truncated {
+            "but OpenMLDB may have truncated some of them (compare with SELECT COUNT(*) there)"
+                .into()
+        } else {
+            "complete".into()
         };
         stela_terminal::print_stdout(&format!(
             "{table_name}: {} rows, {state}: counted and compared\n",

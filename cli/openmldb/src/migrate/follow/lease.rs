@@ -120,8 +120,8 @@ pub(super) async fn send_command(
 
         if let FollowCommand::Compare(number) = wish {
             let compared = checkpoints.newest::<(u64, CommandReply)>(COMPARE_REPLY_KEY).await?;
-            if let Some((_, (_, reply))) =
-                compared.filter(|(_, (replied_to, _))| *replied_to == number)
+            if let Some((_, (replied_to, reply))) = compared
+                && replied_to == number
             {
                 return Ok(Some(reply));
             }

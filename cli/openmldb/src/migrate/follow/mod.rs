@@ -323,28 +323,17 @@ async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool
         }
 
         let finishes = finish || request == FollowCommand::Finish;
-        match request {
-            _ if finishes && !all_stored => {}
-            _ if finishes
-                && !follow.has_found_tables
-                && follow.args.source.selection.is_restricted() =>
-            {
-                bail!("OpenMLDB has no table that matches --db and --table: check their spelling");
+        if finishes {
+            if all_stored && try_finish(follow).await? {
+                return Ok(follow.status);
             }
-            _ if finishes => {
-                if follow.finish().await? {
-                    return Ok(follow.status);
-                }
-                follow
-                    .report_once("entries are still arriving: stop all writers to OpenMLDB".into());
-            }
-            FollowCommand::Compare(number) if answered.replace(number) != Some(number) => {
-                lease.reply_to_compare(number, follow.verify_all().await).await?;
-            }
-            FollowCommand::GoOn
-            | FollowCommand::Compare(_)
-            | FollowCommand::Finish
-            | FollowCommand::GiveWay => follow.verify_new().await,
+        } else if let FollowCommand::Compare(number) = request
+            && answered != Some(number)
+        {
+            answered = Some(number);
+            lease.reply_to_compare(number, follow.verify_all().await).await?;
+        } else {
+            follow.verify_new().await;
         }
 
         if last_progress.elapsed() > PROGRESS_INTERVAL {
@@ -362,4 +351,17 @@ async fn follow_loop(follow: &mut FollowSession<'_>, lease: &Lease, finish: bool
             Ok(()) = requests.changed() => {}
         }
     }
+}
+
+/// Completes the migration after a round in which everything was stored. Returns `false` if new entries have arrived.
+async fn try_finish(follow: &mut FollowSession<'_>) -> Result<bool> {
+    if !follow.has_found_tables && follow.args.source.selection.is_restricted() {
+        bail!("OpenMLDB has no table that matches --db and --table: check their spelling");
+    }
+
+    let is_finished = follow.finish().await?;
+    if !is_finished {
+        follow.report_once("entries are still arriving: stop all writers to OpenMLDB".into());
+    }
+    Ok(is_finished)
 }

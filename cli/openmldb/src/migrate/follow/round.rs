@@ -30,6 +30,15 @@ use super::target::{FollowSink, FollowedTable};
 
 const MAX_CONCURRENT_TABLETS: usize = 16;
 
+/// A followed partition whose leader is being polled.
+struct PolledPartition {
+    target: Arc<FollowedTable>,
+    /// The position of the partition among those of `target`.
+    position: usize,
+    /// The last entry that may have been stored before the poll.
+    reach: u64,
+}
+
 /// The state of a running `follow` command.
 pub(super) struct FollowSession<'a> {
     pub(super) args: &'a import::Args,
@@ -188,10 +197,10 @@ impl FollowSession<'_> {
     /// obstacles.
     pub(super) async fn will_follow(&self, info: &TableInfo) -> Result<bool> {
         let table = info.table();
-        let is_wanted = table.unsupported.is_none() && !self.skipped_tables.contains(&info.tid);
-        let Some(defined) = define(&table, &table.name, 1).ok().filter(|_| is_wanted) else {
+        if table.unsupported.is_some() || self.skipped_tables.contains(&info.tid) {
             return Ok(false);
-        };
+        }
+        let Ok(defined) = define(&table, &table.name, 1) else { return Ok(false) };
 
         Ok(match self.table_import(info).state(&defined).await? {
             Some(state) => state != MigrationState::Complete,
@@ -315,13 +324,7 @@ impl FollowSession<'_> {
 
         // The stored positions are read before the leader's, so that entries arriving in between do not make its log
         // look too short.
-        let with_part = |PartitionId { tid, pid }: PartitionId| {
-            let target = self.store.target(tid)?;
-            let i = target.parts.iter().position(|part| part.pid == pid)?;
-            let reach = target.parts[i].status.lock().progress.max_possibly_stored();
-            Some((target, i, reach))
-        };
-        let parts: Vec<_> = partitions.iter().copied().map(with_part).collect();
+        let parts: Vec<_> = partitions.iter().map(|id| self.polled_partition(*id)).collect();
 
         // Read the offset last. If the tablet restarts in between, the offset is 0, which is treated as unknown below.
         let Ok(snapshots) = tablet.manifests(partitions).await else { return };
@@ -335,11 +338,11 @@ impl FollowSession<'_> {
         for (((&PartitionId { tid, pid }, log), snapshot), part) in
             partitions.iter().zip(logs).zip(snapshots).zip(parts)
         {
-            let Some((target, i, reach)) = part else { continue };
+            let Some(PolledPartition { target, position, reach }) = part else { continue };
             // A later round will find the new leader.
             let Ok(log) = log else { continue };
 
-            let part = &target.parts[i];
+            let part = &target.parts[position];
             let report =
                 self.leader_report(&log, statuses.get(&PartitionId { tid, pid }), snapshot);
             let is_added = report.acknowledged.is_some();
@@ -360,6 +363,14 @@ impl FollowSession<'_> {
                 }
             }
         }
+    }
+
+    /// Looks up a partition and its stored position. Returns `None` if it is not followed.
+    fn polled_partition(&self, id: PartitionId) -> Option<PolledPartition> {
+        let target = self.store.target(id.tid)?;
+        let position = target.parts.iter().position(|part| part.pid == id.pid)?;
+        let reach = target.parts[position].status.lock().progress.max_possibly_stored();
+        Some(PolledPartition { target, position, reach })
     }
 
     /// Combines a leader's responses about one partition.
@@ -455,6 +466,9 @@ impl FollowSession<'_> {
 
     /// Prints the replication lag of each table.
     pub(super) fn print_progress(&self) {
+        /// The insertion time that stands in while no partition lags.
+        const NO_LAG: u64 = u64::MAX;
+
         for (tid, target) in self.store.followed_tables() {
             if self.skipped_tables.contains(&tid) {
                 continue;
@@ -462,13 +476,15 @@ impl FollowSession<'_> {
 
             // The lag in time is that of the partition whose newest row is the oldest, among those that lag.
             let mut behind = 0;
-            let mut oldest_put = u64::MAX;
+            let mut oldest_put = NO_LAG;
             let mut waiting_for = None;
             for part in &target.parts {
                 let status = part.status.lock();
-                waiting_for = waiting_for.or_else(|| {
-                    Some(format!("partition {}: {}", part.pid, status.wait_reason(Instant::now())?))
-                });
+                if waiting_for.is_none()
+                    && let Some(reason) = status.wait_reason(Instant::now())
+                {
+                    waiting_for = Some(format!("partition {}: {reason}", part.pid));
+                }
                 let missing =
                     status.leader_offset().unwrap_or(0).saturating_sub(status.progress.last);
                 if missing > 0 {
@@ -478,7 +494,7 @@ impl FollowSession<'_> {
             }
 
             let seconds = match oldest_put {
-                u64::MAX => "0 s".into(),
+                NO_LAG => "0 s".into(),
                 0 => "all of its time".into(),
                 oldest_put => format!("{} s", wall_ms().saturating_sub(oldest_put) / 1000),
             };

@@ -105,9 +105,12 @@ impl PartitionStatus {
     pub(super) fn record_report(&mut self, report: LeaderReport, reach: u64, now: Instant) {
         self.is_verified &= report.acknowledged.is_some();
         // A receiver registered by a killed process is already past the entry that must be verified.
-        self.needs_reregistration |= self.needs_verification()
-            && report.acknowledged >= Some(self.progress.last)
-            || self.verifies_by_batch() && report.acknowledged > Some(self.progress.last);
+        if let Some(acknowledged) = report.acknowledged {
+            let is_past_last_entry =
+                self.needs_verification() && acknowledged >= self.progress.last;
+            let is_past_batch_start = self.verifies_by_batch() && acknowledged > self.progress.last;
+            self.needs_reregistration |= is_past_last_entry || is_past_batch_start;
+        }
 
         let is_unclear = report.offset == 0 && report.is_loading.is_none();
         self.unclear_since = is_unclear.then(|| self.unclear_since.unwrap_or(now));
@@ -116,8 +119,8 @@ impl PartitionStatus {
 
         self.report = Some(report);
         let end = self.leader_offset();
-        self.short_log_since =
-            end.filter(|end| *end < reach).map(|_| self.short_log_since.unwrap_or(now));
+        let is_short = end.is_some_and(|end| end < reach);
+        self.short_log_since = is_short.then(|| self.short_log_since.unwrap_or(now));
         let has_more = end.is_some_and(|end| end > self.progress.last || self.needs_verification());
         self.silent_since = (has_more && !self.storing).then(|| self.silent_since.unwrap_or(now));
     }
@@ -168,22 +171,22 @@ impl PartitionStatus {
 
     /// Returns a stored entry that the current leader does not have, if one is known.
     fn replaced_entry(&self) -> Option<u64> {
+        if self.replaced.is_some() || self.progress.fingerprint.is_some() {
+            return self.replaced;
+        }
+
         // Without a fingerprint, the only evidence is a later term that starts within the stored log.
-        let fetched_in = self.fetched_in.filter(|_| self.progress.fingerprint.is_none());
-        let elections = self
-            .terms
-            .iter()
-            .filter(|term| fetched_in.is_some_and(|fetch_term| term.term > fetch_term));
-        self.replaced.or(elections
-            .map(|term| term.first)
-            .find(|first| (1..=self.progress.last).contains(first)))
+        let fetch_term = self.fetched_in?;
+        let elections = self.terms.iter().filter(|term| term.term > fetch_term);
+        elections.map(|term| term.first).find(|first| (1..=self.progress.last).contains(first))
     }
 
     /// Whether the stored log equals the leader's log.
     pub(super) fn is_up_to_date(&self) -> bool {
         let last = self.progress.last;
         let is_acknowledged = |report: &LeaderReport| {
-            self.progress.fingerprint.is_none() || report.acknowledged >= Some(last)
+            self.progress.fingerprint.is_none()
+                || report.acknowledged.is_some_and(|index| index >= last)
         };
         self.serving().is_some_and(|report| report.offset == last && is_acknowledged(report))
             && self.progress.max_possibly_stored() == last
@@ -217,11 +220,12 @@ impl PartitionStatus {
     /// Returns the log index at which the leader had no rows, although earlier rows are stored. This results from
     /// `TRUNCATE`, or from the expiry of all rows.
     pub(super) fn emptied_at(&self) -> Option<u64> {
-        let snapshot =
-            self.report.as_ref()?.snapshot.as_ref().filter(|snapshot| snapshot.count == Some(0))?;
+        let snapshot = self.report.as_ref()?.snapshot.as_ref()?;
         let PartitionProgress { last, rows, empty_at, .. } = self.progress;
-        (rows > 0 && snapshot.offset <= last && empty_at? < snapshot.offset)
-            .then_some(snapshot.offset)
+
+        let is_empty = snapshot.count == Some(0);
+        let has_earlier_rows = rows > 0 && empty_at.is_some_and(|index| index < snapshot.offset);
+        (is_empty && has_earlier_rows && snapshot.offset <= last).then_some(snapshot.offset)
     }
 
     /// Whether the leader has probably deleted the next entry. It never deletes entries after its snapshot, so those
@@ -237,21 +241,23 @@ impl PartitionStatus {
 
     /// Describes what the partition is waiting for, if anything unusual.
     pub(super) fn wait_reason(&self, now: Instant) -> Option<String> {
-        match (&self.report, self.leader_offset(), self.silent_since) {
-            (None, ..) => Some("its leader does not answer".into()),
-            (_, None, _) => Some("its leader is loading it".into()),
-            _ if self.last_rejection.is_some() && !self.is_up_to_date() => {
-                self.last_rejection.clone()
-            }
-            (.., Some(since)) if now - since > SEEK_NOTICE_DELAY => {
-                let seconds = (now - since).as_secs();
-                Some(format!(
-                    "its leader has been seeking entry {} in its binlog for {seconds} s",
-                    self.progress.last.max(1)
-                ))
-            }
-            _ => None,
+        if self.report.is_none() {
+            return Some("its leader does not answer".into());
         }
+        if self.leader_offset().is_none() {
+            return Some("its leader is loading it".into());
+        }
+        if self.last_rejection.is_some() && !self.is_up_to_date() {
+            return self.last_rejection.clone();
+        }
+
+        let silence = now - self.silent_since?;
+        if silence <= SEEK_NOTICE_DELAY {
+            return None;
+        }
+        let entry = self.progress.last.max(1);
+        let seconds = silence.as_secs();
+        Some(format!("its leader has been seeking entry {entry} in its binlog for {seconds} s"))
     }
 }
 

@@ -167,8 +167,9 @@ fn outdated_indexes<'a>(
     let is_outdated = |index: &&schema::Index| {
         let named = || source.indexes.iter().filter(|other| other.name == index.name);
         let is_same = |other: &Index| other.columns == index.columns && other.time == index.ts;
-        (named().next().is_some() || imported.contains(&index.name))
-            && !named().any(|other| !other.dropped && is_same(other))
+        let is_from_source = named().next().is_some() || imported.contains(&index.name);
+        let is_current = named().any(|other| !other.dropped && is_same(other));
+        is_from_source && !is_current
     };
     target.live_indexes().map(|(_, index)| index).filter(is_outdated).map(|index| &*index.name)
 }

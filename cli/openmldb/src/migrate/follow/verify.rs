@@ -42,10 +42,13 @@ impl FollowSession<'_> {
         }
 
         for (tid, target) in self.store.followed_tables() {
-            reply.text += &self.verify(tid, &target).await.unwrap_or_else(|error| {
-                reply.status = 1;
-                format!("{}: {error:#}\n", target.name())
-            });
+            match self.verify(tid, &target).await {
+                Ok(line) => reply.text += &line,
+                Err(error) => {
+                    reply.status = 1;
+                    reply.text += &format!("{}: {error:#}\n", target.name());
+                }
+            }
         }
         reply
     }
@@ -68,9 +71,9 @@ impl FollowSession<'_> {
         ensure!(is_equal, "its rows differ: drop the table in Stela, and begin again");
 
         // Without a TTL, OpenMLDB's count is an upper bound on the stored rows.
-        if let Some(rows) = target
-            .source_rows()
-            .filter(|rows| *rows < stored.rows && target.first_ttl().is_forever())
+        if let Some(rows) = target.source_rows()
+            && rows < stored.rows
+            && target.first_ttl().is_forever()
         {
             bail!("OpenMLDB has {rows} rows, and {} are stored", stored.rows);
         }
