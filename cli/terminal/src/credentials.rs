@@ -118,9 +118,9 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
 
     let tls_ca = path(get, "tls_ca");
     let mut tls_cert = certificate(get)?;
-    if tls_ca.is_none() {
-        // A server may have a certificate without verifying its peers. Only servers have `--db_root_path`.
-        tls_cert = tls_cert.filter(|_| path(get, "db_root_path").is_none());
+    // A server may have a certificate without verifying its peers. Only servers have `--db_root_path`.
+    if tls_ca.is_none() && tls_cert.is_some() && path(get, "db_root_path").is_some() {
+        tls_cert = None;
     }
 
     // A password without a user is ignored, because the first release ignored passwords and scripts may still pass one.
@@ -185,10 +185,7 @@ fn extract_flags(args: &mut Vec<OsString>) -> Result<Vec<(&'static str, String)>
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (word, None),
         };
-        let name = name.strip_prefix("--").map(|name| name.replace('-', "_"));
-        let Some(name) =
-            name.and_then(|name| CREDENTIAL_FLAGS.into_iter().find(|flag| **flag == name))
-        else {
+        let Some(name) = credential_flag(name) else {
             i += 1;
             continue;
         };
@@ -205,6 +202,12 @@ fn extract_flags(args: &mut Vec<OsString>) -> Result<Vec<(&'static str, String)>
     Ok(flags)
 }
 
+/// Returns the name of the credential flag that an argument such as `--token-file` spells, if any.
+fn credential_flag(argument: &str) -> Option<&'static str> {
+    let name = argument.strip_prefix("--")?.replace('-', "_");
+    CREDENTIAL_FLAGS.into_iter().find(|flag| **flag == name)
+}
+
 /// Overwrites passwords and tokens in the process's arguments, which every user on this machine can read.
 pub fn redact_arguments() {
     let Ok(line) = fs::read("/proc/self/cmdline") else { return };
@@ -215,12 +218,11 @@ pub fn redact_arguments() {
         let text = String::from_utf8_lossy(name).trim_start_matches('-').replace('-', "_");
         let is_flag = name.starts_with(b"-") && SENSITIVE_FLAGS.contains(&text.as_str());
 
-        let secret_start = match (secret_follows, is_flag && word.len() > name.len()) {
-            (true, _) => Some(0),
-            (_, true) => Some(name.len() + 1),
-            _ => None,
-        };
-        if let Some(secret_start) = secret_start {
+        if secret_follows {
+            overwrite(word_offset, word.len());
+        } else if is_flag && word.len() > name.len() {
+            // The secret follows the `=` within this argument.
+            let secret_start = name.len() + 1;
             overwrite(word_offset + secret_start, word.len() - secret_start);
         }
 

@@ -45,23 +45,26 @@ pub(super) fn width(cells: &Cells<'_>, measure: fn(&str) -> usize) -> usize {
 /// Formats a table, using `measure` for the width of a cell.
 pub(super) fn text(cells: &Cells<'_>, measure: fn(&str) -> usize) -> String {
     let widths = cells.widths(measure);
-    let line = |cells: &mut dyn Iterator<Item = &str>| {
-        let mut line = String::new();
-        for (cell, width) in cells.zip(&widths) {
-            line.push_str("  ");
-            line.push_str(cell);
-            line.extend(std::iter::repeat_n(' ', width - measure(cell)));
-        }
-        line + "\n"
-    };
-
-    let mut text = line(&mut cells.header.iter().copied());
+    let mut text = format_line(&cells.header, &widths, measure);
     text.extend(std::iter::repeat_n('-', width(cells, measure)));
     text.push('\n');
-    text.extend(cells.rows.iter().map(|row| line(&mut row.iter().map(AsRef::as_ref))));
+    text.extend(cells.rows.iter().map(|row| format_line(row, &widths, measure)));
     text
 }
 
+/// Formats one line of a table, padding each cell to the width of its column.
+fn format_line(cells: &[impl AsRef<str>], widths: &[usize], measure: fn(&str) -> usize) -> String {
+    let mut line = String::new();
+    for (cell, width) in cells.iter().zip(widths) {
+        let cell = cell.as_ref();
+        line.push_str("  ");
+        line.push_str(cell);
+        line.extend(std::iter::repeat_n(' ', width - measure(cell)));
+    }
+    line + "\n"
+}
+
+/// Truncates a cell at a character boundary and escapes it. An empty cell becomes `-`.
 fn format_cell(text: &str, max_cell_bytes: usize) -> Cow<'_, str> {
     if text.is_empty() {
         return "-".into();
