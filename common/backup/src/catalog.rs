@@ -14,6 +14,8 @@ use crate::source;
 
 /// The number of chunks that are verified concurrently.
 const MAX_CONCURRENT_READS: usize = 4;
+/// The number of folders whose state is read concurrently.
+const MAX_CONCURRENT_FOLDERS: usize = 16;
 
 /// The state of a folder in a backup location.
 #[derive(Clone, Debug)]
@@ -56,28 +58,34 @@ pub async fn list(location: &BackupLocation) -> Result<Vec<BackupFolder>, Error>
     folders.retain(|name| is_backup_name(name));
     folders.sort_unstable();
 
-    let states = futures::stream::iter(folders).map(|name| async move {
-        let state = match Backup::read(location, &name).await {
-            Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
-            Ok(backup) => Err(Error::Corrupt(format!("it is a copy of {}", backup.name))),
-            // The folder of a deleted backup may remain, with only the chunks that later backups need.
-            Err(Error::Missing(_)) => BackupLease::read(location, &name)
-                .await
-                .map(|lease| lease.map(BackupFolder::Unfinished)),
-            Err(e) => Err(e),
-        };
-
-        // One unreadable backup must not hide the others.
-        match state {
-            Err(reason @ (Error::Corrupt(_) | Error::Location(_))) => {
-                Ok(Some(BackupFolder::Unreadable(name, reason)))
-            }
-            state => state,
-        }
-    });
-
-    let states: Vec<Option<BackupFolder>> = states.buffered(16).try_collect().await?;
+    let states = futures::stream::iter(folders).map(|name| read_folder(location, name));
+    let states: Vec<Option<BackupFolder>> =
+        states.buffered(MAX_CONCURRENT_FOLDERS).try_collect().await?;
     Ok(states.into_iter().flatten().collect())
+}
+
+/// Returns the state of a folder, or `None` if it has neither a manifest nor a lease.
+async fn read_folder(
+    location: &BackupLocation,
+    name: String,
+) -> Result<Option<BackupFolder>, Error> {
+    let state = match Backup::read(location, &name).await {
+        Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
+        Ok(backup) => Err(Error::Corrupt(format!("it is a copy of {}", backup.name))),
+        // The folder of a deleted backup may remain, with only the chunks that later backups need.
+        Err(Error::Missing(_)) => BackupLease::read(location, &name)
+            .await
+            .map(|lease| lease.map(BackupFolder::Unfinished)),
+        Err(e) => Err(e),
+    };
+
+    // One unreadable backup must not hide the others.
+    match state {
+        Err(reason @ (Error::Corrupt(_) | Error::Location(_))) => {
+            Ok(Some(BackupFolder::Unreadable(name, reason)))
+        }
+        state => state,
+    }
 }
 
 /// Returns the complete backups among `folders`.
@@ -266,7 +274,9 @@ pub fn beyond_retention(
         while kept < keep
             && let Some(newest) = series.split_off_last()
         {
-            kept += usize::from(newest.complete_until().is_some());
+            if newest.complete_until().is_some() {
+                kept += 1;
+            }
         }
         surplus.extend(series.iter().map(|backup| backup.name.clone()));
     }

@@ -126,6 +126,16 @@ enum Destination {
     File(StagedFile),
 }
 
+/// A block that a worker thread has compressed, with the state that the thread hands back to the writer.
+struct CompressedBlock {
+    bytes: Vec<u8>,
+    uncompressed_len: usize,
+    /// The checksum of the chunk up to the end of this block.
+    crc32c: u32,
+    compressor: Compressor<'static>,
+    file: Option<StagedFile>,
+}
+
 /// Writes a chunk. If the writer is dropped unfinished, no file appears in the location.
 pub struct ChunkWriter {
     location: BackupLocation,
@@ -192,7 +202,7 @@ impl ChunkWriter {
         let location = self.location.clone();
         let path = self.path.clone();
         let previous_crc = self.crc32c;
-        let written = run_at_low_priority(move || {
+        let worker = run_at_low_priority(move || {
             let mut content = Vec::new();
             let output = fill(&mut content).map_err(|e| Error::Corrupt(e.to_string()))?;
             let compressed = compress_block(&mut compressor, &content);
@@ -202,23 +212,30 @@ impl ChunkWriter {
             if let Some(file) = &mut file {
                 file.append(&compressed).map_err(|e| location.io_error(&path, &e))?;
             }
-            Ok((output, compressor, file, content.len(), crc32c, compressed))
+            let block = CompressedBlock {
+                bytes: compressed,
+                uncompressed_len: content.len(),
+                crc32c,
+                compressor,
+                file,
+            };
+            Ok((output, block))
         });
-        let written = written.await.map_err(|e| Error::Location(e.to_string()))?;
-        let (output, compressor, file, content, crc32c, compressed) = written?;
+        let outcome = worker.await.map_err(|e| Error::Location(e.to_string()))?;
+        let (output, block) = outcome?;
 
-        self.crc32c = crc32c;
-        self.uncompressed_bytes += content as u64;
-        self.bytes += compressed.len() as u64;
-        if let Some(file) = file {
+        self.crc32c = block.crc32c;
+        self.uncompressed_bytes += block.uncompressed_len as u64;
+        self.bytes += block.bytes.len() as u64;
+        if let Some(file) = block.file {
             self.destination = Some(Destination::File(file));
         }
         if let Some(Destination::Store(upload)) = &mut self.destination {
-            upload.put(&compressed).await?;
+            upload.put(&block.bytes).await?;
         }
 
         // The compressor returns only after a success, so its absence marks the chunk as incomplete.
-        self.compressor = Some(compressor);
+        self.compressor = Some(block.compressor);
         Ok(output)
     }
 
@@ -269,6 +286,8 @@ fn compress_block(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<V
     let middle = block.len() / 2;
     let sample = &block[middle..block.len().min(middle + SAMPLE_BYTES)];
     compressor.set_compression_level(COMPRESSION_LEVEL)?;
+
+    // Compression must save at least a sixteenth of the sample.
     if compressor.compress(sample)?.len() * 16 > sample.len() * 15 {
         compressor.set_compression_level(INCOMPRESSIBLE_LEVEL)?;
     }

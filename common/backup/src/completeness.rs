@@ -15,6 +15,8 @@ use crate::point_in_time::format_timestamp;
 
 /// The format level from which a manifest records that a table lags.
 pub(crate) const COMPLETENESS_LEVEL: Level = Level(5);
+/// The watermark of a table of which the standby has no complete copy.
+const NO_COPY: u64 = 0;
 
 /// The time, on the primary's clock, up to which each replicated table is complete. Only a standby has any.
 pub(crate) struct Watermarks(BTreeMap<TableId, u64>);
@@ -58,7 +60,7 @@ impl Watermarks {
 
     /// Returns whether a replicated table has no complete copy.
     pub(crate) fn lacks_copy(&self, table: &Table) -> bool {
-        self.0.get(&table.tid) == Some(&0)
+        self.0.get(&table.tid) == Some(&NO_COPY)
     }
 
     /// Returns the watermark of a table that may lack writes from before `time`.
@@ -77,7 +79,7 @@ impl Watermarks {
             self.0
                 .entry(tid)
                 .and_modify(|watermark| *watermark = time.min(*watermark))
-                .or_insert(0);
+                .or_insert(NO_COPY);
         }
     }
 
@@ -109,7 +111,7 @@ fn backdate_definition(saved: &mut TableBackup) {
 impl TableBackup {
     /// Returns whether the standby had received the table's writes up to `time`. This is true on any other cluster.
     pub(crate) fn is_complete_at(&self, time: u64) -> bool {
-        self.complete_until.is_none_or(|until| until != 0 && time <= until)
+        self.complete_until.is_none_or(|until| until != NO_COPY && time <= until)
     }
 
     /// Describes the writes that the table may lack because its standby lagged.
@@ -117,7 +119,7 @@ impl TableBackup {
     pub fn lag_warning(&self) -> Option<String> {
         let name = self.table.full_name();
         self.complete_until.map(|until| match until {
-            0 => format!("table {name} may lack rows of any age, because the standby had no complete copy of it"),
+            NO_COPY => format!("table {name} may lack rows of any age, because the standby had no complete copy of it"),
             until => format!("table {name} is complete only until {}, because the standby lagged", format_timestamp(until)),
         })
     }
@@ -129,7 +131,8 @@ impl Backup {
     #[must_use]
     pub fn complete_until(&self) -> Option<u64> {
         let watermarks = self.visible_tables().filter_map(|saved| saved.complete_until);
-        Some(watermarks.fold(self.time, u64::min)).filter(|time| *time != 0)
+        let earliest = watermarks.fold(self.time, u64::min);
+        (earliest != NO_COPY).then_some(earliest)
     }
 
     /// Describes each table that lags, and whether a restore will know of that.

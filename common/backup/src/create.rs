@@ -49,6 +49,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_PASSES: usize = 10;
 /// The maximum number of log chunks after a partition's latest snapshot.
 const MAX_LOG_CHUNKS: usize = 200;
+/// A log of up to this size is never too large, however small its snapshot is.
+const SMALL_LOG_BYTES: u64 = 64 << 20;
 
 /// What to back up, and how.
 #[derive(Clone, Debug, Default)]
@@ -293,12 +295,12 @@ fn latest_partition_backups(folders: Vec<BackupFolder>, full: bool) -> Partition
 /// Returns whether the log after the latest snapshot would take too long to restore, because it is larger than the
 /// snapshot with its runs or has too many chunks.
 fn is_log_too_long(stored: &PartitionBackup) -> bool {
-    let rows = stored.chunks.iter().rposition(|chunk| chunk.rows);
-    let (base, log) = stored.chunks.split_at(rows.map_or(0, |position| position + 1));
-    let base =
+    let last_snapshot = stored.chunks.iter().rposition(|chunk| chunk.rows);
+    let (base, log) = stored.chunks.split_at(last_snapshot.map_or(0, |position| position + 1));
+    let snapshot_bytes: u64 =
         base.last().map_or(0, |snapshot| snapshot.with_runs().map(|chunk| chunk.bytes).sum());
-    log.len() > MAX_LOG_CHUNKS
-        || log.iter().map(|chunk| chunk.bytes).sum::<u64>() > base.max(64 << 20)
+    let log_bytes: u64 = log.iter().map(|chunk| chunk.bytes).sum();
+    log.len() > MAX_LOG_CHUNKS || log_bytes > snapshot_bytes.max(SMALL_LOG_BYTES)
 }
 
 fn taken_over_error() -> Error {
@@ -404,19 +406,20 @@ impl BackupCoordinator<'_> {
             };
             let (tables, watermarks) = self.tables_complete_at(time).await?;
 
+            let mut tasks = written;
+            for task in &mut tasks {
+                task.needs_snapshot = false;
+                task.wrote_snapshot = false;
+            }
+
             // Tables that were created meanwhile join the backup.
-            let new = tables.iter().filter(|table| seen.insert(table_key(table)));
-            let new = new.flat_map(|table| {
-                (0..table.partition_num).map(|pid| PartitionTask::new(table, pid))
-            });
-            let continued = written.into_iter();
-            let continued = continued.map(|task| PartitionTask {
-                needs_snapshot: false,
-                wrote_snapshot: false,
-                ..task
-            });
-            written =
-                self.back_up_partitions(continued.chain(new).collect(), time, &watermarks).await?;
+            for table in &tables {
+                if seen.insert(table_key(table)) {
+                    tasks
+                        .extend((0..table.partition_num).map(|pid| PartitionTask::new(table, pid)));
+                }
+            }
+            written = self.back_up_partitions(tasks, time, &watermarks).await?;
 
             // A snapshot may be newer than the backup time, and so requires another pass.
             if written.iter().all(|task| !task.wrote_snapshot) {

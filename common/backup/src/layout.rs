@@ -21,7 +21,7 @@ pub(crate) fn new_backup_name(now: u64) -> String {
     format!("{}-{:04x}", time.format("%Y%m%dT%H%M%SZ"), rand::random::<u16>())
 }
 
-/// Returns whether `folder` is a valid backup name.
+/// Returns whether `folder` is a valid backup name, such as `20260131T120000Z-3fa9`.
 pub(crate) fn is_backup_name(folder: &str) -> bool {
     let fits_pattern = |(position, byte): (usize, u8)| match position {
         8 => byte == b'T',

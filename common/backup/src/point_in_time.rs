@@ -114,16 +114,16 @@ impl RestoreOptions {
     /// Explains why none of `backups` contains the requested tables.
     fn not_found_error(&self, url: &str, backups: &[Backup]) -> RestoreError {
         // Without a requested time, the error points out that the table was dropped.
-        let dropped = backups.iter().rev().flat_map(|backup| &backup.tables);
-        let dropped = dropped.filter(|saved| self.table.is_some() && self.selects(&saved.table));
-        let dropped = dropped.filter_map(|saved| match saved.table.hidden {
-            Some(Hidden::Dropped(at)) => Some(at),
-            _ => None,
-        });
-        if self.at.is_none()
-            && let Some(at) = dropped.into_iter().next()
-        {
-            return RestoreError::TableDropped { at };
+        let newest_first = backups.iter().rev().flat_map(|backup| &backup.tables);
+        let mut tables = newest_first.map(|saved| &saved.table);
+        if self.at.is_none() && self.table.is_some() {
+            for table in tables.clone() {
+                if self.selects(table)
+                    && let Some(Hidden::Dropped(at)) = table.hidden
+                {
+                    return RestoreError::TableDropped { at };
+                }
+            }
         }
 
         let selected = match (&self.db, &self.table) {
@@ -131,14 +131,13 @@ impl RestoreOptions {
             (Some(db), None) => format!("the whole database {db}"),
             (Some(db), Some(name)) => {
                 let table = Table { db: db.clone(), ..Table::new(name, 1, 1) };
-                let tables = backups.iter().rev().flat_map(|backup| &backup.tables);
-                let mut namesake =
-                    tables.map(|other| &other.table).filter(|other| other.name == *name);
-                let namesake =
-                    namesake.find(|other| other.db != *db).map_or_else(String::new, |namesake| {
+                let hint = match tables.find(|other| other.name == *name && other.db != *db) {
+                    Some(namesake) => {
                         format!("; it has {}: did you mean that?", namesake.full_name())
-                    });
-                format!("table {}{namesake}", table.full_name())
+                    }
+                    None => String::new(),
+                };
+                format!("table {}{hint}", table.full_name())
             }
         };
 
@@ -204,16 +203,20 @@ fn backup_before_drop(
     let table =
         chosen.tables.iter().find_map(|saved| selection.selected_definition(saved, chosen))?;
     let later = backups.iter().filter(|other| other.id == chosen.id && other.time > chosen.time);
-    later.rev().find_map(|other| {
-        let saved = find_same_table(other, &table)?;
-        let Some(Hidden::Dropped(at)) = saved.table.hidden else { return None };
-        let last = Some(at.saturating_sub(1));
+    for other in later.rev() {
+        let Some(saved) = find_same_table(other, &table) else { continue };
+        let Some(Hidden::Dropped(dropped_at)) = saved.table.hidden else { continue };
+        let until = Some(dropped_at.saturating_sub(1));
         let has_chunks =
-            saved.partitions.iter().all(|partition| partition.required_chunks(last).is_some());
-        (has_chunks && saved.complete_until.is_none()).then(|| (other.clone(), last))
-    })
+            saved.partitions.iter().all(|partition| partition.required_chunks(until).is_some());
+        if has_chunks && saved.complete_until.is_none() {
+            return Some((other.clone(), until));
+        }
+    }
+    None
 }
 
+/// Returns the named backup, or else the one that covers the selected time, or else the newest one.
 fn choose_backup(
     url: &str,
     backups: &[Backup],

@@ -369,8 +369,12 @@ fn apply_overrides(table: &mut Table, options: &RestoreOptions) {
             index.ttl = Ttl::default();
         }
     }
-    table.db = options.new_db.clone().unwrap_or_else(|| std::mem::take(&mut table.db));
-    table.name = options.new_name.clone().unwrap_or_else(|| std::mem::take(&mut table.name));
+    if let Some(db) = &options.new_db {
+        table.db.clone_from(db);
+    }
+    if let Some(name) = &options.new_name {
+        table.name.clone_from(name);
+    }
     table.replica_num = options.replicas.unwrap_or(table.replica_num);
     table.options.min_insync = table.options.min_insync.min(table.replica_num);
 }
@@ -450,7 +454,18 @@ pub(crate) async fn create_hidden_table(
 }
 
 /// Identifies a replica by its table's position in the restore, its partition, and its tablet's address.
-type ReplicaKey = (usize, usize, String);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ReplicaKey {
+    table_index: usize,
+    pid: usize,
+    endpoint: String,
+}
+
+impl ReplicaKey {
+    fn belongs_to(&self, table_index: usize, pid: usize) -> bool {
+        self.table_index == table_index && self.pid == pid
+    }
+}
 
 impl RestoreCoordinator<'_> {
     /// Loads all replicas, and then makes the tables visible together.
@@ -488,14 +503,16 @@ impl RestoreCoordinator<'_> {
         let mut remaining: Vec<ReplicaKey> = Vec::new();
         for (table_index, table) in tables.iter().enumerate() {
             for (pid, endpoints) in table.replicas.iter().enumerate() {
-                remaining
-                    .extend(endpoints.iter().map(|endpoint| (table_index, pid, endpoint.clone())));
+                for endpoint in endpoints {
+                    remaining.push(ReplicaKey { table_index, pid, endpoint: endpoint.clone() });
+                }
             }
         }
         remaining.retain(|replica| !loaded.contains_key(replica));
 
         let loads = futures::stream::iter(remaining).map(|replica| async move {
-            let outcome = self.load_replica(&tables[replica.0], replica.1, &replica.2).await;
+            let table = &tables[replica.table_index];
+            let outcome = self.load_replica(table, replica.pid, &replica.endpoint).await;
             self.done.fetch_add(1, Ordering::Relaxed);
             self.report_progress();
             (replica, outcome)
@@ -509,7 +526,7 @@ impl RestoreCoordinator<'_> {
                 // Another replica may succeed. In contrast, a corrupt chunk or a rejection by the location affects all
                 // of them.
                 Err(refusal) if is_retryable(&refusal) => {
-                    failed.insert((replica.0, replica.1), refusal);
+                    failed.insert((replica.table_index, replica.pid), refusal);
                 }
                 Err(refusal) => return Err(Error::Rejected(refusal.text)),
             }
@@ -517,8 +534,7 @@ impl RestoreCoordinator<'_> {
 
         // One loaded replica per partition is enough, because the others catch up from it.
         for ((table_index, pid), refusal) in failed {
-            if loaded.keys().all(|(table, partition, _)| (*table, *partition) != (table_index, pid))
-            {
+            if !loaded.keys().any(|replica| replica.belongs_to(table_index, pid)) {
                 let text = format!(
                     "no tablet could restore partition {pid} of table {}: {}",
                     tables[table_index].table.full_name(),
@@ -596,9 +612,8 @@ impl RestoringTable {
         loaded: &BTreeMap<ReplicaKey, Member>,
     ) -> ns::RestoredTable {
         let members = |pid: usize| {
-            let replicas = loaded
-                .iter()
-                .filter(|((table, partition, _), _)| (*table, *partition) == (table_index, pid));
+            let replicas =
+                loaded.iter().filter(|(replica, _)| replica.belongs_to(table_index, pid));
             ns::RestoredPartition { replicas: replicas.map(|(_, member)| *member).collect() }
         };
         let partitions = (0..self.replicas.len()).map(members).collect();

@@ -83,15 +83,12 @@ impl TabletConnections {
             place: Some(location_message(location, &storage_reached)),
             ..request
         };
-        let failed = |status: &tonic::Status| {
-            status_to_result(Err(status)).err().unwrap_or_else(|| Code::RpcFailed.into())
-        };
-        let mut replies = tablet.restore(request).await.map_err(|e| failed(&e))?.into_inner();
+        let mut replies = tablet.restore(request).await.map_err(call_error)?.into_inner();
 
         // The tablet streams its progress. Only the final reply names the replica.
         let mut bytes_read = 0;
-        while let Some(reply) = replies.message().await.map_err(|e| failed(&e))? {
-            status_to_result(Ok(reply.status.as_ref()))?;
+        while let Some(reply) = replies.message().await.map_err(call_error)? {
+            wire::outcome(reply.status.as_ref())?;
             if reply.done > bytes_read {
                 storage_reached.store(true, Ordering::Relaxed);
                 progress(reply.done - bytes_read);
@@ -118,18 +115,13 @@ pub(crate) fn location_message(
     }
 }
 
-/// Converts the status of a reply, or a transport error, to a result.
-pub(crate) fn status_to_result(
-    status: Result<Option<&stela_proto::common::Status>, &tonic::Status>,
-) -> Result<(), Refusal> {
-    match status {
-        Ok(status) => wire::outcome(status),
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            let text = "this tablet has a version without backups: upgrade it";
-            Err(Refusal::new(Code::LevelTooLow, text))
-        }
-        Err(status) => Err(Refusal::new(Code::RpcFailed, status.message())),
+/// Converts the gRPC error of a call to a tablet.
+pub(crate) fn call_error(status: tonic::Status) -> Refusal {
+    if status.code() == tonic::Code::Unimplemented {
+        let text = "this tablet has a version without backups: upgrade it";
+        return Refusal::new(Code::LevelTooLow, text);
     }
+    Refusal::new(Code::RpcFailed, status.message())
 }
 
 /// Returns whether a retry, possibly on another tablet, may succeed.

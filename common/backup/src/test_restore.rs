@@ -77,13 +77,19 @@ async fn restore_all_partitions(
                 .ok_or_else(|| failed(&"a part of it is missing"))?;
 
             let pending = create_hidden_table(client, scratch_table(saved, pid)).await?;
-            let read = |more| {
-                let bytes = bytes.fetch_add(more, Ordering::Relaxed) + more;
+            let on_read = |new_bytes| {
+                let bytes = bytes.fetch_add(new_bytes, Ordering::Relaxed) + new_bytes;
                 progress(BackupProgress { done: summary.partitions, partitions, bytes });
             };
-            let rows =
-                restore_partition(&tablets, location, &pending, (&chunks, partition.memory), &read)
-                    .await;
+            let rows = restore_partition(
+                &tablets,
+                location,
+                &pending,
+                &chunks,
+                partition.memory,
+                &on_read,
+            )
+            .await;
             // If this request fails, the cluster removes the hidden table later.
             let _ = client.admin().give_up_restore(pending.tid).await;
 
@@ -126,7 +132,8 @@ async fn restore_partition(
     tablets: &TabletConnections,
     location: &BackupLocation,
     pending: &RestoringTable,
-    (chunks, memory): (&[BackupChunk], u64),
+    chunks: &[BackupChunk],
+    memory: u64,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<u64, Refusal> {
     let endpoint = pending.replicas.first().and_then(|replicas| replicas.first());

@@ -59,10 +59,8 @@ pub(crate) async fn restore_users(
         return not_restored(&reason, is_open);
     }
 
-    let tls = match access.tls {
-        true => ". Connections had to be encrypted: stela access on --tls",
-        false => "",
-    };
+    let tls =
+        if access.tls { ". Connections had to be encrypted: stela access on --tls" } else { "" };
     match admin.bring_users(&text, access.on.then_some(true)).await {
         Ok(_) if access.on => Some(format!(
             "all users must log in again, with the passwords and tokens from the backup: {names}{tls}"

@@ -35,7 +35,8 @@ pub(crate) async fn lower_options(
     // A cluster that has just started may not have registered all of its tablets yet.
     let started_at = Instant::now();
     let mut zones = available_zones(client).await?;
-    while zones < Some(required_zones) && started_at.elapsed() < STARTUP_TIMEOUT {
+    while zones.is_none_or(|count| count < required_zones) && started_at.elapsed() < STARTUP_TIMEOUT
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
         zones = available_zones(client).await?;
     }

@@ -11,7 +11,7 @@ use crate::completeness::Watermarks;
 use crate::layout::PRIVATE_FILES;
 use crate::lease::BackupLease;
 use crate::location::Error;
-use crate::manifest::{Backup, PartitionBackup, TableBackup};
+use crate::manifest::{Backup, TableBackup};
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
 use crate::{catalog, probe};
 
@@ -32,10 +32,7 @@ impl BackupCoordinator<'_> {
             watermarks.annotate(saved, time);
         }
 
-        let partitions = || tables.iter().flat_map(|saved| &saved.partitions);
-        let since = partitions()
-            .map(PartitionBackup::earliest_restorable)
-            .try_fold(0, |limit, since| since.map(|since| since.max(limit)));
+        let since = earliest_restorable(&tables);
 
         // Only a cluster-wide backup has the settings and the list of databases.
         let mut settings = Vec::new();
@@ -88,14 +85,16 @@ impl BackupCoordinator<'_> {
         earlier_tables: Vec<Table>,
     ) -> Result<Vec<TableBackup>, Error> {
         // Definitions may have changed since the backup started.
-        let definitions = self.tables().await?;
+        let current_tables = self.tables().await?;
         let earlier_tables: BTreeMap<u32, Table> =
             earlier_tables.into_iter().map(|table| (table.tid.0, table)).collect();
-        let has_history = self.level >= TABLE_HISTORY_LEVEL;
-        let defined =
-            |table| if has_history { table } else { mark_unfilled_indexes(table, &earlier_tables) };
-        let definitions = definitions.into_iter().map(|table| (table.tid.0, defined(table)));
-        let definitions: BTreeMap<u32, Table> = definitions.collect();
+        let mut definitions: BTreeMap<u32, Table> = BTreeMap::new();
+        for mut table in current_tables {
+            if self.level < TABLE_HISTORY_LEVEL {
+                table = mark_unfilled_indexes(table, &earlier_tables);
+            }
+            definitions.insert(table.tid.0, table);
+        }
 
         let mut tables: Vec<TableBackup> = Vec::new();
         for mut task in written {
@@ -189,6 +188,15 @@ impl BackupCoordinator<'_> {
             }
         }
     }
+}
+
+/// Returns the earliest point in time to which all partitions can be restored, or `None` if one has no such time.
+fn earliest_restorable(tables: &[TableBackup]) -> Option<u64> {
+    let mut earliest: u64 = 0;
+    for partition in tables.iter().flat_map(|saved| &saved.partitions) {
+        earliest = earliest.max(partition.earliest_restorable()?);
+    }
+    Some(earliest)
 }
 
 /// Marks an index as still backfilling unless it was complete in the `earlier_tables` definition. Below format level 3,

@@ -9,6 +9,7 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::Table;
+use stela_types::wire;
 
 use super::{BackupCoordinator, BackupProgress, PartitionTask, RETRY_DELAY};
 use crate::chunk::BackupChunk;
@@ -17,14 +18,20 @@ use crate::lease::PartitionCheckpoint;
 use crate::location::Error;
 use crate::manifest::Backup;
 use crate::source::TABLE_HISTORY_LEVEL;
-use crate::tablets::{
-    TabletConnection, is_retryable, location_message, should_retry, status_to_result,
-};
+use crate::tablets::{TabletConnection, call_error, is_retryable, location_message, should_retry};
 
 /// How long a partition may be without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of partitions that are backed up concurrently across the cluster.
 const MAX_CONCURRENT_PARTITIONS: usize = 64;
+
+/// The result of looking up a partition's leader.
+enum LeaderLookup {
+    Address(String),
+    NoLeader,
+    /// The table no longer exists.
+    NoTable,
+}
 
 impl BackupCoordinator<'_> {
     /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
@@ -71,15 +78,21 @@ impl BackupCoordinator<'_> {
 
         loop {
             let attempt_start = Instant::now();
-            let Some(leader) = self.find_leader(&task).await? else { return Ok(None) };
-            let attempt = match leader {
-                Some(leader) => self.request_upload(&leader, &mut task, until).await,
-                None => Err(Refusal::new(Code::TableIsFollower, "it has no leader")),
+            let lookup = self.find_leader(&task).await?;
+            let attempt = match lookup {
+                LeaderLookup::Address(leader) => {
+                    self.request_upload(&leader, &mut task, until).await
+                }
+                LeaderLookup::NoLeader => {
+                    Err(Refusal::new(Code::TableIsFollower, "it has no leader"))
+                }
+                LeaderLookup::NoTable => return Ok(None),
             };
 
             match attempt {
                 Ok(changed) => {
-                    if changed && until == 0 {
+                    let is_first_pass = until == 0;
+                    if changed && is_first_pass {
                         self.write_checkpoint(&task).await?;
                     }
                     return Ok(Some(task));
@@ -120,9 +133,8 @@ impl BackupCoordinator<'_> {
         }
     }
 
-    /// Looks up the address of a partition's leader. Returns `None` if the table no longer exists, and `Some(None)` if
-    /// the partition has no leader.
-    async fn find_leader(&self, task: &PartitionTask) -> Result<Option<Option<String>>, Error> {
+    /// Looks up the address of a partition's leader.
+    async fn find_leader(&self, task: &PartitionTask) -> Result<LeaderLookup, Error> {
         let Table { db, name, .. } = &task.table;
         let admin = self.client.admin();
         let refused = |e: Refusal| {
@@ -145,12 +157,17 @@ impl BackupCoordinator<'_> {
             }
         }
 
-        let Some(row) = rows.iter().find(|row| is_same_table(row)) else { return Ok(None) };
+        let Some(row) = rows.iter().find(|row| is_same_table(row)) else {
+            return Ok(LeaderLookup::NoTable);
+        };
         let partition = row.partitions.iter().find(|partition| partition.pid == task.pid);
         let leader = partition.and_then(|partition| {
             partition.replicas.iter().find(|replica| replica.leader && replica.alive)
         });
-        Ok(Some(leader.map(|replica| replica.endpoint.clone())))
+        match leader {
+            Some(replica) => Ok(LeaderLookup::Address(replica.endpoint.clone())),
+            None => Ok(LeaderLookup::NoLeader),
+        }
     }
 
     /// Requests that the leader upload what the location lacks. Returns whether it uploaded any chunk.
@@ -183,15 +200,12 @@ impl BackupCoordinator<'_> {
             accepts_runs: true,
         };
 
-        let call_error = |status: tonic::Status| {
-            status_to_result(Err(&status)).err().unwrap_or(Code::RpcFailed.into())
-        };
         let mut replies = tablet.backup(request).await.map_err(call_error)?.into_inner();
 
         // The leader streams its progress, and lists the chunks in its final reply.
         let mut bytes_read = 0;
         while let Some(reply) = replies.message().await.map_err(call_error)? {
-            status_to_result(Ok(reply.status.as_ref()))?;
+            wire::outcome(reply.status.as_ref())?;
 
             self.bytes.fetch_add(reply.done.saturating_sub(bytes_read), Ordering::Relaxed);
             bytes_read = bytes_read.max(reply.done);

@@ -70,22 +70,20 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, Connec
     }
 
     // A string with a shared access signature may name its account only in the endpoint.
-    let account_of_endpoint = || {
-        let endpoint = url::Url::parse(field("blobendpoint")?).ok()?;
-        let in_path = endpoint.path_segments()?.find(|segment| !segment.is_empty());
-        in_path.or(endpoint.host_str()?.split('.').next()).map(str::to_owned)
+    let account = match field("accountname") {
+        Some(account) => Some(account.to_owned()),
+        None => field("blobendpoint").and_then(account_of_endpoint),
     };
-    let account = field("accountname").map(str::to_owned).or_else(account_of_endpoint);
     let account = account.ok_or(ConnectionStringError::MissingAccount)?;
 
-    let endpoint = field("blobendpoint").map_or_else(
-        || {
+    let endpoint = match field("blobendpoint") {
+        Some(endpoint) => endpoint.trim_end_matches('/').to_owned(),
+        None => {
             let protocol = field("defaultendpointsprotocol").unwrap_or("https");
             let suffix = field("endpointsuffix").unwrap_or("core.windows.net");
             format!("{protocol}://{account}.blob.{suffix}")
-        },
-        |endpoint| endpoint.trim_end_matches('/').to_owned(),
-    );
+        }
+    };
     let credential = match (field("accountkey"), field("sharedaccesssignature")) {
         (Some(key), _) => (KEY, key.to_owned()),
         (None, Some(signature)) => ("azure_storage_sas_key", signature.to_owned()),
@@ -98,6 +96,14 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, Connec
     }
     settings.insert("azure_storage_endpoint", endpoint);
     Ok(settings)
+}
+
+/// Returns the account in an endpoint's URL: the first segment of its path, or else the first label of its host.
+fn account_of_endpoint(endpoint: &str) -> Option<String> {
+    let url = url::Url::parse(endpoint).ok()?;
+    let in_path = url.path_segments()?.find(|segment| !segment.is_empty());
+    let in_host = url.host_str()?.split('.').next();
+    in_path.or(in_host).map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub(super) struct Cause {
     pub(super) store_responded: bool,
 }
 
+/// Iterates over an error and its causes, outermost first.
 fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |error| Error::source(*error))
 }
@@ -38,32 +39,34 @@ pub(super) fn classify(error: &(dyn Error + 'static), settings: &Settings) -> Ca
     // The error type that holds the response is private to `object_store`, so parse its message.
     let answer = text.split_once("status code: ").map(|(_, answer)| answer);
     let status: Option<u16> = answer.and_then(|answer| answer.get(..3)?.parse().ok());
-    let is_busy = |status| matches!(status, 408 | 429 | 500 | 502..=506);
+    let is_busy = matches!(status, Some(408 | 429 | 500 | 502..=506));
 
     // The store's own message is preferred to the status line.
     let body = answer.or_else(|| text.split_once("error response: ").map(|(_, answer)| answer));
     let message = body.and_then(|body| parse_xml_error(body).or_else(|| parse_json_error(body)));
-    let message = message.or_else(|| {
-        let line = answer?.split(": ").next()?.trim();
-        Some(match status {
-            Some(401 | 403) => format!("{line}: these credentials have no permission for it"),
-            _ => line.to_owned(),
-        })
-    });
+    let message = message.or_else(|| answer.and_then(|answer| status_line(answer, status)));
 
     let code = message.as_deref().and_then(|message| message.split_once(':')).map(|(code, _)| code);
     let is_transient = code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
+    let is_error_without_status = answer.is_none() && body.is_some();
     let innermost = || chain(error).last().map_or_else(String::new, ToString::to_string);
     Cause {
         text: sanitize(&message.unwrap_or_else(innermost), settings),
         store_responded: body.is_some(),
-        is_retryable: is_unreachable
-            || is_transient
-            || status.is_some_and(is_busy)
-            || (answer.is_none() && body.is_some()),
+        is_retryable: is_unreachable || is_transient || is_busy || is_error_without_status,
     }
 }
 
+/// Returns the status line of a response, with an explanation if it denies access.
+fn status_line(response: &str, status: Option<u16>) -> Option<String> {
+    let line = response.split(": ").next()?.trim();
+    Some(match status {
+        Some(401 | 403) => format!("{line}: these credentials have no permission for it"),
+        _ => line.to_owned(),
+    })
+}
+
+/// Formats an XML error body as `Code: Message`.
 fn parse_xml_error(body: &str) -> Option<String> {
     let tag = |name: &str| {
         let (_, rest) = body.split_once(&format!("<{name}>"))?;

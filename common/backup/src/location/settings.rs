@@ -131,6 +131,32 @@ fn is_credential_companion(name: &str) -> bool {
     contains_any(&CREDENTIAL_COMPANIONS, name)
 }
 
+/// Returns whether an environment variable, in lower case, configures this kind of store.
+fn is_store_setting(scheme: &ObjectStoreScheme, name: &str) -> bool {
+    match scheme {
+        ObjectStoreScheme::AmazonS3 => {
+            let is_cli_variable = name == CA_BUNDLE_FILE || PROFILE_VARIABLES.contains(&name);
+            is_cli_variable
+                || (name.starts_with("aws_") && AmazonS3ConfigKey::from_str(name).is_ok())
+        }
+        ObjectStoreScheme::GoogleCloudStorage => {
+            name.starts_with("google_") && GoogleConfigKey::from_str(name).is_ok()
+        }
+        ObjectStoreScheme::MicrosoftAzure => {
+            azure::CLI_VARIABLES.contains(&name)
+                || (name.starts_with("azure_") && AzureConfigKey::from_str(name).is_ok())
+        }
+        _ => false,
+    }
+}
+
+/// Returns the content of a Google credentials file, if it is readable and has a private key.
+fn read_google_key(path: &str) -> Option<String> {
+    let text = fs::read_to_string(path).ok()?;
+    let json: serde_json::Value = serde_json::from_str(&text).ok()?;
+    json.get("private_key").is_some().then_some(text)
+}
+
 impl Settings {
     /// Reads the environment variables for the kind of store at `url`, such as `AWS_ACCESS_KEY_ID`.
     #[must_use]
@@ -139,28 +165,15 @@ impl Settings {
             return Self::default();
         };
 
-        let is_store_setting = |name: &str| match scheme {
-            ObjectStoreScheme::AmazonS3 => {
-                name == CA_BUNDLE_FILE
-                    || PROFILE_VARIABLES.contains(&name)
-                    || (name.starts_with("aws_") && AmazonS3ConfigKey::from_str(name).is_ok())
+        let mut variables = BTreeMap::new();
+        for (name, value) in std::env::vars_os() {
+            let Some(name) = name.to_str().map(str::to_ascii_lowercase) else { continue };
+            let Ok(value) = value.into_string() else { continue };
+            if is_store_setting(&scheme, &name) && !value.is_empty() {
+                variables.insert(name, value);
             }
-            ObjectStoreScheme::GoogleCloudStorage => {
-                name.starts_with("google_") && GoogleConfigKey::from_str(name).is_ok()
-            }
-            ObjectStoreScheme::MicrosoftAzure => {
-                azure::CLI_VARIABLES.contains(&name)
-                    || (name.starts_with("azure_") && AzureConfigKey::from_str(name).is_ok())
-            }
-            _ => false,
-        };
+        }
 
-        let variables = std::env::vars_os().filter_map(|(name, value)| {
-            let name = name.to_str()?.to_ascii_lowercase();
-            is_store_setting(&name).then(|| Some((name, value.into_string().ok()?))).flatten()
-        });
-        let mut variables: BTreeMap<String, String> =
-            variables.filter(|(_, value)| !value.is_empty()).collect();
         azure::expand(&mut variables);
         Self(variables)
     }
@@ -210,13 +223,8 @@ impl Settings {
         if let Ok(Some(pem)) = self.ca_bundle() {
             sent.0.insert(CA_BUNDLE_PEM.to_owned(), pem);
         }
-        let files = GOOGLE_FILES.iter().filter_map(|name| self.0.get(*name));
-        let key = |file: &String| {
-            let text = fs::read_to_string(file).ok()?;
-            let json: serde_json::Value = serde_json::from_str(&text).ok()?;
-            json.get("private_key").is_some().then_some(text)
-        };
-        if let Some(key) = files.filter_map(key).next() {
+        let mut key_paths = GOOGLE_FILES.iter().filter_map(|name| self.0.get(*name));
+        if let Some(key) = key_paths.find_map(|path| read_google_key(path)) {
             sent.0.entry(GOOGLE_KEY.to_owned()).or_insert(key);
         }
         sent
@@ -232,6 +240,7 @@ impl Settings {
         self.0.keys().any(|name| is_credential(name))
     }
 
+    /// Completes a command's settings with those of the server's `own` that do not conflict with them.
     fn with_fallback(self, own: Self) -> Self {
         let mut merged = own.0;
         let own_account = AZURE_ACCOUNTS.iter().find_map(|name| merged.get(*name)).cloned();
