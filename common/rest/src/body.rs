@@ -67,11 +67,13 @@ pub(crate) async fn read<T>(
     request: impl Into<RequestBody>,
     handle: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
-    let overhead = |json: &[u8]| {
-        let (containers, values) = count_elements(json);
-        containers.min(MAX_CONTAINERS) * CONTAINER_BYTES + values.min(MAX_VALUES) * VALUE_BYTES
-    };
-    read_charged(request.into(), overhead, handle).await
+    read_charged(request.into(), json_overhead, handle).await
+}
+
+/// Returns the memory that the parsed values of a JSON body take in addition to their text.
+fn json_overhead(json: &[u8]) -> usize {
+    let (containers, values) = count_elements(json);
+    containers.min(MAX_CONTAINERS) * CONTAINER_BYTES + values.min(MAX_VALUES) * VALUE_BYTES
 }
 
 /// Like [`read`], for any format. `overhead` returns the memory that handling a body needs in addition to its copies.
@@ -87,29 +89,35 @@ pub(crate) async fn read_charged<T>(
         return Err(Failure::nothing_stored(Refusal::new(Code::Malformed, text)));
     }
 
-    // The expanded body is dropped while the request waits for its reservation.
-    let extra = |bytes: &[u8]| {
-        let extra = match is_gzip {
-            true => expand(bytes)
-                .map_or(0, |expanded| expanded.len() * IN_MEMORY_COPIES + overhead(&expanded)),
-            false => overhead(bytes),
-        };
-        // The rows of an ordinary write fit into the body's charge, and need not wait for memory a second time.
-        metering::add_prepaid_bytes(extra + bytes.len() * (IN_MEMORY_COPIES - 1));
-        extra
-    };
+    let prepay = |bytes: &[u8]| prepay_handling(bytes, is_gzip, overhead);
+    let collecting = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, prepay);
 
     // A request whose caller has disconnected is not handled, even if its body has arrived.
-    let collecting = budget::collect(body, MAX_BODY_BYTES, &account, IN_MEMORY_COPIES, extra);
-    let collected = disconnected.0.run_until_cancelled(collecting).await;
-    let collected = collected.filter(|_| !disconnected.0.is_cancelled());
-    let collected = collected.ok_or_else(|| {
-        Failure::nothing_stored(Refusal::new(Code::RpcFailed, "the caller has disconnected"))
-    })?;
+    let collected = match disconnected.0.run_until_cancelled(collecting).await {
+        Some(collected) if !disconnected.0.is_cancelled() => collected,
+        _ => {
+            let refusal = Refusal::new(Code::RpcFailed, "the caller has disconnected");
+            return Err(Failure::nothing_stored(refusal));
+        }
+    };
 
     let charged = collected.map_err(rejection)?;
     let bytes = if is_gzip { expand(&charged).map_err(rejection)?.into() } else { charged.clone() };
     handle(bytes).await
+}
+
+/// Credits the request's meter with the memory that handling a body needs, so that the rows of an ordinary write need
+/// not wait for memory a second time. Returns the bytes to charge in addition to the copies of the body.
+fn prepay_handling(body: &[u8], is_gzip: bool, overhead: fn(&[u8]) -> usize) -> usize {
+    let extra_bytes = if is_gzip {
+        // The expanded body is dropped while the request waits for its reservation. Errors are reported afterwards.
+        expand(body).map_or(0, |expanded| expanded.len() * IN_MEMORY_COPIES + overhead(&expanded))
+    } else {
+        overhead(body)
+    };
+
+    metering::add_prepaid_bytes(extra_bytes + body.len() * (IN_MEMORY_COPIES - 1));
+    extra_bytes
 }
 
 fn rejection(error: BodyError) -> Failure {

@@ -72,8 +72,8 @@ pub(super) async fn alter_table(
         }
 
         if changes.ttl_minutes.is_some() || changes.ttl_rows.is_some() {
-            let limits = [changes.ttl_minutes, changes.ttl_rows].map(Option::unwrap_or_default);
-            table.set_ttl(Ttl::either(limits[0], limits[1]), None).await?;
+            let ttl = Ttl::either(changes.ttl_minutes.unwrap_or(0), changes.ttl_rows.unwrap_or(0));
+            table.set_ttl(ttl, None).await?;
         }
 
         gateway.clear_table_cache();

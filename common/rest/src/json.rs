@@ -35,7 +35,7 @@ impl<'a> InputRow<'a> {
 impl Serialize for InputRow<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let table = self.table;
-        let kind = |position: Option<usize>| Some(table.columns.get(position?)?.kind);
+        let type_at = |position: usize| table.columns.get(position).map(|column| column.kind);
 
         match self.row {
             Value::Object(fields) => {
@@ -43,8 +43,10 @@ impl Serialize for InputRow<'_> {
                 for (name, value) in fields {
                     let is_row_time =
                         name == "time" && value.as_str().and_then(parse_rfc3339).is_some();
-                    let kind =
-                        kind(table.column(name)).or(is_row_time.then_some(ColumnType::Timestamp));
+                    let kind = match table.column(name).and_then(type_at) {
+                        None if is_row_time => Some(ColumnType::Timestamp),
+                        kind => kind,
+                    };
                     map.serialize_entry(name, &Field(value, kind))?;
                 }
                 map.end()
@@ -52,7 +54,7 @@ impl Serialize for InputRow<'_> {
             Value::Array(values) => {
                 let mut list = serializer.serialize_seq(Some(values.len()))?;
                 for (position, value) in values.iter().enumerate() {
-                    list.serialize_element(&Field(value, kind(Some(position))))?;
+                    list.serialize_element(&Field(value, type_at(position)))?;
                 }
                 list.end()
             }
@@ -75,8 +77,8 @@ impl Serialize for Field<'_> {
                     if let Ok(number) = text.parse::<i64>() {
                         return serializer.serialize_i64(number);
                     }
-                    if let Some(millis) =
-                        parse_rfc3339(text).filter(|_| kind == ColumnType::Timestamp)
+                    if kind == ColumnType::Timestamp
+                        && let Some(millis) = parse_rfc3339(text)
                     {
                         return serializer.serialize_i64(millis);
                     }
@@ -205,6 +207,8 @@ pub(crate) struct StoredValue(Value);
 impl<'de> Deserialize<'de> for StoredValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Any;
+
+        // This macro defines the visitor methods for the types that JSON represents directly.
         macro_rules! visits {
             ($($method:ident($of:ty)),*) => {
                 $(fn $method<E>(self, value: $of) -> Result<StoredValue, E> { Ok(StoredValue(json!(value))) })*

@@ -33,16 +33,16 @@ const MAX_PAGE_BYTES: usize = 4 << 20;
 type UrlParameters = Query<Vec<(String, String)>>;
 
 /// Applies the requested index and time range to a client request.
-macro_rules! within {
-    ($request:expr, $asked:expr) => {{
+macro_rules! with_index_and_range {
+    ($request:expr, $params:expr) => {{
         let mut request = $request;
-        if let Some(index) = &$asked.index {
+        if let Some(index) = &$params.index {
             request = request.index(index);
         }
-        if let Some(start) = $asked.start {
+        if let Some(start) = $params.start {
             request = request.start(start);
         }
-        match $asked.end {
+        match $params.end {
             None => request,
             Some(EndBound::Exclusive(end)) => request.end(end),
             Some(EndBound::Inclusive(last)) => request.until(last),
@@ -100,10 +100,10 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
     }
 
     // With several keys, the page token starts with the index of the key to resume at.
-    let several = params.keys.len() > 1;
+    let has_several_keys = params.keys.len() > 1;
     let mut page = params.page.as_deref();
     let mut key_index = 0;
-    if let Some((key, rest)) = page.filter(|_| several).and_then(|page| page.split_once('k')) {
+    if has_several_keys && let Some((key, rest)) = page.and_then(|page| page.split_once('k')) {
         let number = key.parse().ok().filter(|key_index| *key_index < params.keys.len());
         key_index =
             number.ok_or_else(|| Failure::invalid(format!("no such page: {key}k{rest}")))?;
@@ -115,7 +115,8 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
     let mut bytes = 0;
     while key_index < params.keys.len() && writer.rows() < limit && bytes < MAX_PAGE_BYTES {
         let key = params.keys[key_index].to_key();
-        let mut scan = within!(table.scan::<OutputRow>(&params.keys[key_index]), params);
+        let mut scan =
+            with_index_and_range!(table.scan::<OutputRow>(&params.keys[key_index]), params);
         scan = conditions.iter().fold(scan, ScanRows::filter);
         scan = scan.limit(if params.newest { 1 } else { limit - writer.rows() });
         if params.oldest_first {
@@ -136,14 +137,14 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
             writer.push(key.len() + value.len(), convert).await?;
         }
 
-        next = stored_page.next.filter(|_| !params.newest);
-        if !several || next.is_some() {
+        next = if params.newest { None } else { stored_page.next };
+        if !has_several_keys || next.is_some() {
             break;
         }
         key_index += 1;
     }
 
-    if several {
+    if has_several_keys {
         next = (key_index < params.keys.len())
             .then(|| format!("{key_index}k{}", next.unwrap_or_default()));
     }
@@ -156,7 +157,8 @@ async fn aggregates(table: &TableHandle, params: &RowParams) -> Result {
         [] => table.aggregate_all::<()>(),
         keys => table.aggregate_keys(keys),
     };
-    let result = within!(request, params).with_query(params.query.clone()).values().await?;
+    let result =
+        with_index_and_range!(request, params).with_query(params.query.clone()).values().await?;
 
     // The values of a row are followed by its time, unless a column has that name.
     let columns = result.table.columns.clone();
@@ -221,12 +223,15 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
             client.traverse_where(table, pid, max_rows, cursor, params.newest, conditions).await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
-            let is_older_row =
-                params.newest && std::mem::replace(&mut last_key, key.clone()) == key;
-            if !is_older_row {
-                let convert = || Ok(params.format_row(table, table.convert(&key, time, &value)?));
-                writer.push(key.len() + value.len(), convert).await?;
+            if params.newest {
+                let previous_key = std::mem::replace(&mut last_key, key.clone());
+                if previous_key == key {
+                    continue;
+                }
             }
+
+            let convert = || Ok(params.format_row(table, table.convert(&key, time, &value)?));
+            writer.push(key.len() + value.len(), convert).await?;
         }
 
         if page.next.is_none() {
@@ -386,7 +391,7 @@ pub(super) async fn count(
         let params =
             RowParams::parse(&table, pairs, &[&RANGE_PARAMETERS[..], &["where"]].concat())?;
         let params = params.in_unit_of(&table).await?;
-        let count = within!(table.count(params.key(&table)?), params);
+        let count = with_index_and_range!(table.count(params.key(&table)?), params);
         let count = params.query.conditions.iter().fold(count, CountRows::filter);
         Ok(ok(Count { count: count.await? }))
     };
@@ -404,7 +409,7 @@ pub(super) async fn delete(
     let headers = &headers;
     let delete = |table: Arc<TableHandle>| async move {
         let params = RowParams::parse(&table, pairs, &RANGE_PARAMETERS)?.in_unit_of(&table).await?;
-        let mut delete = within!(table.delete(params.key(&table)?), params);
+        let mut delete = with_index_and_range!(table.delete(params.key(&table)?), params);
         if let Some(id) = idempotency::key(headers) {
             // The id includes the query string, so reusing an idempotency key for other rows does not skip their
             // deletion.

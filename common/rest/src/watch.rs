@@ -99,6 +99,7 @@ struct Feed {
 }
 
 impl Feed {
+    /// Reports on `opened_tx` whether the watch can be opened, and then sends its events, reopening it as needed.
     async fn run(
         self: &Arc<Self>,
         gateway: &Gateway,
@@ -109,9 +110,9 @@ impl Feed {
         let first_token = async move { Ok(feed.open(after).await?.token().clone()) };
         let memory = RequestMemory::new(self.account.clone());
         let opened = gateway.run_metered(Lane::Regular, memory, first_token).await;
-        let mut token = match opened.and_then(|opened| opened) {
-            Ok(token) => token,
-            Err(refusal) => return opened_tx.send(Err(refusal)).ok(),
+        let mut token = match opened {
+            Ok(Ok(token)) => token,
+            Ok(Err(refusal)) | Err(refusal) => return opened_tx.send(Err(refusal)).ok(),
         };
         opened_tx.send(Ok(())).ok()?;
 
@@ -121,7 +122,9 @@ impl Feed {
         loop {
             let memory = RequestMemory::new(self.account.clone());
             let part = self.clone().run_part(token, memory.clone());
-            token = gateway.run_metered(Lane::Regular, memory, part).await.ok()??;
+            let outcome = gateway.run_metered(Lane::Regular, memory, part).await;
+            let Ok(Some(resume_token)) = outcome else { return None };
+            token = resume_token;
 
             // The watch is reopened when the client has read everything, and the budget has capacity.
             drop(self.events.reserve_many(QUEUED_EVENTS).await.ok()?);
@@ -222,6 +225,7 @@ impl Feed {
         self.account.charge(bytes).in_transfer(true)
     }
 
+    /// Returns an event without data, which only tells the client where to resume.
     fn position(&self, token: &WatchToken) -> (Event, Charge) {
         let id = token.to_string();
         let charge = self.charge(id.len());

@@ -211,6 +211,7 @@ impl ColumnMap {
         Ok(location)
     }
 
+    /// Finds a cell's column by its source, or else claims the first candidate that has no source and fits the value.
     fn search(&mut self, cell: Cell<'_>) -> Result<Location, DropReason> {
         if let Some(position) = self.by_source[usize::from(cell.is_tag)].get(cell.name) {
             return Ok(Location::Existing(*position));
@@ -264,6 +265,7 @@ impl ColumnMap {
         outcome
     }
 
+    /// Plans a column for a cell that has none. Fails if the cell does not fit the one that it has.
     fn add(&mut self, cell: Cell<'_>, max_columns: usize) -> Result<(), DropReason> {
         match self.search(cell)? {
             Location::Existing(position) => {

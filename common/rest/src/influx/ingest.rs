@@ -240,9 +240,10 @@ impl Ingestion<'_> {
         self.check_connection()?;
         let rows = std::mem::take(&mut measurement.pending);
         let count = rows.len();
-        let Some(Target { table, .. }) = measurement.target.as_ref().filter(|_| count > 0) else {
+        let Some(Target { table, .. }) = &measurement.target else { return Ok(()) };
+        if count == 0 {
             return Ok(());
-        };
+        }
 
         let outcome = table.merge_points(rows, self.throttling()).await;
 

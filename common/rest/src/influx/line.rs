@@ -158,8 +158,11 @@ impl<'a> Lines<'a> {
         self.number += 1;
     }
 
+    /// Consumes `byte` if it comes next, and returns whether it did.
     fn accept(&mut self, byte: u8) -> bool {
-        self.rest.strip_prefix(&[byte]).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(&[byte]) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn parse_point(&mut self, point: &mut Point<'a>) -> Parsed<()> {
@@ -180,7 +183,7 @@ impl<'a> Lines<'a> {
         self.skip_whitespace();
         let time = self.take_word()?;
         let invalid_time = |_| SyntaxError::InvalidTime(Excerpt::of(time));
-        point.time = (!time.is_empty()).then(|| time.parse().map_err(invalid_time)).transpose()?;
+        point.time = if time.is_empty() { None } else { Some(time.parse().map_err(invalid_time)?) };
         self.skip_whitespace();
         if matches!(self.rest, [] | [b'\n', ..]) { Ok(()) } else { Err(SyntaxError::TrailingText) }
     }
@@ -203,7 +206,7 @@ impl<'a> Lines<'a> {
         // Text that is already canonical serves as the series key. Strictly ascending tags have no duplicates.
         let is_sorted = point.tags.is_sorted_by(|a, b| a.0 < b.0);
         let is_verbatim = is_sorted && !self.has_special_character;
-        point.verbatim_series = is_verbatim.then(|| self.text_since(start)).transpose()?;
+        point.verbatim_series = if is_verbatim { Some(self.text_since(start)?) } else { None };
         if !is_sorted {
             point.tags.sort();
             if let Some(pair) = point.tags.windows(2).find(|pair| pair[0].0 == pair[1].0) {

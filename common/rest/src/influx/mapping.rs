@@ -90,9 +90,8 @@ impl Target {
                 let series = values[series_column].text().replace("\\ ", " ");
                 for position in unknown.extract_if(.., |position| values[*position] != Value::Null)
                 {
-                    if !stela_name(&series)
-                        .contains(&format!(",{}=", schema.columns[position].name))
-                    {
+                    let tag_prefix = format!(",{}=", schema.columns[position].name);
+                    if !stela_name(&series).contains(&tag_prefix) {
                         self.map.reserve_for_field(position);
                     }
                 }
@@ -156,7 +155,9 @@ impl Target {
                 _ => Value::BigInt(time),
             };
         }
-        if let Some(position) = self.nanos.filter(|_| self.nanos_of(time) != 0) {
+        if let Some(position) = self.nanos
+            && self.nanos_of(time) != 0
+        {
             let nanos = Field::Whole(self.nanos_of(time).into());
             buffers.values[position] =
                 nanos.value(self.map.columns[position].kind).unwrap_or(Value::Null);

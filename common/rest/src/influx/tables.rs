@@ -285,8 +285,9 @@ async fn plan(
         consume_budget().await;
         let Some(time) = lines.parse_again(*line, &mut point) else { continue };
         let Some(target) = &mut target else {
-            needs_nanos |=
-                extend_new_table(&mut map, &point).is_ok() && time.subsec_nanos() % 1_000_000 != 0;
+            let fits = extend_new_table(&mut map, &point).is_ok();
+            let is_finer_than_millis = time.subsec_nanos() % 1_000_000 != 0;
+            needs_nanos |= fits && is_finer_than_millis;
             continue;
         };
 
@@ -323,8 +324,9 @@ pub(super) fn reason_for_missing_table(
     let not_created = |cause| DropReason::TableNotCreated { table: Excerpt::of(name), cause };
     match error {
         Some(error) => not_created(error.clone()),
-        None => extend_new_table(&mut map_of_new_table(), point)
-            .err()
-            .unwrap_or_else(|| not_created(Code::Busy.into())),
+        None => match extend_new_table(&mut map_of_new_table(), point) {
+            Ok(()) => not_created(Code::Busy.into()),
+            Err(reason) => reason,
+        },
     }
 }

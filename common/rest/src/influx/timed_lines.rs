@@ -30,7 +30,9 @@ impl<'a> TimedLines<'a> {
 
     /// Parses a line that was found to be valid before, and returns its time.
     pub(super) fn parse_again(&self, start: LineStart, point: &mut Point<'a>) -> Option<Duration> {
-        Self { lines: self.lines.starting_at(start), ..*self }.next_into(point)?.1.ok()
+        let mut lines = Self { lines: self.lines.starting_at(start), ..*self };
+        let (_, time) = lines.next_into(point)?;
+        time.ok()
     }
 
     fn time_of(&self, point: &Point<'_>) -> Result<Duration, SyntaxError> {

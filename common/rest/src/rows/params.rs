@@ -62,9 +62,30 @@ pub(super) const AGGREGATE_MARKER: &str = "every";
 
 /// Returns whether an endpoint with the `accepted` parameters supports `name`, directly or as part of a query.
 fn is_accepted(name: &str, accepted: &[&str]) -> bool {
-    accepted.contains(&name)
-        || name == "param" && accepted.contains(&"where")
-        || accepted.contains(&AGGREGATE_MARKER) && QueryText::accepts(name)
+    if accepted.contains(&name) {
+        return true;
+    }
+    let belongs_to_filter = name == "param" && accepted.contains(&"where");
+    let belongs_to_query = accepted.contains(&AGGREGATE_MARKER) && QueryText::accepts(name);
+    belongs_to_filter || belongs_to_query
+}
+
+/// Parses a time bound. An instant comes with the placeholder 0, which lasts until the unit of the index is known.
+fn parse_bound(name: &str, value: &str) -> Result<(u64, Option<Instant>)> {
+    if let Ok(time) = value.parse() {
+        return Ok((time, None));
+    }
+    if let Some(instant) = Instant::parse(value) {
+        return Ok((0, Some(instant)));
+    }
+
+    let resembles_date = value.contains(':') || value.matches('-').count() == 2;
+    let problem = if resembles_date {
+        "not an RFC 3339 time with a zone, after 1970"
+    } else {
+        "not a time in ms since 1970"
+    };
+    Err(Failure::invalid(format!("{name}={value} is {problem}")))
 }
 
 /// Returns the error for a parameter that an endpoint does not accept, which lists all that it accepts.
@@ -89,7 +110,8 @@ pub(crate) struct RowParams {
     pub(super) start: Option<u64>,
     pub(super) end: Option<EndBound>,
     /// The start and the end if they are instants, which [`RowParams::in_unit_of`] has yet to convert.
-    instants: [Option<Instant>; 2],
+    start_instant: Option<Instant>,
+    end_instant: Option<Instant>,
     pub(super) oldest_first: bool,
     pub(super) limit: Option<usize>,
     pub(super) page: Option<String>,
@@ -122,7 +144,7 @@ impl RowParams {
         for (word, value) in pairs {
             let value = value.as_str();
             let name = word.strip_prefix('/').unwrap_or(word);
-            let is_parameter = name.len() < word.len() || has_key && is_accepted(name, accepted);
+            let is_parameter = word.starts_with('/') || (has_key && is_accepted(name, accepted));
 
             // If a column has the same name as a parameter, the column takes precedence.
             if !is_parameter && is_column(name) {
@@ -149,31 +171,26 @@ impl RowParams {
     /// Sets one parameter, which the endpoint must accept.
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let invalid = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
-        let instant = || Instant::parse(value);
-        let number = || {
-            value.parse::<u64>().ok().or(instant().map(|_| 0)).ok_or_else(|| {
-                invalid(if value.contains(':') || value.matches('-').count() == 2 {
-                    "not an RFC 3339 time with a zone, after 1970"
-                } else {
-                    "not a time in ms since 1970"
-                })
-            })
-        };
         let flag = || value.parse().map_err(|_| invalid("neither true nor false"));
-
-        // A bound that is an instant has the placeholder 0 until the unit of the index is known.
-        match name {
-            "from" | "start" => self.instants[0] = instant(),
-            "to" | "end" => self.instants[1] = instant(),
-            _ => {}
-        }
 
         match name {
             "key" => self.keys.push(value.given()),
             "index" => self.index = Some(value.to_owned()),
-            "from" | "start" => self.start = Some(number()?),
-            "to" => self.end = Some(EndBound::Inclusive(number()?)),
-            "end" => self.end = Some(EndBound::Exclusive(number()?)),
+            "from" | "start" => {
+                let (time, instant) = parse_bound(name, value)?;
+                self.start = Some(time);
+                self.start_instant = instant;
+            }
+            "to" | "end" => {
+                let (time, instant) = parse_bound(name, value)?;
+                let bound = if name == "to" {
+                    EndBound::Inclusive(time)
+                } else {
+                    EndBound::Exclusive(time)
+                };
+                self.end = Some(bound);
+                self.end_instant = instant;
+            }
             "oldest_first" => self.oldest_first = flag()?,
             "limit" => {
                 let limit = value.parse().ok().filter(|limit| (1..=MAX_PAGE_ROWS).contains(limit));
@@ -205,15 +222,17 @@ impl RowParams {
         }
 
         let is_aggregate = !self.query.aggregates.is_empty();
-        let is_misplaced = |name: &str| match is_aggregate {
-            true => ["limit", "page", "newest", "oldest_first"].contains(&name),
-            false => !["where", "param"].contains(&name) && QueryText::accepts(name),
-        };
-        if let Some(name) = names.iter().find(|name| is_misplaced(name)) {
-            return Err(Failure::invalid(match is_aggregate {
-                true => format!("{name} cannot be combined with aggregates, such as count=true"),
-                false => format!("{name} needs an aggregate, such as count=true or avg=COLUMN"),
-            }));
+        for name in names {
+            if is_aggregate && ["limit", "page", "newest", "oldest_first"].contains(name) {
+                let text = format!("{name} cannot be combined with aggregates, such as count=true");
+                return Err(Failure::invalid(text));
+            }
+
+            let is_filter = ["where", "param"].contains(name);
+            if !is_aggregate && !is_filter && QueryText::accepts(name) {
+                let text = format!("{name} needs an aggregate, such as count=true or avg=COLUMN");
+                return Err(Failure::invalid(text));
+            }
         }
         Ok(())
     }
@@ -274,7 +293,8 @@ impl RowParams {
 
     /// Converts the bounds that are instants, such as `end=1766200000000ms`, to the unit of the index.
     pub(super) async fn in_unit_of(mut self, table: &TableHandle) -> Result<Self> {
-        let [start, end] = std::mem::take(&mut self.instants);
+        let start = self.start_instant.take();
+        let end = self.end_instant.take();
         if start.is_some() || end.is_some() {
             let unit = table.time_unit(self.index.as_deref(), &self.keys).await?;
             self.start = start.map(|start| unit.ceil(start.first)).or(self.start);
