@@ -102,7 +102,11 @@ impl Drop for BulkWork {
 /// Moves the current future to the bulk threads, if it is [`movable`].
 pub async fn enter() -> BulkWork {
     let work = BulkWork(REASONS.try_with(Arc::clone).ok());
-    if work.0.as_ref().is_some_and(|reasons| reasons.fetch_add(1, Relaxed) == 0) {
+    let Some(reasons) = &work.0 else { return work };
+
+    // A future moves only when it waits.
+    let is_first_reason = reasons.fetch_add(1, Relaxed) == 0;
+    if is_first_reason {
         tokio::task::yield_now().await;
     }
     work

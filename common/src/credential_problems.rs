@@ -46,8 +46,10 @@ impl CredentialProblems {
     pub fn current(&self, has_joined: bool) -> Option<String> {
         let mut problems = self.0.lock();
         problems.expire();
-        let with_nameserver = problems.nameservers.values().next().filter(|_| !has_joined);
-        problems.own.as_ref().or(with_nameserver.map(|(problem, _)| problem)).cloned()
+        if problems.own.is_some() || has_joined {
+            return problems.own.clone();
+        }
+        problems.nameservers.values().next().map(|(problem, _)| problem.clone())
     }
 
     /// Records that a nameserver has accepted this server.
@@ -86,7 +88,7 @@ impl CredentialProblems {
                 } else {
                     check_certificate(&endpoint).await
                 };
-                verified = validity.filter(|_| problem.is_none());
+                verified = if problem.is_none() { validity } else { None };
 
                 let previous = std::mem::replace(&mut problems.lock().own, problem.clone());
                 if let Some(problem) = problem {

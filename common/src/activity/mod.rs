@@ -68,8 +68,13 @@ impl Activity {
         }
 
         // Progress restarts the measurement.
-        last.take_if(|(before, _)| transferred - *before >= MIN_PROGRESS_BYTES);
-        now - last.get_or_insert((transferred, now)).1
+        match *last {
+            Some((before, since)) if transferred - before < MIN_PROGRESS_BYTES => now - since,
+            _ => {
+                *last = Some((transferred, now));
+                Duration::ZERO
+            }
+        }
     }
 
     /// Records that a request has passed authentication, or needed none.

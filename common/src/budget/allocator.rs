@@ -24,12 +24,14 @@ static IS_TRIM_SCHEDULED: AtomicBool = AtomicBool::new(false);
 /// When work last waited for the budget, or 0 while the allocator keeps buffers.
 static LAST_WAIT_MS: AtomicU64 = AtomicU64::new(0);
 
+/// Records that work waits for the budget, and stops the allocator from caching large buffers.
 pub(super) fn note_wait() {
     if LAST_WAIT_MS.swap(Millis::now().0.max(1), Relaxed) == 0 {
         set_threshold(SMALL_THRESHOLD_BYTES);
     }
 }
 
+/// Schedules a trim of the arenas after a large release, if work has recently waited for the budget.
 pub(super) fn note_release(bytes: usize) {
     if bytes < MIN_TRIMMED_BYTES
         || LAST_WAIT_MS.load(Relaxed) == 0
@@ -48,6 +50,7 @@ pub(super) fn note_release(bytes: usize) {
     }
 }
 
+/// Lets the allocator cache large buffers again once no work has waited for [`IDLE_PERIOD_MS`].
 pub(super) fn restore_threshold_if_idle() {
     let last = LAST_WAIT_MS.load(Relaxed);
     if last != 0

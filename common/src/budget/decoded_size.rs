@@ -96,13 +96,13 @@ fn field_layout(
     FieldLayout { element_bytes, contents }
 }
 
+/// Returns the size of a field within its message, which excludes the elements of a repeated one.
+fn field_bytes(field: FieldDescriptor) -> usize {
+    if is_repeated(&field) { HANDLE_BYTES } else { value_bytes(&field.kind()) }
+}
+
 /// Returns the size of a value, including that of its singular fields.
 fn value_bytes(kind: &Kind) -> usize {
-    let field_bytes = |field: FieldDescriptor| match is_repeated(&field) {
-        true => HANDLE_BYTES,
-        false => value_bytes(&field.kind()),
-    };
-
     match kind {
         Kind::Message(message) => {
             let plain = message.fields().filter(|field| field.containing_oneof().is_none());
@@ -187,6 +187,7 @@ impl DecodedSize {
         }
     }
 
+    /// Interprets a complete varint as a key, a length or a value, and returns what follows it.
     fn after_varint(&mut self, value: u64) -> Expected {
         let length = usize::try_from(value).unwrap_or(usize::MAX);
         match self.expected {
@@ -205,6 +206,7 @@ impl DecodedSize {
         }
     }
 
+    /// Counts the element that a field's key begins, and returns the form of its payload.
     fn after_key(&mut self, number: u64, wire_type: u64) -> Expected {
         // The key belongs to the innermost message that has not ended before it.
         while self.open.pop_if(|message| message.end < self.position).is_some() {}

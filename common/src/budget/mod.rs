@@ -345,15 +345,16 @@ impl Account {
     /// Returns [`Code::Busy`] if there is no capacity within 20 s.
     pub async fn reserve(&self, bytes: usize) -> Result<Charge, Refusal> {
         // A large reservation must not overtake those that are already waiting.
-        let queue = &self.user.queues[usize::from(bytes > SMALL_BYTES)];
-        if self.has_capacity(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
+        let is_large = bytes > SMALL_BYTES;
+        let queue = &self.user.queues[usize::from(is_large)];
+        if self.has_capacity(bytes) && (!is_large || queue.try_lock().is_ok()) {
             return Ok(self.charge(bytes));
         }
 
         self.wait(async {
-            let _first_in_lane = match self.lane.as_ref().filter(|_| bytes > SMALL_BYTES) {
-                Some(lane) => Some(self.user.lane_queue(lane).lock_owned().await),
-                None => None,
+            let _first_in_lane = match &self.lane {
+                Some(lane) if is_large => Some(self.user.lane_queue(lane).lock_owned().await),
+                _ => None,
             };
             let _first = queue.lock().await;
             self.retry_on_release(|| self.has_capacity(bytes).then(|| self.charge(bytes))).await

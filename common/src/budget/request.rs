@@ -83,9 +83,10 @@ pub async fn collect(
         // The length was not declared. Double the reservation while there is capacity, and otherwise wait for a
         // reservation of the full limit.
         let doubled = (2 * length).min(limit) * copies;
-        if length * copies > charge.bytes() && account.has_capacity(doubled) {
+        let exceeds_charge = length * copies > charge.bytes();
+        if exceeds_charge && account.has_capacity(doubled) {
             charge.resize(doubled);
-        } else if length * copies > charge.bytes() {
+        } else if exceeds_charge {
             let reserved_bytes =
                 if length * copies <= SMALL_BYTES { SMALL_BYTES } else { limit * copies };
             charge.resize(0);
@@ -146,6 +147,7 @@ struct Needed {
 }
 
 impl Framing {
+    /// Consumes the next bytes of the stream, and returns the memory that they need.
     fn advance(&mut self, mut data: &[u8]) -> Needed {
         let mut needed = Needed::default();
         loop {
@@ -154,7 +156,9 @@ impl Framing {
             if let Some(decoded) = &mut self.decoded {
                 decoded.feed(contents);
             }
-            if let Some(decoded) = self.decoded.take_if(|_| self.missing == 0) {
+            if self.missing == 0
+                && let Some(decoded) = self.decoded.take()
+            {
                 needed.decoded = needed.decoded.saturating_add(decoded.bytes());
             }
 
@@ -170,7 +174,7 @@ impl Framing {
             if self.missing <= MAX_MESSAGE_BYTES {
                 needed.started += self.missing;
                 let is_large = self.missing >= MIN_ESTIMATED_MESSAGE_BYTES;
-                self.decoded = self.layout.filter(|_| is_large).map(DecodedSize::new);
+                self.decoded = if is_large { self.layout.map(DecodedSize::new) } else { None };
             }
         }
     }

@@ -198,26 +198,28 @@ impl Reservation {
         }
 
         let _queued = QueueGuard::join(self);
-        let attempt = || {
-            if self.try_grow_to(total) {
-                return Some(Ok(()));
-            }
+        self.account.wait_until(|| self.grow_or_overdraw(total)).await?
+    }
 
-            let missing = total.saturating_sub(self.usage.lock().charge.bytes());
-            if missing > MAX_OVERDRAFT_BYTES {
-                return Some(Err(too_large_error()));
-            }
+    /// Makes one attempt to grow a queued reservation. Returns `None` if it must keep waiting.
+    fn grow_or_overdraw(&self, total: usize) -> Option<Result<(), Refusal>> {
+        if self.try_grow_to(total) {
+            return Some(Ok(()));
+        }
 
-            // Only a user that needs a moderate amount may preempt the owner of the overdraft.
-            let user = &self.account.user;
-            if self.overdraft().try_acquire(self) {
-                self.usage.lock().overdrawn.get_or_insert(0);
-            } else if user.used.load(SeqCst) + missing <= user.budget.limit() / 4 {
-                self.overdraft().preempt_for(self);
-            }
-            self.try_grow_to(total).then_some(Ok(()))
-        };
-        self.account.wait_until(attempt).await?
+        let missing = total.saturating_sub(self.usage.lock().charge.bytes());
+        if missing > MAX_OVERDRAFT_BYTES {
+            return Some(Err(too_large_error()));
+        }
+
+        // Only a user that needs a moderate amount may preempt the owner of the overdraft.
+        let user = &self.account.user;
+        if self.overdraft().try_acquire(self) {
+            self.usage.lock().overdrawn.get_or_insert(0);
+        } else if user.used.load(SeqCst) + missing <= user.budget.limit() / 4 {
+            self.overdraft().preempt_for(self);
+        }
+        self.try_grow_to(total).then_some(Ok(()))
     }
 }
 

@@ -37,8 +37,11 @@ struct Charged {
 impl Charged {
     fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
         let Some(rest) = &mut self.rest else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(rest).poll_frame(cx));
-        self.rest.take_if(|rest| !matches!(frame, Some(Ok(_))) || rest.is_end_stream());
+        let frame = ready!(Pin::new(&mut *rest).poll_frame(cx));
+        let has_ended = !matches!(frame, Some(Ok(_))) || rest.is_end_stream();
+        if has_ended {
+            self.rest = None;
+        }
 
         let charge = |data: Bytes| self.account.charge(data.len()).in_transfer(true).attach(data);
         Poll::Ready(frame.map(|frame| Ok(frame?.map_data(charge))))

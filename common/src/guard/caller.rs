@@ -189,8 +189,20 @@ pub struct SessionAuthorizer {
     access: watch::Receiver<Option<Arc<AccessPolicy>>>,
     /// Whether the policy can reject any call.
     is_restricted: bool,
-    /// The table and role of the last allowed call, and when that decision expires.
-    last_allowed: Option<(u32, Role, Instant)>,
+    last_allowed: Option<CachedDecision>,
+}
+
+/// The decision that a session's caller has a role for a table.
+struct CachedDecision {
+    table: u32,
+    role: Role,
+    expires_at: Instant,
+}
+
+impl CachedDecision {
+    fn allows(&self, table: u32, role: Role, now: Instant) -> bool {
+        self.table == table && self.role == role && now < self.expires_at
+    }
 }
 
 /// How long a failed authentication waits for a policy update, in case the user or token has only just been added.
@@ -222,20 +234,20 @@ impl SessionAuthorizer {
         // Calls are frequent and policy changes are rare, so the policy is read only after a change.
         if self.access.has_changed().unwrap_or(true) {
             let access = self.access.borrow_and_update();
-            self.is_restricted = access.as_ref().is_some_and(|access| access.on || access.tls);
+            self.is_restricted = access.as_ref().is_some_and(|access| !access.is_open());
             self.last_allowed = None;
         }
 
-        let is_last = |(last_table, last_role, expires_at)| {
-            last_table == table && last_role == role && now < expires_at
-        };
-        if !self.is_restricted || self.last_allowed.is_some_and(is_last) {
+        if !self.is_restricted
+            || self.last_allowed.as_ref().is_some_and(|last| last.allows(table, role, now))
+        {
             return Ok(());
         }
 
         let Some(db) = db() else { return Ok(()) };
         self.caller.require_role(role, Some(&db))?;
-        self.last_allowed = Some((table, role, now + AUTH_RECHECK_INTERVAL));
+        self.last_allowed =
+            Some(CachedDecision { table, role, expires_at: now + AUTH_RECHECK_INTERVAL });
         Ok(())
     }
 

@@ -68,18 +68,8 @@ impl PeerCertificate {
 
         // The first URI that names a server or a user of this cluster is the identity.
         let names = parsed.subject_alternative_name().ok().flatten();
-        let user_prefix = user_uri(cluster, "");
         let identity = names.and_then(|names| {
-            names.value.general_names.iter().find_map(|name| match name {
-                GeneralName::URI(uri) if *uri == server_uri(cluster) => {
-                    Some(CertificateIdentity::Server)
-                }
-                GeneralName::URI(uri) => {
-                    let name = uri.strip_prefix(user_prefix.as_str())?;
-                    (!name.is_empty()).then(|| CertificateIdentity::User(name.to_owned()))
-                }
-                _ => None,
-            })
+            names.value.general_names.iter().find_map(|name| parse_identity(name, cluster))
         });
 
         let expires_at_seconds =
@@ -97,6 +87,18 @@ impl PeerCertificate {
     pub(super) fn is_valid(&self) -> bool {
         wall_ms() < self.expires_at_ms
     }
+}
+
+/// Returns the server or user of `cluster` that a subject alternative name identifies.
+fn parse_identity(name: &GeneralName<'_>, cluster: &str) -> Option<CertificateIdentity> {
+    let GeneralName::URI(uri) = name else { return None };
+    if *uri == server_uri(cluster) {
+        return Some(CertificateIdentity::Server);
+    }
+
+    let user_prefix = user_uri(cluster, "");
+    let user = uri.strip_prefix(user_prefix.as_str())?;
+    (!user.is_empty()).then(|| CertificateIdentity::User(user.to_owned()))
 }
 
 /// Returns the ids of a certificate and of every candidate that is above it on some path.

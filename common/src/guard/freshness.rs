@@ -147,6 +147,7 @@ impl PolicyFreshness {
         })
     }
 
+    /// Returns whether the other nameservers report an open cluster. Their answer is cached briefly.
     async fn peers_report_open(&self) -> bool {
         let Some(probe) = self.open_probe.get() else { return false };
         let answer = probe();
@@ -188,7 +189,7 @@ impl Guard {
         }
 
         // A server without peer credentials has no permissions elsewhere that an attacker could abuse.
-        let is_open = self.access().is_some_and(|policy| !policy.on && !policy.tls);
+        let is_open = self.access().is_some_and(|policy| policy.is_open());
         (is_open && !self.has_peer_credentials()) || self.policy_freshness.peers_report_open().await
     }
 }

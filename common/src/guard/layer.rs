@@ -255,7 +255,7 @@ impl PendingRequest<'_> {
 
         // An open cluster skips authentication unless the caller's identity is used. A session still needs a caller,
         // because it authorizes each call.
-        let is_open = guard.access().is_some_and(|access| !access.on && !access.tls);
+        let is_open = guard.access().is_some_and(|access| access.is_open());
         if is_open && !info.is_audited() && !self.wants_caller_name() && !info.is_streaming() {
             let caller = guard.anonymous_caller(origin);
             let reader = info.reads_rows(&self.head.method).then_some(&caller);

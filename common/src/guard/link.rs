@@ -13,7 +13,7 @@ impl Guard {
     /// Fails if the caller is not a server of this cluster, or if the access policy is not known yet.
     pub async fn authorize_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
         let login = self.authenticate(Some(origin), None).await;
-        let is_open = self.access().is_some_and(|access| !access.on && !access.tls);
+        let is_open = self.access().is_some_and(|access| access.is_open());
         let is_server = login.as_ref().is_ok_and(Caller::is_peer);
 
         let caller = if is_server {

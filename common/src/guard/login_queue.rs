@@ -53,6 +53,7 @@ impl Scheduler {
         self.queues.iter().map(|(_, queue)| queue.len()).sum()
     }
 
+    /// Queues a check, and returns the receiver of its grant, or `None` if there is no capacity for it.
     fn enqueue(&mut self, source: &LoginSource) -> Option<oneshot::Receiver<()>> {
         let (grant, granted) = oneshot::channel();
         let own_index = self.queues.iter().position(|(owner, _)| owner == source);
@@ -119,12 +120,12 @@ impl LoginQueue {
     /// Waits for a permit. Returns `None` if the queue is full.
     pub(super) async fn acquire(&self, source: LoginSource) -> Option<LoginPermit> {
         let granted = self.0.lock().enqueue(&source)?;
-        let mut pending = PendingPermit(self, Some((source, granted)));
-        let result = match &mut pending.1 {
-            Some((_, granted)) => granted.await,
-            None => return None,
-        };
-        let (source, _) = pending.1.take()?;
+        let mut pending = PendingPermit { queue: self, waiter: Some((source, granted)) };
+        let (_, granted) = pending.waiter.as_mut()?;
+        let result = granted.await;
+
+        // The wait was not cancelled, so `pending` must not release the permit.
+        let (source, _) = pending.waiter.take()?;
         result.ok().map(|()| self.new_permit(source))
     }
 
@@ -134,16 +135,20 @@ impl LoginQueue {
 }
 
 /// A pending acquisition. If it is cancelled after a permit was granted, dropping it releases that permit.
-struct PendingPermit<'a>(&'a LoginQueue, Option<(LoginSource, oneshot::Receiver<()>)>);
+struct PendingPermit<'a> {
+    queue: &'a LoginQueue,
+    /// The source and the receiver of its grant, until the wait has ended.
+    waiter: Option<(LoginSource, oneshot::Receiver<()>)>,
+}
 
 impl Drop for PendingPermit<'_> {
     fn drop(&mut self) {
-        let Some((source, mut granted)) = self.1.take() else { return };
+        let Some((source, mut granted)) = self.waiter.take() else { return };
 
         // Close the channel first, so that no permit can be granted afterwards.
         granted.close();
         if granted.try_recv().is_ok() {
-            drop(self.0.new_permit(source));
+            drop(self.queue.new_permit(source));
         }
     }
 }

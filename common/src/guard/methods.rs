@@ -63,7 +63,7 @@ pub enum RequiredAccess {
     OtherCluster,
     /// A role in the database of the table that the request names by id. The tablet checks it.
     Table(Role),
-    /// A role for the database in this field of the message.
+    /// A role for the database in this field of the message, or in the URL if the field's name is empty.
     Database(Role, &'static str),
     /// A role for all databases.
     Cluster(Role),

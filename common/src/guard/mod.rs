@@ -106,12 +106,22 @@ pub struct AccessPolicy {
     tokens: HashMap<String, String>,
 }
 
+impl AccessPolicy {
+    /// Returns whether the cluster requires neither authentication nor TLS.
+    fn is_open(&self) -> bool {
+        !self.access.on && !self.access.tls
+    }
+}
+
 impl From<&Access> for AccessPolicy {
     fn from(access: &Access) -> Self {
-        let user_tokens = |(name, user): (&String, &User)| {
-            user.tokens.values().map(|token| (token.hash.clone(), name.clone())).collect::<Vec<_>>()
-        };
-        Self { access: access.clone(), tokens: access.users.iter().flat_map(user_tokens).collect() }
+        let mut tokens = HashMap::new();
+        for (name, user) in &access.users {
+            for token in user.tokens.values() {
+                tokens.insert(token.hash.clone(), name.clone());
+            }
+        }
+        Self { access: access.clone(), tokens }
     }
 }
 

@@ -111,27 +111,24 @@ impl Guard {
         }
 
         let proven_secret = origin.and_then(|origin| origin.auth.get()?.secret.clone());
-        match &self.other_clusters.secrets {
-            Some(secrets)
-                if secrets
-                    .get()
-                    .iter()
-                    .any(|secret| Some(&**secret) == proven_secret.as_deref()) =>
-            {
-                Ok(())
+        let is_allowed = match &self.other_clusters.secrets {
+            Some(secrets) => {
+                secrets.get().iter().any(|secret| Some(secret.as_str()) == proven_secret.as_deref())
             }
-            None if !access.on => Ok(()),
-            _ => {
-                // The next connection may prove another secret.
-                if let Some(origin) = origin
-                    && proven_secret.is_some()
-                {
-                    origin.activity.close();
-                }
-                deny(
-                    "this cluster requires a replication secret: start all servers of both clusters with the same --replication_secrets",
-                )
-            }
+            None => !access.on,
+        };
+        if is_allowed {
+            return Ok(());
         }
+
+        // The next connection may prove another secret.
+        if let Some(origin) = origin
+            && proven_secret.is_some()
+        {
+            origin.activity.close();
+        }
+        deny(
+            "this cluster requires a replication secret: start all servers of both clusters with the same --replication_secrets",
+        )
     }
 }

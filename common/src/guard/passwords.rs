@@ -73,6 +73,16 @@ pub fn token_hash(token: &str) -> String {
     hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Compares a password with its stored hash, which blocks the thread. An empty hash matches nothing.
+fn matches_hash(password: &str, hash: &str) -> bool {
+    if hash.is_empty() || password.len() > MAX_PASSWORD_BYTES {
+        // Hash anyway, so that timing does not reveal whether the user exists.
+        let _ = hash_password("nobody");
+        return false;
+    }
+    Argon2::default().verify_password(password.as_bytes(), hash).is_ok()
+}
+
 /// Verifies passwords and caches the successful results.
 pub(super) struct PasswordChecker {
     key: hmac::Key,
@@ -118,15 +128,8 @@ impl PasswordChecker {
         let hash = hash.to_owned();
         // Spawn a task, so that the permit is held until hashing finishes even if the request is cancelled.
         let verification = tokio::spawn(async move {
-            let is_match = tokio::task::spawn_blocking(move || {
-                if hash.is_empty() || password.len() > MAX_PASSWORD_BYTES {
-                    // Hash anyway, so that timing does not reveal whether the user exists.
-                    let _ = hash_password("nobody");
-                    return false;
-                }
-                Argon2::default().verify_password(password.as_bytes(), hash.as_str()).is_ok()
-            });
-            let is_match = is_match.await.unwrap_or(false);
+            let hashing = tokio::task::spawn_blocking(move || matches_hash(&password, &hash));
+            let is_match = hashing.await.unwrap_or(false);
 
             // Release the slot first, so that the delay holds up only this source's queue.
             permit.release_slot();
