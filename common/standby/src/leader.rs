@@ -77,8 +77,10 @@ impl LeaderView {
 
     /// Returns the marker that the log must end with, or `None` on a standby and during a repair.
     fn own_marker(&self) -> Option<Marker> {
+        if self.is_repairing() {
+            return None;
+        }
         let is_seal = match self.role.mode() {
-            _ if self.is_repairing() => return None,
             Mode::Primary => false,
             Mode::Draining { .. } => true,
             Mode::Standby => return None,
@@ -96,12 +98,12 @@ impl LeaderView {
     #[must_use]
     pub fn marker_to_append(&self, last: Option<Marker>) -> Option<Marker> {
         let own = self.own_marker()?;
+        let Some(last) = last else { return Some(own) };
 
         // After a repair or a recovery of the metadata, the log may end with a higher marker that no cluster remembers.
-        let is_inherited = |last: Marker| {
-            own.nonce.is_some() && (last.epoch, last.nonce) != (own.epoch, own.nonce)
-        };
-        last.is_none_or(|last| own > last || is_inherited(last)).then_some(own)
+        let is_from_other_leader = last.epoch != own.epoch || last.nonce != own.nonce;
+        let is_inherited = own.nonce.is_some() && is_from_other_leader;
+        (own > last || is_inherited).then_some(own)
     }
 
     /// Returns whether the leader may append a client's write or an entry of its own, such as an expiry, given the last
@@ -160,8 +162,11 @@ impl LeaderView {
     /// must not remove any entry that the source has (X7).
     #[must_use]
     pub fn on_snapshot(&self, log: &History, offset: Offset, source: &History) -> Action {
+        if offset < self.snapshot_must_reach(log, source) {
+            return Action::Ignore;
+        }
+
         match self.compare(log, source) {
-            _ if offset < self.snapshot_must_reach(log, source) => Action::Ignore,
             Comparison::Behind if offset > log.last() => Action::Install(log.last()),
             Comparison::ReplaceAfter(common) => Action::Install(common),
             _ => Action::Ignore,
@@ -202,6 +207,7 @@ impl LeaderView {
         }
     }
 
+    /// Compares a primary's log with a standby's. Only a repair lets the standby's entries replace it.
     fn compare_with_standby(&self, log: &History, standby: &History) -> Comparison {
         let last_kept = match self.consent {
             Consent::None | Consent::Implied => return Comparison::Stale,
@@ -221,6 +227,7 @@ impl LeaderView {
     fn replace_after(&self, last_kept: Offset, log: &History, source: &History) -> Comparison {
         let has_consent = match self.consent {
             Consent::None => false,
+            // A log without any marker is ordered before all others.
             Consent::Implied => source.last_marker() > log.last_marker(),
             Consent::Repair | Consent::ForcedRepair => true,
         };

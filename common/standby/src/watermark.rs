@@ -46,9 +46,12 @@ impl Completeness {
     /// Records a watermark from the primary, given the standby's committed history.
     pub fn receive(&mut self, watermark: Watermark, committed: &History) {
         if let Some(pending) = self.pending.take_if(|pending| pending.is_reached_by(committed)) {
-            let reached = self.reached.filter(|reached| reached.is_reached_by(committed));
-            self.reached =
-                reached.into_iter().chain([pending]).max_by_key(|watermark| watermark.offset);
+            let has_later = self.reached.is_some_and(|reached| {
+                reached.is_reached_by(committed) && reached.offset > pending.offset
+            });
+            if !has_later {
+                self.reached = Some(pending);
+            }
         }
 
         // The entries of another marker may never arrive.

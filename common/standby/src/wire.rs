@@ -38,7 +38,8 @@ pub fn history(field: Option<&pb::History>) -> Result<History, Malformed> {
     let message = field.filter(|history| history.last < u64::MAX).ok_or(Malformed("history"))?;
 
     let mut previous_offset = 0;
-    let decode = |marker: &pb::Marker| {
+    let mut markers = Vec::new();
+    for marker in &message.markers {
         if marker.offset <= previous_offset || marker.offset > message.last {
             return Err(Malformed("history.markers"));
         }
@@ -47,10 +48,9 @@ pub fn history(field: Option<&pb::History>) -> Result<History, Malformed> {
         let generation = generation(marker.generation)?;
         let epoch = Epoch(marker.epoch);
         let nonce = NonZeroU64::new(marker.nonce);
-        Ok((Offset(marker.offset), Marker { generation, epoch, is_seal: marker.is_seal, nonce }))
-    };
-
-    let markers: Vec<_> = message.markers.iter().map(decode).collect::<Result<_, _>>()?;
+        let decoded = Marker { generation, epoch, is_seal: marker.is_seal, nonce };
+        markers.push((Offset(marker.offset), decoded));
+    }
     Ok(History::new(markers, Offset(message.last)))
 }
 
