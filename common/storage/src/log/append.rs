@@ -16,6 +16,7 @@ use super::ends::Ends;
 use super::record::{self, CHECKPOINT, CLEAN, Kind, Malformed, NewRecord};
 use super::segment::{HEADER, Header, Segment};
 use super::shared::Shared;
+use super::spare::Spare;
 use super::{AppendError, LogId, Map, Position};
 use stela_types::ids::{Offset, PartitionKey};
 
@@ -298,14 +299,8 @@ impl Shared {
         bytes.extend_from_slice(&opening.bytes);
         bytes.extend_from_slice(&builder.bytes);
 
-        // The spare gets the segment's name last, so that a failure leaves no partial segment.
         let spare = self.spares.take()?;
-        let map =
-            spare.file.write_at(&bytes, 0).and_then(|()| Map::new(&spare.file)).and_then(|map| {
-                self.disk.rename(&spare.path, &super::files::segment(&self.dir, number))?;
-                Ok(map)
-            });
-        let map = match map {
+        let map = match self.install_spare(&spare, number, &bytes) {
             Ok(map) => map,
             Err(error) => {
                 self.spares.discard(spare);
@@ -327,6 +322,15 @@ impl Shared {
         appender.seed = seed;
         appender.next_byte = end;
         Ok(Position(base + batch_start))
+    }
+
+    /// Turns a spare into segment `number`, which starts with `bytes`, and returns its map. The rename comes last, so
+    /// that a failure leaves no partial segment.
+    fn install_spare(&self, spare: &Spare, number: u64, bytes: &[u8]) -> std::io::Result<Map> {
+        spare.file.write_at(bytes, 0)?;
+        let map = Map::new(&spare.file)?;
+        self.disk.rename(&spare.path, &super::files::segment(&self.dir, number))?;
+        Ok(map)
     }
 
     /// Appends an empty batch that records how far the log is synced (R24). Does nothing during another append, which

@@ -345,9 +345,11 @@ impl Scan {
                     let next = find_next_batch(bytes, seed, position).map(|skipped| byte + skipped);
                     // A segment must have a batch at its start, and batches up to the end that the next segment
                     // records.
-                    let Some(next) = next.or((is_end_recorded || byte == HEADER).then_some(limit))
-                    else {
-                        break;
+                    let expects_batch = is_end_recorded || byte == HEADER;
+                    let next = match next {
+                        Some(next) => next,
+                        None if expects_batch => limit,
+                        None => break,
                     };
                     self.add_break(position.0..base + next, "no batch is readable");
                     byte = next;

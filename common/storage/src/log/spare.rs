@@ -195,13 +195,13 @@ impl Spares {
         self.changed.wait_while_for(&mut pool, |pool| !pool.stop, pause);
     }
 
+    /// Returns what was created. After an error, it stops the thread from preparing further spares.
     fn record_failure<T>(&self, pool: &mut Pool, created: io::Result<T>) -> Option<T> {
-        created
-            .inspect_err(|error| {
-                tracing::warn!(dir = %self.dir.display(), %error, "cannot prepare a spare segment");
-                pool.failed = true;
-            })
-            .ok()
+        if let Err(error) = &created {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot prepare a spare segment");
+            pool.failed = true;
+        }
+        created.ok()
     }
 
     /// Fails if the disk has no space for another segment. Writing until the disk is full would take a long time.

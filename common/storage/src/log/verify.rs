@@ -52,20 +52,18 @@ impl Shared {
             return Ok(has_more.then_some(VerifyStep { next, bytes: 0, lost: Vec::new() }));
         }
 
-        let is_intact =
-            |raw: &[u8]| record::check(raw).is_ok_and(|record| record.raw.len() == raw.len());
         let mut lost = Vec::new();
         let read = segment.file.read_from_disk(begin..byte);
         for (range, partition) in records {
             let position = segment.position(range.start);
             let is_intact = match &read {
                 // The casts are lossless, because a segment is at most 1 GiB.
-                Ok(read) => {
-                    is_intact(&read[(range.start - begin) as usize..(range.end - begin) as usize])
-                }
+                Ok(bytes) => is_intact_record(
+                    &bytes[(range.start - begin) as usize..(range.end - begin) as usize],
+                ),
                 // One bad sector fails the entire read, so read each record separately.
                 Err(_) => match segment.file.read_from_disk(range) {
-                    Ok(read) => is_intact(&read),
+                    Ok(bytes) => is_intact_record(&bytes),
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => false,
                     Err(error) => return Err(error),
                 },
@@ -77,4 +75,9 @@ impl Shared {
 
         Ok(Some(VerifyStep { next: segment.position(byte), bytes: byte - begin, lost }))
     }
+}
+
+/// Returns whether the bytes are exactly one record with a valid checksum.
+fn is_intact_record(raw: &[u8]) -> bool {
+    record::check(raw).is_ok_and(|record| record.raw.len() == raw.len())
 }
