@@ -199,12 +199,11 @@ fn next_step(
 
     // A group that has assigned this directory a node ID takes precedence over any bootstrap.
     if let Some((endpoint, answer)) = responders().find(|(_, answer)| answer.admitted != 0) {
-        let mismatch =
-            access_mismatch(config, answer).filter(|_| !answer.initial_access.is_empty());
-        return Ok(match mismatch {
-            Some(mismatch) => BootstrapStep::Wait(format!("{endpoint} {mismatch}")),
-            None => BootstrapStep::Join(answer.admitted),
-        });
+        let is_forming_with_policy = !answer.initial_access.is_empty();
+        if is_forming_with_policy && let Some(mismatch) = access_mismatch(config, answer) {
+            return Ok(BootstrapStep::Wait(format!("{endpoint} {mismatch}")));
+        }
+        return Ok(BootstrapStep::Join(answer.admitted));
     }
 
     // A nameserver that is listed under two addresses must not become two members.

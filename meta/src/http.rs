@@ -80,7 +80,7 @@ async fn is_ready(State(service): State<Arc<NameserverService>>) -> Response {
 
     let waiting = service.group().waiting().borrow().clone();
     let reason = waiting.as_deref().unwrap_or("no nameserver is known to lead");
-    http::readiness(has_leader.then_some(()).ok_or(reason))
+    http::readiness(if has_leader { Ok(()) } else { Err(reason) })
 }
 
 /// The request body of `ShowTable`, which selects the tables.
@@ -148,9 +148,11 @@ async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -
 
 fn tables(reply: &pb::ShowTableReply) -> Map<String, Value> {
     let result = wire::outcome(reply.status.as_ref());
-    let tables = result.is_ok().then(|| reply.tables.iter().map(table).collect::<Value>());
+    let has_succeeded = result.is_ok();
     let mut answer = status_fields(result);
-    answer.extend(tables.map(|tables| ("table_info".to_owned(), tables)));
+    if has_succeeded {
+        answer.insert("table_info".to_owned(), reply.tables.iter().map(table).collect());
+    }
     answer
 }
 

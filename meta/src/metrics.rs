@@ -69,35 +69,41 @@ fn write_replication_metrics(status: &ShowReplicationReply, text: &mut MetricsTe
     let help = "The role in replication between clusters: 0 none, 1 primary, 2 primary during a switchover, 3 standby.";
     text.gauge("stela_replication_role", help, f64::from(status.mode));
 
-    let mut gauges = |name, help, value: &dyn Fn(&SiteRow) -> Option<f64>| {
-        let rows = status
-            .clusters
-            .iter()
-            .filter_map(|row| Some(([("site", row.alias.as_str())], value(row)?)));
-        let rows: Vec<_> = rows.collect();
-        text.gauges(name, help, rows.iter().map(|(labels, value)| (&labels[..], *value)));
-    };
-    let has_lag = |row: &SiteRow| status.standbys().any(|standby| standby.alias == row.alias);
-
     let help = "1 while this cluster is in contact with another cluster of its group.";
-    gauges("stela_replication_connected", help, &|row| {
-        (!row.is_self).then(|| u8::from(row.connected).into())
+    let others: Vec<&SiteRow> = status.clusters.iter().filter(|row| !row.is_self).collect();
+    write_site_gauges(text, "stela_replication_connected", help, &others, |row| {
+        as_gauge(row.connected)
     });
 
+    let has_lag = |row: &&SiteRow| status.standbys().any(|standby| standby.alias == row.alias);
+    let standbys: Vec<&SiteRow> = status.clusters.iter().filter(has_lag).collect();
     let help = "The age of the oldest write that a standby may lack; +Inf while it has no complete copy of a table.";
-    gauges("stela_replication_lag_seconds", help, &|row| {
-        has_lag(row).then(|| row.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0))
+    write_site_gauges(text, "stela_replication_lag_seconds", help, &standbys, |row| {
+        row.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0)
     });
 
     let help = "The tables that a standby has stopped following, because it has rows that the primary lacks.";
-    gauges("stela_replication_diverged_tables", help, &|row| {
-        has_lag(row).then(|| row.diverged_tables().count() as f64)
+    write_site_gauges(text, "stela_replication_diverged_tables", help, &standbys, |row| {
+        row.diverged_tables().count() as f64
     });
 
     let help = "The estimated size of the data that a standby lacks.";
-    gauges("stela_replication_lag_bytes", help, &|row| {
-        has_lag(row).then_some(row.lag_bytes as f64)
+    write_site_gauges(text, "stela_replication_lag_bytes", help, &standbys, |row| {
+        row.lag_bytes as f64
     });
+}
+
+/// Writes one gauge for each of these clusters, labelled with its alias.
+fn write_site_gauges(
+    text: &mut MetricsText,
+    name: &str,
+    help: &str,
+    sites: &[&SiteRow],
+    value_of: impl Fn(&SiteRow) -> f64,
+) {
+    let rows: Vec<_> =
+        sites.iter().map(|row| ([("site", row.alias.as_str())], value_of(row))).collect();
+    text.gauges(name, help, rows.iter().map(|(labels, value)| (&labels[..], *value)));
 }
 
 fn write_labelled_gauges(

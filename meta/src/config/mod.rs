@@ -130,7 +130,9 @@ impl RaftConfig {
     /// Scales a timeout that suits a local network to the configured round-trip time.
     #[must_use]
     pub fn scale_timeout(&self, base: Duration) -> Duration {
-        base * u32::try_from(self.deadline_ms() / 10).unwrap_or(u32::MAX).max(10) / 10
+        // The factor is the deadline relative to the default of 100 ms, and never shortens the timeout.
+        let factor_tenths = u32::try_from(self.deadline_ms() / 10).unwrap_or(u32::MAX).max(10);
+        base * factor_tenths / 10
     }
 
     /// Returns the message deadline that a round-trip time requires, including a margin for jitter.

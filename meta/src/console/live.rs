@@ -76,10 +76,15 @@ impl LiveStatus {
             timeout_at(deadline, Box::pin(tables(service, &mut live.partitions))),
         );
 
-        let members =
-            check_reply(members, |reply| &reply.status).map(|reply| live.members = reply.members);
-        let tablets =
-            check_reply(tablets, |reply| &reply.status).map(|reply| live.record_tablets(reply));
+        let mut first_error = None;
+        match check_reply(members, |reply| &reply.status) {
+            Ok(reply) => live.members = reply.members,
+            Err(error) => first_error = Some(error),
+        }
+        match check_reply(tablets, |reply| &reply.status) {
+            Ok(reply) => live.record_tablets(reply),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
 
         // A leader of an older release rejects these requests, which is not a problem of the cluster.
         live.placement =
@@ -87,7 +92,7 @@ impl LiveStatus {
         live.replication = check_reply(replication, |reply| &reply.status).unwrap_or_default();
 
         let tables = tables.unwrap_or(Err(LeaderRequestError::Timeout));
-        live.missing = members.and(tablets).and(tables).err().map(|error| error.to_string());
+        live.missing = first_error.or(tables.err()).map(|error| error.to_string());
         live
     }
 

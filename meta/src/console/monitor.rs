@@ -118,6 +118,7 @@ impl HealthMonitor {
     }
 }
 
+/// Examines the cluster on each request, and periodically until `lease_end`. Returns once `requests` is closed.
 async fn examine_on_demand(
     mut doctor: Box<dyn Doctor>,
     prepare: impl Fn() -> Examination,

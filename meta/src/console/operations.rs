@@ -12,6 +12,8 @@ use stela_types::ids::TabletId;
 const MAX_RUNNING: usize = 20;
 /// The maximum number of failed operations in a response.
 const MAX_FAILED: usize = 10;
+/// The maximum number of tablets listed for one operation.
+const MAX_LISTED_TABLETS: usize = 4;
 
 /// A truncated list of running or failed operations.
 #[derive(Serialize, PartialEq, Eq, Debug)]
@@ -70,6 +72,15 @@ pub(super) fn operations(state: &State, now: u64) -> (Operations, Operations) {
     (truncate(running, MAX_RUNNING), truncate(failed, MAX_FAILED))
 }
 
+/// Returns the endpoints of the first few tablets that have one.
+fn endpoints(state: &State, tablets: impl Iterator<Item = TabletId>) -> Vec<String> {
+    tablets
+        .map(|tablet| state.endpoint(tablet))
+        .filter(|endpoint| !endpoint.is_empty())
+        .take(MAX_LISTED_TABLETS)
+        .collect()
+}
+
 impl Recorded<'_> {
     fn status(self) -> OpStatus {
         match self {
@@ -90,13 +101,6 @@ impl Recorded<'_> {
         let (start, end) = self.times();
         let since = if end == 0 { start } else { end };
         let age_s = (self.status() != OpStatus::Inited).then(|| now.saturating_sub(since));
-        let endpoints = |tablets: &mut dyn Iterator<Item = TabletId>| {
-            tablets
-                .map(|tablet| state.endpoint(tablet))
-                .filter(|endpoint| !endpoint.is_empty())
-                .take(4)
-                .collect()
-        };
 
         match self {
             Self::Op(id, op) => Operation {
@@ -106,7 +110,8 @@ impl Recorded<'_> {
                 table: op.name.clone(),
                 pid: (op.key.tid.0 != 0).then_some(op.key.pid.0),
                 tablets: endpoints(
-                    &mut std::iter::once(op.tablet).chain(op.to.filter(|to| *to != op.tablet)),
+                    state,
+                    std::iter::once(op.tablet).chain(op.to.filter(|to| *to != op.tablet)),
                 ),
                 task: op.task.clone(),
                 age_s,
@@ -115,7 +120,7 @@ impl Recorded<'_> {
             Self::Job(id, job) => Operation {
                 id,
                 kind: job.kind.word().into(),
-                tablets: endpoints(&mut job.tablets.iter().copied()),
+                tablets: endpoints(state, job.tablets.iter().copied()),
                 task: format!("{} operations done, {} failed", job.done, job.failed),
                 age_s,
                 reason: job.reason.clone(),

@@ -48,17 +48,17 @@ impl PartitionHealth {
     pub(crate) fn from_metadata(state: &State, partition: &Partition) -> Self {
         // Clients do not use a leader that is held.
         let has_leader = state.is_leader_running(partition) && !partition.is_held(partition.leader);
-        match has_leader && !partition.copies_unknown {
-            false => Self::Leaderless,
-            true if partition
-                .replicas
-                .iter()
-                .all(|replica| is_in_sync(state, partition, replica.tablet)) =>
-            {
-                Self::FullyReplicated
-            }
-            true => Self::UnderReplicated,
+        if !has_leader || partition.copies_unknown {
+            return Self::Leaderless;
         }
+        Self::of_served(state, partition)
+    }
+
+    /// Returns the health of a partition whose leader is serving.
+    fn of_served(state: &State, partition: &Partition) -> Self {
+        let all_in_sync =
+            partition.replicas.iter().all(|replica| is_in_sync(state, partition, replica.tablet));
+        if all_in_sync { Self::FullyReplicated } else { Self::UnderReplicated }
     }
 }
 
@@ -129,17 +129,14 @@ pub(super) fn partition_health(
 
     let has_leader = state.is_leader_running(partition) && !partition.copies_unknown;
     let is_blocked = stats.is_some_and(|stats| !stats.waits.is_empty());
-    if !stats.map_or(has_leader, |stats| stats.serving) {
-        return if has_leader && !is_blocked {
-            PartitionHealth::Starting
-        } else {
-            PartitionHealth::Leaderless
-        };
+    let is_serving = stats.map_or(has_leader, |stats| stats.serving);
+    if is_serving {
+        PartitionHealth::of_served(state, partition)
+    } else if has_leader && !is_blocked {
+        PartitionHealth::Starting
+    } else {
+        PartitionHealth::Leaderless
     }
-
-    let all_in_sync =
-        partition.replicas.iter().all(|replica| is_in_sync(state, partition, replica.tablet));
-    if all_in_sync { PartitionHealth::FullyReplicated } else { PartitionHealth::UnderReplicated }
 }
 
 /// Returns whether the replica is a trusted member of the in-sync set under its tablet's current incarnation.
@@ -167,6 +164,7 @@ pub(super) struct Mapper<'a> {
     live: &'a LiveStatus,
     /// The index of each tablet in the tablet list.
     tablets: BTreeMap<TabletId, i64>,
+    /// The numbers of partitions and of reasons that the response may still include.
     squares: usize,
     reasons: usize,
 }
@@ -201,6 +199,7 @@ impl<'a> Mapper<'a> {
         map
     }
 
+    /// Encodes a partition's replicas as [`PartitionMap::replicas`] describes.
     fn replicas(&self, partition: &Partition) -> Vec<i64> {
         // A tablet that is omitted from the response gets the index after the last one.
         let unknown = i64::try_from(self.tablets.len()).unwrap_or(i64::MAX - 1);
@@ -217,6 +216,7 @@ impl<'a> Mapper<'a> {
         std::iter::once(partition.leader).chain(others).map(encode).collect()
     }
 
+    /// Explains what blocks a partition's election, and which of its replicas are doubted or held back.
     fn reason(&self, partition: &Partition, stats: Option<&PartitionStats>) -> String {
         let waits = stats.map(|stats| stats.waits.clone()).filter(|waits| !waits.is_empty());
         let doubts = partition.replicas.iter().filter_map(|replica| {

@@ -111,6 +111,7 @@ pub fn newest_ms(state: &State) -> Option<u64> {
     (newest != 0).then_some(newest)
 }
 
+/// Creates a backup whenever one is due, and retries a failed one with a backoff.
 pub(super) async fn run_schedule(control: Arc<Control>) {
     let control = &control;
     let mut backoff = RETRY_BACKOFF;
@@ -125,15 +126,13 @@ pub(super) async fn run_schedule(control: Arc<Control>) {
             continue;
         };
 
-        match &last_failure {
-            // The retry delay applies only while the schedule is unchanged.
-            Some((failed_schedule, retry_at))
-                if *failed_schedule == schedule && Instant::now() < *retry_at =>
-            {
+        // The retry delay applies only while the schedule is unchanged.
+        if let Some((failed_schedule, retry_at)) = &last_failure {
+            if *failed_schedule != schedule {
+                backoff.reset();
+            } else if Instant::now() < *retry_at {
                 continue;
             }
-            Some((failed_schedule, _)) if *failed_schedule != schedule => backoff.reset(),
-            _ => {}
         }
 
         match Box::pin(create_backup(control, &schedule)).await {
@@ -184,9 +183,9 @@ pub(super) async fn run_test_restores(control: Arc<Control>) {
 
         // The last success may not have been recorded in the metadata.
         let tested_at = tested_at.max(succeeded_at);
-        if last_success == 0
-            || wall_ms() < tested_at.saturating_add(interval_s.saturating_mul(1000))
-        {
+        let next_test_at = tested_at.saturating_add(interval_s.saturating_mul(1000));
+        let has_backup = last_success != 0;
+        if !has_backup || wall_ms() < next_test_at {
             continue;
         }
 

@@ -47,17 +47,11 @@ pub(super) async fn run(control: Arc<Control>) {
     let mut previous_leader = None;
 
     loop {
-        let leads_here = |current: &Leadership| {
-            if !current.here && current.leader.is_some() {
-                previous_leader.clone_from(&current.leader);
-            }
-            current.here
-        };
         let elected_term = tokio::select! {
             () = stop.cancelled() => return,
-            elected_term = leadership.wait_for(leads_here) => elected_term.map(|current| current.term),
+            term = wait_until_elected(&mut leadership, &mut previous_leader) => term,
         };
-        let Ok(term) = elected_term else { return };
+        let Some(term) = elected_term else { return };
 
         let cause = timeline::takeover_cause(&control.group, previous_leader.as_deref());
         previous_leader = Some(control.group.endpoint().to_owned());
@@ -72,11 +66,27 @@ pub(super) async fn run(control: Arc<Control>) {
     }
 }
 
+/// Waits until this nameserver leads, and returns its term, or `None` if the process is stopping. Every other leader
+/// that is seen meanwhile is stored in `previous_leader`.
+async fn wait_until_elected(
+    leadership: &mut watch::Receiver<Leadership>,
+    previous_leader: &mut Option<String>,
+) -> Option<u64> {
+    let elected = leadership.wait_for(|current| {
+        if !current.here && current.leader.is_some() {
+            previous_leader.clone_from(&current.leader);
+        }
+        current.here
+    });
+    elected.await.ok().map(|current| current.term)
+}
+
 async fn wait_until_deposed(leadership: &mut watch::Receiver<Leadership>, term: u64) {
     // An error means that the process is stopping.
     let _ = leadership.wait_for(|current| !current.here || current.term != term).await;
 }
 
+/// Takes over as the active controller, and runs its loops until the outcome of a proposal is unknown.
 async fn run_as_controller(control: &Arc<Control>, cause: &str) -> OutcomeUnknown {
     crate::initial_access::commit(&control.group).await;
     let epoch = take_over(control, cause).await;
@@ -241,11 +251,9 @@ async fn run_pass(control: &Arc<Control>) -> Result<Duration, OutcomeUnknown> {
         }
         commands
     });
-    let result = propose_commands(control, &commands).await;
-    if result.is_ok() {
-        control.volatile.lock().allow_leases();
-    }
-    result.map(|()| planning_time)
+    propose_commands(control, &commands).await?;
+    control.volatile.lock().allow_leases();
+    Ok(planning_time)
 }
 
 /// Proposes the commands in order, in as few entries as possible. Commands that were definitely not proposed are left

@@ -115,13 +115,20 @@ async fn perform_call(control: Arc<Control>, required: RequiredCall) {
     control.calls.0.lock().remove(&op);
 }
 
+/// Returns a call for each running operation that a tablet must perform.
 fn required_calls(state: &State) -> Vec<RequiredCall> {
-    let calls = state.partitions.iter().filter_map(|(key, partition)| {
-        let (id, op) = state.current_op(partition)?;
+    let mut calls = Vec::new();
+    for (key, partition) in &state.partitions {
+        let Some((id, op)) = state.current_op(partition) else { continue };
+        if op.status != OpStatus::Doing {
+            continue;
+        }
+
         let (call, tablet) = match op.kind {
             OpKind::MakeSnapshot => (Call::MakeSnapshot, op.tablet),
             OpKind::AddIndex => {
-                (Call::FillIndex(state.tables.get(&key.tid)?.version()), partition.leader)
+                let Some(table) = state.tables.get(&key.tid) else { continue };
+                (Call::FillIndex(table.version()), partition.leader)
             }
             OpKind::ChangeLeader
             | OpKind::OfflineReplica
@@ -132,16 +139,11 @@ fn required_calls(state: &State) -> Vec<RequiredCall> {
             | OpKind::Migrate
             | OpKind::ReLoadTable
             | OpKind::UpdatePartitionStatus
-            | OpKind::Backup => return None,
+            | OpKind::Backup => continue,
         };
-        (op.status == OpStatus::Doing).then(|| RequiredCall {
-            op: id,
-            key: *key,
-            endpoint: state.endpoint(tablet),
-            call,
-        })
-    });
-    calls.collect()
+        calls.push(RequiredCall { op: id, key: *key, endpoint: state.endpoint(tablet), call });
+    }
+    calls
 }
 
 async fn call_tablet(

@@ -212,10 +212,11 @@ impl FailureDetector {
         progress: u64,
         now: Millis,
     ) {
-        if let Some(contact) = self.existing_contact(tablet, incarnation)
-            && std::mem::replace(&mut contact.progress, progress) != progress
-            && let Some((_, since)) = &mut contact.unacked_update
-        {
+        let Some(contact) = self.existing_contact(tablet, incarnation) else { return };
+        let has_progressed = contact.progress != progress;
+        contact.progress = progress;
+
+        if has_progressed && let Some((_, since)) = &mut contact.unacked_update {
             *since = now;
         }
     }
@@ -265,10 +266,9 @@ impl FailureDetector {
 
         let open_timeout = self.timing.heartbeat * 2;
         let last_tick = self.last_tick;
-        let suspect = |contact: &&mut Contact| {
-            contact.incarnation == incarnation && contact.is_suspect(last_tick, open_timeout)
-        };
-        if let Some(contact) = self.contacts.get_mut(&tablet).filter(suspect) {
+        if let Some(contact) = self.existing_contact(tablet, incarnation)
+            && contact.is_suspect(last_tick, open_timeout)
+        {
             contact.refused = true;
         }
     }
@@ -278,11 +278,14 @@ impl FailureDetector {
     /// are excluded.
     #[must_use]
     pub fn suspects(&self) -> Vec<(TabletId, Incarnation)> {
-        let suspect = |(id, contact): (&TabletId, &Contact)| {
-            let suspect = contact.is_suspect(self.last_tick, self.timing.heartbeat * 2);
-            (suspect && !contact.refused).then_some((*id, contact.incarnation))
-        };
-        self.contacts.iter().filter_map(suspect).collect()
+        let open_timeout = self.timing.heartbeat * 2;
+        self.contacts
+            .iter()
+            .filter(|(_, contact)| {
+                contact.is_suspect(self.last_tick, open_timeout) && !contact.refused
+            })
+            .map(|(id, contact)| (*id, contact.incarnation))
+            .collect()
     }
 
     /// Starts tracking every registered incarnation. One that registers while this nameserver is controller gets a full
@@ -333,6 +336,7 @@ impl FailureDetector {
         }
     }
 
+    /// Returns which incarnations of a tablet may still hold a lease.
     fn lease_holders(&self, contact: &Contact, now: Millis) -> LeaseHolders {
         let has_expired = |heartbeat: Millis| {
             now.since(heartbeat.max(self.observing_since)) > self.timing.lease_with_margin()

@@ -65,9 +65,11 @@ pub(super) async fn run(control: Arc<Control>) {
         };
 
         // A handover needs a better connected peer in two consecutive rounds, and an expired backoff.
-        if !std::mem::replace(&mut was_outdone, true)
-            || !control.handovers.lock().try_start(Millis::now())
-        {
+        if !was_outdone {
+            was_outdone = true;
+            continue;
+        }
+        if !control.handovers.lock().try_start(Millis::now()) {
             continue;
         }
 

@@ -188,9 +188,12 @@ impl VolatileState {
             heartbeat.reports.iter().map(|replica| report(incarnation, replica)),
         );
 
-        let locality = heartbeat.locality.as_ref().map(Locality::try_from).transpose()?;
-        let has_moved =
-            locality.is_some_and(|locality| self.record_locality(tablet, incarnation, locality));
+        let has_moved = match &heartbeat.locality {
+            Some(locality) => {
+                self.record_locality(tablet, incarnation, Locality::try_from(locality)?)
+            }
+            None => false,
+        };
         let is_impaired = self.record_usage(heartbeat, now);
         let has_new_phase = self.record_phase(heartbeat);
         self.record_links(heartbeat, now);
@@ -457,6 +460,7 @@ impl HeartbeatSession {
         self.send(sender, update, lease_request.zip(lease)).await
     }
 
+    /// Sends an update. `lease` holds the send time of the tablet's request and the duration that is granted.
     async fn send(
         &mut self,
         sender: &HeartbeatSender,
@@ -499,9 +503,7 @@ impl HeartbeatSession {
 
         self.role = self.current_role();
         let (sources, standbys_complete_until) = self.control.sites.for_tablets();
-        let sources =
-            sources.filter(|new| !self.sources.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, new)));
-        self.sources = sources.clone().or(self.sources.take());
+        let sources = self.take_changed_sources(sources);
 
         // The final expression holds the lock of the volatile state, which must be taken after that of the sites.
         let repairs = self.control.repair_orders();
@@ -532,6 +534,19 @@ impl HeartbeatSession {
             standbys_complete_until,
             repairs,
         }
+    }
+
+    /// Returns the primary's routes and marks them as sent, unless the tablet has them already.
+    fn take_changed_sources(
+        &mut self,
+        current: Option<Arc<pb::Sources>>,
+    ) -> Option<Arc<pb::Sources>> {
+        let current = current?;
+        if self.sources.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, &current)) {
+            return None;
+        }
+        self.sources = Some(current.clone());
+        Some(current)
     }
 
     /// Returns the nameservers and marks them as sent. The list is empty if the tablet has them already.
@@ -603,6 +618,7 @@ pub fn too_old_message(active: Level, supported: Level) -> String {
 
 /// Converts a replica's report for the planner.
 fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKey, Report) {
+    let is_serving_leader = replica.leading && replica.serving;
     let report = Report {
         incarnation,
         epoch: Epoch(replica.epoch),
@@ -618,10 +634,7 @@ fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKe
         commit: Offset(replica.commit),
         commit_epoch: Epoch(replica.commit_epoch),
         unproven: replica.unproven,
-        start: (replica.leading && replica.serving)
-            .then_some(replica.epoch_start)
-            .flatten()
-            .map(Offset),
+        start: if is_serving_leader { replica.epoch_start.map(Offset) } else { None },
         eligible_version: Version(replica.eligible_version),
         records: replica.record_cnt,
         keys: replica.key_cnt,

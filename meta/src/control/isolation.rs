@@ -47,7 +47,11 @@ impl IsolationTimeouts {
         // The count of turns lasts until the partition meets its minimums again, but an interruption restarts the
         // timeout.
         self.0.retain(|key, isolation| {
-            isolation.since.take_if(|_| isolated.binary_search(key).is_err());
+            let is_isolated = isolated.binary_search(key).is_ok();
+            if !is_isolated {
+                isolation.since = None;
+            }
+
             state.partitions.get(key).is_some_and(|partition| {
                 let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
                 !state.meets_minimums(key.tid, trusted.map(|member| member.tablet))

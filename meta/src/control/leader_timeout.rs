@@ -112,8 +112,8 @@ impl LeaderTimeouts {
         let previous = previous.unwrap_or_default();
 
         // A timeout in this same epoch does not extend the deadline.
-        let turns =
-            previous.times - u32::from(previous.epoch == attempt.epoch && previous.times > 0);
+        let has_timed_out_in_epoch = previous.epoch == attempt.epoch && previous.times > 0;
+        let turns = previous.times - u32::from(has_timed_out_in_epoch);
         let timeout = Backoff::new(INITIAL_SERVE_TIMEOUT, MAX_SERVE_TIMEOUT).delay_after(turns);
         let deadline = attempt.since.plus(timeout);
         if now < deadline {
@@ -132,6 +132,7 @@ impl LeaderTimeouts {
     }
 }
 
+/// Returns the additional time that a leader gets if it is the first one of a large table's partition.
 fn creation_allowance(state: &State, key: PartitionKey, partition: &Partition) -> Duration {
     let partitions = state.tables.get(&key.tid).map_or(0, |table| table.partition_num);
     if partition.epoch == Epoch(1) && partitions > GRADUAL_CREATION_PARTITIONS {

@@ -62,9 +62,14 @@ impl Process {
     /// Returns the reason why this process blocks level `next`, if it does.
     fn blocking_reason(&self, next: Level) -> Option<String> {
         let Self { role, endpoint, .. } = self;
+        if !self.needed {
+            return None;
+        }
+        if self.holds {
+            return Some(format!("{role} {endpoint} holds it back"));
+        }
+
         match self.known {
-            _ if !self.needed => None,
-            _ if self.holds => Some(format!("{role} {endpoint} holds it back")),
             None => Some(format!("{role} {endpoint} does not answer")),
             Some(supported) if supported < next && *role == CLUSTER_ROLE => {
                 Some(format!("cluster {endpoint} is not ready for level {next}"))
@@ -228,6 +233,7 @@ impl Control {
             .then_some(command)
     }
 
+    /// Proposes a level together with the initial settings that it enables, unless an operator holds it back.
     async fn set_level(&self, level: Level) -> Result<Committed, Refusal> {
         let held_back_error =
             || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());

@@ -45,19 +45,28 @@ struct PortStatus {
     incarnation: Incarnation,
     /// The time when the last probe finished.
     last_probed: Millis,
-    /// The time since which probes have failed, and whether connections are refused.
-    failing: Option<(Millis, bool)>,
+    /// The current series of failed probes.
+    failing: Option<ProbeFailures>,
     /// Whether another nameserver has confirmed that the port is unreachable.
     confirmed: bool,
     /// The last problem with TLS since the last conclusive probe, with its remedy.
     tls_problem: Option<String>,
 }
 
+/// Consecutive probes that have failed in the same way.
+#[derive(Clone, Copy, Debug)]
+struct ProbeFailures {
+    since: Millis,
+    /// Whether the port refuses connections, as opposed to not responding.
+    refuses: bool,
+}
+
 impl PortStatus {
+    /// Returns whether probes have been failing for long enough to suspect the port.
     fn is_suspect(&self, now: Millis) -> bool {
-        self.failing.is_some_and(|(since, refuses)| {
-            now.since(since) >= if refuses { REFUSED_TIMEOUT } else { UNRESPONSIVE_TIMEOUT }
-        })
+        let Some(failures) = self.failing else { return false };
+        let timeout = if failures.refuses { REFUSED_TIMEOUT } else { UNRESPONSIVE_TIMEOUT };
+        now.since(failures.since) >= timeout
     }
 }
 
@@ -112,9 +121,9 @@ impl Reachability {
 
         // Each kind of failure has its own timeout, so the time restarts when the kind changes.
         let refuses = result == ProbeResult::Gone;
-        let since =
-            port.failing.filter(|(_, refused)| *refused == refuses).map_or(now, |(since, _)| since);
-        port.failing = Some((since, refuses));
+        if port.failing.is_none_or(|failures| failures.refuses != refuses) {
+            port.failing = Some(ProbeFailures { since: now, refuses });
+        }
     }
 
     /// Records that the tablet's last probe has failed because of TLS.
@@ -150,11 +159,8 @@ impl Reachability {
     /// Marks the unreachable tablets as silent.
     pub fn mark_unreachable(&self, seen: &mut BTreeMap<TabletId, TabletLiveness>) {
         for (tablet, liveness) in seen {
-            if self
-                .0
-                .get(tablet)
-                .is_some_and(|port| port.confirmed && port.incarnation == liveness.incarnation)
-            {
+            let Some(port) = self.0.get(tablet) else { continue };
+            if port.confirmed && port.incarnation == liveness.incarnation {
                 liveness.alive = false;
                 liveness.silent = true;
             }
@@ -174,7 +180,9 @@ impl Reachability {
         }
 
         let symptom = match port.failing {
-            Some((_, true)) => "the port refuses connections, or another server answers there",
+            Some(failures) if failures.refuses => {
+                "the port refuses connections, or another server answers there"
+            }
             _ => "the port does not answer",
         };
         Some(format!("{symptom}: check its --endpoint and --listen, and the firewall"))

@@ -70,15 +70,15 @@ impl RecentOperations {
 
         // An operation stays open until it has been examined with its final status.
         let mut events = OperationEvents::default();
-        let mut open = std::mem::take(&mut self.open);
-        open.retain(|id| {
-            let Some(op) = state.ops.get(id) else { return false };
+        for id in std::mem::take(&mut self.open) {
+            let Some(op) = state.ops.get(&id) else { continue };
             events.leader_moved |= op.kind == OpKind::ChangeLeader && op.status != OpStatus::Inited;
             events.disrupted |= op.status == OpStatus::Failed || is_canceled_move(op);
             self.start_pauses(state, observed, op, now);
-            !op.status.is_final()
-        });
-        self.open = open;
+            if !op.status.is_final() {
+                self.open.insert(id);
+            }
+        }
 
         self.expire_pauses(observed, now);
         observed.shed = self.shed.keys().copied().collect();

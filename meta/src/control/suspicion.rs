@@ -71,7 +71,9 @@ impl Suspicions {
 
     /// Advances the time. This is called every [`TICK_INTERVAL`].
     pub fn tick(&mut self, now: Millis) {
-        if now.since(std::mem::replace(&mut self.last_tick, now)) > MAX_TICK_GAP {
+        let gap = now.since(self.last_tick);
+        self.last_tick = now;
+        if gap > MAX_TICK_GAP {
             self.running_since = now;
         }
         self.backoff.take_if(|(_, until)| now >= *until);
@@ -95,9 +97,10 @@ impl Suspicions {
         let previous = evidence.last_heartbeat.replace(now);
 
         // A gap during which this nameserver was stalled says nothing about the tablet.
-        let has_stalled =
-            previous < Some(self.running_since) || now.since(self.last_tick) > MAX_TICK_GAP;
-        if let Some(previous) = previous.filter(|_| !has_stalled) {
+        if let Some(previous) = previous
+            && previous >= self.running_since
+            && now.since(self.last_tick) <= MAX_TICK_GAP
+        {
             self.record_gap(&mut evidence, now.since(previous), now);
         }
 
@@ -106,10 +109,12 @@ impl Suspicions {
         });
         evidence.peers = peers.collect();
 
-        let is_decisive = std::mem::take(&mut evidence.is_suspected)
-            || evidence.peers.values().any(|silence| *silence >= self.timing.silence);
+        let was_suspected = evidence.is_suspected;
+        evidence.is_suspected = false;
+        let reports_silent_peer =
+            evidence.peers.values().any(|silence| *silence >= self.timing.silence);
         self.tablets.insert(sender, evidence);
-        is_decisive
+        was_suspected || reports_silent_peer
     }
 
     /// Adapts the timeouts to a gap between two heartbeats, unless it was a real outage. A suspicion was false if the
@@ -138,11 +143,13 @@ impl Suspicions {
         self.backoff.map_or(self.timing.silence, |(minimum, _)| minimum)
     }
 
+    /// Returns a tablet's timeout: twice its longest recent gap between heartbeats, but at least the minimum.
     fn timeout_of(&self, evidence: &Evidence) -> Duration {
         let [current, previous] = evidence.longest_gaps;
         self.min_timeout().max(2 * current.max(previous).max(self.timing.heartbeat))
     }
 
+    /// Returns how long a tablet has been silent while this nameserver was running.
     fn silence_of(&self, evidence: &Evidence) -> Duration {
         self.last_tick.since(evidence.last_heartbeat.unwrap_or_default().max(self.running_since))
     }
@@ -184,8 +191,9 @@ impl Suspicions {
 
         for (id, liveness) in seen.iter_mut().filter(|(_, liveness)| !liveness.refused) {
             let tablet = (*id, liveness.incarnation);
+            let may_start_suspicion = !liveness.silent && !is_mass_failure;
             if self.is_suspected(tablet)
-                || (!liveness.silent && !is_mass_failure && self.is_confirmed_silent(tablet))
+                || (may_start_suspicion && self.is_confirmed_silent(tablet))
             {
                 self.tablets.entry(tablet).or_default().is_suspected = true;
                 liveness.alive = false;

@@ -52,17 +52,7 @@ impl SyncedLogs {
             return None;
         }
 
-        // A change of the recorded positions shows that a command has been applied, and how long that took.
-        let positions = state.tablets.values().map(|tablet| tablet.synced);
-        let is_unchanged = self
-            .recorded
-            .as_ref()
-            .is_some_and(|recorded| positions.clone().eq(recorded.iter().copied()));
-        if !is_unchanged && self.recorded.replace(positions.collect()).is_some() {
-            self.changed = Some(now);
-            self.latency =
-                self.proposed.take().map_or(self.latency, |proposed| now.since(proposed));
-        }
+        self.detect_applied_command(state, now);
 
         let interval = (self.latency * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if self.changed.is_some_and(|changed| now.since(changed) < interval) {
@@ -82,6 +72,22 @@ impl SyncedLogs {
 
         self.proposed.get_or_insert(now);
         Some(Command::NoteSynced { logs })
+    }
+
+    /// Notices a change of the recorded positions, which shows that a command has been applied, and how long that took.
+    fn detect_applied_command(&mut self, state: &State, now: Millis) {
+        let positions = state.tablets.values().map(|tablet| tablet.synced);
+        if let Some(recorded) = &self.recorded {
+            if positions.clone().eq(recorded.iter().copied()) {
+                return;
+            }
+
+            self.changed = Some(now);
+            if let Some(proposed) = self.proposed.take() {
+                self.latency = now.since(proposed);
+            }
+        }
+        self.recorded = Some(positions.collect());
     }
 }
 

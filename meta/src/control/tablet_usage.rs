@@ -33,14 +33,20 @@ pub(super) struct TabletUsage {
     loads_from: Millis,
 }
 
+/// A period in which a tablet is low on space.
+#[derive(Clone, Copy, Debug)]
+struct Shortage {
+    since: Millis,
+    last_reported: Millis,
+}
+
 #[derive(Debug, Default)]
 struct Usage {
     /// Whether the tablet reports that it is near one of its limits.
     near_limit: bool,
     /// The size of the live rows of its replicas.
     data_bytes: u64,
-    /// The first and the last time of the current shortage of space.
-    shortage: Option<(Millis, Millis)>,
+    shortage: Option<Shortage>,
     /// The average duration of its recent log syncs in microseconds, or 0 if there were none.
     sync_us: u64,
     slow_syncs: bool,
@@ -61,7 +67,9 @@ impl TabletUsage {
         let tablet = TabletId(heartbeat.tablet);
 
         // The load is sent increased by one, so that zero means that none is reported.
-        if let Some(load) = heartbeat.load.checked_sub(1).filter(|_| now >= self.loads_from) {
+        if now >= self.loads_from
+            && let Some(load) = heartbeat.load.checked_sub(1)
+        {
             let busiest = heartbeat.busiest.iter().take(MAX_BUSIEST_PARTITIONS);
             let shares = busiest.map(|partition| {
                 (
@@ -139,7 +147,9 @@ impl TabletUsage {
         now: Millis,
     ) -> Option<Millis> {
         let healthy = || self.tablets.iter().filter(|(id, _)| state.is_healthy(**id));
-        let shortages = || healthy().filter_map(|(id, usage)| Some((*id, usage.shortage?.0)));
+        let shortages = || {
+            healthy().filter_map(|(id, usage)| usage.shortage.map(|shortage| (*id, shortage.since)))
+        };
         observed.low_on_space = shortages().map(|(id, _)| id).collect();
         let exhausted = shortages().filter(|(_, since)| now.since(*since) >= EVACUATION_DELAY);
         observed.exhausted = exhausted.map(|(id, _)| id).collect();
@@ -190,11 +200,13 @@ impl Usage {
     /// and forth while the usage hovers around the threshold.
     fn update_shortage(&mut self, resources: Option<Resources>, now: Millis) {
         if self.near_limit || resources.is_some_and(|resources| resources.is_low(self.data_bytes)) {
-            self.shortage = Some((self.shortage.map_or(now, |(since, _)| since), now));
+            let since = self.shortage.map_or(now, |shortage| shortage.since);
+            self.shortage = Some(Shortage { since, last_reported: now });
         } else if resources.is_none_or(|resources| resources.is_relieved(self.data_bytes)) {
             self.shortage = None;
         } else {
-            self.shortage.take_if(|(_, last)| now.since(*last) >= LOW_SPACE_TIMEOUT);
+            self.shortage
+                .take_if(|shortage| now.since(shortage.last_reported) >= LOW_SPACE_TIMEOUT);
         }
     }
 }

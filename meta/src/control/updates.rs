@@ -134,9 +134,11 @@ impl UpdateTracker {
         while let Some(key) = self.unsent.pop_first() {
             self.add_change(state, &key, &mut update);
             examined += 1;
-            if self.defined.is_some()
-                && (update.bytes >= TARGET_MESSAGE_BYTES || examined >= MAX_CHANGES_PER_MESSAGE)
-            {
+
+            let accepts_split = self.defined.is_some();
+            let is_full =
+                update.bytes >= TARGET_MESSAGE_BYTES || examined >= MAX_CHANGES_PER_MESSAGE;
+            if accepts_split && is_full {
                 break;
             }
         }
@@ -213,9 +215,12 @@ impl UpdateTracker {
             return;
         };
         let Some(table) = state.tables.get(&key.tid) else { return };
-        if partition.replica(self.tablet).is_none()
-            || self.views.insert(key, partition.version) == Some(partition.version)
-        {
+        if partition.replica(self.tablet).is_none() {
+            return;
+        }
+
+        let sent_version = self.views.insert(key, partition.version);
+        if sent_version == Some(partition.version) {
             return;
         }
 
@@ -250,11 +255,13 @@ impl UpdateTracker {
 
     /// Adds a table definition if the tablet accepts definitions separately and was not sent this one yet.
     fn add_definition(&mut self, table: &Table, update: &mut TabletUpdate) {
-        if self.defined.as_mut().is_some_and(|defined| defined.insert(table.tid)) {
+        let Some(defined) = &mut self.defined else { return };
+        if defined.insert(table.tid) {
             update.add(|update| &mut update.tables, table.into());
         }
     }
 
+    /// Adds a dropped table that the tablet must still delete, unless it was sent already.
     fn add_tombstone(&mut self, state: &State, tid: TableId, update: &mut TabletUpdate) {
         let Some(tombstone) = state.tombstones.get(&tid) else { return };
         if tombstone.waiting.contains(&self.tablet) && self.drops.insert(tid) {
@@ -264,6 +271,7 @@ impl UpdateTracker {
         }
     }
 
+    /// Adds the removal of the tablet's replica, unless it was sent already in the partition's current epoch.
     fn add_removal(&mut self, state: &State, key: PartitionKey, update: &mut TabletUpdate) {
         let removal = state.removals.get(&key).and_then(|removals| removals.get(&self.tablet));
         let Some(removal) = removal else { return };

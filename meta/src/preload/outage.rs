@@ -39,10 +39,13 @@ pub(super) async fn run(group: &Group) {
     }
 }
 
+/// Reads the checksum of a server's access policy from its metrics. Returns `None` on any failure.
 async fn fetch_checksum(endpoint: String) -> Option<u32> {
     let security = Security::process_default();
     let path = format!("/metrics?{PASSIVE_SCRAPE_QUERY}");
-    let metrics = timeout(REQUEST_TIMEOUT, security.get(&endpoint, &path)).await.ok()?.ok()?;
+    let response = timeout(REQUEST_TIMEOUT, security.get(&endpoint, &path)).await;
+    let Ok(Ok(metrics)) = response else { return None };
+
     let value =
         metrics.lines().find_map(|line| line.strip_prefix("stela_access_policy_checksum "))?;
     value.parse().ok()

@@ -168,7 +168,8 @@ impl RaftNode {
                 request.set_timeout(DIGEST_TIMEOUT);
 
                 let answer = tokio::time::timeout(DIGEST_TIMEOUT, client.digest(request)).await;
-                let reply = answer.ok()?.ok()?.into_inner();
+                let Ok(Ok(reply)) = answer else { return None };
+                let reply = reply.into_inner();
                 reply.known.then_some(PeerChecksum { endpoint, identity, sum: reply.sum, leads })
             }
         };
@@ -199,6 +200,7 @@ impl RaftNode {
         received.map_err(|_| StateTransferError::Timeout)?.map_err(StateTransferError::Rpc)
     }
 
+    /// Replaces the local state with that of the member `source`.
     async fn repair_state_from(
         self: &Arc<Self>,
         source: &PeerChecksum,
@@ -215,8 +217,9 @@ impl RaftNode {
         reached.map_err(|_| MachineError::NotApplied(upto))??;
 
         let node = self.clone();
-        let replaced = tokio::task::spawn_blocking(move || node.replace_state(&meta, &image));
-        Ok(replaced.await??)
+        let replaced =
+            tokio::task::spawn_blocking(move || node.replace_state(&meta, &image)).await?;
+        replaced.map_err(StateTransferError::Machine)
     }
 }
 

@@ -64,12 +64,11 @@ impl RaftNode {
 
         // The commit index is a valid read index only once this leader has committed an entry of its own term.
         let [voters] = &stored.membership().get_joint_config()[..] else { return None };
-        let is_settled = leads
-            && vote.committed
-            && vote.leader_id.node_id == id
-            && committed.leader_id == vote.leader_id
-            && *stored.log_id() <= Some(committed)
-            && voters.contains(&id);
+        let is_elected = leads && vote.committed && vote.leader_id.node_id == id;
+        let has_committed_in_term = committed.leader_id == vote.leader_id;
+        let is_membership_committed = *stored.log_id() <= Some(committed);
+        let is_settled =
+            is_elected && has_committed_in_term && is_membership_committed && voters.contains(&id);
         if !is_settled {
             return None;
         }

@@ -130,20 +130,25 @@ impl RaftNode {
         Err(Status::permission_denied(text))
     }
 
+    /// Fetches and summarizes another member's metadata.
+    async fn fetch_summary(
+        &self,
+        endpoint: &str,
+        identity: stela_proto::raft::Identity,
+    ) -> Result<StateSummary, StateTransferError> {
+        let fetched = timeout(FETCH_STATE_TIMEOUT, self.fetch_state(endpoint, identity, 0)).await;
+        let (meta, image) = fetched.unwrap_or(Err(StateTransferError::Timeout))?;
+        let state = image.state()?;
+        Ok(StateSummary::from_state(&state, meta.last_log_id.map_or(0, |id| id.index)))
+    }
+
     /// Builds the error with which this nameserver exits, describing both sides.
     pub(super) async fn divergence_error(&self, leader: &DivergedLeader) -> StartError {
         let peer = self.peers().into_iter().find(|(_, identity)| identity.to == leader.node);
         let theirs = match &peer {
-            Some((endpoint, identity)) => {
-                timeout(FETCH_STATE_TIMEOUT, self.fetch_state(endpoint, identity.clone(), 0)).await
-            }
-            None => Ok(Err(StateTransferError::NotMember)),
+            Some((endpoint, identity)) => self.fetch_summary(endpoint, identity.clone()).await,
+            None => Err(StateTransferError::NotMember),
         };
-        let theirs = theirs.unwrap_or(Err(StateTransferError::Timeout));
-        let theirs = theirs.and_then(|(meta, image)| {
-            let state = image.state()?;
-            Ok(StateSummary::from_state(&state, meta.last_log_id.map_or(0, |id| id.index)))
-        });
 
         let ours =
             self.store().read(|state| StateSummary::from_state(state, self.store().applied()));

@@ -73,14 +73,16 @@ impl ElectionTimer {
 
     /// Advances the time. Returns whether the nameserver may stand for election.
     pub(super) fn tick(&mut self, term: u64, is_leader: bool, now: Instant) -> bool {
-        let elapsed = now.duration_since(std::mem::replace(&mut self.last_tick, now));
+        let elapsed = now.duration_since(self.last_tick);
+        self.last_tick = now;
         let length = elapsed.saturating_sub(TICK_INTERVAL);
         self.record_delay(Delay { ended: now, length, term: None });
         self.delays.retain(|delay| now.duration_since(delay.ended) < DELAY_RETENTION);
 
         // On a starved machine, an election that has just begun needs as much time as a heartbeat does.
         let timeout = self.timeout();
-        let is_new_term = std::mem::replace(&mut self.term, term) != term;
+        let is_new_term = self.term != term;
+        self.term = term;
         if is_leader || (is_new_term && timeout > self.min_timeout) {
             self.silence = Duration::ZERO;
         } else {
@@ -104,6 +106,7 @@ impl ElectionTimer {
         }
     }
 
+    /// Derives the timeout from the second longest recent delay. The late heartbeats of one term count once.
     fn timeout(&self) -> Duration {
         let mut delays = Vec::from(self.delays.clone());
         delays.sort_unstable_by_key(|delay| Reverse(delay.length));

@@ -237,18 +237,7 @@ impl Machine {
     ) -> Result<Self, StartError> {
         let bounds = log.bounds();
         let in_snapshot = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
-        let newest = bounds.last.max(in_snapshot);
-        let fit = |last: Option<LogId>| {
-            let matches_log = |id: LogId| log.id_at(id.index).is_none_or(|logged| logged == id);
-            match last {
-                // Without a log there is nothing to compare with. The check below then rejects any state.
-                _ if bounds.pristine => Fit::Fits,
-                _ if last > newest || !last.is_none_or(matches_log) => Fit::Foreign,
-                _ if last < bounds.purged || last < in_snapshot => Fit::Older,
-                _ => Fit::Fits,
-            }
-        };
-        let (stored, copied) = applied::open(dir, fit)?;
+        let (stored, copied) = applied::open(dir, |last| classify_copy(last, log, in_snapshot))?;
 
         // The first released version could purge the log before the covering snapshot was stored.
         let state_end = copied.as_ref().and_then(|copy| copy.last).max(in_snapshot);
@@ -442,6 +431,26 @@ impl Machine {
         self.copy.request_rewrite();
         failpoint::pass(|| Some("raft.install.done".into()));
         Ok(())
+    }
+}
+
+/// Relates the last applied entry of the sled copy to the log and the snapshot. `None` sorts before every entry.
+fn classify_copy(last: Option<LogId>, log: &LogStore, in_snapshot: Option<LogId>) -> Fit {
+    // Without a log there is nothing to compare with. The caller then rejects any state.
+    let bounds = log.bounds();
+    if bounds.pristine {
+        return Fit::Fits;
+    }
+
+    let is_ahead = last > bounds.last.max(in_snapshot);
+    let contradicts_log =
+        last.is_some_and(|id| log.id_at(id.index).is_some_and(|logged| logged != id));
+    if is_ahead || contradicts_log {
+        Fit::Foreign
+    } else if last < bounds.purged || last < in_snapshot {
+        Fit::Older
+    } else {
+        Fit::Fits
     }
 }
 

@@ -379,12 +379,11 @@ impl RaftNode {
     /// # Errors
     /// Fails if this nameserver is not the leader, or no quorum responded in two attempts.
     pub async fn confirm(&self) -> Result<u64, NotLeading> {
-        match self.member().filter(|_| !self.has_state_mismatch()) {
-            Some(member) => {
-                member.confirm_rounds.join().await.unwrap_or(Err(NotLeading { hint: None }))
-            }
-            None => Err(NotLeading { hint: None }),
+        let Some(member) = self.member() else { return Err(NotLeading { hint: None }) };
+        if self.has_state_mismatch() {
+            return Err(NotLeading { hint: None });
         }
+        member.confirm_rounds.join().await.unwrap_or(Err(NotLeading { hint: None }))
     }
 
     /// Fetches a read index from the leader. Concurrent calls share one request.

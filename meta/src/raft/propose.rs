@@ -188,30 +188,32 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
     }
 }
 
+/// Appends a batch as one entry, and waits until it is applied or the deadline has passed.
+async fn commit_batch(raft: &Raft, batch: Batch, deadline: Instant) -> Outcome {
+    let mut payload = Payload::encode(batch).map_err(|e| ProposeError::Unsent(e.to_string()))?;
+    let logged = payload.logged_flag();
+    let Ok(written) = timeout_at(deadline, raft.client_write(payload)).await else {
+        return Err(ProposeError::Unknown);
+    };
+
+    match written {
+        Ok(response) => Ok(Committed { reply: response.data, index: response.log_id.index }),
+        // An entry that has reached the log may still be committed.
+        Err(_) if logged.is_set() => Err(ProposeError::Unknown),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
+            Err(ProposeError::NotLeading { hint: to.leader_node.map(|peer| peer.endpoint) })
+        }
+        Err(e) => Err(ProposeError::Unsent(e.to_string())),
+    }
+}
+
 /// Proposes one entry and distributes the replies to its calls.
 async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
     let counts: Vec<usize> = calls.iter().map(|call| call.proposals.len()).collect();
     let commands = calls.iter_mut().flat_map(|call| std::mem::take(&mut call.proposals)).collect();
 
-    let outcome = match Payload::encode(Batch { commands }) {
-        Err(e) => Err(ProposeError::Unsent(e.to_string())),
-        Ok(mut payload) => {
-            let logged = payload.logged_flag();
-            let deadline =
-                calls.iter().map(|call| call.deadline).max().unwrap_or_else(Instant::now);
-            match timeout_at(deadline, raft.client_write(payload)).await {
-                Ok(Ok(response)) => {
-                    Ok(Committed { reply: response.data, index: response.log_id.index })
-                }
-                Err(_) => Err(ProposeError::Unknown),
-                Ok(Err(_)) if logged.is_set() => Err(ProposeError::Unknown),
-                Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
-                    Err(ProposeError::NotLeading { hint: to.leader_node.map(|peer| peer.endpoint) })
-                }
-                Ok(Err(e)) => Err(ProposeError::Unsent(e.to_string())),
-            }
-        }
-    };
+    let deadline = calls.iter().map(|call| call.deadline).max().unwrap_or_else(Instant::now);
+    let outcome = commit_batch(&raft, Batch { commands }, deadline).await;
     drop(slot);
 
     match outcome {

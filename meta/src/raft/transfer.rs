@@ -144,12 +144,12 @@ impl RaftNode {
         }
 
         let deadline = Instant::now() + self.channels().scale_timeout(PROBE_TIMEOUT);
-        loop {
-            let answer = timeout_at(deadline, probes.next()).await.ok()??;
+        while let Ok(Some(answer)) = timeout_at(deadline, probes.next()).await {
             if answer.is_some() {
                 return answer;
             }
         }
+        None
     }
 
     /// Returns its arguments if the member answers.

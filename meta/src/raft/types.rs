@@ -243,20 +243,22 @@ impl Image {
 /// The first byte of a state that is stored with its level: the MessagePack marker of a two-element array.
 const LEVEL_PAIR_MARKER: u8 = 0x92;
 
-fn decode_state(mut bytes: &[u8]) -> Result<State, CodecError> {
-    let check = |level: Level| match level <= Level::KNOWN {
-        true => Ok(()),
-        false => Err(CodecError::UnknownLevel(level)),
-    };
+/// Rejects a format level that this version does not support.
+fn check_level(level: Level) -> Result<(), CodecError> {
+    if level <= Level::KNOWN { Ok(()) } else { Err(CodecError::UnknownLevel(level)) }
+}
 
+/// Decodes a state in either of the forms that [`Image`] describes.
+fn decode_state(mut bytes: &[u8]) -> Result<State, CodecError> {
     // The level is checked first, because the state of an unknown level may not decode.
     if let [LEVEL_PAIR_MARKER, rest @ ..] = bytes {
         bytes = rest;
-        check(rmp_serde::from_read(&mut bytes)?)?;
+        let level: Level = rmp_serde::from_read(&mut bytes)?;
+        check_level(level)?;
     }
 
     let state: State = rmp_serde::from_slice(bytes)?;
-    check(state.level)?;
+    check_level(state.level)?;
     Ok(state)
 }
 

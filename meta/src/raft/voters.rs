@@ -114,9 +114,13 @@ fn learner<'a>(
         });
     };
 
+    if learner.has_caught_up() {
+        return Ok(learner);
+    }
+    if !learner.responsive {
+        return Err(ChangeError::Unreachable(endpoint.to_owned()));
+    }
     match learner.lag {
-        _ if learner.has_caught_up() => Ok(learner),
-        _ if !learner.responsive => Err(ChangeError::Unreachable(endpoint.to_owned())),
         Some(entries) => Err(ChangeError::Lagging { endpoint: endpoint.to_owned(), entries }),
         None => Err(ChangeError::LagUnknown(endpoint.to_owned())),
     }
@@ -167,18 +171,16 @@ pub(super) fn voters_after(
 /// Returns the voters after replacing an unresponsive voter with a caught-up learner at the same address, if there is
 /// such a pair.
 pub(super) fn voters_after_rejoin(members: &[MemberStatus]) -> Option<BTreeSet<u64>> {
-    let replacement =
-        members.iter().filter(|member| !member.voter && member.has_caught_up()).find_map(|new| {
-            let old = members.iter().find(|member| {
-                member.voter && !member.responsive && member.endpoint == new.endpoint
-            })?;
-            Some((old.id, new.id))
-        });
-    let (old, new) = replacement?;
-
-    let voters =
-        members.iter().filter(|member| member.voter && member.id != old).map(|member| member.id);
-    Some(voters.chain([new]).collect())
+    let voters = || members.iter().filter(|member| member.voter);
+    for learner in members.iter().filter(|member| !member.voter && member.has_caught_up()) {
+        let replaced =
+            voters().find(|voter| !voter.responsive && voter.endpoint == learner.endpoint);
+        if let Some(replaced) = replaced {
+            let remaining = voters().map(|voter| voter.id).filter(|id| *id != replaced.id);
+            return Some(remaining.chain([learner.id]).collect());
+        }
+    }
+    None
 }
 
 /// Runs on the leader. Completes changes that an earlier leader started, and promotes nameservers that rejoined with an

@@ -371,8 +371,10 @@ impl RaftNode {
         // A leader that the other nameservers know will send the missing entries once it reaches this one.
         let has_leader = self.leadership().borrow().leader.is_some()
             || self.witnesses().evidence.lock().leader_reported;
-        let Some(Objection::MissingEntry(index, witness)) = objection.filter(|_| !has_leader)
-        else {
+        if has_leader {
+            return self.end_waiting();
+        }
+        let Some(Objection::MissingEntry(index, witness)) = objection else {
             return self.end_waiting();
         };
 

@@ -103,8 +103,12 @@ fn discard_initial_policy(group: &Group) {
 /// Returns whether the cluster may contain older servers, which authenticate each other by sending the secret itself.
 /// Returns `None` for a new cluster, where this is not known yet.
 fn may_have_legacy_peers(state: &State) -> Option<bool> {
+    if state.level >= PROOFS {
+        return Some(false);
+    }
+
     let is_new = state.tables.is_empty() && !state.access().on;
-    (state.level >= PROOFS || !is_new).then_some(state.level < PROOFS)
+    if is_new { None } else { Some(true) }
 }
 
 fn configure_secret_sending(has_legacy_peers: &Option<bool>) {
@@ -118,28 +122,34 @@ fn configure_secret_sending(has_legacy_peers: &Option<bool>) {
 
 /// Returns whether most of the nameservers that respond report that authentication is disabled.
 pub(crate) async fn peers_have_auth_disabled(others: Vec<String>, timeout: Duration) -> bool {
-    let probes = others.iter().map(|endpoint| async move {
-        let address = address(endpoint)?.connect_timeout(timeout);
-        let channel = secure::Security::process_default().anonymous().connect(&address).await;
-        let mut request = tonic::Request::new(pb::ClusterRequest {});
-        request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
-        let mut client = NameserverClient::new(channel.ok()?);
-
-        match tokio::time::timeout(timeout, client.cluster(request)).await.ok()? {
-            // The first release has no users and does not return a caller name.
-            Ok(reply) => reply
-                .metadata()
-                .get(CALLER_HEADER)
-                .is_none_or(|caller| caller != UNKNOWN_CALLER)
-                .then_some(true),
-            Err(status) => (status.code() == tonic::Code::Unauthenticated).then_some(false),
-        }
-    });
-
+    let probes = others.iter().map(|endpoint| has_auth_disabled(endpoint, timeout));
     let answers: Vec<bool> =
         futures::future::join_all(probes).await.into_iter().flatten().collect();
     let open_count = answers.iter().filter(|is_open| **is_open).count();
     open_count > answers.len() - open_count
+}
+
+/// Finds out with an anonymous request whether a nameserver has authentication disabled. Returns `None` if its answer
+/// is missing or inconclusive.
+async fn has_auth_disabled(endpoint: &str, timeout: Duration) -> Option<bool> {
+    let address = address(endpoint)?.connect_timeout(timeout);
+    let channel = secure::Security::process_default().anonymous().connect(&address).await.ok()?;
+    let mut client = NameserverClient::new(channel);
+
+    let mut request = tonic::Request::new(pb::ClusterRequest {});
+    request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
+    let answer = tokio::time::timeout(timeout, client.cluster(request)).await.ok()?;
+
+    match answer {
+        Ok(reply) => {
+            // The first release has no users and does not return a caller name.
+            let caller = reply.metadata().get(CALLER_HEADER);
+            let is_inconclusive = caller.is_some_and(|caller| caller == UNKNOWN_CALLER);
+            if is_inconclusive { None } else { Some(true) }
+        }
+        Err(status) if status.code() == tonic::Code::Unauthenticated => Some(false),
+        Err(_) => None,
+    }
 }
 
 fn address(endpoint: &str) -> Option<Endpoint> {
@@ -152,8 +162,10 @@ fn invalid_parameter<T>(text: impl Into<String>) -> Result<T, Refusal> {
 
 /// Parses a user's role in a database. An empty name revokes the role.
 fn parse_role((db, role): (String, String)) -> Result<(String, Option<Role>), Refusal> {
+    if role.is_empty() {
+        return Ok((db, None));
+    }
     match Role::named(&role) {
-        _ if role.is_empty() => Ok((db, None)),
         Some(role) => Ok((db, Some(role))),
         None => invalid_parameter(format!(
             "'{role}' is not a role: it must be reader, writer, operator or admin"

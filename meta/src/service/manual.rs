@@ -80,13 +80,15 @@ impl NameserverService {
                 end_time: job.end,
                 done: job.done,
                 failed: job.failed,
-                left: match job.status.is_final() {
-                    true => 0,
-                    false => u32::try_from(volatile.remaining(state, job)).unwrap_or(u32::MAX),
+                left: if job.status.is_final() {
+                    0
+                } else {
+                    u32::try_from(volatile.remaining(state, job)).unwrap_or(u32::MAX)
                 },
-                why: match job.status.is_final() {
-                    true => job.reason.clone(),
-                    false => volatile.waits_for(state, job),
+                why: if job.status.is_final() {
+                    job.reason.clone()
+                } else {
+                    volatile.waits_for(state, job)
                 },
             });
             pb::ShowJobsReply { status: wire::ok(), jobs: rows.collect() }
@@ -233,7 +235,8 @@ fn unclean_election_step(
     let report = volatile.report_of(state, key, leader).copied().unwrap_or_default();
 
     // Older tablets do not distinguish a corrupt replica from a diverged one.
-    let reports_divergence = volatile.level_of(leader, incarnation) >= Some(REPLACE_LEADER_LEVEL);
+    let reports_divergence =
+        volatile.level_of(leader, incarnation).is_some_and(|level| level >= REPLACE_LEADER_LEVEL);
     if reports_divergence && report.quarantined && !report.loading {
         let text = format!(
             "the replica on {} is corrupt, or its disk rejects writes: it cannot lead",
@@ -261,7 +264,7 @@ fn unclean_election_step(
             .tablets
             .get(&old_leader)
             .is_none_or(|tablet| tablet.incarnation != old_incarnation);
-        // A leader that is silent may still hold a lease.
+        // A leader may hold a lease until it counts as silent.
         if !has_exited
             && !volatile.detector.liveness_of(old_leader, old_incarnation, Millis::now()).silent
         {
@@ -305,26 +308,26 @@ fn check_replaceable(
     stepped_down: bool,
 ) -> Result<(), Refusal> {
     let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
-    let others = partition
-        .in_sync
-        .iter()
-        .map(|member| member.tablet)
-        .filter(|tablet| *tablet != partition.leader);
-    let electable = others.into_iter().find(|tablet| state.is_electable(partition, *tablet));
-
-    match electable {
-        _ if !chosen.set_aside && !stepped_down => {
-            refused("the leader is running: use changeleader, which loses nothing".into())
+    if !chosen.set_aside {
+        if !stepped_down {
+            return refused("the leader is running: use changeleader, which loses nothing".into());
         }
-        Some(electable) if !chosen.set_aside => refused(format!(
-            "{} can lead without any loss: use changeleader",
-            state.endpoint(electable)
-        )),
-        _ if state.level < REPLACE_LEADER_LEVEL => refused(format!(
-            "the leader is running: stop its tablet, or raise the format level to {REPLACE_LEADER_LEVEL} first"
-        )),
-        _ => Ok(()),
+
+        let mut members = partition.in_sync.iter().map(|member| member.tablet);
+        let electable = members
+            .find(|tablet| *tablet != partition.leader && state.is_electable(partition, *tablet));
+        if let Some(electable) = electable {
+            let endpoint = state.endpoint(electable);
+            return refused(format!("{endpoint} can lead without any loss: use changeleader"));
+        }
     }
+
+    if state.level < REPLACE_LEADER_LEVEL {
+        return refused(format!(
+            "the leader is running: stop its tablet, or raise the format level to {REPLACE_LEADER_LEVEL} first"
+        ));
+    }
+    Ok(())
 }
 
 /// Converts an error that occurred before a write was proposed into a write reply.

@@ -42,7 +42,10 @@ use crate::group::Group;
 /// Internal databases that OpenMLDB's tools refer to. They can be used, but are never listed.
 const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
-/// Implements the RPCs that map directly to an operator command.
+/// Implements the RPCs that map directly to an operator command. Each line has the form `rpc(Request) = conversion;`.
+/// An order that may remove replicas goes to the active controller, and any other is proposed from here.
+///
+/// The methods return boxed futures, because `async_trait` does not rewrite the output of a macro.
 macro_rules! orders {
     ($($name:ident($request:ident) = $order:expr;)*) => {
         $(
@@ -177,6 +180,8 @@ fn switch_rows(state: &State, key: &str) -> Vec<pb::ConfRow> {
     let balance = state.auto_balance();
     let together = state.leaders_together();
     let min_insync = state.default_min_insync();
+
+    // Each switch has a name, a value, and whether it is listed without a key.
     let switches = [
         ("auto_failover", state.auto_failover().to_string(), true),
         // Released clients expect a single row.
@@ -273,7 +278,7 @@ impl Nameserver for NameserverService {
         let key = request.into_inner().key;
         let rows = self.read(|state| conf_rows(state, key)).await;
         let outcome =
-            rows.and_then(|rows| Ok(pb::ConfGetReply { status: wire::ok(), rows: rows? }));
+            rows.unwrap_or_else(Err).map(|rows| pb::ConfGetReply { status: wire::ok(), rows });
         Ok(read_response(outcome, |reply| &mut reply.status))
     }
 

@@ -234,7 +234,9 @@ impl NameserverService {
             return Err(invalid("the other cluster has no known nameserver"));
         }
         let answered = select_ok(addresses.iter().map(|address| Box::pin(attempt(address)))).await;
-        answered.map_err(|error| invalid(format!("connect ns failed: {error}")))?.0
+        let (outcome, _pending) =
+            answered.map_err(|error| invalid(format!("connect ns failed: {error}")))?;
+        outcome
     }
 }
 
@@ -303,8 +305,11 @@ fn check_addition(membership: &Membership, add: &pb::AddStandby) -> Result<(), R
 
 /// Checks that a standby can take over without a long pause. The state machine checks the rest.
 fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<(), Refusal> {
+    if status.mode() != ReplicationMode::Primary {
+        return Ok(());
+    }
     let standby = status.clusters.iter().find(|row| row.alias == alias && !row.is_primary);
-    let Some(standby) = standby.filter(|_| status.mode() == ReplicationMode::Primary) else {
+    let Some(standby) = standby else {
         return Ok(());
     };
 

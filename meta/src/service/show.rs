@@ -39,11 +39,11 @@ pub(super) fn tables(
     };
 
     let after = sort_key(&after.db, &after.name);
-    let rest = &tables[tables
-        .partition_point(|definition| sort_key(&definition.db, &definition.name) <= after)..];
+    let start =
+        tables.partition_point(|definition| sort_key(&definition.db, &definition.name) <= after);
     let mut rows = Vec::new();
     let mut bytes = 0;
-    for definition in rest {
+    for definition in &tables[start..] {
         if bytes >= PAGE_BYTES {
             return (rows, true);
         }

@@ -91,8 +91,8 @@ fn level_note(state: &State) -> Option<String> {
 /// Names the kinds whose retained events do not reach back to the start of the requested period.
 fn eviction_note(state: &State, filter: &EventFilter) -> Option<String> {
     let is_incomplete = |kind: &EventKind| {
-        let oldest = state.oldest_event_if_full(*kind);
-        filter.includes(*kind) && oldest.is_some_and(|(_, event)| filter.since <= Some(event.time))
+        let Some((_, oldest)) = state.oldest_event_if_full(*kind) else { return false };
+        filter.includes(*kind) && filter.since.is_none_or(|since| since <= oldest.time)
     };
 
     let kinds: Vec<&str> =

@@ -65,7 +65,10 @@ impl Peer {
 
     /// Returns for how long the cluster has been connected or disconnected.
     pub(super) fn age(&self, now: Millis) -> Duration {
-        now.since(self.last_contact.filter(|_| !self.is_connected(now)).unwrap_or(self.since))
+        match self.last_contact {
+            Some(last_contact) if !self.is_connected(now) => now.since(last_contact),
+            _ => now.since(self.since),
+        }
     }
 
     /// Records a contact, and the cluster's state unless a newer one has overtaken it.
@@ -125,11 +128,13 @@ impl SitesState {
         {
             // The catalog and the routes may be large, so they are sent only if the standby lacks them.
             let published = self.primary.publish(state, replication);
-            let is_known = |own, theirs| own == theirs && peer.generation() == Some(generation);
-            site.catalog = (!is_known(published.catalog.hash, peer.site.catalog_hash))
-                .then(|| published.catalog.clone());
-            site.routes = (!is_known(published.routes.hash, peer.site.routes_hash))
-                .then(|| published.routes.clone());
+            let is_same_generation = peer.generation() == Some(generation);
+            if !is_same_generation || peer.site.catalog_hash != published.catalog.hash {
+                site.catalog = Some(published.catalog.clone());
+            }
+            if !is_same_generation || peer.site.routes_hash != published.routes.hash {
+                site.routes = Some(published.routes.clone());
+            }
         }
         site
     }
@@ -298,11 +303,14 @@ impl Control {
     fn record_failure(&self, to: ClusterId, refusal: Refusal) {
         self.with_sites(|sites, _, replication| {
             let peer = sites.peers.entry(to).or_default();
-            if peer.is_connected(Millis::now()) || (refusal.code == Code::NotLeader && peer.error.is_some()) {
+            let keeps_explanation = refusal.code == Code::NotLeader && peer.error.is_some();
+            if peer.is_connected(Millis::now()) || keeps_explanation {
                 return;
             }
 
-            if peer.error.replace(refusal.text.clone()).is_none() {
+            let is_first_failure = peer.error.is_none();
+            peer.error = Some(refusal.text.clone());
+            if is_first_failure {
                 tracing::warn!(cluster = replication.membership.alias_of(to), error = %refusal, "cannot reach another cluster; will retry");
             }
         });
@@ -329,8 +337,10 @@ pub(super) async fn run(control: Arc<Control>, to: ClusterId) {
 
         // This exchange carries all earlier changes, so only a later one shortens the pause after it.
         wakeup.mark_unchanged();
-        let client =
-            clients.remove(address).map_or_else(|| connect(control.group.guard(), address), Ok);
+        let client = match clients.remove(address) {
+            Some(client) => Ok(client),
+            None => connect(control.group.guard(), address),
+        };
         let outcome = match client {
             Ok(client) => {
                 let client = clients.entry(address.clone()).or_insert(client);

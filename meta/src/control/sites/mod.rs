@@ -88,8 +88,15 @@ struct SitesState {
 impl Sites {
     fn offer_group(&self, add: &AddStandby) -> u64 {
         let mut state = self.state.lock();
-        state.offered_group.take_if(|(earlier, _)| *earlier != *add);
-        state.offered_group.get_or_insert_with(|| (add.clone(), rand::random())).1
+        if let Some((earlier, group)) = &state.offered_group
+            && earlier == add
+        {
+            return *group;
+        }
+
+        let group: u64 = rand::random();
+        state.offered_group = Some((add.clone(), group));
+        group
     }
 
     pub(super) fn reset(&self) {
@@ -123,7 +130,8 @@ impl Control {
                     ..SitesState::default()
                 };
             }
-            Some(work(&mut sites, state, &replication?))
+            let replication = replication?;
+            Some(work(&mut sites, state, &replication))
         })
     }
 
@@ -178,19 +186,8 @@ impl Control {
 
     /// Lists the other clusters of the group, each with the highest level that it lets this cluster activate (X14).
     pub(super) fn other_clusters(&self) -> Vec<Process> {
-        let list = |sites: &mut SitesState, _: &State, replication: &Replication| {
-            let describe = |id: &ClusterId| {
-                let peer = sites.peers.get(id).filter(|peer| peer.is_connected(Millis::now()));
-                let reported = peer.map(|peer| match replication.is_standby() {
-                    true => peer.site.permitted_level,
-                    false => peer.site.level,
-                });
-                Process::cluster(replication.membership.alias_of(*id), reported.map(level))
-            };
-            let clusters = replication.membership.sites.keys();
-            clusters.filter(|id| **id != replication.role.cluster()).map(describe).collect()
-        };
-        self.with_sites(list).unwrap_or_default()
+        self.with_sites(|sites, _, replication| sites.other_clusters(replication))
+            .unwrap_or_default()
     }
 
     /// Proposes changes as one batch. Returns the first error.
@@ -209,6 +206,21 @@ enum Announcement {
 }
 
 impl SitesState {
+    /// See [`Control::other_clusters`]. A disconnected cluster has no level.
+    fn other_clusters(&self, replication: &Replication) -> Vec<Process> {
+        let own_id = replication.role.cluster();
+        let mut clusters = Vec::new();
+        for id in replication.membership.sites.keys().filter(|id| **id != own_id) {
+            let peer = self.peers.get(id).filter(|peer| peer.is_connected(Millis::now()));
+            let reported = peer.map(|peer| {
+                if replication.is_standby() { peer.site.permitted_level } else { peer.site.level }
+            });
+            clusters
+                .push(Process::cluster(replication.membership.alias_of(*id), reported.map(level)));
+        }
+        clusters
+    }
+
     fn announcement(&mut self, state: &State, replication: &Replication) -> Announcement {
         let role = replication.role;
         if replication.is_standby() {

@@ -134,12 +134,14 @@ impl SitesState {
 
         let is_any_down =
             state.replicated_tables().any(|(_, table)| is_dropped_and_down(state, table));
-        let is_drained = self.peers.get(&successor).is_some_and(|peer| {
-            peer.generation() == Some(generation)
-                && peer.site.catalog_hash == catalog_hash
-                && (peer.site.drained
-                    || (peer.site.visible_drained && drain.skips_dropped(is_any_down, now)))
+        let current_successor = self.peers.get(&successor).filter(|peer| {
+            peer.generation() == Some(generation) && peer.site.catalog_hash == catalog_hash
         });
+        let is_drained = match current_successor {
+            Some(peer) if peer.site.drained => true,
+            Some(peer) if peer.site.visible_drained => drain.skips_dropped(is_any_down, now),
+            _ => false,
+        };
 
         if is_drained {
             Some(ReplicationChange::CompleteSwitchover(generation))
@@ -201,9 +203,11 @@ pub(super) async fn pass(control: &Control) {
             Mode::Standby => return Vec::new(),
         };
 
-        let standby_index =
-            sites.index_before_rollback(state, replication).filter(|_| state.level >= REPAIR_LEVEL);
-        changes.extend(standby_index.map(ReplicationChange::AdvanceCatalog));
+        if state.level >= REPAIR_LEVEL
+            && let Some(standby_index) = sites.index_before_rollback(state, replication)
+        {
+            changes.push(ReplicationChange::AdvanceCatalog(standby_index));
+        }
         changes.extend(sites.progress.requested_resets(state, replication));
         changes.extend(sites.finished_repairs(state, replication));
         changes

@@ -14,6 +14,8 @@ use stela_types::ids::{Epoch, PartitionId, PartitionKey, StreamId, TableId, Tabl
 
 /// A leader that has not reported for this long is not serving.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The filled version of a sealed partition. It has every entry, so it holds back no version of its table.
+const ALL_VERSIONS_FILLED: u32 = u32::MAX;
 
 /// The last report of a partition.
 struct Entry {
@@ -23,6 +25,18 @@ struct Entry {
     /// The partition's count of unclean elections and resets. The report is void once that has changed.
     rollbacks: u64,
     received_at: Millis,
+}
+
+impl Entry {
+    /// Returns whether the partition has committed the seal of the current generation (X9).
+    fn is_sealed(&self, current: Generation) -> bool {
+        self.report.sealed && self.generation == current
+    }
+
+    /// Returns the table version up to which the partition's indexes count as filled.
+    fn filled_version(&self, current: Generation) -> u32 {
+        if self.is_sealed(current) { ALL_VERSIONS_FILLED } else { self.report.filled_version }
+    }
 }
 
 /// The reports of all partitions.
@@ -53,9 +67,11 @@ impl Progress {
 
             let mut report = report.clone();
             let previous = self.get(state, current, key).map(|entry| &entry.report);
-            is_awaited |= report.wants_reset
-                || report.sealed && !previous.is_some_and(|previous| previous.sealed);
-            is_awaited |= report.repaired != previous.map_or(0, |previous| previous.repaired);
+            let was_sealed = previous.is_some_and(|previous| previous.sealed);
+            let is_newly_sealed = report.sealed && !was_sealed;
+            let is_newly_repaired =
+                report.repaired != previous.map_or(0, |previous| previous.repaired);
+            is_awaited |= report.wants_reset || is_newly_sealed || is_newly_repaired;
 
             // A new leader starts without a watermark, although it has all committed entries (X8).
             if let Some(previous) = previous {
@@ -119,6 +135,7 @@ impl Progress {
         diverged
     }
 
+    /// Returns the report of each partition of a table in order, or `None` for one that has no valid report.
     fn of_table<'a>(
         &'a self,
         state: &'a State,
@@ -150,25 +167,23 @@ impl Progress {
 
     /// Returns whether all partitions of a table have committed the seal of the current generation (X9).
     pub(super) fn is_sealed(&self, state: &State, current: Generation, tid: TableId) -> bool {
-        self.of_table(state, current, tid).all(|entry| {
-            entry.is_some_and(|entry| entry.report.sealed && entry.generation == current)
-        })
+        self.of_table(state, current, tid)
+            .all(|entry| entry.is_some_and(|entry| entry.is_sealed(current)))
     }
 
+    /// Returns the readiness that all partitions of a table have reached. One without a report is not ready.
     pub(super) fn readiness(
         &self,
         state: &State,
         current: Generation,
         tid: TableId,
     ) -> TableReadiness {
-        let filled = |entry: &Entry| match entry.report.sealed && entry.generation == current {
-            true => u32::MAX,
-            false => entry.report.filled_version,
-        };
         let entries = || self.of_table(state, current, tid);
+        let filled_versions =
+            entries().map(|entry| entry.map_or(0, |entry| entry.filled_version(current)));
 
         TableReadiness {
-            filled_version: entries().map(|entry| entry.map_or(0, filled)).min().unwrap_or(0),
+            filled_version: filled_versions.min().unwrap_or(0),
             is_saved: entries().all(|entry| entry.is_some_and(|entry| entry.report.saved)),
         }
     }

@@ -94,13 +94,11 @@ impl SitesState {
         }
 
         let peer = self.peers.get(&from).filter(|peer| peer.is_connected(Millis::now()));
-        match peer.is_some_and(|peer| peer.generation() == Some(generation)) {
-            true => Ok(from),
-            false => Err(Refusal::new(
-                Code::Behind,
-                format!("cluster {alias} is unreachable: see stela replication status"),
-            )),
+        if peer.is_some_and(|peer| peer.generation() == Some(generation)) {
+            return Ok(from);
         }
+        let text = format!("cluster {alias} is unreachable: see stela replication status");
+        Err(Refusal::new(Code::Behind, text))
     }
 
     /// Returns the change that starts copying a table from a standby to this primary.
@@ -139,10 +137,11 @@ impl SitesState {
             .transpose()?;
 
         // Under its own TTL, the primary may have expired rows without its log having diverged.
-        let repair = new_repair(from, partitions, source.has_other_ttl);
-        let own_version = state.table_of_stream(stream).map_or(u32::MAX, Table::filled_version);
-        let repair =
-            Repair { filled_version: Some(own_version.min(source.filled_version)), ..repair };
+        let mut repair = new_repair(from, partitions, source.has_other_ttl);
+        repair.filled_version = Some(match state.table_of_stream(stream) {
+            Some(own_table) => own_table.filled_version().min(source.filled_version),
+            None => source.filled_version,
+        });
         Ok(ReplicationChange::BeginRepair { stream, repair, restored: restored.map(Box::new) })
     }
 
@@ -280,6 +279,7 @@ fn requested_partitions(
     }
 }
 
+/// Returns the change that starts copying a table from the primary to this standby.
 fn repair_standby(
     state: &State,
     from: ClusterId,
@@ -332,6 +332,7 @@ fn restored_table(
     Ok(RestoredTable { table, placement })
 }
 
+/// Returns the change that cancels the repair of the requested table.
 fn cancel(
     state: &State,
     replication: &Replication,

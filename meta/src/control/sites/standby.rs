@@ -66,16 +66,17 @@ impl StandbyState {
                 return Err(Malformed("catalog.membership"));
             }
 
-            let newest_version = self.catalog.as_ref().map(|(stored, _)| stored.version);
-            if Some(catalog.version) >= newest_version.max(replication.mirrored) {
+            let stored_version = self.catalog.as_ref().map(|(stored, _)| stored.version);
+            let newest_version = stored_version.max(replication.mirrored);
+            if newest_version.is_none_or(|newest| catalog.version >= newest) {
                 self.catalog = Some((catalog, hash));
             }
         }
 
         let newest_routes =
             self.routes.as_ref().map(|(generation, routes)| (*generation, routes.index));
-        if let Some(routes) =
-            routes.filter(|routes| Some((generation, routes.index)) >= newest_routes)
+        if let Some(routes) = routes
+            && newest_routes.is_none_or(|newest| (generation, routes.index) >= newest)
         {
             self.routes = Some((generation, routes));
         }
@@ -110,6 +111,7 @@ impl SitesState {
         })
     }
 
+    /// Returns whether the catalog of this generation is applied, and every needed table is sealed.
     fn has_drained(
         &self,
         state: &State,
@@ -310,15 +312,19 @@ pub(super) async fn pass(control: &Control) {
         }
     }
 
-    let mut error = None;
+    let mut first_refusal = None;
     for batch in plan_mirror(control).unwrap_or_default().chunks(MAX_BATCH_CHANGES) {
         let outcome = control.change_replication(batch.to_vec()).await;
-        error = error.or(outcome.err().filter(|refusal| refusal.code != Code::StaleEpoch));
+        if let Err(refusal) = outcome
+            && refusal.code != Code::StaleEpoch
+        {
+            first_refusal.get_or_insert(refusal);
+        }
     }
 
     // The error is kept for the status, and logged only when it changes.
-    let error =
-        error.map(|refusal| format!("the standby cannot apply a change of the primary: {refusal}"));
+    let error = first_refusal
+        .map(|refusal| format!("the standby cannot apply a change of the primary: {refusal}"));
     let previous = std::mem::replace(&mut control.sites.state.lock().standby.error, error.clone());
     if let Some(error) = error {
         if previous.as_ref() != Some(&error) {

@@ -15,6 +15,9 @@ use stela_types::route::murmur64;
 use stela_types::schema::Table;
 use stela_types::wire::Malformed;
 
+/// The position of a leader that is not in the list of endpoints.
+const UNKNOWN_POSITION: u32 = u32::MAX;
+
 /// Returns the role that is sent to tablets and clients.
 pub(crate) fn role(replication: &Replication) -> common::ReplicationRole {
     let role = replication.role;
@@ -126,9 +129,9 @@ pub(super) fn encode_routes(state: &State) -> pb::Routes {
     // Each leader is sent as a position in the list of endpoints.
     let positions: BTreeMap<_, u32> = state.tablets.keys().copied().zip(0..).collect();
     let route = |(stream, table): (StreamId, &Table)| {
-        let leaders = state
-            .partitions_of(table.tid)
-            .map(|(_, partition)| positions.get(&partition.leader).copied().unwrap_or(u32::MAX));
+        let leaders = state.partitions_of(table.tid).map(|(_, partition)| {
+            positions.get(&partition.leader).copied().unwrap_or(UNKNOWN_POSITION)
+        });
         common::SourceRoute { stream: stream.0, leaders: leaders.collect() }
     };
 

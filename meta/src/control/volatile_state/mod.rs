@@ -45,6 +45,15 @@ use super::suspicion::Suspicions;
 use super::synced_logs::SyncedLogs;
 use super::tablet_usage::TabletUsage;
 
+/// The software that a tablet incarnation runs.
+#[derive(Debug)]
+struct ReportedVersion {
+    incarnation: Incarnation,
+    /// The highest supported format level.
+    level: Level,
+    version: String,
+}
+
 /// The active controller's unreplicated state.
 #[derive(Debug)]
 pub struct VolatileState {
@@ -67,7 +76,7 @@ pub struct VolatileState {
     /// The planner's view of the tablets, also used for display. [`VolatileState::plan`] refreshes the liveness in it.
     observed: Observed,
     /// The highest supported format level and the software version of each tablet incarnation.
-    versions: BTreeMap<TabletId, (Incarnation, Level, String)>,
+    versions: BTreeMap<TabletId, ReportedVersion>,
     /// Incremented by each report that may change a decision.
     revision: u64,
     /// The inputs of the last plan, if it produced no commands.
@@ -174,13 +183,17 @@ impl VolatileState {
     /// did not start serving in time (R23).
     #[must_use]
     pub fn passed_over(&self, state: &State, commands: &[Command]) -> Vec<(PartitionKey, String)> {
-        let stalled = |command: &Command| {
-            let Command::Elect(elect) = command else { return None };
-            let partition = state.partitions.get(&elect.key)?;
-            self.observed.stalled.get(&(elect.key, partition.epoch))?;
-            Some((elect.key, state.tablets.get(&partition.leader)?.endpoint.clone()))
-        };
-        commands.iter().filter_map(stalled).collect()
+        let mut passed_over = Vec::new();
+        for command in commands {
+            if let Command::Elect(elect) = command
+                && let Some(partition) = state.partitions.get(&elect.key)
+                && self.observed.stalled.contains(&(elect.key, partition.epoch))
+                && let Some(old_leader) = state.tablets.get(&partition.leader)
+            {
+                passed_over.push((elect.key, old_leader.endpoint.clone()));
+            }
+        }
+        passed_over
     }
 
     /// Describes the known log end of each replica, to be recorded with an unclean election.

@@ -11,7 +11,7 @@ use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Vers
 use stela_types::level::Level;
 use stela_types::locality::Locality;
 
-use super::VolatileState;
+use super::{ReportedVersion, VolatileState};
 
 impl VolatileState {
     /// Records that an incarnation has applied all decisions up to `index`. Returns whether the planner may have been
@@ -24,8 +24,9 @@ impl VolatileState {
     ) -> bool {
         let previous = self.observed.known.insert(tablet, (incarnation, index));
         let is_first = previous.is_none_or(|(reported, _)| reported != incarnation);
-        let awaited =
-            is_first || (previous != Some((incarnation, index)) && !self.blocked.is_empty());
+        let may_unblock_election =
+            previous != Some((incarnation, index)) && !self.blocked.is_empty();
+        let awaited = is_first || may_unblock_election;
         self.revision += u64::from(awaited);
         awaited
     }
@@ -44,23 +45,28 @@ impl VolatileState {
         level: Level,
         version: &str,
     ) {
-        self.versions.insert(tablet, (incarnation, level, version.to_owned()));
+        let version = version.to_owned();
+        self.versions.insert(tablet, ReportedVersion { incarnation, level, version });
+    }
+
+    fn reported_version(
+        &self,
+        tablet: TabletId,
+        incarnation: Incarnation,
+    ) -> Option<&ReportedVersion> {
+        self.versions.get(&tablet).filter(|reported| reported.incarnation == incarnation)
     }
 
     /// Returns the highest format level that the incarnation supports, if it has reported one.
     #[must_use]
     pub fn level_of(&self, tablet: TabletId, incarnation: Incarnation) -> Option<Level> {
-        self.versions
-            .get(&tablet)
-            .filter(|(reported, ..)| *reported == incarnation)
-            .map(|(_, level, _)| *level)
+        self.reported_version(tablet, incarnation).map(|reported| reported.level)
     }
 
     /// Returns the software version of the incarnation, or an empty string if it has not reported one.
     #[must_use]
     pub fn version_of(&self, tablet: TabletId, incarnation: Incarnation) -> &str {
-        let reported = self.versions.get(&tablet).filter(|(reported, ..)| *reported == incarnation);
-        reported.map_or("", |(.., version)| version)
+        self.reported_version(tablet, incarnation).map_or("", |reported| reported.version.as_str())
     }
 
     /// Records the failure domains that an incarnation reports. Returns whether they have changed.
@@ -152,11 +158,8 @@ impl VolatileState {
     ) -> bool {
         let revision = self.revision;
         for (key, report) in reports {
-            if state
-                .partitions
-                .get(&key)
-                .is_none_or(|partition| partition.replica(tablet).is_none())
-            {
+            let Some(partition) = state.partitions.get(&key) else { continue };
+            if partition.replica(tablet).is_none() {
                 continue;
             }
 

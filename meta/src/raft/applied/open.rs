@@ -51,7 +51,7 @@ pub fn open(
         }
     }
 
-    create(dir, &path)?;
+    create(dir, &path).map_err(StartError::io(&path))?;
     let db = sled_open(&path)
         .map_err(|e| StartError::io(&path)(std::io::Error::other(e.to_string())))?;
     Ok((OpenCopy { db, sums: ObjectHashes::default() }, None))
@@ -114,22 +114,19 @@ pub(super) fn sled_open(path: &Path) -> sled::Result<sled::Db> {
 }
 
 /// Creates an empty copy under a temporary name, syncs every file and directory, and then renames it (D5).
-fn create(dir: &Path, path: &Path) -> Result<(), StartError> {
+fn create(dir: &Path, path: &Path) -> std::io::Result<()> {
     let temp_path = dir.join("applied.new");
-    let make = || -> std::io::Result<()> {
-        if fs::exists(&temp_path) {
-            fs::remove_dir_all(&temp_path)?;
-        }
+    if fs::exists(&temp_path) {
+        fs::remove_dir_all(&temp_path)?;
+    }
 
-        let db = sled_open(&temp_path).map_err(|e| std::io::Error::other(e.to_string()))?;
-        db.flush().map_err(|e| std::io::Error::other(e.to_string()))?;
-        drop(db);
+    let db = sled_open(&temp_path).map_err(|e| std::io::Error::other(e.to_string()))?;
+    db.flush().map_err(|e| std::io::Error::other(e.to_string()))?;
+    drop(db);
 
-        sync_all(&temp_path)?;
-        fs::rename(&temp_path, path)?;
-        fs::sync_dir(dir)
-    };
-    make().map_err(StartError::io(path))
+    sync_all(&temp_path)?;
+    fs::rename(&temp_path, path)?;
+    fs::sync_dir(dir)
 }
 
 fn sync_all(dir: &Path) -> std::io::Result<()> {
@@ -183,8 +180,8 @@ fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> 
         let mut chunk: &[u8] = &chunk;
         if chunks_left == 0 {
             value.clear();
-            let count;
-            (count, chunk) = chunk.split_at_checked(2).ok_or(CopyError::TruncatedChunk)?;
+            let (count, content) = chunk.split_at_checked(2).ok_or(CopyError::TruncatedChunk)?;
+            chunk = content;
             chunks_left = u16::from_le_bytes([count[0], count[1]]);
         }
 

@@ -295,8 +295,8 @@ impl Writer {
         let mut batch = sled::Batch::default();
         for (key, object) in objects {
             let key = rmp_serde::to_vec(&key)?;
-            let value = object.as_ref().map(rmp_serde::to_vec_named).transpose();
-            self.put(&mut batch, &key, value?.as_deref());
+            let value = object.as_ref().map(rmp_serde::to_vec_named).transpose()?;
+            self.put(&mut batch, &key, value.as_deref());
         }
 
         batch.insert(META, encode_meta(self.upto, &membership, self.sums.sum));
@@ -325,8 +325,12 @@ impl Writer {
 
     /// Adds the chunks of an object to the batch, replacing its old chunks.
     fn put(&mut self, batch: &mut sled::Batch, key: &[u8], value: Option<&[u8]>) {
-        let count = value.map_or(0, |value| put(batch, key, value));
-        for chunk_index in count..self.sums.set(key, value) {
+        let new_chunks = match value {
+            Some(value) => put(batch, key, value),
+            None => 0,
+        };
+        let old_chunks = self.sums.set(key, value);
+        for chunk_index in new_chunks..old_chunks {
             batch.remove(chunk_key(key, chunk_index));
         }
     }

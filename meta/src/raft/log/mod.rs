@@ -49,6 +49,10 @@ use tail::Tail;
 /// The only partition of this log.
 const PARTITION: PartitionKey =
     PartitionKey { tid: stela_types::ids::TableId(0), pid: stela_types::ids::PartitionId(0) };
+/// The size that is assumed for an entry in addition to its payload.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+/// The size that is assumed for a blank entry or a membership.
+const CONTROL_ENTRY_BYTES: usize = 256;
 
 /// The reason why the commands of a range of log entries cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -243,13 +247,13 @@ impl LogStore {
             return Err(ReadBatchesError::Missing { first, last });
         }
 
-        let batch = |entry: &Entry| match &entry.payload {
-            openraft::EntryPayload::Normal(payload) => {
-                Some(payload.batch().map(|batch| (entry.log_id.index, batch)))
+        let mut batches = Vec::new();
+        for entry in &entries {
+            if let openraft::EntryPayload::Normal(payload) = &entry.payload {
+                batches.push((entry.log_id.index, payload.batch()?));
             }
-            _ => None,
-        };
-        Ok(entries.iter().filter_map(batch).collect::<Result<_, _>>()?)
+        }
+        Ok(batches)
     }
 
     /// Returns the histogram of sync latencies.
@@ -393,7 +397,7 @@ impl LogStore {
     fn next_batch_len(&self, entries: &VecDeque<(Entry, &[u8])>) -> usize {
         let mut size = 0;
         for (count, (_, body)) in entries.iter().enumerate() {
-            size += body.len() + 64;
+            size += body.len() + ENTRY_OVERHEAD_BYTES;
             if size > self.inner.max_batch_bytes {
                 return count.max(1);
             }
@@ -438,8 +442,10 @@ impl LogStore {
             let Some(slot_index) = tail.position_of(index) else { break };
             let entry = self.entry_at(&tail, slot_index)?;
             size += match &entry.payload {
-                openraft::EntryPayload::Normal(payload) => payload.bytes().len() + 64,
-                _ => 256,
+                openraft::EntryPayload::Normal(payload) => {
+                    payload.bytes().len() + ENTRY_OVERHEAD_BYTES
+                }
+                _ => CONTROL_ENTRY_BYTES,
             };
             if size > max_bytes && !entries.is_empty() {
                 break;

@@ -66,10 +66,12 @@ impl Tail {
         self.vote.is_none() && self.purged.is_none() && self.entries.is_empty()
     }
 
+    /// Returns the index of the first entry, or the index that it will have if the log is empty.
     pub(super) fn first(&self) -> u64 {
-        self.entries
-            .front()
-            .map_or_else(|| self.purged.map_or(0, |purged| purged.index + 1), |slot| slot.id.index)
+        match self.entries.front() {
+            Some(slot) => slot.id.index,
+            None => self.purged.map_or(0, |purged| purged.index + 1),
+        }
     }
 
     pub(super) fn last(&self) -> Option<LogId> {
@@ -93,9 +95,11 @@ impl Tail {
         Some(pb::SnapshotMeta { last, ..Default::default() }.encode_to_vec())
     }
 
+    /// Returns the position in `entries` of the entry at `index`, if the log has it.
     pub(super) fn position_of(&self, index: u64) -> Option<usize> {
-        let slot_index =
-            usize::try_from(index.checked_sub(self.entries.front()?.id.index)?).ok()?;
+        let first_index = self.entries.front()?.id.index;
+        let distance = index.checked_sub(first_index)?;
+        let slot_index = usize::try_from(distance).ok()?;
         (slot_index < self.entries.len()).then_some(slot_index)
     }
 
