@@ -3,6 +3,9 @@
 //! All clusters store an entry at the same offset, but each has its own epochs, so epochs alone cannot tell where the
 //! logs of two clusters diverge. Markers can, because one leader wrote a marker and all entries up to the next one
 //! (X3).
+//!
+//! For example, with letters for markers and dots for other entries, `A...` and `A.B.` are identical up to offset 2:
+//! the leader that wrote `A` wrote four entries of the first log, but only two of the second.
 
 use std::num::NonZeroU64;
 

@@ -2,6 +2,10 @@
 //!
 //! Requests and replies may be delayed, duplicated or answered by a deposed leader. Each decision therefore compares
 //! histories, and never relies on an earlier message.
+//!
+//! The *source* is the cluster that sends data: the primary, or a standby while it repairs the primary. Two logs are
+//! identical up to their *common offset*. The *verified offset* is the same, except that it is 0 if a rollback may have
+//! made different markers look equal.
 
 use std::num::NonZeroU64;
 
@@ -148,11 +152,15 @@ impl LeaderView {
             _ if self.role.mode() != Mode::Standby || self.consent == Consent::ForcedRepair => {
                 Action::Ignore
             }
+            // Logs that share no marker need a snapshot first, unless this one is empty and the source's begins with a
+            // marker. Otherwise this log could end up with entries that no marker identifies.
             _ if log.common_offset(source) == Offset(0) && !can_start_empty(log, source) => {
                 Action::Ignore
             }
             Comparison::Behind => Action::Append,
-            Comparison::ReplaceAfter(common) if common >= rewind_limit => Action::Rewind(common),
+            Comparison::ReplaceAfter(last_kept) if last_kept >= rewind_limit => {
+                Action::Rewind(last_kept)
+            }
             // The next request asks for a snapshot.
             Comparison::ReplaceAfter(_) => Action::Ignore,
         }
@@ -168,7 +176,7 @@ impl LeaderView {
 
         match self.compare(log, source) {
             Comparison::Behind if offset > log.last() => Action::Install(log.last()),
-            Comparison::ReplaceAfter(common) => Action::Install(common),
+            Comparison::ReplaceAfter(last_kept) => Action::Install(last_kept),
             _ => Action::Ignore,
         }
     }
@@ -188,22 +196,23 @@ impl LeaderView {
         if self.role.mode() != Mode::Standby {
             return self.compare_with_standby(log, source);
         }
-        let common = log.verified_offset(source);
+        let verified = log.verified_offset(source);
 
-        // A leader answers only after its own marker, so a mere prefix of what it has sent is a delayed reply.
+        // A leader answers only after it has committed its own marker. If the log already has a marker of the followed
+        // generation, and the reply's history is a strict prefix of the log, the reply is therefore a delayed one.
         let is_followed = |history: &History| {
             history.last_marker().is_some_and(|marker| marker.generation == self.role.generation())
         };
-        let is_delayed = common == source.last() && common < log.last() && is_followed(log);
+        let is_delayed = verified == source.last() && verified < log.last() && is_followed(log);
 
         if is_delayed || !is_followed(source) {
             Comparison::Stale
         } else if self.consent == Consent::ForcedRepair {
             self.replace_after(Offset(0), log, source)
-        } else if common == log.last() {
+        } else if verified == log.last() {
             Comparison::Behind
         } else {
-            self.replace_after(common, log, source)
+            self.replace_after(verified, log, source)
         }
     }
 
@@ -248,7 +257,10 @@ fn can_start_empty(log: &History, source: &History) -> bool {
 /// The relation between a leader's log and the history in another cluster's reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Comparison {
-    /// The reply is not from the followed generation, or is older than the log. A primary lacks nothing.
+    /// The reply gives no reason to change the log, which happens in three cases:
+    /// * The reply is not from the generation that this standby follows.
+    /// * The reply was delayed, and this standby has since received more.
+    /// * This cluster is not a standby, and either no repair is ordered or the source has no data to contribute.
     Stale,
     /// The log is a prefix of the primary's, or equals it.
     Behind,

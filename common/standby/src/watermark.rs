@@ -54,7 +54,8 @@ impl Completeness {
             }
         }
 
-        // The entries of another marker may never arrive.
+        // A pending watermark is kept until it is reached, unless the primary's marker has changed: the entries of the
+        // old marker may never arrive.
         if self.pending.is_none_or(|pending| pending.marker != watermark.marker) {
             self.pending = Some(watermark);
         }
