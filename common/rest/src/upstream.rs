@@ -38,9 +38,11 @@ struct CachedTable {
     refresh: Option<Refresh>,
 }
 
+/// A background fetch of a table's definition.
 #[derive(Clone)]
 struct Refresh {
     started: Instant,
+    /// Cancelled when the fetch has ended, whether or not it succeeded.
     ended: CancellationToken,
 }
 

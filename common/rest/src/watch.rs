@@ -4,6 +4,8 @@
 //! A watch keeps a request open on each partition, whose reply arrives whether or not the client reads. To bound
 //! memory, the watch is closed when the client or the budget stalls it, or when it has more memory than it still needs.
 //! It is then reopened from its token.
+//!
+//! The *overdraft* is memory beyond the budget. Only one HTTP request has it at a time, so a watch must not keep it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -208,6 +210,7 @@ impl Feed {
                     }
                     continue;
                 }
+                // No row has arrived in time, but the token has moved, so the client gets the new position.
                 Err(_) => (self.position(watch.token()), Arc::new(watch.token().clone())),
             };
 

@@ -208,6 +208,7 @@ impl RowParams {
             "format" => return Err(invalid("neither csv nor json")),
             "numbers" if value == "text" => self.numbers_as_text = true,
             "numbers" => return Err(invalid("not 'numbers=text'")),
+            // The only accepted parameter that remains is `after`.
             _ => self.after = Some(value.to_owned()),
         }
         Ok(())
