@@ -32,6 +32,7 @@ enum State {
     Lagging,
 }
 
+/// The waker with which the body is polled. It notes the arrival of data before it wakes the request's own task.
 struct Reader {
     state: Mutex<State>,
     connection: Arc<Activity>,

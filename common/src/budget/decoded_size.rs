@@ -191,6 +191,7 @@ impl DecodedSize {
     fn after_varint(&mut self, value: u64) -> Expected {
         let length = usize::try_from(value).unwrap_or(usize::MAX);
         match self.expected {
+            // A key holds the wire type in its low three bits, and the field number above them.
             Expected::Key => self.after_key(value >> 3, value & 7),
             Expected::Length(Contents::Message(layout)) if self.open.len() <= MAX_DEPTH => {
                 let end = self.position.saturating_add(length);

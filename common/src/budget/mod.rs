@@ -434,8 +434,11 @@ impl Account {
 fn fits_in_share(bytes: usize, user_bytes: usize, total_bytes: usize, limit: usize) -> bool {
     let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
     // Favor a user that holds almost nothing, because another user's large request may depend on it.
-    let is_first = user_bytes <= SMALL_BYTES && total_bytes < limit / 8 * 5;
-    is_first || user_bytes + total_bytes + 2 * bytes.min(limit / 4) < available
+    let is_favored = user_bytes <= SMALL_BYTES && total_bytes < limit / 8 * 5;
+
+    // Any other user must afterwards hold less than what remains free. The new bytes count twice, because they add to
+    // the former and subtract from the latter.
+    is_favored || user_bytes + total_bytes + 2 * bytes.min(limit / 4) < available
 }
 
 /// Counts a request as waiting until this guard is dropped.

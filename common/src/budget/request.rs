@@ -190,6 +190,7 @@ struct ChargedMessages {
     decoded: Option<Reservation>,
     /// Present while the current message is large.
     bulk_work: Option<BulkWork>,
+    /// Takes over the memory of a unary call's complete message. It is `None` for a stream.
     holder: Option<Arc<Mutex<RequestMemory>>>,
 }
 

@@ -89,6 +89,7 @@ impl Overdraft {
         let Some(owner) = queue.owner.as_ref().filter(is_preemptible) else { return };
 
         owner.preempted.cancel();
+        // The sort is stable and puts `false` first, so the other waiters keep their order.
         queue.waiters.sort_by_key(|(id, _)| *id != reservation.id);
     }
 

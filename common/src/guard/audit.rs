@@ -28,6 +28,8 @@ use crate::code::{Code, Refusal};
 const SECRET_FIELDS: [&str; 4] = ["password", "token", "secret", "settings"];
 /// The length at which the logged text of a request is truncated.
 const MAX_LOGGED_CHARS: usize = 500;
+/// The length at which the user name of a failed login is truncated.
+const MAX_LOGGED_USER_CHARS: usize = 64;
 /// The length of the prefix of a gRPC message.
 const GRPC_PREFIX_BYTES: usize = 5;
 
@@ -94,6 +96,7 @@ impl Message {
         })
     }
 
+    /// Returns whether the response is passed on unread, as it is for JSON requests and streaming gRPC methods.
     fn is_streamed(&self) -> bool {
         self.method.as_ref().is_none_or(MethodDescriptor::is_server_streaming)
     }
@@ -206,7 +209,7 @@ fn claimed_user(head: &Parts) -> String {
 
     let decoded = STANDARD.decode(value.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
     let name = decoded.as_deref().and_then(|pair| pair.split_once(':')).map(|(name, _)| name);
-    mask_tokens(name.unwrap_or_default()).chars().take(64).collect()
+    mask_tokens(name.unwrap_or_default()).chars().take(MAX_LOGGED_USER_CHARS).collect()
 }
 
 /// Masks tokens in a string from a client. Many services accept a token as the user name, so clients send one there by
@@ -262,6 +265,7 @@ fn remote_address(origin: Option<&Origin>) -> String {
         .unwrap_or_default()
 }
 
+/// A gRPC reply of which only the status is decoded.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Outcome {
     #[prost(message, optional, tag = "1")]

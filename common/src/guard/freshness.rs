@@ -39,9 +39,11 @@ pub struct PolicyFreshness {
     outage_confirmed_at_ms: AtomicU64,
     /// The age up to which the policy is trusted, or 0 for no limit.
     max_age_ms: AtomicU64,
+    /// The policy's age at the last warning, or 0 if there was none since it was confirmed.
     warned_age_ms: AtomicU64,
     /// Asks the other nameservers whether the cluster is open. It is set only on nameservers.
     open_probe: OnceLock<OpenProbe>,
+    /// When the other nameservers last answered, and whether they reported an open cluster.
     last_probe: Arc<Mutex<Option<(Instant, bool)>>>,
 }
 

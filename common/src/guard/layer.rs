@@ -153,6 +153,7 @@ async fn within_budget(
     let served = async move {
         let (mut head, body) = next.run(Request::from_parts(head, body)).await.into_parts();
         let body = budget::charge_frames(body, account);
+        // The frames have charges of their own now, so the one that the service handed over is released.
         head.extensions.remove::<Arc<Charge>>();
         Response::from_parts(head, body)
     };

@@ -113,6 +113,7 @@ pub(super) struct LoginQueue(Arc<Mutex<Scheduler>>);
 pub(super) struct LoginPermit {
     scheduler: Arc<Mutex<Scheduler>>,
     source: LoginSource,
+    /// Whether this check still counts toward `MAX_CONCURRENT_CHECKS`.
     holds_slot: bool,
 }
 

@@ -3,6 +3,8 @@
 //! Every request passes through [`Guard`] before it reaches a service. The access policy ([`Access`]) is part of the
 //! metadata. Nameservers read it from their state, and tablets receive it in heartbeat replies.
 //!
+//! A *peer* is another server of the same cluster. A cluster is *open* if it requires neither authentication nor TLS.
+//!
 //! **Invariants**
 //! * When authentication is enabled, any request that is not listed in [`methods`] or as a [`Route`] is rejected.
 //! * A server proves that it belongs to the cluster with a certificate or a secret, and then has all permissions.

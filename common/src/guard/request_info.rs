@@ -13,6 +13,7 @@ use crate::code::{Code, Refusal};
 pub(super) struct RequestInfo {
     /// The label of the latency metric, or `None` for a stream.
     pub(super) label: Option<&'static str>,
+    /// The required access, or `None` if the method or path is not listed.
     pub(super) need: Option<RequiredAccess>,
     /// The database, if it is in the path.
     pub(super) db: Option<String>,

@@ -1,5 +1,8 @@
 //! Accepts a server's incoming connections.
 //!
+//! Each connection holds a *slot*, which is its share of the connection limit. It carries HTTP and gRPC, unless another
+//! server turns it into a *link*, which speaks Stela's own framed protocol.
+//!
 //! **Invariants**
 //! * Connections never use up the process's file descriptors, because the log, snapshots and outgoing connections need
 //!   some. At the limit, the oldest unauthenticated connection is closed to admit the next one, so a new client

@@ -63,6 +63,7 @@ impl Stream {
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(&mut Wire, &mut Vec<u8>)>> {
         if let Self::Handshaking(pending) = self {
             let result = ready!(pending.as_mut().poll(cx));
+            // A completed future must not be polled again, so it is replaced before an error can return.
             *self = Self::Failed;
             let Handshake { wire, read_ahead, is_link } = result?;
             *self = if is_link { Self::Link(wire) } else { Self::Open(wire, read_ahead) };
