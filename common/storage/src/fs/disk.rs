@@ -186,6 +186,7 @@ impl File {
     /// Returns whether parts of the file have no blocks allocated yet.
     pub fn is_sparse(&self) -> io::Result<bool> {
         let metadata = self.file.metadata()?;
+        // `stat` counts blocks of 512 bytes, whatever the block size of the file system is.
         Ok(metadata.blocks() * 512 < metadata.len())
     }
 

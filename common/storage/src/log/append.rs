@@ -1,5 +1,8 @@
 //! The append path. Each batch is one `pwrite`, under a lock that is held for nothing else.
 //!
+//! A *spare* is a file that is prepared to become a segment. A batch's *sync mark* is the position up to which the log
+//! was synced when the batch was written.
+//!
 //! **Invariants**
 //! * An append is atomic. The end of the log advances, and readers see the batch, only after the entire write has
 //!   succeeded. The next batch overwrites the remains of a failed write.
@@ -44,6 +47,7 @@ pub(super) struct BatchBuilder {
     bytes: Vec<u8>,
     /// The byte offset of each record.
     starts: Vec<usize>,
+    /// The checksum of the records' checksums.
     crc: u32,
 }
 

@@ -87,6 +87,7 @@ impl CorruptionScope {
                     assessment.unproven.remove(&record.partition);
                     assessment.lost.remove(&record.partition);
                 }
+                // The truncation keeps entries that have not been seen, so they may be in the corrupt range.
                 Kind::Truncate if record.offset > end.offset => {
                     assessment.lost.insert(record.partition);
                 }

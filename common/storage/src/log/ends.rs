@@ -24,6 +24,7 @@ pub struct End {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ends(HashMap<PartitionKey, End, BuildHasherDefault<PartitionHasher>>);
 
+/// The size of one partition's item: `tid u32 | pid u32 | offset u64 | epoch u64 | acted u64`, in little-endian order.
 const ENCODED_END_BYTES: usize = 32;
 
 impl Ends {
@@ -58,6 +59,7 @@ impl Ends {
                 end.acted = end.acted.max(record.epoch);
             }
             Kind::Purge => {
+                // A purge at offset 0 removes the partition. One that reaches the last entry leaves no end to track.
                 let last = self.get(record.partition).unwrap_or_default().offset;
                 if record.offset == Offset(0) || record.offset >= last {
                     self.0.remove(&record.partition);

@@ -15,6 +15,8 @@ use crate::fs::{self, Disk};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 const SEGMENT_BYTES: u64 = Options::MIN_SEGMENT_BYTES;
+/// The rest of the input is ignored once the log has this many segments.
+const MAX_SEGMENTS: usize = 4;
 const ID: LogId = LogId([7; 16]);
 
 /// Parses raw records as a follower receives them, after fixing their checksums.
@@ -24,7 +26,8 @@ const ID: LogId = LogId([7; 16]);
 pub fn records(input: &[u8]) {
     let _ = parse(input).count();
 
-    // Valid checksums let the parser get past its first check.
+    // Valid checksums let the parser get past its first check. A record starts with its length and its checksum, of
+    // four bytes each, and the checksum covers everything but itself.
     let mut bytes = input.to_vec();
     let mut start = 0;
     while let Some(len) = bytes.get(start..start + 4) {
@@ -71,7 +74,7 @@ pub fn recovery(input: &[u8], dir: &Path) {
     let mut input = Input(input);
     let kept_bytes = u64::from(input.number());
     let mut image = LogImage::new();
-    while !input.0.is_empty() && image.files.len() < 4 {
+    while !input.0.is_empty() && image.files.len() < MAX_SEGMENTS {
         image.step(&mut input);
     }
 
@@ -272,7 +275,20 @@ impl LogImage {
         }
     }
 
-    /// Applies the step that the next input bytes encode.
+    /// Applies the step that the next input bytes encode. The low four bits of the first byte select the step, and its
+    /// high bits are an argument.
+    ///
+    /// ```text
+    /// 0-7  append one to four records, after a sync if the top bit is set
+    /// 8    append a note of zeros, which uses up space in the segment
+    /// 9    roll to the next segment
+    /// 10   append the clean-shutdown record
+    /// 11   append an internal record with arbitrary flags and contents
+    /// 12   roll, and record an arbitrary end for the previous segment
+    /// 13   roll, and skip up to 15 segment numbers
+    /// 14   remove or truncate a segment
+    /// 15   flip bits in a segment
+    /// ```
     fn step(&mut self, input: &mut Input<'_>) {
         let opcode = input.byte();
         match opcode % 16 {
