@@ -5,6 +5,13 @@
 //! consisting of a header and its records. A [`Position`] is `segment number * segment length + byte offset`, so
 //! positions only increase.
 //!
+//! **Terms**
+//! * The *owner* is the code that uses the log. Its *checkpoint* is opaque state that must outlive purged records.
+//! * The log *rolls* when it continues in a new segment. That segment's *opening batch* holds the checkpoint and the
+//!   end of every partition, so that earlier segments can be purged.
+//! * A *sync mark* is a position in a batch header. Everything before it was synced when the batch was written.
+//! * A *hole* is a corrupt range of a segment, which readers skip.
+//!
 //! **Invariants**
 //! * Each batch is one `pwrite` under the append lock. Syncs run on a dedicated thread, never under that lock. An idle
 //!   log syncs immediately, and a busy one groups appends into each sync (group commit).

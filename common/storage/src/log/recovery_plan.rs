@@ -50,8 +50,10 @@ pub(super) struct RecoveryPlan {
     pub(super) end: Position,
     /// The start of the tail, after which nothing is known to be synced.
     pub(super) tail: Position,
+    /// Whether the retained log ends with a clean-shutdown record.
     pub(super) clean: bool,
     pub(super) torn: Option<TornTail>,
+    /// The corrupt ranges of log positions in ascending order, each with its cause.
     pub(super) corruption: Vec<(Range<u64>, &'static str)>,
 }
 

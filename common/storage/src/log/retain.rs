@@ -18,6 +18,7 @@ use super::{Position, files};
 use crate::fs::SyncReason;
 
 impl Shared {
+    /// Frees the segments that lie entirely before `upto`, but keeps the one in which the synced data ends.
     pub(super) fn purge(&self, upto: Position) -> io::Result<()> {
         let _purge_lock = self.purge.lock();
 

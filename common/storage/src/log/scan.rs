@@ -56,6 +56,7 @@ pub(super) struct OpeningBatch {
 /// The result of a scan.
 pub(super) struct Scan {
     pub(super) id: LogId,
+    /// The length of each segment in bytes.
     pub(super) length: u64,
     pub(super) segments: Vec<FoundSegment>,
     pub(super) breaks: Vec<Break>,
@@ -68,6 +69,7 @@ pub(super) struct Scan {
     pub(super) end: Position,
     /// Whether the last record is a clean-shutdown record.
     pub(super) clean: bool,
+    /// The number of valid batches found so far.
     batches: u64,
 }
 
@@ -206,6 +208,7 @@ impl Scan {
         (HEADER..=self.length).contains(&byte).then_some(byte)
     }
 
+    /// Records a break at the current end of the scan, and moves that end past the invalid range.
     fn add_break(&mut self, range: Range<u64>, reason: &'static str) {
         let end = Position(range.end);
         self.breaks.push(Break { truncate_at: self.end, range, reason, clean: self.clean });

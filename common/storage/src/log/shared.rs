@@ -30,7 +30,9 @@ pub(super) struct Shared {
     pub(super) append_lock_nanos: AtomicU64,
     pub(super) spares: Spares,
     pub(super) syncing: Syncer,
+    /// The owner's latest checkpoint, which goes into the opening batch of each new segment.
     pub(super) checkpoint: Mutex<Option<Vec<u8>>>,
+    /// Serializes purges, so that segments are freed oldest first.
     pub(super) purge: Mutex<()>,
 }
 

@@ -44,6 +44,7 @@ pub(super) struct Spares {
     disk: Disk,
     dir: PathBuf,
     length: u64,
+    /// The number of filled spares to keep ready. Recycling may add one more.
     target: usize,
     pool: Mutex<Pool>,
     changed: Condvar,
