@@ -57,6 +57,7 @@ enum BootstrapStep {
 /// Fails if a nameserver belongs to another cluster, the group uses a format level that this version does not support,
 /// or another process is running with a copy of this directory.
 pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Result<(), StartError> {
+    // The node ID is 0 until the directory becomes a member of a group.
     let member = identity.filter(|identity| identity.node != 0);
     let dir_uuid = member.map(|identity| identity.dir_uuid.clone()).unwrap_or_default();
     let cluster = config.cluster.clone();
@@ -292,6 +293,7 @@ fn access_mismatch(config: &Config, answer: &pb::IntroduceReply) -> Option<Strin
 
 /// Returns the members of a new group, numbered from 1 in endpoint order.
 fn members(config: &Config, identity: &Identity, answers: &PeerReplies) -> BTreeMap<u64, Peer> {
+    // Every peer has replied by now, so the only endpoint without a reply is this nameserver's own.
     let uuid = |endpoint: &String| match answers.get(endpoint) {
         Some(Some(answer)) => answer.dir_uuid.clone(),
         _ => identity.dir_uuid.clone(),

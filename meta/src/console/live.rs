@@ -158,6 +158,8 @@ async fn tables(
                     .map(|partition| (key(partition.pid), partition_stats(partition))),
             );
         }
+
+        // Only the cursor of the next page is needed, so the tables are added to a reply that is discarded.
         after = wire::add_tables(&mut pb::ShowTableReply::default(), reply);
     }
     Ok(())

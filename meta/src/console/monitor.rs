@@ -1,5 +1,8 @@
 //! Runs the doctor on demand, and shares its latest diagnosis between the console and the health metric.
 //!
+//! An *examination* is one execution of the checks of `stela doctor`. Its result is a *diagnosis*, whose *verdict*
+//! summarizes the cluster's health. The *size allowance* is extra time that grows with the partitions and tablets.
+//!
 //! **Invariants**
 //! * One examination runs at a time, and none unless a console asks or a monitoring system has scraped recently.
 //! * Only the first scrape after a pause waits for an examination, and only briefly.
@@ -41,10 +44,12 @@ impl Examined {
         REFRESH_INTERVAL + self.size_allowance * REFRESH_ALLOWANCE_FACTOR
     }
 
+    /// Returns whether the diagnosis is so recent that a request needs no new examination.
     fn is_reusable(&self) -> bool {
         self.finished_at.elapsed() < CONSOLE_TTL + self.size_allowance
     }
 
+    /// Returns whether the diagnosis may still be reported, because its successor is not overdue yet.
     fn is_valid(&self) -> bool {
         let is_bad = self.diagnosis.verdict.level == HealthState::Bad;
         let grace_period = if is_bad { BAD_GRACE_PERIOD } else { GRACE_PERIOD };

@@ -55,6 +55,7 @@ impl Clocks {
     fn median_offset(&self, now: Millis) -> i64 {
         let recent =
             self.tablets.values().filter(|clock| now.since(clock.sampled_at) <= MAX_SAMPLE_AGE);
+        // The extra 0 is this nameserver's own clock, so the list is never empty.
         let mut offsets: Vec<i64> = recent.map(|clock| clock.ahead).chain([0]).collect();
         offsets.sort_unstable();
         offsets[(offsets.len() - 1) / 2]

@@ -1,5 +1,8 @@
 //! The failure detector, which tracks tablet liveness using heartbeats and port probes.
 //!
+//! An *incarnation* is one process of a tablet, from its start to its exit. The *fast path* detects that the process
+//! has exited, without waiting for its lease to expire.
+//!
 //! **Invariants**
 //! * A tablet counts as silent only once `lease * 1.1` has passed since the latest of three events: its last heartbeat,
 //!   this nameserver becoming controller, and this nameserver detecting that it was itself paused (R17). Leases are

@@ -99,13 +99,14 @@ async fn better_connected_peer(
     let (reached_here, peers) =
         tokio::join!(group.probe_tablets(silent, usize::MAX), group.reached_by_each_peer(silent));
 
-    // A firewall may block only the connections that tablets open. That is a likelier cause than a fault in most
-    // tablets.
+    // If most tablets are silent, this nameserver's successful probes do not count. A firewall that blocks only the
+    // connections that tablets open is then likelier than a fault in all of them.
     let reached_here = if silent.len() > heard.len() { BTreeSet::new() } else { reached_here };
     if peers.iter().all(|(_, reached)| reached.is_subset(&reached_here)) {
         return None;
     }
 
+    // A peer may miss tablets that this nameserver hears, so the comparison must cover those too.
     let also_reached = group.reached_by_each_peer(heard).await;
     let totals = peers.into_iter().filter_map(|(endpoint, reached)| {
         let (_, others) = also_reached.iter().find(|(peer, _)| *peer == endpoint)?;

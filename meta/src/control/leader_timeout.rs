@@ -32,6 +32,7 @@ const MAX_SERVE_TIMEOUT: Duration = Duration::from_secs(32);
 #[derive(Debug, Default)]
 pub struct LeaderTimeouts {
     attempts: BTreeMap<PartitionKey, ServeAttempt>,
+    /// The number of timeouts in all partitions. It numbers the passed-over marks in the order of their creation.
     turns: u64,
 }
 
@@ -62,6 +63,7 @@ impl LeaderTimeouts {
         let mut starting = Vec::new();
         for (key, partition, report) in observed.with_leaders(state) {
             match leader_stage(state, observed, partition, report) {
+                // Serving leaders are collected only to clear their marks, so they are skipped if there are no marks.
                 LeaderStage::Serving if observed.passed_over.is_empty() => {}
                 LeaderStage::Serving => serving.push((key, partition.leader)),
                 LeaderStage::Blocked => {}
@@ -113,8 +115,9 @@ impl LeaderTimeouts {
 
         // A timeout in this same epoch does not extend the deadline.
         let has_timed_out_in_epoch = previous.epoch == attempt.epoch && previous.times > 0;
-        let turns = previous.times - u32::from(has_timed_out_in_epoch);
-        let timeout = Backoff::new(INITIAL_SERVE_TIMEOUT, MAX_SERVE_TIMEOUT).delay_after(turns);
+        let earlier_timeouts = previous.times - u32::from(has_timed_out_in_epoch);
+        let timeout =
+            Backoff::new(INITIAL_SERVE_TIMEOUT, MAX_SERVE_TIMEOUT).delay_after(earlier_timeouts);
         let deadline = attempt.since.plus(timeout);
         if now < deadline {
             return Some(deadline);

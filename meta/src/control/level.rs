@@ -32,6 +32,9 @@ const RAISE_DELAY: Duration = Duration::from_secs(5);
 /// The maximum number of blocking processes listed in a message.
 const MAX_LISTED_BLOCKERS: usize = 5;
 
+/// The first format level at which a cluster has an ID.
+const CLUSTER_ID_LEVEL: Level = Level(4);
+
 /// The role under which a primary or a standby is listed among the processes.
 const CLUSTER_ROLE: &str = "cluster";
 
@@ -211,7 +214,7 @@ impl Control {
     /// Returns the command that assigns a cluster ID, if the cluster has none and `level` supports IDs.
     fn missing_cluster_id(&self, level: Level) -> Option<Command> {
         let is_missing = self.group.store().read(|state| state.cluster_id().is_empty());
-        (is_missing && level >= Level(4)).then(|| Command::SetConfig {
+        (is_missing && level >= CLUSTER_ID_LEVEL).then(|| Command::SetConfig {
             key: CLUSTER_ID.to_owned(),
             value: format!("{:032x}", rand::random::<u128>()),
             by: String::new(),

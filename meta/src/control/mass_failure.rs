@@ -40,8 +40,10 @@ pub struct MassFailure {
 #[derive(Debug)]
 struct Suspicion {
     since: Millis,
+    /// The tablets that are recorded as healthy, but are neither known to be alive nor known to have exited.
     missing: BTreeSet<TabletId>,
     last_cross_check: Option<Millis>,
+    /// Whether failover may proceed, because a cross-check has agreed or one lease has passed.
     confirmed: bool,
 }
 
@@ -66,6 +68,7 @@ impl MassFailure {
             missing.iter().any(|id| seen.get(id).is_some_and(|liveness| liveness.silent));
         let is_widespread = is_mass_failure(missing.len(), total);
 
+        // The shorter timeout for tablets that their peers find silent (R18b) must not bypass the delay.
         if is_widespread || self.suspicion.is_some() {
             for liveness in seen.values_mut() {
                 liveness.suspected = false;

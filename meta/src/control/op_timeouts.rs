@@ -61,7 +61,7 @@ impl OpTimeouts {
 
         for (id, op) in state.partitions.values().flat_map(|partition| state.running_ops(partition))
         {
-            // A transfer that keeps starting over makes no progress.
+            // Only progress beyond the furthest point counts, so a transfer that keeps starting over times out.
             let current = self.progress_of(op, observed);
             let (previous, since) = previously_running.remove(&id).unwrap_or((current, now));
             let furthest = Progress {

@@ -1,6 +1,9 @@
 //! Notices how operations end, so that the planner neither repeats a move that failed or that an operator canceled, nor
 //! reverses one that relieved a tablet.
 //!
+//! A *pause* is the time during which the planner avoids such a move. A tablet *sheds* a leader when the leadership of
+//! a partition is moved away from it under high load.
+//!
 //! Everything follows from the applied state. Planning itself has no effects, because the controller plans twice per
 //! pass and may never propose the result.
 
@@ -32,6 +35,7 @@ const IDLE_LOAD_PERCENT: u32 = 25;
 pub(super) struct RecentOperations {
     /// The highest operation id so far, or `None` before the first update.
     newest: Option<u64>,
+    /// The operations whose final status has not been seen yet.
     open: BTreeSet<OpId>,
     /// The end of the pause of each partition.
     paused: BTreeMap<PartitionKey, Millis>,
@@ -59,6 +63,8 @@ impl RecentOperations {
         observed: &mut Observed,
         now: Millis,
     ) -> OperationEvents {
+        // The first update starts from the queued operations. Later ones add every operation created since, including
+        // those that have already ended.
         match self.newest.replace(state.counters.op) {
             Some(newest) => {
                 self.open.extend(state.ops.range(OpId(newest + 1)..).map(|(id, _)| *id))

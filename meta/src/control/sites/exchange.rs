@@ -75,6 +75,8 @@ impl Peer {
     fn record(&mut self, site: pb::Site, now: Millis) {
         self.last_contact = Some(now);
         self.error = None;
+
+        // Sequence numbers are comparable only within a series, and each new controller starts its own series.
         if site.series != self.site.series || site.sequence > self.site.sequence {
             self.site = site;
         }

@@ -1,5 +1,12 @@
 //! The controller's part in replication between clusters. `docs/internals/cluster-replication.md` states the rules.
 //!
+//! **Terms**
+//! * A *group* consists of a primary cluster and its standbys. A *site* is one of these clusters.
+//! * The *catalog* is the metadata that the standbys mirror, and the *routes* name the primary's partition leaders.
+//! * A table's *watermark*, `complete_until`, is the time before which a standby has every write.
+//! * In a switchover, a *seal* marks the end of a partition's writes. A standby with all seals is *drained*.
+//! * A standby *holds* a table when it keeps its own version, which conflicts with the primary's catalog.
+//!
 //! The controllers of a group exchange their states several times per second, and immediately after a change.
 //! Everything here is level-triggered and volatile, so a new controller continues any step from the metadata and the
 //! next exchange.
@@ -212,6 +219,8 @@ impl SitesState {
         let mut clusters = Vec::new();
         for id in replication.membership.sites.keys().filter(|id| **id != own_id) {
             let peer = self.peers.get(id).filter(|peer| peer.is_connected(Millis::now()));
+            // Standbys raise their level first. A standby therefore needs only the others' permission, whereas the
+            // primary waits until the level is active on its standbys.
             let reported = peer.map(|peer| {
                 if replication.is_standby() { peer.site.permitted_level } else { peer.site.level }
             });

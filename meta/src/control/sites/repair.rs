@@ -243,6 +243,7 @@ pub(super) fn canceled_repair_rows(state: &State) -> Vec<pb::RepairRow> {
 }
 
 fn new_repair(from: ClusterId, partitions: BTreeSet<PartitionId>, is_forced: bool) -> Repair {
+    // The ID is never 0, which in a leader's report means that no repair has finished.
     Repair { id: rand::random::<u64>().max(1), from, partitions, is_forced, filled_version: None }
 }
 

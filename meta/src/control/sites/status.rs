@@ -17,7 +17,7 @@ use stela_types::wire;
 use super::{Control, SitesState};
 use crate::control::volatile_state::VolatileState;
 
-/// The entries that a standby has last received are taken as typical of those that it lacks for this long.
+/// While a standby lags by less than this, the size of its latest entries is used to estimate the bytes that it lacks.
 const ENTRY_SIZE_MAX_AGE_MS: u64 = 2000;
 
 /// The amount of data in one of the primary's tables.
@@ -105,6 +105,7 @@ impl SitesState {
         }
     }
 
+    /// Returns the aliases of the connected clusters that are missing from this cluster's membership.
     fn unlisted_standbys(&self, replication: &Replication) -> Vec<String> {
         let connected = self.peers.iter().filter(|(_, peer)| peer.is_connected(Millis::now()));
         let unlisted = connected.filter(|(id, _)| !replication.membership.sites.contains_key(id));
@@ -256,7 +257,8 @@ fn add_tables<'a>(
             continue;
         }
 
-        // The standby's own estimate stops growing while it cannot reach the primary.
+        // The standby's own estimate stops growing while it cannot reach the primary, so the backlog is also estimated
+        // from the number of missing entries. Without a watermark, the entire table counts as missing.
         let recent = u64::from(progress.entry_bytes);
         let average = size.bytes / size.entries.max(1);
         let is_current = time.saturating_sub(progress.complete_until) < ENTRY_SIZE_MAX_AGE_MS;
