@@ -27,6 +27,7 @@ pub(crate) fn read_pack(
 ) -> io::Result<(Result<Vec<u8>, &'static str>, u64)> {
     let mut header = Vec::new();
     source.take(remaining.min(HEADER_BYTES as u64)).read_to_end(&mut header)?;
+    // The header starts with the compressed length in four bytes, followed by the compression code.
     let Some(&[a, b, c, d, kind]) = header.first_chunk() else {
         return Ok((Ok(Vec::new()), 0));
     };
@@ -51,6 +52,7 @@ fn decompress(kind: u8, packed: &[u8]) -> Option<Vec<u8>> {
     match kind {
         ZLIB => {
             block.reserve_exact(BLOCK_BYTES);
+            // Reading one extra byte detects an oversized block without decompressing all of it.
             ZlibDecoder::new(packed).take(BLOCK_BYTES as u64 + 1).read_to_end(&mut block).ok()?;
         }
         SNAPPY if snap::raw::decompress_len(packed).ok()? == BLOCK_BYTES => {

@@ -45,6 +45,7 @@ impl FoundPartition {
     }
 }
 
+/// Chooses the replica to read, and records which entries that choice loses.
 pub(crate) fn assemble_partition(pid: u32, mut replicas: Vec<ReplicaSummary>) -> FoundPartition {
     let latest = history::latest_replica(&replicas, 0..replicas.len());
 

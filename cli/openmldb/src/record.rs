@@ -66,6 +66,7 @@ impl<'a> Record<'a> {
                 (7, WireValue::Number(method)) => record.delete = method as u32 == DELETE,
                 (9, WireValue::Number(after)) => record.after = Some(after),
                 (10, WireValue::Bytes(column)) => record.time_column = Some(column),
+                // A known field with another wire type makes the entry invalid, whereas unknown fields are skipped.
                 (1..=7 | 9 | 10, _) => return None,
                 _ => {}
             }
@@ -121,6 +122,8 @@ enum WireValue<'a> {
 /// Consumes one protobuf field, and returns its number and value.
 #[inline(always)]
 fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, WireValue<'a>)> {
+    // The low three bits of a tag are the wire type: 0 is a varint, 1 has eight bytes, 2 has a length prefix, and 5 has
+    // four bytes. The other bits are the field number, which is never 0.
     let tag = varint(rest)?;
     let value = match tag & 7 {
         0 => WireValue::Number(varint(rest)?),

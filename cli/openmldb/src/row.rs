@@ -68,6 +68,7 @@ pub enum RowError {
 }
 
 const FORMAT_VERSION: u8 = 1;
+/// The header has one byte each for the format version and the schema version, and four for the size of the row.
 const HEADER_BYTES: usize = 6;
 
 /// Returns the schema version with which a row was written.
@@ -116,12 +117,14 @@ pub(crate) fn decode(
             DataType::Date => {
                 let date = u32::from_le_bytes(array(bytes(4)?)?);
                 match days(date) {
+                    // The bytes of a null need not be a valid date.
                     _ if is_null(number) => Value::Null,
                     Some(days) => Value::Date(days),
                     None => return Err(RowError::Date(column.name.clone())),
                 }
             }
             DataType::Text => {
+                // The null is a placeholder until the strings are read below.
                 string_count += 1;
                 Value::Null
             }
@@ -165,18 +168,21 @@ pub fn offset_width(row: usize) -> usize {
 /// The table of string offsets in a row.
 struct StringOffsets<'a> {
     row: &'a Bytes,
+    /// The start of the table within the row.
     position: usize,
+    /// The size of each offset in bytes.
     width: usize,
     string_count: usize,
 }
 
 impl StringOffsets<'_> {
-    fn start_offset(&self, text: usize) -> Result<usize, RowError> {
-        if text == self.string_count {
+    /// Returns where a string starts, and thus where the previous one ends. The last string ends with the row.
+    fn start_offset(&self, string_index: usize) -> Result<usize, RowError> {
+        if string_index == self.string_count {
             return Ok(self.row.len());
         }
 
-        let position = self.position + text * self.width;
+        let position = self.position + string_index * self.width;
         let offset = match *self.row.get(position..position + self.width).ok_or(RowError::Bytes)? {
             [a] => a.into(),
             [a, b] => u16::from_le_bytes([a, b]).into(),

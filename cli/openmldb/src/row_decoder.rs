@@ -8,6 +8,9 @@ use crate::row::{self, Row, RowError, Value};
 use crate::schema::Column;
 use crate::table::Table;
 
+/// The number of possible schema versions. A row stores its version in one byte.
+const VERSION_COUNT: usize = 256;
+
 pub(crate) struct RowDecoder {
     columns: Vec<Column>,
     /// The number of columns in each schema version.
@@ -22,7 +25,7 @@ pub(crate) struct RowDecoder {
 
 impl RowDecoder {
     pub(crate) fn new(table: &Table) -> Self {
-        let mut counts = vec![None; 256];
+        let mut counts = vec![None; VERSION_COUNT];
         counts[1] = Some(table.first_columns);
         for version in &table.versions {
             counts[usize::from(version.id)] = Some(version.columns);
@@ -45,7 +48,7 @@ impl RowDecoder {
     /// Creates a decoder for a table whose first index has no time column.
     #[cfg(any(test, feature = "fuzz"))]
     pub(crate) fn from_columns(columns: Vec<Column>, compressed: bool) -> Self {
-        let counts = vec![Some(columns.len()); 256];
+        let counts = vec![Some(columns.len()); VERSION_COUNT];
         Self { columns, counts, compressed, time: None, time_position: None, forever: true }
     }
 
@@ -57,6 +60,7 @@ impl RowDecoder {
 
     /// Adds a delete if it affects the first index. Returns `false` if the set is full; see [`DeleteSet::add`].
     pub(crate) fn collect_delete(&self, record: &Record<'_>, deletes: &mut DeleteSet) -> bool {
+        // The exclusive lower bound becomes an inclusive one. If that overflows, the delete selects nothing.
         let from = record.after.map_or(Some(0), |after| after.checked_add(1));
         let Some(from) = from else { return true };
         let until = record.time.unwrap_or(u64::MAX);
@@ -108,7 +112,8 @@ impl RowDecoder {
     }
 }
 
-/// Decompresses Snappy data. The claimed size is checked first, since 3 bytes expand to at most 64.
+/// Decompresses Snappy data. Three bytes expand to at most 64, so a claimed size of more than 32 times the input is
+/// corrupt, and is rejected before memory is allocated for it.
 fn decompress_snappy(packed: &[u8]) -> Result<Bytes, RowError> {
     let len = snap::raw::decompress_len(packed).map_err(|_| RowError::Compressed)?;
     if len > packed.len().saturating_mul(32) {

@@ -3,6 +3,9 @@
 //! * A row is a put in the first index that has not been deleted there. Expired rows are included.
 //! * The binlog is read twice: first for the deletes, then for the rows. Memory does not grow with the number of rows.
 //! * Lost rows are reported as [`Problem`]s, and reading continues.
+//!
+//! A binlog entry is *covered* if `MANIFEST` says that the snapshot reaches it, but it comes after the last entry that
+//! the snapshot contains. Either its row was deleted or had expired when the snapshot was made, or `MANIFEST` is wrong.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -38,6 +41,7 @@ pub struct Rows {
     /// A bitmap of the puts that were deleted in earlier passes. Several passes are needed if there are very many
     /// deletes.
     deleted_puts: Vec<u64>,
+    /// The number of puts seen in this pass, which is the position of the next one in `deleted_puts`.
     puts: usize,
     /// Whether rows may legitimately be missing from the snapshot, because they expired or a delete without a key
     /// removed them from all indexes. Otherwise, missing rows prove that `MANIFEST` is wrong.
@@ -205,6 +209,7 @@ impl Rows {
                 EntryEffect::Deleted
             }
             Ok(row) => EntryEffect::Live(row),
+            // An undecodable row is no loss if it was deleted. Its insertion time stands in for its time column.
             Err(_) if self.deletes.is_deleted(key, || record.time.unwrap_or(0), since) => {
                 EntryEffect::Deleted
             }
@@ -219,6 +224,7 @@ enum EntryEffect {
     Other,
     Deleted,
     Live(Row),
+    /// The entry with this log index cannot be decoded.
     Lost(u64, RowError),
 }
 

@@ -281,6 +281,8 @@ impl Parser<'_> {
         Ok(values)
     }
 
+    /// Parses one value. Only a nested message may omit the colon after its name. List elements need no colon of their
+    /// own, so `has_colon` is true for them.
     fn value(&mut self, has_colon: bool, depth: usize) -> Result<Value, SyntaxError> {
         match self.skip_to_token() {
             Some(b'{') => {
@@ -343,11 +345,12 @@ impl Parser<'_> {
                 b't' => b'\t',
                 _ if self.dialect == Dialect::Shell => escape,
                 b'r' => b'\r',
-                b'a' => 7,
-                b'b' => 8,
-                b'v' => 11,
-                b'f' => 12,
+                b'a' => 7,  // bell
+                b'b' => 8,  // backspace
+                b'v' => 11, // vertical tab
+                b'f' => 12, // form feed
                 b'0'..=b'7' => {
+                    // The byte after the backslash is already the first of up to three octal digits.
                     self.position -= 1;
                     self.digits(8, 3)
                 }

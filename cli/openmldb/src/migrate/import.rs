@@ -382,6 +382,7 @@ fn format_progress(imports: &[PartitionImport], elapsed: Duration) -> String {
     let mut total_bytes = 0.0;
     for import in imports {
         let size = import.replica.bytes as f64;
+        // The position in the log approximates the fraction of the replica's bytes that is stored.
         stored_bytes += size * import.reached.load(Ordering::Relaxed) as f64
             / import.replica.last.max(1) as f64;
         total_bytes += size;

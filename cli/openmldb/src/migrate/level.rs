@@ -10,6 +10,7 @@ use tokio::time::sleep;
 const REQUIRED_LEVEL: u32 = 2;
 /// How long a new cluster may take to reach its format level.
 const LEVEL_UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
+const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Rejects a cluster with servers of the first release, before anything is created in it.
 pub(super) async fn check_format_level(client: &Client) -> Result<()> {
@@ -19,8 +20,9 @@ pub(super) async fn check_format_level(client: &Client) -> Result<()> {
         let first_reply = replies.iter().find_map(|(_, reply)| reply.as_ref().ok());
         let obstacle = match first_reply {
             Some(reply) if reply.level >= REQUIRED_LEVEL => return Ok(()),
+            // Nothing blocks the next level, so it is about to be raised.
             Some(reply) if reply.waits.is_empty() && started.elapsed() < LEVEL_UPGRADE_TIMEOUT => {
-                sleep(Duration::from_millis(100)).await;
+                sleep(LEVEL_POLL_INTERVAL).await;
                 continue;
             }
             Some(reply) => reply.waits.clone(),

@@ -92,7 +92,8 @@ impl TableSelection {
             })
     }
 
-    /// Keeps the selected tables. Unlike [`includes`](Self::includes), it decides between the meanings of a dot.
+    /// Keeps the selected tables. `a.b` can mean a table with that name, or table `b` in database `a`.
+    /// [`includes`](Self::includes) accepts both, whereas this function decides by the tables that exist.
     fn retain<T>(&self, tables: &mut Vec<T>, name_of: fn(&T) -> QualifiedName<'_>) -> Result<()> {
         let is_in_db = |table: &T| self.db.as_deref().is_none_or(|db| db == name_of(table).0);
         let Some(text) = self.table.as_deref() else {

@@ -168,6 +168,7 @@ impl PartitionImport {
     async fn store(&self, mut batch: Batch, id: String) -> Result<Batch> {
         let rows = std::mem::take(&mut batch.rows);
         for (i, reason) in put_once(&self.client, &self.target, rows, &id).await? {
+            // A rejected row is not stored, so it must not count towards the checksum.
             let (entry, sum) = &mut batch.sums[i];
             *sum = 0;
             batch.rejected.push((*entry, reason));

@@ -283,6 +283,7 @@ pub fn authentication(user: &str, password: &str) -> Bytes {
 pub struct Channel {
     stream: TcpStream,
     read_buffer: BytesMut,
+    /// The number of calls so far, which is also the correlation id of the latest one.
     calls: i64,
     /// The credentials, until the first call has sent them.
     authentication: Option<Bytes>,

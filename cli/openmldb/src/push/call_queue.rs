@@ -52,7 +52,9 @@ impl CallQueues {
 pub(super) struct QueueTicket {
     queues: Arc<CallQueues>,
     partition: PartitionId,
+    /// Completes when the ticket ahead of this one is dropped.
     predecessor: Option<oneshot::Receiver<Infallible>>,
+    /// The sender for the next ticket's `predecessor`. It is held only to be dropped.
     _ends: oneshot::Sender<Infallible>,
 }
 

@@ -173,6 +173,7 @@ impl IncomingSnapshot {
         Ok(())
     }
 
+    /// Marks a file as complete if it has the length that the leader announces.
     fn check(&mut self, request: &CheckFile) -> Result<(), TransferError> {
         let path = self.path(&request.file, &request.dir_name)?;
         let length = fs::metadata(&path).map(|file| file.len()).unwrap_or(0);

@@ -61,6 +61,7 @@ pub fn frame_length(buffer: &[u8]) -> Result<Option<usize>, BadFrame> {
     if buffer.iter().zip(MAGIC).any(|(actual, expected)| actual != expected) {
         return Err(BadFrame::Foreign);
     }
+    // The header has three fields of four bytes: the magic, the length of the rest, and the length of the metadata.
     let Some([_, _, _, _, length @ .., _, _, _, _]) = buffer.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };

@@ -161,7 +161,9 @@ struct PartitionFields {
 
 /// A call that has been accepted and may be waiting in a queue.
 enum AcceptedCall {
+    /// An `AppendEntries` call. It has no ticket if the partition's queue was full.
     Entries(PartitionId, Option<QueueTicket>),
+    /// A call that transfers or checks a snapshot file.
     File(Arc<SnapshotFetcher>),
 }
 

@@ -27,6 +27,7 @@ impl FollowedTable {
         self.parts.iter().map(|part| part.status.lock().source_rows()).sum()
     }
 
+    /// Returns the TTL of the first index in OpenMLDB, which is the index whose rows are counted.
     pub(super) fn first_ttl(&self) -> Ttl {
         self.source.lock().table.indexes.first().map(|index| index.ttl).unwrap_or_default()
     }
@@ -40,6 +41,7 @@ impl FollowSession<'_> {
             let Some(entry) = part.status.lock().emptied_at() else { continue };
             let finding =
                 format!("partition {} had no rows in OpenMLDB after entry {entry}", part.pid);
+            // Only an age limit can empty a partition, because a row limit keeps the newest rows of each key.
             ensure!(ttl.minutes > 0 && !ttl.is_forever(), "{finding}: {REMEDY}");
             self.report_once(format!(
                 "{}: {finding}: they have expired, or it was truncated; --finish compares the counts",

@@ -32,6 +32,7 @@ pub(super) fn matching_keys(
     range: &DeleteRange,
     fallback: FallbackEncoding,
 ) -> Result<Vec<Bytes>> {
+    // A scan treats an upper bound of 0 as unlimited, so the affected rows could not be tallied.
     if range.newest == Some(0) {
         bail!("it deletes rows with the time 0: delete them in Stela, too");
     }
@@ -57,7 +58,8 @@ pub(super) fn matching_keys(
     Ok(splits.iter().map(|texts| schema.key_of(index, texts).0).collect())
 }
 
-/// Collects every way to split `key` into columns of the given types.
+/// Collects every way to split `key` into columns of the given types. With two string columns, `a|b|c` is either `a`
+/// and `b|c`, or `a|b` and `c`. `prefix` holds the columns that the recursion has already split off.
 fn split_key(
     kinds: &[ColumnType],
     key: &[u8],
@@ -101,12 +103,14 @@ fn parse_key_column(kind: ColumnType, text: &str) -> Option<Option<String>> {
         ColumnType::Varchar if text == EMPTY_MARKER => String::new(),
         ColumnType::Varchar => text.to_owned(),
         ColumnType::Date => {
+            // OpenMLDB packs a date as `(year - 1900) << 16 | (month - 1) << 8 | day`.
             let date: u32 = text.parse().ok()?;
             let year = i32::try_from(date >> 16).ok()? + 1900;
             let date = NaiveDate::from_ymd_opt(year, (date >> 8 & 0xff) + 1, date & 0xff)?;
             let days = date.signed_duration_since(NaiveDate::default()).num_days();
             Value::Date(i32::try_from(days).ok()?).text()
         }
+        // Only a string can contain the separator.
         _ if text.contains('|') => return None,
         ColumnType::Bool
         | ColumnType::SmallInt

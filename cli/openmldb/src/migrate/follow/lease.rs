@@ -24,7 +24,9 @@ const COMPARE_REPLY_KEY: &str = "compared";
 /// The stored state of the most recent `follow` process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LeaseHolder {
+    /// A random number that identifies the process.
     id: u64,
+    /// The number of heartbeats. Other processes watch it change, so they need not compare clocks.
     beat: u64,
     /// The address at which the process listens.
     pub(super) listen: String,
@@ -47,6 +49,7 @@ pub(super) enum FollowCommand {
 /// A command addressed to one lease holder. Later holders ignore it.
 #[derive(Serialize, Deserialize)]
 struct Request {
+    /// The id of the holder.
     follower: u64,
     wish: FollowCommand,
 }
@@ -94,6 +97,7 @@ pub(super) async fn send_command(
     wish: FollowCommand,
 ) -> Result<Option<CommandReply>> {
     checkpoints.replace(REQUEST_KEY, &Request { follower: follower.id, wish }).await?;
+    // The holder's exit is the reply to `Finish`, but leaves any other command unanswered.
     let ended = |status| {
         (wish == FollowCommand::Finish).then(|| CommandReply { status, ..CommandReply::default() })
     };
@@ -200,6 +204,7 @@ async fn forward_commands(
     follower: u64,
     sender: &watch::Sender<FollowCommand>,
 ) {
+    // The request stays stored, so it is forwarded only if it differs from the current command.
     loop {
         sleep(REQUEST_POLL_INTERVAL).await;
         if let Ok(Some((_, request))) = checkpoints.newest::<Request>(REQUEST_KEY).await

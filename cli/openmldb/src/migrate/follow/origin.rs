@@ -26,6 +26,7 @@ impl Origin {
                 .with_context(|| format!("cannot read --from-password-file {}", path.display()))
         };
         let text = self.from_password_file.as_ref().map(read).transpose()?.unwrap_or_default();
+        // An editor may have added a byte order mark or a final line break.
         let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
         Ok(Nameservers::new(self.from.clone()).login(&self.from_user, password))
     }

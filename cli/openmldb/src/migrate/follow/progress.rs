@@ -53,6 +53,7 @@ pub(super) struct PendingDelete {
 impl PartitionProgress {
     /// Returns the progress after an import of a replica's files, from which following continues.
     pub(super) fn after_import(checkpoint: &ImportCheckpoint) -> Option<Self> {
+        // `copy` identifies the imported replica as "TERM LAST_INDEX TID BYTES".
         let mut numbers = checkpoint.copy.split(' ').map(str::parse);
         let term = numbers.next()?.ok()?;
         let last = numbers.next()?.ok()?;

@@ -380,6 +380,7 @@ impl FollowSession<'_> {
         status: Option<&Status>,
         snapshot: Option<Manifest>,
     ) -> LeaderReport {
+        // The log offset was read after the status. If it is the lower one, the tablet may have restarted in between.
         let is_loading = status.map(|status| {
             status.state.is_none_or(|state| state == 0 || state == LOADING)
                 || log.offset < status.offset

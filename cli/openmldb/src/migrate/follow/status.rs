@@ -4,6 +4,8 @@
 //! Terms are unreliable, because a restarted leader has a lower term and may have lost the tail of its log. Instead,
 //! each leader that adds the receiver resends the last stored entry, and no later entry is stored until that one has
 //! matched. If a batch was interrupted, the last entry of that batch is compared instead.
+//!
+//! Entries are compared by their *fingerprint*, a hash of their contents. The leader's *offset* is its last log index.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -58,6 +60,7 @@ pub(super) struct PartitionStatus {
     short_log_since: Option<Instant>,
     /// Since when the leader has reported offset 0 and no state.
     unclear_since: Option<Instant>,
+    /// Whether `unclear_since` is too recent to conclude that the leader's log is empty.
     may_be_loading: bool,
     /// Whether the leader has resent the last stored entry since it added the receiver.
     is_verified: bool,
@@ -79,6 +82,7 @@ impl PartitionStatus {
     /// Returns the leader's report, unless the leader is still loading.
     fn serving(&self) -> Option<&LeaderReport> {
         self.report.as_ref().filter(|report| {
+            // If the tablet reports no state, offset 0 in a log that is known to have had entries counts as loading.
             let had_entries = self.progress.last > 0
                 || report.snapshot.as_ref().is_some_and(|snapshot| snapshot.offset > 0);
             !report.is_loading.unwrap_or(report.offset == 0 && had_entries)
@@ -103,6 +107,7 @@ impl PartitionStatus {
 
     /// Records a report. `reach` is the last entry that may have been stored before the leader was polled.
     pub(super) fn record_report(&mut self, report: LeaderReport, reach: u64, now: Instant) {
+        // A leader that does not list the receiver may be new or restarted, so its log must be verified again.
         self.is_verified &= report.acknowledged.is_some();
         // A receiver registered by a killed process is already past the entry that must be verified.
         if let Some(acknowledged) = report.acknowledged {
@@ -117,6 +122,7 @@ impl PartitionStatus {
         self.may_be_loading =
             self.unclear_since.is_some_and(|since| now - since <= EMPTY_LOG_TIMEOUT);
 
+        // Each timer starts when its condition is first seen, and is cleared as soon as the condition ends.
         self.report = Some(report);
         let end = self.leader_offset();
         let is_short = end.is_some_and(|end| end < reach);
@@ -129,6 +135,7 @@ impl PartitionStatus {
     pub(super) fn attach(&mut self) -> u64 {
         self.is_verified = false;
         self.last_rejection = None;
+        // Claiming one entry less makes the leader resend the last stored one.
         self.progress.last.saturating_sub(self.needs_verification().into())
     }
 
@@ -231,6 +238,7 @@ impl PartitionStatus {
     /// Whether the leader has probably deleted the next entry. It never deletes entries after its snapshot, so those
     /// are awaited without a timeout.
     pub(super) fn is_log_missing(&self, seek_timeout: Duration, now: Instant) -> bool {
+        // The leader must send the last stored entry if that is unverified, and otherwise the one after it.
         let needed = self.progress.last + u64::from(!self.needs_verification());
         let snapshot = self.serving().and_then(|report| report.snapshot.as_ref());
         let timeout =

@@ -27,6 +27,7 @@ use super::status::PartitionStatus;
 
 /// The state of a followed table.
 pub(super) struct FollowedTable {
+    /// The table's definition in Stela when following started.
     pub(super) defined: schema::Table,
     pub(super) source: Mutex<Arc<SourceTable>>,
     /// The table in Stela. It is created once every leader has shown that it still has the entire log.

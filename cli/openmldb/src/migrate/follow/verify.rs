@@ -27,6 +27,7 @@ impl FollowSession<'_> {
             if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
                 match self.verify(tid, &target).await {
                     Ok(line) => stela_terminal::print_stdout(&line),
+                    // The table was abandoned, which has already printed the reason.
                     Err(_) if self.skipped_tables.contains(&tid) => {}
                     Err(error) => self.report_once(format!("{}: {error:#}", target.name())),
                 }
