@@ -145,6 +145,7 @@ fn set_validity(params: &mut CertificateParams, days: i64) {
     };
     // Backdate the certificate, so that hosts whose clock is up to a day slow accept it.
     params.not_before = date(-1);
+    // Dates are rounded down to midnight, so the extra day ensures the full validity period.
     params.not_after = date(days + 1);
 }
 

@@ -194,7 +194,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Placement { cluster } => placement::show(&cluster),
         Command::Timeline(args) => timeline::show(args),
         Command::Add { endpoint, cluster } => {
-            members::change(Change::Promote, &endpoint, "", true, &cluster)
+            let wait_for_catch_up = true;
+            members::change(Change::Promote, &endpoint, "", wait_for_catch_up, &cluster)
         }
         Command::Promote { endpoint, cluster } => {
             members::change(Change::Promote, &endpoint, "", false, &cluster)
@@ -203,7 +204,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             members::change(Change::Remove, &endpoint, "", false, &cluster)
         }
         Command::Replace { old, new, cluster } => {
-            members::change(Change::Replace, &new, &old, true, &cluster)
+            let wait_for_catch_up = true;
+            members::change(Change::Replace, &new, &old, wait_for_catch_up, &cluster)
         }
         Command::TransferLeader { endpoint, cluster } => {
             members::change(Change::Lead, &endpoint, "", false, &cluster)
@@ -254,6 +256,8 @@ async fn set_level_hold(admin: &Admin, hold: bool) -> Result<()> {
         );
     }
 
+    // A nameserver that rejects the request as malformed is too old to have a hold. Any other one that failed may keep
+    // its hold, unless a peer promises with `spreads` to forward the release.
     let is_unreachable = |answer: &Result<WriteReply, Refusal>| {
         answer.as_ref().is_err_and(|refusal| refusal.code != Code::Malformed)
     };
@@ -318,7 +322,8 @@ fn level_answer(reply: &ShowLevelReply) -> Answer {
     }
 
     let line = match (reply.level < reply.next, reply.waits.as_str()) {
-        // Scripts written for a release wait for the words with which it reported its own level.
+        // Scripts written for earlier releases wait for "level 3 is in force" or "format level 4 is in force", so the
+        // messages of later levels must contain those words.
         (false, _) if reply.level > 4 => format!(
             "format level {} is in force, which implies that format level 4 is in force, so level 3 is in force as part of it",
             reply.level

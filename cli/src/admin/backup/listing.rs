@@ -20,7 +20,8 @@ pub(super) fn warn_of_lag(backup: &Backup) {
     }
 }
 
-/// Formats the earliest time to which a point-in-time restore is possible.
+/// Formats the earliest time to which a point-in-time restore is possible. The cell has no value unless `first` is
+/// before `end`, the time up to which the backup is complete.
 fn earliest_restore_cell(first: Option<u64>, end: u64) -> Cell {
     match first.filter(|first| *first < end) {
         Some(0) => Cell { text: "the beginning".into(), json: 0.into() },

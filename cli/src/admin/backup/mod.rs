@@ -184,6 +184,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                         };
                         Some(serde_json::to_string(&new)?)
                     }
+                    // An empty setting disables the schedule, whereas `None` only shows it.
                     _ => off.then(String::new),
                 };
                 schedule::run(new, &cluster).await

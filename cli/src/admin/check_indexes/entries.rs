@@ -61,6 +61,8 @@ impl Indexes {
 
     /// Returns for each entry whether its index has it. Entries with the same key and time share one scan.
     pub(super) async fn contain(&self, entries: impl Iterator<Item = &Entry>) -> Result<Vec<bool>> {
+        // Each scan is identified by an index, a key and a time. It maps the values that it seeks to their positions in
+        // `entries`.
         let mut scans: HashMap<_, HashMap<&[u8], Vec<usize>>> = HashMap::new();
         let mut is_present = Vec::new();
         for (position, entry) in entries.enumerate() {
@@ -109,7 +111,8 @@ impl Indexes {
         self.expires_after(entry, TimeMatch::Ge).await
     }
 
-    /// Returns whether the TTL excludes an entry that ranks after the rows whose times match its own in this way.
+    /// Returns whether the TTL excludes an entry. A row limit depends on how many rows of the key rank before it: with
+    /// `Gt` these are the rows with a later time, and with `Ge` also those with the same time.
     async fn expires_after(&self, entry: &Entry, et_kind: TimeMatch) -> Result<bool> {
         let Some(time) = entry.time else { return Ok(false) };
         let retention = self.definition(entry.index).retention();

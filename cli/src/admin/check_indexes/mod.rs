@@ -1,5 +1,7 @@
 //! `stela table check-indexes`: finds the rows that only some of a table's indexes have, and completes them.
 //!
+//! An *entry* is the copy of a row in one index. A *gap* is an entry that one index lacks although another has the row.
+//!
 //! 1. [`gaps`] looks up each page of each index in the other indexes.
 //! 2. The gaps are collected into batches. Each batch waits for writes in progress, and is then looked up again.
 //! 3. [`verdict`] consults the log of each index that lacks a row, to tell a lost write from a deletion.
@@ -33,6 +35,8 @@ use crate::print::Answer;
 const MAX_BATCH_BYTES: usize = 64 << 20;
 /// The delay before gaps are first looked up again. Most writes in progress have finished by then.
 const FIRST_RECHECK_DELAY: Duration = Duration::from_secs(1);
+/// The factor by which the total wait grows with each further lookup.
+const RECHECK_BACKOFF_FACTOR: u32 = 6;
 
 /// The arguments of `stela table check-indexes`.
 #[derive(clap::Args, Clone, Debug)]
@@ -176,7 +180,7 @@ async fn settle(indexes: &Indexes, mut gaps: Vec<Gap>, duration: Duration) -> Re
     let start = Instant::now();
     let mut delay = Duration::ZERO;
     while !gaps.is_empty() && delay < duration {
-        delay = (delay * 6).max(FIRST_RECHECK_DELAY).min(duration);
+        delay = (delay * RECHECK_BACKOFF_FACTOR).max(FIRST_RECHECK_DELAY).min(duration);
         tokio::time::sleep_until(start + delay).await;
         gaps = gaps::recheck(indexes, gaps).await?;
     }

@@ -43,6 +43,7 @@ fn row_for(entry: &Entry) -> Option<Row> {
 async fn undo_for_deleted_rows(indexes: &Indexes, written: Vec<Gap>) -> Result<Vec<Gap>> {
     let (mut repaired, vanished) = gaps::split_by_source(indexes, written).await?;
     for gap in vanished {
+        // Each index has its own TTL, so expiry in the source index is no reason to undo the repair.
         if indexes.may_have_expired(&gap.present).await? {
             repaired.push(gap);
             continue;

@@ -46,6 +46,8 @@ pub(super) async fn decide(indexes: &Indexes, gaps: &[Gap]) -> Result<Vec<Option
     let checks = futures::stream::iter(gaps).map(|gap| indexes.may_have_expired(&gap.absent));
     let ties: Vec<bool> = checks.buffered(MAX_CONCURRENT_READS).try_collect().await?;
 
+    // One gap can be evidence about another. A slot is a key and time in one index. `disputed` has the slots that hold
+    // a row which lost a tie in another index, and `deleted` has the rows that some index may have deleted.
     let slot = |entry: &Entry| (entry.index, entry.key.clone(), entry.time);
     let mut disputed = HashSet::new();
     let mut deleted = HashSet::new();
@@ -80,6 +82,8 @@ pub(super) async fn decide(indexes: &Indexes, gaps: &[Gap]) -> Result<Vec<Option
 
 /// Compares a row's history in the index that lacks it with its history in the index that has it.
 fn decide_by_logs(absent: History, present: History) -> Verdict {
+    // The row may have been put again if the other index has logged more puts. The same holds if it has the row despite
+    // a delete for all indexes, and its trimmed log could hide the later put.
     let may_lack_a_put =
         present.puts > absent.puts || (absent.has_delete_everywhere && !present.is_complete);
     match absent.puts {

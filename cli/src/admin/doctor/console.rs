@@ -97,7 +97,7 @@ fn verdict(health: &Health, facts: &Facts) -> Verdict {
     }
 }
 
-/// States a root cause and, if it has one, a consequence that is a lost quorum or more severe than the cause itself.
+/// States a root cause. Its worst consequence is added if that is a lost quorum, or is more severe than the cause.
 fn headline(cause: &RootCause) -> String {
     let is_notable =
         |worst: &&Finding| worst.level < cause.finding.level || worst.row == "no-majority";

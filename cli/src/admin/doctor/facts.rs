@@ -44,6 +44,8 @@ async fn fetch_metrics(
             .map_err(anyhow::Error::msg)?;
         let uncertainty_secs = (wall_ms() as f64 / 1000.0 - started_secs) / 2.0;
 
+        // The server read its clock at some point during the request, so the midpoint is off by at most half its
+        // duration.
         let mut metrics = ServerMetrics::parse(text, started_secs + uncertainty_secs);
         // An offset that the response time can explain does not count as clock skew.
         if metrics.clock_offset.abs() <= uncertainty_secs + MAX_CLOCK_SKEW_SECS {
@@ -237,8 +239,9 @@ impl Facts {
         Ok(facts)
     }
 
-    /// Returns the members that only the leader knew or, if no leader answered, the nameservers that may have noticed
-    /// its loss since the survey.
+    /// Returns the nameservers whose metrics must be fetched after the survey. Normally these are the members that only
+    /// the leader knew. If no leader answered although one was reported, they are the voters that responded, which may
+    /// have noticed its loss since.
     fn nameservers_to_recheck(&self) -> Vec<String> {
         if self.leader_error.is_some() && self.has_quorum_witness() {
             let has_answered =

@@ -31,7 +31,7 @@ use super::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
 use super::quoting::quoted;
 use crate::print::age;
 
-/// The severity of a finding.
+/// The severity of a finding. A more severe level compares as less, so it sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Level {
     /// Rows cannot be read or written, or may be lost soon.

@@ -149,6 +149,7 @@ fn backups(facts: &Facts, metrics: &ClusterMetrics<'_>, findings: &mut Findings)
     let newest = metrics.min_value("stela_backup_newest_age_seconds");
     let interval = metrics.max_value("stela_backup_interval_seconds");
 
+    // An interval of 0 means that there is no schedule. A backup counts as late only after two intervals.
     match (interval, metrics.min_value("stela_backup_age_seconds")) {
         (Some(every), Some(age)) if every > 0.0 && age > 2.0 * every => {
             findings

@@ -185,6 +185,7 @@ fn check_quorum(facts: &Facts, reply: &ShowPlacementReply, findings: &mut Findin
         return;
     }
 
+    // Survival levels are ordered by the size of the failure. Only the loss of a host or a zone is reported here.
     let quorum = Survival::from(reply.quorum_survives());
     let best = reply.tables.iter().map(|table| Survival::from(table.survives())).max();
     let Some(best) = best.filter(|best| *best > quorum.max(Survival::Server)) else { return };

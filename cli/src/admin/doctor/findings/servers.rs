@@ -9,6 +9,8 @@ use super::{
 
 /// A disk with a smaller fraction of free space is reported as nearly full.
 const MIN_FREE_FRACTION: f64 = 0.15;
+/// A disk with a larger fraction of slow syncs is reported as slow.
+const MAX_SLOW_SYNC_FRACTION: f64 = 0.01;
 /// The limit of open files that a busy server needs.
 const MIN_OPEN_FILES: f64 = 4096.0;
 /// An access policy that is older than this is reported as stale.
@@ -96,6 +98,7 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, findings: &mut Findin
         ),
     ] {
         let bytes = |suffix: &str| get(&format!("stela_{role}_disk_{suffix}"));
+        // For a role that the server does not have, this is 0 / 0, and NaN fails the comparison below.
         let free = bytes("free_bytes") / bytes("bytes");
         if free < MIN_FREE_FRACTION {
             let title =
@@ -216,7 +219,7 @@ fn check_disk_latency(
             "It leaves the in-sync sets that have a majority without it, and returns when it is fast again.",
             remedy,
         );
-    } else if slow > 0.01 {
+    } else if slow > MAX_SLOW_SYNC_FRACTION {
         findings.add(
             "slow-disk",
             Level::Warning,

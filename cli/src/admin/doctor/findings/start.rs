@@ -52,6 +52,7 @@ fn supervisor(facts: &Facts, role: &str, endpoint: &str) -> Supervisor {
     }
 
     let reports = facts.answering_servers().filter_map(|(other, metrics)| {
+        // Sharing the host counts most, and sharing the role breaks ties.
         let similarity =
             (host(other) == host(endpoint), metrics.label("stela_info", "role") == Some(role));
         Some((similarity, metrics.label("stela_supervisor_info", "kind")?))

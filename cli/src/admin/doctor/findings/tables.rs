@@ -372,6 +372,8 @@ fn classify_partition(
         let copies = partition.replicas.iter().map(describe_replica).collect::<Vec<_>>().join("; ");
         problems.diverged.push(format!("{name} ({copies})"));
 
+        // The best candidate has the latest epoch and, within it, the most entries. An election is suggested only if
+        // all replicas could be compared.
         let candidates =
             partition.replicas.iter().filter(|replica| replica.set_aside && replica.known);
         let longest = candidates.max_by_key(|replica| (replica.last_epoch, replica.offset));
@@ -418,8 +420,8 @@ pub(super) fn out_of_sync_tablets(partition: &PartitionRow) -> Vec<String> {
     absent.map(|replica| replica.endpoint.clone()).collect()
 }
 
-/// Returns whether a serving leader is hidden from clients. Former leaders are also marked as leaders that are not
-/// alive.
+/// Returns whether a serving leader is hidden from clients, which shows as a leader that is not `alive`. Former leaders
+/// look the same, so this holds only if no replica is a live leader.
 fn is_leader_held(partition: &PartitionRow) -> bool {
     let mut leaders = partition.replicas.iter().filter(|replica| replica.leader).peekable();
     leaders.peek().is_some() && leaders.all(|leader| !leader.alive)
