@@ -314,6 +314,7 @@ impl Batch {
 
         let mut new_rows = Vec::with_capacity(rows.len());
         for row in rows {
+            // A log entry holds one write request. A position within it names the entry before it and a row count.
             let offset = row.offset.saturating_sub(1);
             let rows = u64::from(row.place) + 1;
             let after = Position { offset, rows, uncleans };

@@ -28,6 +28,7 @@ pub(crate) struct Position {
     pub(crate) offset: u64,
     /// The number of rows of the next request that have been returned.
     pub(crate) rows: u64,
+    /// The number of unclean elections in the partition. After another one, an offset may name a different request.
     pub(crate) uncleans: u64,
 }
 

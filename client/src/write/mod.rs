@@ -229,6 +229,7 @@ impl Client {
             let deciding = vec![(pid, part.if_newest(newest))];
             outcome = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
                 .await?;
+            // For a compare-and-put, `existed` means that the comparison has failed.
             if outcome.existed {
                 return Ok(outcome);
             }

@@ -94,6 +94,9 @@ impl Client {
         let mut stored = Vec::new();
         while let Some(sent) = self.send_parts(table, &mut pending, size, deadline).await {
             results = sent;
+
+            // A rate limit is waited out. Parts that only the storage quota has rejected are resent once, as
+            // continuations, so that the write does not stay partly stored.
             let delay = longest_delay(&results);
             let is_first_split = pending.iter().any(|part| !part.is_continuation)
                 && is_split_by_storage_quota(&results);
