@@ -240,6 +240,7 @@ pub async fn delete(location: &BackupLocation, names: &[String]) -> Result<u64, 
         if to_keep.iter().any(|kept| kept.name() == folder) || !is_backup_name(&folder) {
             continue;
         }
+        // Names start with the time, so this compares the ages of the backups. Only chunks end in `.zst`.
         let may_be_needed =
             |path: &str| *folder <= *newest_unreadable && path.strip_suffix(".zst").is_some();
         for (path, meta) in location.files(&folder).await? {
@@ -268,6 +269,8 @@ pub fn beyond_retention(
         (backup.id.clone(), backup.of.clone(), backup.time, backup.name.clone())
     });
 
+    // A series has the backups of one cluster (`id`) and scope (`of`), oldest first. Those to keep are taken off its
+    // end, and the rest is surplus.
     let mut surplus = Vec::new();
     for mut series in backups.chunk_by(|a, b| a.id == b.id && a.of == b.of) {
         let mut kept = 0;

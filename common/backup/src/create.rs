@@ -11,6 +11,9 @@
 //!
 //! [`upload`] sends the requests of steps 2 and 3, and [`finish`] implements step 4.
 //!
+//! A *pass* is one round of uploads over all partitions. A partition's *base* is what the location already has of it.
+//! The *scope* is the cluster, a database or a table. The *lease* is a file that reserves the folder for one process.
+//!
 //! A dropped table is backed up one last time, so that any point in time before the drop can be restored. Tables that
 //! are created during the backup are included.
 
@@ -40,7 +43,7 @@ use crate::records::LastBackup;
 use crate::source::{self, TABLE_HISTORY_LEVEL};
 use crate::tablets::TabletConnections;
 
-/// The interval at which a running backup renews its token.
+/// The interval at which a running backup renews its lease.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a backup waits for a standby to receive the writes up to the backup time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,8 +106,8 @@ struct BackupCoordinator<'a> {
     lease: BackupLease,
     options: &'a BackupOptions,
     level: Level,
-    /// The dropped tables, with their drop times, that earlier backups cover up to the drop.
-    finalized_drops: BTreeSet<(TableKey, u64)>,
+    /// The drops up to which earlier backups cover their tables, so that these need no further backup.
+    finalized_drops: BTreeSet<TableDrop>,
     /// The time up to which the previous backup is complete, or 0 if there is none.
     previous_time: u64,
     tablets: TabletConnections,
@@ -201,7 +204,10 @@ async fn list_series(
     // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
     let mut folders = catalog::list(location).await?;
     folders.retain(|folder| match folder {
-        BackupFolder::Complete(backup) => backup.id == cluster_id && backup.covers(db, table),
+        BackupFolder::Complete(backup) => {
+            let is_same_cluster = backup.id == cluster_id;
+            is_same_cluster && backup.covers(db, table)
+        }
         _ => true,
     });
     Ok(folders)
@@ -221,13 +227,14 @@ fn apply_checkpoints(
             continue;
         }
 
-        let (stored, _) = bases.entry((tid, created_index, pid)).or_default();
+        let table: TableKey = (tid, created_index);
+        let (stored, _) = bases.entry((table, pid)).or_default();
         *stored = partition;
     }
 }
 
 /// Returns the dropped tables, with their drop times, that `backups` cover up to the drop.
-fn finalized_drops(backups: &[&Backup]) -> BTreeSet<(TableKey, u64)> {
+fn finalized_drops(backups: &[&Backup]) -> BTreeSet<TableDrop> {
     let mut drops = BTreeSet::new();
     for backup in backups {
         for saved in &backup.tables {
@@ -241,12 +248,15 @@ fn finalized_drops(backups: &[&Backup]) -> BTreeSet<(TableKey, u64)> {
 /// Identifies a table by its ID and the log index of its creation.
 type TableKey = (u32, u64);
 
+/// A dropped table and the time of its drop. A table that is undropped can be dropped again at another time.
+type TableDrop = (TableKey, u64);
+
 fn table_key(table: &Table) -> TableKey {
     (table.tid.0, table.created_index)
 }
 
 /// Returns the key and the drop time of a table, if it was dropped.
-fn dropped_at(table: &Table) -> Option<(TableKey, u64)> {
+fn dropped_at(table: &Table) -> Option<TableDrop> {
     match table.hidden {
         Some(Hidden::Dropped(time)) => Some((table_key(table), time)),
         _ => None,
@@ -267,15 +277,20 @@ impl PartitionTask {
     }
 }
 
-/// Identifies a partition by table ID, the table's creation index, and partition ID.
-type PartitionKey = (u32, u64, u32);
+/// Identifies a partition by its table and its partition ID.
+type PartitionKey = (TableKey, u32);
 
 /// The stored state on which each partition builds, with the time up to which its backup is complete.
 type PartitionBases = BTreeMap<PartitionKey, (PartitionBackup, u64)>;
 
 /// Returns the latest backup of each partition, with its time. The result is empty for a full backup.
 fn latest_partition_backups(folders: Vec<BackupFolder>, full: bool) -> PartitionBases {
-    let mut complete: Vec<Backup> = catalog::complete(folders).filter(|_| !full).collect();
+    if full {
+        return PartitionBases::new();
+    }
+
+    // The oldest backup comes first, so that later ones overwrite its entries.
+    let mut complete: Vec<Backup> = catalog::complete(folders).collect();
     complete.sort_by_key(|backup| backup.time);
 
     let mut bases = BTreeMap::new();
@@ -284,7 +299,7 @@ fn latest_partition_backups(folders: Vec<BackupFolder>, full: bool) -> Partition
         let time = backup.complete_until().unwrap_or(0);
         for table in backup.tables {
             for (pid, partition) in (0..).zip(table.partitions) {
-                let key = (table.table.tid.0, table.table.created_index, pid);
+                let key = (table_key(&table.table), pid);
                 bases.insert(key, (partition, time));
             }
         }
@@ -329,7 +344,7 @@ impl BackupCoordinator<'_> {
             error = self.keep_alive() => Err(error),
         };
         if outcome.is_err() && is_new && self.bytes.load(Ordering::Relaxed) == 0 {
-            // There is nothing to resume, and another user might be unable to take over the token.
+            // There is nothing to resume, so delete the lease, which another user might be unable to take over.
             let _ = self.location.delete(&Backup::path(&self.lease.name, TOKEN_FILE)).await;
         }
         outcome
@@ -337,7 +352,8 @@ impl BackupCoordinator<'_> {
 
     /// Records the time of a backup in the cluster, if the backup covers all of it.
     async fn record_last_backup(&self, backup: &Backup) {
-        if backup.of.is_empty()
+        let is_cluster_wide = backup.of.is_empty();
+        if is_cluster_wide
             && self.level >= TABLE_HISTORY_LEVEL
             && let Some(time) = backup.complete_until()
         {
@@ -355,7 +371,7 @@ impl BackupCoordinator<'_> {
         let mut tasks = Vec::new();
         for table in tables {
             for pid in 0..table.partition_num {
-                let key = (table.tid.0, table.created_index, pid);
+                let key = (table_key(table), pid);
                 let (stored, previous_time) = bases.remove(&key).unwrap_or_default();
                 tasks.push(PartitionTask {
                     stored,
@@ -400,6 +416,7 @@ impl BackupCoordinator<'_> {
         let mut written = self.back_up_partitions(tasks, 0, &watermarks).await?;
 
         for _ in 0..MAX_PASSES {
+            // The backup time comes from the tablets. The local clock serves only if none has reported a time.
             let time = match self.time.load(Ordering::Relaxed) {
                 0 => wall_ms(),
                 time => time,
@@ -459,7 +476,7 @@ impl BackupCoordinator<'_> {
         }
     }
 
-    /// Renews the token periodically, so that the backup is not considered interrupted. Returns only if another process
+    /// Renews the lease periodically, so that the backup is not considered interrupted. Returns only if another process
     /// has taken over.
     async fn keep_alive(&self) -> Error {
         loop {

@@ -1,7 +1,7 @@
 //! The lease of an unfinished backup, stored in its `token` file, and the progress that an interrupted backup leaves
 //! behind.
 //!
-//! Invariant: only one process works on a backup at a time. The token identifies that process, which renews it for as
+//! Invariant: only one process works on a backup at a time. The lease identifies that process, which renews it for as
 //! long as it runs.
 
 use std::collections::BTreeSet;
@@ -16,7 +16,9 @@ use crate::layout::{TOKEN_FILE, is_backup_name};
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, PartitionBackup};
 
-/// A backup whose token has not been renewed for this long counts as interrupted.
+/// The number of checkpoints that are read concurrently.
+const MAX_CONCURRENT_READS: usize = 16;
+/// A backup whose lease has not been renewed for this long counts as interrupted.
 const LEASE_TIMEOUT_MS: i64 = 45_000;
 
 /// Identifies a process across machines. It is serialized as the array `[machine, pid]`.
@@ -41,7 +43,7 @@ impl From<ProcessId> for (String, u32) {
     }
 }
 
-/// The content of the token file of an unfinished backup.
+/// The lease of an unfinished backup, as it is stored in the `token` file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupLease {
     /// The name of the backup.
@@ -71,13 +73,13 @@ pub(crate) struct PartitionCheckpoint {
 }
 
 impl BackupLease {
-    /// Reads the token in `folder`. Returns `None` if the folder has no valid token.
+    /// Reads the lease in `folder`. Returns `None` if the folder has no valid lease.
     ///
     /// # Errors
     /// Fails if the backup location cannot be read.
     pub async fn read(location: &BackupLocation, folder: &str) -> Result<Option<Self>, Error> {
         match location.read(&Backup::path(folder, TOKEN_FILE)).await {
-            // Others may write to the location, so a token must not redirect us to another folder.
+            // Others may write to the location, so a lease must not redirect us to another folder.
             Ok(bytes) => {
                 let lease: Option<Self> = serde_json::from_slice(&bytes).ok();
                 Ok(lease.filter(|lease| lease.name == folder && is_backup_name(folder)))
@@ -94,22 +96,22 @@ impl BackupLease {
 
     /// Renews the lease to show that this process is still running.
     pub(crate) async fn renew(&self, location: &BackupLocation) {
-        let token = Backup::path(&self.name, TOKEN_FILE);
+        let path = Backup::path(&self.name, TOKEN_FILE);
         // Prefer touching the file, because a new file is briefly unreadable for other users.
-        if !location.touch(&token) {
+        if !location.touch(&path) {
             // Ignore the error: an outage may be brief, and essential writes report their own errors.
             let _ = self.write(location).await;
         }
     }
 
-    /// Returns the modification time of the token, by the clock of the backup location.
+    /// Returns the modification time of the lease's file, by the clock of the backup location.
     async fn last_renewed(
         &self,
         location: &BackupLocation,
     ) -> Result<Option<DateTime<Utc>>, Error> {
-        let token = Backup::path(&self.name, TOKEN_FILE);
+        let path = Backup::path(&self.name, TOKEN_FILE);
         let files = location.files(&self.name).await?;
-        Ok(files.into_iter().find(|(name, _)| *name == token).map(|(_, meta)| meta.last_modified))
+        Ok(files.into_iter().find(|(name, _)| *name == path).map(|(_, meta)| meta.last_modified))
     }
 
     pub(crate) async fn checkpoints(
@@ -120,7 +122,7 @@ impl BackupLease {
         let paths = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
         let read =
             futures::stream::iter(paths).map(|name| async move { location.read(&name).await });
-        let read: Vec<_> = read.buffer_unordered(16).try_collect().await?;
+        let read: Vec<_> = read.buffer_unordered(MAX_CONCURRENT_READS).try_collect().await?;
 
         // A truncated checkpoint is ignored.
         let checkpoints = read

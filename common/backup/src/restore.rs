@@ -42,6 +42,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_CONCURRENT_REPLICAS: usize = 64;
 /// How often the final step is retried if tablets have restarted during the restore.
 const MAX_FINISH_RETRIES: usize = 5;
+/// The maximum number of existing tables that an error names.
+const MAX_LISTED_NAMES: usize = 5;
 
 /// The qualified name of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -94,6 +96,7 @@ struct RestoreCoordinator<'a> {
     until: Option<u64>,
     tablets: TabletConnections,
     done: AtomicUsize,
+    /// The number of replicas to load, each of which counts as a partition in the progress.
     partitions: usize,
     bytes: AtomicU64,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
@@ -397,9 +400,10 @@ async fn check_names_available(client: &Client, tables: &[TableBackup]) -> Resul
         return Ok(existing.is_empty());
     }
 
-    let names = taken[..taken.len().min(5)].join(", ");
+    let (listed, unlisted) = taken.split_at(taken.len().min(MAX_LISTED_NAMES));
+    let names = listed.join(", ");
     let more =
-        if taken.len() > 5 { format!(" and {} more", taken.len() - 5) } else { String::new() };
+        if unlisted.is_empty() { String::new() } else { format!(" and {} more", unlisted.len()) };
     Err(Error::Rejected(format!(
         "already there: {names}{more}. Drop them first, or restore beside them with --as"
     )))

@@ -13,7 +13,7 @@ use crate::manifest::Backup;
 const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/operate/security.md)";
 
 /// Restores the users into a new cluster, and enables authentication if the source cluster required it. Returns a note
-/// for the operator, if any.
+/// for the operator, if any. `is_new` means that the cluster had no tables before the restore.
 pub(crate) async fn restore_users(
     client: &Client,
     location: &BackupLocation,

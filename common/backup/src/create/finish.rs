@@ -106,6 +106,7 @@ impl BackupCoordinator<'_> {
                     task.stored.required_chunks(None).unwrap_or(task.stored.chunks);
             }
 
+            // The tasks of a table are adjacent and ordered by partition ID.
             match tables.last_mut().filter(|saved| saved.table.tid == task.table.tid) {
                 Some(table) => table.partitions.push(task.stored),
                 None => {

@@ -35,6 +35,7 @@ enum LeaderLookup {
 
 impl BackupCoordinator<'_> {
     /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
+    /// `until` is the backup time, or 0 in the first pass, which has none.
     pub(super) async fn back_up_partitions(
         &self,
         tasks: Vec<PartitionTask>,

@@ -9,6 +9,9 @@ use super::Settings;
 /// The maximum length of an error message.
 const MAX_MESSAGE_CHARS: usize = 300;
 
+/// Shorter values of settings, such as `true`, are not redacted.
+const MIN_SECRET_BYTES: usize = 6;
+
 /// Error codes that are transient, although their HTTP status is 400 or 409.
 const TRANSIENT_CODES: [&str; 4] =
     ["RequestTimeout", "RequestTimeoutException", "IncompleteBody", "OperationAborted"];
@@ -85,7 +88,7 @@ fn parse_json_error(body: &str) -> Option<String> {
 /// Reduces a message to a single line of bounded length, with credentials redacted.
 pub(super) fn sanitize(text: &str, settings: &Settings) -> String {
     let mut text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    for secret in settings.0.values().filter(|value| value.len() >= 6) {
+    for secret in settings.0.values().filter(|value| value.len() >= MIN_SECRET_BYTES) {
         // URLs are not secret, and they help to diagnose the error.
         if !secret.contains("://") {
             text = text.replace(secret, "...");

@@ -345,6 +345,7 @@ impl BackupLocation {
             path.push(part);
             fs::share_owner(&path, location);
             match fs::mode(&path) {
+                // A folder keeps its setuid, setgid and sticky bits (0o7000). A file is never executable.
                 Some(mode) if path.is_dir() => fs::set_mode(&path, mode & 0o7000 | 0o700 | group),
                 Some(_) if PRIVATE_FILES.contains(&part) => fs::set_mode(&path, 0o600),
                 Some(_) => fs::set_mode(&path, 0o600 | group & 0o060),
