@@ -130,7 +130,8 @@ pub(super) async fn put(
                 if value.is_empty() || !value.iter().all(Value::is_array) {
                     return Err(openmldb_error("Invalid value in body"));
                 }
-                rows::put(&table, value, false, headers, disconnected).await
+                let if_absent = false;
+                rows::put(&table, value, if_absent, headers, disconnected).await
             };
             upstream.with_table(&name, put).await.map_err(Failure::for_write)
         })

@@ -27,6 +27,9 @@ use super::{Gateway, TablePath, body, idempotency};
 /// The default number of rows per page.
 const DEFAULT_PAGE_ROWS: usize = 1000;
 
+/// The maximum number of rows that a read of all keys requests from a partition at a time.
+const MAX_TRAVERSE_ROWS: u32 = 1000;
+
 /// The approximate size limit of the stored rows in a page.
 const MAX_PAGE_BYTES: usize = 4 << 20;
 
@@ -99,7 +102,8 @@ async fn read_keys(table: &TableHandle, params: &RowParams) -> Result {
         return Err(Failure::invalid(text));
     }
 
-    // With several keys, the page token starts with the index of the key to resume at.
+    // With several keys, the page token is the index of the key to resume at, a `k`, and that key's own page token if
+    // it has one. For example, `2k` resumes at the first row of the third key.
     let has_several_keys = params.keys.len() > 1;
     let mut page = params.page.as_deref();
     let mut key_index = 0;
@@ -217,7 +221,7 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
     let partitions = table.schema().partition_num;
     let mut bytes = 0;
     while writer.rows() < limit && bytes < MAX_PAGE_BYTES && pid < partitions {
-        let max_rows = u32::try_from(limit - writer.rows()).unwrap_or(0).min(1000);
+        let max_rows = u32::try_from(limit - writer.rows()).unwrap_or(0).min(MAX_TRAVERSE_ROWS);
         let conditions = &params.query.conditions;
         let page =
             client.traverse_where(table, pid, max_rows, cursor, params.newest, conditions).await?;

@@ -1,8 +1,9 @@
 //! Assigns a column to each tag and field.
 //!
 //! Tags and fields have separate names in line protocol, and names may have characters that a column's name must not. A
-//! table therefore records the *source* of each column that line protocol creates. Any other column belongs to the
-//! first tag or field of a request that has its name and fits it.
+//! table therefore records the *source* of each column that line protocol creates: its original name, and whether it is
+//! a tag. In `cpu,host=a host=1`, the tag gets the column `host` and the field gets `host_field`. A column without a
+//! source belongs to the first tag or field of a request that has its name and fits it.
 //!
 //! **Invariant**: no two sources of a request share a column.
 
@@ -121,7 +122,7 @@ pub(super) struct ColumnMap {
     pub(super) columns: Vec<MappedColumn>,
     /// The columns that a tag or a field may fill, and `None` for each reserved name.
     by_name: HashMap<String, Option<usize>>,
-    /// The columns of the fields, and those of the tags.
+    /// The positions of the columns by the name of their source, indexed by `is_tag`: fields first, then tags.
     by_source: [HashMap<String, usize>; 2],
     /// The columns of the previous point's cells. The next point usually has the same ones.
     recent: Vec<usize>,

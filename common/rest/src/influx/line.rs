@@ -267,6 +267,7 @@ impl<'a> Lines<'a> {
         let value = match (text, text.strip_suffix(['i', 'u'])) {
             ("t" | "T" | "true" | "True" | "TRUE", _) => Some(FieldValue::Bool(true)),
             ("f" | "F" | "false" | "False" | "FALSE", _) => Some(FieldValue::Bool(false)),
+            // The suffix `i` marks a signed integer, and `u` an unsigned one, which must not be negative.
             (_, Some(digits)) => digits
                 .parse()
                 .ok()

@@ -21,7 +21,7 @@ const SAMPLED_PARTITIONS: u32 = 16;
 
 /// The reason why a point is not a row.
 pub(super) enum Mismatch {
-    /// The point fits the table, except that it lacks this column and possibly others.
+    /// The point would fit, but the table lacks this column and possibly others.
     MissingColumn(String),
     Invalid(DropReason),
 }

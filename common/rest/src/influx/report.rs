@@ -87,6 +87,7 @@ impl Report {
 
         // The reasons quote the request, whose text must not look like another error.
         let text = text.replace(DATABASE_NOT_FOUND, r"database\ not\ found");
+        // Telegraf's `influxdb_v2` would retry a 403 forever, so only the first API gets that status.
         let is_forbidden = self.is_forbidden && api == InfluxApi::V1;
         api.error(if is_forbidden { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST }, &text)
     }

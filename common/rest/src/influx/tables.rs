@@ -294,6 +294,7 @@ async fn plan(
         // Lines that fit already are mapped too, because they may claim columns without a source.
         if !matches!(target.row(&point, time, &mut buffers), Err(Mismatch::Invalid(_))) {
             let max_columns = target.table.schema().max_columns(target.table.format_level());
+            // One column stays free if the table may still need it for nanoseconds.
             let fits =
                 map.extend_for(&point, max_columns - usize::from(target.may_gain_nanos)).is_ok();
             needs_nanos |= fits && target.lacks_nanos_for(time);
