@@ -153,6 +153,7 @@ fn describe_losses(candidates: &CandidatesReply, chosen: &CandidateRow) -> Strin
         return format!("The state of {} is unknown: everything may be lost.", chosen.endpoint);
     }
 
+    // Logs are ranked as in Raft: by the epoch of the last entry, and then by length.
     let position = |row: &&CandidateRow| (row.last_epoch, row.offset);
     // If the chosen replica has diverged, compare it only with other diverged replicas: the current leader's log is a
     // different history.

@@ -27,6 +27,10 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a registered tablet to respond. DNS may deny the name of a new pod for 30 s.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The limits of a direct connection to a tablet.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Saves the metadata to a file.
 pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
@@ -267,8 +271,9 @@ async fn find_orphans(
 
 fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
-    let address = address.connect_timeout(Duration::from_secs(2)).timeout(Duration::from_secs(10));
-    Ok(TabletClient::new(secure::connect_lazy(&address)).max_decoding_message_size(64 << 20))
+    let address = address.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
+    Ok(TabletClient::new(secure::connect_lazy(&address))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 #[cfg(test)]

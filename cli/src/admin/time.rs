@@ -21,6 +21,7 @@ pub(super) fn parse_period(text: &str) -> Result<u64> {
 
 /// Parses a point in time into milliseconds since the Unix epoch.
 pub(super) fn parse_timestamp(text: &str) -> Result<u64> {
+    // Milliseconds have had at least 12 digits since 1973. A shorter number, such as a time in seconds, is rejected.
     if text.len() > 11 && text.bytes().all(|b| b.is_ascii_digit()) {
         return Ok(text.parse()?);
     }

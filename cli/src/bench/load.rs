@@ -84,6 +84,7 @@ struct LoadPlan {
     callers: u32,
     /// The interval between two requests of one caller, if the rate is fixed.
     interval: Option<Duration>,
+    /// The start of the measurement. The callers start earlier, to warm up.
     begin: Instant,
     end: Instant,
     /// Whether the storage quota has rejected a put, which ends the measurement.

@@ -23,6 +23,7 @@ pub(super) struct LatencyRecorder {
     pub(super) first_error: Option<String>,
 }
 
+/// Creates a histogram whose values are precise to this many significant decimal digits.
 fn histogram(digits: u8) -> Histogram<u64> {
     Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, digits).expect("the bounds are valid")
 }

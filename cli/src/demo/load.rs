@@ -35,6 +35,7 @@ struct Writer {
     table: Arc<TableHandle>,
     ledger: SharedLedger,
     pid: u32,
+    /// The writer's number among those of its partition.
     lane: u32,
 }
 
@@ -149,6 +150,8 @@ impl Writer {
         Ok(())
     }
 
+    /// Returns whether this writer is responsible for a metric. Each metric has exactly one writer, so that its rows
+    /// reach the ledger in the order of their times.
     fn owns(&self, metric: &str) -> bool {
         let lane = murmur64(metric.as_bytes(), 1) % u64::from(WRITERS_PER_PARTITION);
         self.table.partition_of(metric.as_bytes()) == self.pid && lane == u64::from(self.lane)

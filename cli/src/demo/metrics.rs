@@ -139,6 +139,7 @@ fn load(text: &str, out: &mut Vec<Metric>) {
     }
 }
 
+/// Parses `/proc/diskstats`. A line has a device's major and minor number, its name, and at least 11 counters.
 fn disk(text: &str, out: &mut Vec<Metric>) {
     for line in text.lines() {
         let mut words = line.split_ascii_whitespace().skip(2);
@@ -161,6 +162,7 @@ fn disk(text: &str, out: &mut Vec<Metric>) {
     }
 }
 
+/// Parses `/proc/net/dev`. An interface has 8 counters for receiving, followed by 8 for sending.
 fn net(text: &str, out: &mut Vec<Metric>) {
     for line in text.lines() {
         let Some((interface, rest)) = line.split_once(':') else { continue };
@@ -197,6 +199,8 @@ fn process(name: &str, stat: &str, status: &str, out: &mut Vec<Metric>) {
     if let Some((_, rest)) = stat.rsplit_once(')') {
         let fields: Vec<f64> =
             rest.split_ascii_whitespace().map(|word| word.parse().unwrap_or(0.0)).collect();
+
+        // After the name, fields 7 and 9 are the minor and major faults, and 11 and 12 are the user and system time.
         if fields.len() > 17 {
             metric("page_faults", fields[7] + fields[9]);
             metric("cpu_seconds", (fields[11] + fields[12]) * TICK_SECS);

@@ -188,6 +188,7 @@ impl Parser {
 fn unknown(name: &str) -> FlagError {
     let nearest = FLAGS.iter().map(|flag| (strsim::osa_distance(name, flag.name), flag.name)).min();
     match nearest {
+        // A typo may differ by one edit, plus one for every four characters.
         Some((distance, nearest)) if distance <= 1 + name.len() / 4 => {
             FlagError(format!("unknown flag --{name}; did you mean --{nearest}?"))
         }

@@ -33,6 +33,7 @@ pub(crate) type Processes = Vec<RunningProcess>;
 pub(crate) struct Cluster {
     home: ClusterDir,
     program: PathBuf,
+    /// Whether the kernel kills the servers when this process exits.
     bound: bool,
     /// The nameservers come first.
     pub(crate) servers: Vec<Server>,

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 /// The minimum interval between live lines if the output is not a terminal.
 const LIVE_LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// The terminal sequence that moves the cursor to the start of the line and erases the line.
+const ERASE_LINE: &str = "\r\x1b[K";
 
 /// Writes progress to standard output.
 pub(crate) struct Screen {
@@ -95,7 +97,7 @@ impl Screen {
                 .max(20);
             let line: String = line.chars().take(width - 1).collect();
             self.live = true;
-            write!(self.out, "\r\x1b[K{line}")?;
+            write!(self.out, "{ERASE_LINE}{line}")?;
             self.out.flush()
         } else if self.last_output.elapsed() >= LIVE_LINE_INTERVAL {
             self.print(&format!("{line}\n"))
@@ -108,7 +110,7 @@ impl Screen {
     pub(crate) fn clear_live(&mut self) {
         if std::mem::take(&mut self.live) {
             // An error means that the reader is gone.
-            let _ = write!(self.out, "\r\x1b[K");
+            let _ = write!(self.out, "{ERASE_LINE}");
             let _ = self.out.flush();
         }
     }

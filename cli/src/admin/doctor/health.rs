@@ -154,6 +154,7 @@ fn direct_cause(findings: &[Finding], effect: &Finding) -> Option<usize> {
         candidates.iter().find(|(_, cause)| concerns_any(cause, suspects)).map(|(index, _)| *index)
     };
 
+    // Each list of suspects needs a cause at one of its servers. If all have one, the earliest finding is chosen.
     if effect.suspects.is_empty() {
         return explain(std::slice::from_ref(&effect.subject));
     }

@@ -71,7 +71,8 @@ struct Report {
 
 async fn write_rows(file: &SavedFile, index: usize, sink: &mut RowSink<'_>) -> Result<Report> {
     let mut report = Report::default();
-    let mut reader = RowReader::new(file, false);
+    let assumes_success = false;
+    let mut reader = RowReader::new(file, assumes_success);
     while let Some(rows) = reader.next().await? {
         for row in &rows {
             match row.surviving_keys().find(|key| key.entry.index as usize == index) {

@@ -147,7 +147,8 @@ fn schemaless_table() -> Table {
     Table::new("", 1, 1)
 }
 
-/// Sets the index of a row from a run without a manifest to one in which the row has its key and time.
+/// Infers the index of a row from a run, which does not record it without its manifest. An index matches if it derives
+/// the saved key and time from the row's values.
 fn infer_index(table: &Table, row: &mut LostRow) {
     let Ok(values) = row::decode(&table.columns, &row.value) else { return };
     for dimension in &mut row.dimensions {
@@ -155,6 +156,8 @@ fn infer_index(table: &Table, row: &mut LostRow) {
             table.key(index, &values) == dimension.key
                 && table.time(index, &values).is_none_or(|ts| ts == dimension.ts)
         });
+
+        // An index with a time column is preferred, because one without it matches any time.
         let best = matching.min_by_key(|(_, index)| index.ts.is_none());
         dimension.index = best.map_or(0, |(number, _)| number);
     }

@@ -1,6 +1,9 @@
 //! `stela lost list|show|export|insert|remove`: manages the log tails and snapshots that replicas saved to lost+found
 //! when they joined a leader that lacked their rows.
 //!
+//! A *tail* is a file of consecutive log entries. A *save* is the set of files that a replica wrote on one occasion.
+//! The *divergence* is the last offset that the saved log shares with the table's current log.
+//!
 //! [`file`](mod@file) reads a file as it was saved. [`rows`] and [`replay`] work out which of its rows were still
 //! stored in the end, for [`export`] and [`insert`].
 //!

@@ -63,6 +63,7 @@ pub(super) struct SavedRow {
     pub is_if_absent: bool,
     /// Whether the row is from a put of points.
     pub is_point: bool,
+    /// Whether the replica stored the row at all. A put-if-absent of an existing row leaves this false.
     is_stored: bool,
 }
 
@@ -88,6 +89,7 @@ pub(super) struct ReplayBuffer<'a> {
     rows: Vec<SavedRow>,
     /// For each index entry of the buffer, the position of a row that has it.
     tracked: HashMap<IndexEntry, usize>,
+    /// The tracked entries that exist at this point of the replay, sorted so that a delete can select a range.
     stored: BTreeMap<IndexEntry, Copies>,
     /// The stored row of each point. The hash in the key is that of the identity.
     points: HashMap<IndexEntry, IndexEntry>,
@@ -208,7 +210,8 @@ impl<'a> ReplayBuffer<'a> {
                 oldest: ts.checked_sub(1),
                 ..Default::default()
             };
-            self.delete(&same_time, true);
+            let everywhere = true;
+            self.delete(&same_time, everywhere);
         }
 
         // A row outside the buffer matters only as a further copy of a tracked entry.

@@ -18,6 +18,8 @@ pub(super) async fn add(cluster: &Cluster, standby: AddStandby) -> Result<ExitCo
     let change = Change::Add(standby.clone());
     let mut outcome = admin.change_replication(change.clone()).await;
 
+    // A denial may mean that the standby's consent is missing.
+    // If the caller cannot give it, the original error is reported.
     let is_denied = outcome.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed);
     if is_denied && consent_as_caller(cluster, &standby).await.is_ok() {
         outcome = admin.change_replication(change).await;

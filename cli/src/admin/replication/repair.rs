@@ -1,4 +1,7 @@
 //! `stela replication repair`: replaces a table, or some of its partitions, with the version of another cluster.
+//!
+//! The *source* is the cluster whose version is kept (`--from`), and the *target* is the one that is overwritten. The
+//! command may be run against either. The clusters copy the rows themselves, so it only starts and watches the repair.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -46,6 +49,7 @@ pub(crate) struct Args {
 struct Election {
     pid: u32,
     endpoint: String,
+    /// The version of the state from which the replica was chosen. The election fails if that state has changed.
     version: u64,
 }
 
@@ -111,17 +115,18 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
             .await;
     }
 
+    // All further requests go to the target, which need not be the cluster that `--nameservers` names.
     let target = find_target(&status, &request)?;
-    let client = if target.is_self { client } else { cluster.connect_to(target).await? };
-    let admin = client.admin();
-    let status = fetch_status(&admin).await?;
-    let elections = plan_elections(&admin, &status, &request).await?;
+    let target_client = if target.is_self { client } else { cluster.connect_to(target).await? };
+    let admin = target_client.admin();
+    let target_status = fetch_status(&admin).await?;
+    let elections = plan_elections(&admin, &target_status, &request).await?;
     if !confirm(&prompt(&request, target, &elections), yes)? {
         bail!("nothing was changed");
     }
 
-    // The order comes before the elections, so that an elected replica accepts no write before it has the rows.
-    if running_repair(&status, &request).is_none_or(|repair| repair.from != request.from) {
+    // The repair must start before the elections, so that an elected replica accepts no write until it has the rows.
+    if running_repair(&target_status, &request).is_none_or(|repair| repair.from != request.from) {
         let started = retry_while_behind(&admin, &Change::Repair(request.clone())).await;
         ensure!(
             !started.as_ref().is_err_and(|refusal| refusal.code == Code::Malformed),
@@ -137,7 +142,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     }
 
     wait(&admin, &request, Duration::from_secs(cluster.timeout)).await?;
-    cluster.print_answer(&Answer::done(conclusion(&client, &request, target).await))
+    cluster.print_answer(&Answer::done(conclusion(&target_client, &request, target).await))
 }
 
 /// Returns the database and the name of a table that any of the clusters has.
@@ -157,6 +162,9 @@ fn find_table(status: &ShowReplicationReply, text: &str) -> Result<(String, Stri
 }
 
 /// Returns the cluster that the repair overwrites.
+///
+/// Normally that is the cluster against which the command runs (`is_self`). If that cluster is itself the source, the
+/// target is the one with the opposite role: a standby's primary, or a primary's only standby.
 fn find_target<'a>(status: &'a ShowReplicationReply, request: &RepairTable) -> Result<&'a SiteRow> {
     let from = &request.from;
     let source = status.clusters.iter().find(|row| row.alias == *from);
@@ -258,6 +266,7 @@ async fn wait(admin: &Admin, request: &RepairTable, timeout: Duration) -> Result
     let start = fetch_status(admin).await?;
     let mut deadline = Instant::now() + timeout;
     loop {
+        // A repair that is no longer listed as running may have been canceled, which must not count as success.
         let status = fetch_status(admin).await?;
         let has_source = status.clusters.iter().any(|row| row.alias == request.from);
         ensure!(
@@ -272,6 +281,8 @@ async fn wait(admin: &Admin, request: &RepairTable, timeout: Duration) -> Result
             "the repair was canceled with --cancel: repeat this command to start it again"
         );
 
+        // The repair of a whole table also waits until the standby has caught up to the time at which this wait began.
+        // That is not required with `--partition`, because the other partitions may remain diverged.
         let is_unfinished = |table: &&SiteTableRow| {
             request.partitions.is_empty() && (table.diverged || table.complete_until < start.time)
         };
@@ -282,6 +293,8 @@ async fn wait(admin: &Admin, request: &RepairTable, timeout: Duration) -> Result
             (None, None) => return Ok(()),
         };
 
+        // An unreachable source is reported in place of any other problem. Each poll without a problem restarts the
+        // timeout.
         let unreachable =
             status.clusters.iter().find(|row| row.alias == request.from && !row.connected);
         let problem = unreachable.map_or(problem, |source| &source.problem);

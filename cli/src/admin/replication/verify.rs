@@ -123,6 +123,7 @@ impl Report {
         }
     }
 
+    /// Records the result for each index of a partition. `names` holds the standby, the database and the table.
     fn add_comparison(&mut self, names: [&str; 3], pid: u32, reply: VerifyStandbyReply) {
         self.partitions += 1;
         self.failures += usize::from(reply.indexes.iter().any(|index| !index.equal));

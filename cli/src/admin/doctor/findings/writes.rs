@@ -84,6 +84,8 @@ fn stall_cause(metrics: &ServerMetrics) -> Option<(String, &'static str)> {
     Some((format!("a write has been waiting for {seconds:.0} s"), remedy))
 }
 
+/// Returns whether requests were rejected between the samples, or the buffers were full in both. A single full sample
+/// may be only a burst.
 fn lacks_buffers(metrics: &ServerMetrics, earlier: &ServerMetrics) -> bool {
     let rejections =
         |sample: &ServerMetrics| sample.get("stela_buffer_rejections_total").unwrap_or(0.0);

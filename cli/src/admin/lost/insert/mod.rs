@@ -1,5 +1,10 @@
 //! `stela lost insert`: writes the rows of a file that a table lacks, through the normal write path.
 //!
+//! Rows are compared index by index, in these terms:
+//! * An *entry* is a row's key, time and value in one index. Identical rows are *copies* of one entry.
+//! * A *slot* is a key and a time in one index, whatever the value.
+//! * A *point* is a row whose later writes are merged into it. Its *identity* tells it from other points in its slot.
+//!
 //! **Invariants**
 //! * Afterwards, each index has at least as many copies of a row as the saved data. Only the table's content and logs
 //!   decide what is written, so an insert can be interrupted and repeated.
@@ -18,7 +23,7 @@ use anyhow::{Result, ensure};
 use stela_types::schema::Table;
 
 use self::pass::Policy;
-use self::target::Destination;
+use self::target::UnopenedTarget;
 use super::file::SavedFile;
 use crate::admin::{Cluster, confirm};
 
@@ -58,17 +63,17 @@ pub(super) async fn run(
         "{name} does not record the definition of its table: create the table yourself, and omit --create"
     );
 
-    let destination = Destination::find(cluster, client, &file, options.table.as_deref()).await?;
+    let unopened = UnopenedTarget::find(cluster, client, &file, options.table.as_deref()).await?;
     let prompt = format!(
         "{} rows of {name} are to be written into {}.{}.",
-        file.listing.rows, destination.db, destination.name
+        file.listing.rows, unopened.db, unopened.name
     );
     ensure!(confirm(&prompt, options.yes)?, "nothing was changed");
 
     if options.create {
-        destination.create(&file.table).await?;
+        unopened.create(&file.table).await?;
     }
-    let target = destination.open(cluster.request_timeout()).await?;
+    let target = unopened.open(cluster.request_timeout()).await?;
 
     // A row that the table once shared with the file may be absent because it was deleted on purpose.
     let is_same_table = continues_saved_table(&target.table, &file, options);
@@ -87,7 +92,8 @@ pub(super) async fn run(
     }
     let mut report = Box::pin(pass::run(&file, &target, policy)).await?;
 
-    // Under a TTL by count, later rows may have displaced earlier ones. The default policy writes nothing.
+    // Under a TTL by count, later rows may have displaced earlier ones. A second pass recounts the expired rows. It
+    // uses the default policy, which writes nothing.
     if report.written > 0 && target.table.live_indexes().any(|(_, index)| index.ttl.lat != 0) {
         report.update_expired(Box::pin(pass::run(&file, &target, Policy::default())).await?);
     }

@@ -70,6 +70,7 @@ struct PendingPut {
     /// The rows that are merged into their points afterwards.
     patches: Vec<Row>,
     bytes: usize,
+    /// Whether a row is meant as a further copy of an identical one. A put-if-absent would skip it.
     has_duplicates: bool,
 }
 
@@ -163,8 +164,8 @@ impl Pass<'_> {
         self.flush().await
     }
 
-    /// Handles a row of which the table has another version, which must not become a second row of the point. Returns
-    /// whether that is the case.
+    /// If the table has another version of the row's point, merges the row into it or skips the row, and returns true.
+    /// A plain put would store the point twice.
     async fn merge_into_point(
         &mut self,
         existing: &mut Existing,
@@ -188,7 +189,8 @@ impl Pass<'_> {
             identity.and_then(|identity| existing.get_mut(&slot(first))?.points.get_mut(&identity));
         let Some(stored) = stored else { return Ok(false) };
 
-        // Unless some field has two values, it does not matter which version is newer.
+        // The versions are merged in both orders. The results differ only if a field has two values, and only then does
+        // it matter which version is newer.
         let columns = &self.target.table.columns;
         let merged = point::merge(columns, stored, &[&row.value])?;
         let is_conflict = merged != point::merge(columns, &row.value, &[&*stored])?;
@@ -257,7 +259,8 @@ impl Pass<'_> {
         self.require_evidence(row, Skipped::LogTrimmed)
     }
 
-    /// Returns `reason` if the log is inconclusive. Version 0.4 inserts its files regardless, so they only get a note.
+    /// Returns `reason` if the log is inconclusive. A file without a save ID is exempt, because version 0.4 inserted
+    /// such files without evidence. Its rows are only counted as unverified.
     fn require_evidence(&mut self, row: &MappedRow, reason: Skipped) -> Option<Skipped> {
         if !self.evidence.is_inconclusive(row) {
             return None;

@@ -97,6 +97,8 @@ impl Report {
         self.skipped.extend(later.skipped.remove_entry(&Skipped::Expired));
     }
 
+    /// Returns the number of rows skipped for a reason. Adding up the indexes would count a snapshot's rows repeatedly,
+    /// so this takes the largest count.
     fn count(&self, reason: Skipped) -> u64 {
         self.skipped.get(&reason).and_then(|counts| counts.values().max()).copied().unwrap_or(0)
     }

@@ -1,4 +1,7 @@
 //! Finds or creates the table into which a file is inserted, and reads and writes its rows.
+//!
+//! That table is the *target*. It is an `UnopenedTarget` while only its cluster and name are known, so that the
+//! operator can confirm the insert before anything is created.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,14 +23,14 @@ use crate::admin::lost::list::Catalog;
 use crate::admin::lost::replay::{IndexEntry, identity_hash};
 use crate::admin::{Cluster, resolve_table, with_prefix};
 
-/// A table in the cluster that accepts its writes. It may not exist yet.
-pub(super) struct Destination {
+/// The name of the target, and a client of the cluster that accepts its writes. The table may not exist yet.
+pub(super) struct UnopenedTarget {
     client: Client,
     pub db: String,
     pub name: String,
 }
 
-impl Destination {
+impl UnopenedTarget {
     /// Finds the named table, or else the one from which the file was saved.
     pub(super) async fn find(
         cluster: &Cluster,
@@ -49,6 +52,7 @@ impl Destination {
         };
 
         // The standby may not know yet that the primary has renamed the table, or has given its name to another.
+        // The table is therefore found by its stream ID, which is the same in both clusters.
         let catalog = Catalog::read(&client).await?;
         let table = current.stream.and_then(|stream| catalog.visible_with_stream(stream));
         let table = table.with_context(dropped)?;
@@ -113,6 +117,7 @@ async fn primary_of(cluster: &Cluster, local: &Client, db: &str) -> Result<Optio
         status.clusters.iter().find(|row| row.is_primary && !row.is_self && is_replicated);
     let Some(primary) = primary else { return Ok(None) };
 
+    // Listing the tables only tests whether the primary accepts the caller's credentials.
     let cause = match cluster.connect_to(primary).await {
         Ok(client) => match client.admin().show_table(db, "", false).await {
             Err(error) if error.code == Code::NotAllowed => error.text,
@@ -156,7 +161,10 @@ impl Target {
     /// Reads the rows that have the key and the time of an entry.
     pub(super) async fn rows_at(&self, entry: &IndexEntry) -> Result<ExistingRows> {
         let IndexEntry { index, ref key, ts, .. } = *entry;
-        // A bound of 0 means no bound, and a scan returns rows with that time only to reach its minimum.
+
+        // A scan runs backwards in time, from `st` (inclusive) to `et` (exclusive). That cannot select time 0, because
+        // a bound of 0 means no bound. A scan returns rows with time 0 only while it has fewer than `at_least` rows, so
+        // that case asks for as many as possible from time 1 downwards, and the loop ignores those with time 1.
         let mut range = match ts {
             0 => Range { st: 1, limit: u32::MAX, at_least: u32::MAX, ..Range::default() },
             _ => Range { st: ts, et: ts - 1, ..Range::default() },
@@ -183,9 +191,13 @@ impl Target {
         Ok(existing)
     }
 
-    /// Returns whether the TTL would remove a new row, or an existing one that is not older.
+    /// Returns whether the TTL would remove a new row with this entry, or would make room for it by removing a row that
+    /// is at least as new.
     async fn is_expired(&self, entry: &IndexEntry) -> Result<bool> {
         let retention = self.table.indexes[entry.index as usize].retention();
+
+        // A TTL by count (`lat`) keeps the newest rows of a key, so it matters how many rows rank before the new one.
+        // Rows with the same time count too, unless the new row would replace them.
         let mut position = 0;
         if retention.ttl.lat != 0 {
             let et_kind = if self.replaces_rows() { TimeMatch::Gt } else { TimeMatch::Ge };
@@ -200,6 +212,7 @@ impl Target {
 
     /// Merges rows into their points.
     pub(super) async fn merge(&self, rows: &[Row]) -> Result<()> {
+        // `merge_points` requires a semaphore for its reads. This one imposes no limit.
         let reads = Semaphore::new(Semaphore::MAX_PERMITS);
         let throttling =
             Throttling { reads: &reads, wait_until: Instant::now(), reads_first: true };
