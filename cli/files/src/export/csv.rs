@@ -86,6 +86,8 @@ impl<W: Write> Csv<W> {
     /// Returns whether a reader could split, trim or misinterpret the field if it had no quotes.
     fn needs_quotes(&self, field: &[u8]) -> bool {
         let is_special = |byte: &u8| matches!(byte, b',' | b'"' | b'\n' | b'\r');
+
+        // An empty field counts as blank, so it is quoted and differs from null.
         let is_blank = |byte: Option<&u8>| byte.is_none_or(u8::is_ascii_whitespace);
 
         // An unquoted `#` in the first line would start a comment.

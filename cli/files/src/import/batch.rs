@@ -135,6 +135,7 @@ pub(super) fn spawn_reader(
 
         let send = |mut event: ReadEvent| {
             if let ReadEvent::Batch(batch) = &mut event {
+                // Rows with the current time often share a millisecond, so their batches are always written in order.
                 batch.continues_previous |= uses_current_time;
             }
             sender.blocking_send(event)

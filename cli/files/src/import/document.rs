@@ -62,7 +62,8 @@ impl Document {
     }
 }
 
-/// Calls `take` with each row of a document until it returns `false`.
+/// Calls `take` with the array path and the text of each row until it returns `false`. For `RowLocation::List`, it
+/// receives the elements of the other arrays too, and must select by path.
 pub(super) fn rows(
     text: Box<dyn Read + Send>,
     location: &RowLocation,
@@ -178,6 +179,7 @@ impl<'de> Visitor<'de> for NodeVisitor<'_, '_> {
             {
                 other(path, element.get().starts_with('['));
             } else if !(self.callbacks.take)(path, element) {
+                // An error is the way to stop the deserializer before the end of the document.
                 return Err(serde::de::Error::custom("the rest is not needed"));
             }
         }

@@ -91,6 +91,11 @@ impl Importer {
     }
 
     /// Derives the flags of an import from three arbitrary bytes.
+    ///
+    /// * `shape`: bit 0 selects columns by number, bits 1-2 the decimal separator, bit 3 `--key-from-name`, bit 4
+    ///   `--no-header`, bit 5 `--skip`, and bits 6-7 the delimiter.
+    /// * `text` selects the encoding, and its top bit `--strict`.
+    /// * `times` selects the time unit and format, and its top bit a time zone.
     fn flags(shape: u8, text: u8, times: u8) -> Flags {
         let column = |name: &str| Some(name.to_owned()).filter(|_| shape & 1 != 0);
         let decimal = [None, None, Some(Decimal::Comma), Some(Decimal::Point)];

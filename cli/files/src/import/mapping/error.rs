@@ -8,6 +8,9 @@ use stela_types::schema::{ColumnType, limits};
 use super::super::record::InvalidRecord;
 use super::super::time::TimeError;
 
+/// The length to which a field is shortened when an error quotes it.
+pub(super) const MAX_EXCERPT_CHARS: usize = 40;
+
 /// The reason why a record cannot be converted to a row. The import reports it with the line number.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(in crate::import) enum InvalidRow {
@@ -58,7 +61,7 @@ pub(in crate::import) enum InvalidValue {
     AmbiguousComma { excerpt: String, kind: ColumnType, column: String },
     #[error(
         "'{}' is not a {kind} (column {column}): if it stands for null, give --null '{text}'",
-        print::quoted(text, 40)
+        print::quoted(text, MAX_EXCERPT_CHARS)
     )]
     PossibleNullMarker { text: String, kind: ColumnType, column: String },
     #[error("'{excerpt}' has a time of day, but column {column} accepts only dates")]

@@ -1,4 +1,10 @@
 //! Converts a record of the file to a row of the table.
+//!
+//! A *record* is the list of fields that the file holds for one row. A *time source* is the fields that together form
+//! one time, such as a date and a time of day.
+//!
+//! A mapping is used in four steps: `new` matches the columns, `observe` gathers evidence from the records,
+//! `resolve_time_formats` chooses the time parsers from that evidence, and `row` converts each record.
 
 mod error;
 mod find;
@@ -96,6 +102,7 @@ enum ColumnSource {
         position: usize,
         is_key: bool,
     },
+    /// The time at this position in `Mapping::time_sources`.
     Time(usize),
     /// The same text for all rows.
     Constant(String),
@@ -556,7 +563,8 @@ impl Mapping {
         match source {
             ColumnSource::Constant(text) => {
                 let field = Field { bytes: text.as_bytes(), kind: FieldKind::Exact };
-                Ok(value::parse(column, field, text, true, &self.numbers)?)
+                let is_key = true;
+                Ok(value::parse(column, field, text, is_key, &self.numbers)?)
             }
             ColumnSource::Field { position, is_key } => {
                 let field = record.field(*position);

@@ -46,6 +46,8 @@ impl TimeSource {
         /// The unit of smaller integers cannot be inferred.
         const MIN_INFERABLE: i64 = 1_000_000_000;
 
+        // Parsing has truncated the time to milliseconds. An integer that was already in the column's unit therefore
+        // differs from the converted time by less than `tolerance`.
         let (converted, tolerance) = match self.unit {
             TimeUnit::Milliseconds => return ms,
             TimeUnit::Seconds => (ms.div_euclid(1000), 1_u64),
@@ -57,7 +59,7 @@ impl TimeSource {
                 || (!self.is_given && *number == ms && *number < MIN_INFERABLE)
         };
 
-        // The sub-millisecond digits of the time of day.
+        // A text such as `13:14:15.678901` has digits beyond the millisecond. As many as the unit holds are restored.
         let fraction = text
             .split_once(':')
             .and_then(|(_, rest)| rest.split_once(['.', ',']))

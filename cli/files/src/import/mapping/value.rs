@@ -6,10 +6,12 @@ use stela_types::row::{RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
 use super::super::record::{Field, FieldKind};
-use super::error::InvalidValue;
+use super::error::{InvalidValue, MAX_EXCERPT_CHARS};
 use stela_terminal::print;
 
 const DAY_MS: i64 = 86_400_000;
+/// An invalid number of up to this length without any digit, such as `?` or `N/A`, is reported as a likely null marker.
+const MAX_NULL_MARKER_BYTES: usize = 7;
 
 /// The decimal separator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -47,6 +49,8 @@ const NULL_MARKER: &str = r"\N";
 impl NumberFormat {
     /// Returns the value to store in a table without a schema. Spaces around a number are trimmed, and other text is
     /// unchanged. If `convert` is set, numbers are normalized according to `decimal`.
+    ///
+    /// `is_exact` means that the text was quoted or is a string of a typed format, so its spaces are not padding.
     pub(super) fn untyped_value<'a>(
         &self,
         text: &'a str,
@@ -60,7 +64,8 @@ impl NumberFormat {
 
         let is_number = |text: &str| text.parse::<f64>().is_ok();
         if convert && trimmed.contains([',', '.']) && !is_address(trimmed) {
-            let normalized = self.normalize(trimmed, false);
+            let is_integer = false;
+            let normalized = self.normalize(trimmed, is_integer);
             if is_number(&normalized) {
                 return normalized;
             }
@@ -75,12 +80,13 @@ impl NumberFormat {
     pub(super) fn is_number_lookalike(&self, text: &str) -> bool {
         let text = text.trim();
         let digits = text.bytes().all(|c| c.is_ascii_digit() || matches!(c, b',' | b'.'));
-        let is_number = || self.normalize(text, false).parse::<f64>().is_ok();
+        let is_integer = false;
+        let is_number = || self.normalize(text, is_integer).parse::<f64>().is_ok();
         digits && !text.is_empty() && (is_address(text) || !is_number())
     }
 
-    /// Removes thousands separators and converts the decimal separator to a point. `is_integer` is true for
-    /// an integer column.
+    /// Removes thousands separators and converts the decimal separator to a point. `is_integer` is true for an integer
+    /// column, in which a comma is taken to separate thousands even without `--decimal`.
     fn normalize<'a>(&self, text: &'a str, is_integer: bool) -> Cow<'a, str> {
         let (point, thousands) = match self.decimal {
             Some(Decimal::Comma) => (',', '.'),
@@ -94,6 +100,7 @@ impl NumberFormat {
             None => return text.into(),
         };
 
+        // Thousands may also be separated by plain or no-break spaces, and by straight or curly apostrophes.
         let separates = |c: char| {
             c == thousands || matches!(c, ' ' | '\u{a0}' | '\u{202f}' | '\'' | '\u{2019}')
         };
@@ -133,6 +140,9 @@ impl NumberFormat {
         let is_integer =
             matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
         let is_real = matches!(column.kind, ColumnType::Float | ColumnType::Double);
+
+        // Other numbers in the column can cast doubt on how `1.000` is parsed. With `--decimal comma` it is 1000, but
+        // `48.2` shows a decimal point. In an integer column without the flag it is 1, but `850` suggests 1000.
         let contradicts = match self.decimal {
             Some(Decimal::Comma) if is_integer || is_real => text.contains('.'),
             // An application that writes 1 as `1.000` writes a point in every number.
@@ -200,7 +210,7 @@ pub(super) fn parse(
     }
     if column.kind == ColumnType::Bool {
         return parse_bool(trimmed).map(Value::Bool).ok_or_else(|| InvalidValue::InvalidBool {
-            excerpt: print::quoted(trimmed, 40),
+            excerpt: print::quoted(trimmed, MAX_EXCERPT_CHARS),
             column: column.name.clone(),
         });
     }
@@ -234,6 +244,7 @@ pub(in crate::import) fn to_halfwidth(text: &str) -> Cow<'_, str> {
         return text.into();
     }
 
+    // The full-width forms mirror ASCII at a fixed distance, except for the space.
     let narrow = |c: char| match c {
         '\u{3000}' => ' ',
         c if wide(c) => char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c),
@@ -275,19 +286,20 @@ fn explain(error: RowError, text: &str, numbers: &NumberFormat) -> InvalidValue 
     let RowError::Text { kind, column, .. } = error else { return error.into() };
     let decimal = matches!(kind, ColumnType::Float | ColumnType::Double);
     if decimal && numbers.decimal.is_none() && text.contains(',') {
-        return InvalidValue::AmbiguousComma { excerpt: print::quoted(text, 40), kind, column };
+        let excerpt = print::quoted(text, MAX_EXCERPT_CHARS);
+        return InvalidValue::AmbiguousComma { excerpt, kind, column };
     }
-    if text.len() < 8 && !text.contains(|c: char| c.is_ascii_digit()) {
+    if text.len() <= MAX_NULL_MARKER_BYTES && !text.contains(|c: char| c.is_ascii_digit()) {
         return InvalidValue::PossibleNullMarker { text: text.into(), kind, column };
     }
-    InvalidValue::TypeMismatch { excerpt: print::quoted(text, 40), kind, column }
+    InvalidValue::TypeMismatch { excerpt: print::quoted(text, MAX_EXCERPT_CHARS), kind, column }
 }
 
 /// Converts a time to a value of the column's type.
 pub(super) fn time_value(column: &Column, ms: i64, text: &str) -> Result<Value, InvalidValue> {
     match column.kind {
         ColumnType::Date if ms.rem_euclid(DAY_MS) != 0 => Err(InvalidValue::DateWithTime {
-            excerpt: print::quoted(text.trim(), 40),
+            excerpt: print::quoted(text.trim(), MAX_EXCERPT_CHARS),
             column: column.name.clone(),
         }),
         ColumnType::Date => match i32::try_from(ms.div_euclid(DAY_MS)) {

@@ -117,6 +117,7 @@ fn longest_list(pages: Box<dyn PageReader>, column: &ColumnDescriptor) -> Result
                 Some(())
             }
             Page::DataPage { buf, num_values, rep_level_encoding: Encoding::RLE, .. } => {
+                // In a version 1 page, the levels follow their four-byte length.
                 buf.get(4..).and_then(|levels| lengths.read(levels, width, num_values.into()))
             }
             Page::DataPageV2 { buf, num_values, .. } => {
@@ -137,6 +138,7 @@ fn longest_list(pages: Box<dyn PageReader>, column: &ColumnDescriptor) -> Result
     Ok((lengths.longest, value_bytes))
 }
 
+/// Returns the length of the longest string in a dictionary page, where each string follows its four-byte length.
 fn longest_string(mut dictionary: &[u8]) -> u64 {
     let mut longest = 0;
     while let Some((length, rest)) = dictionary.split_first_chunk() {
@@ -179,6 +181,7 @@ impl ListLengths {
         Some(())
     }
 
+    /// Counts `length` equal levels. If they begin rows, each begins its own, so the current row has one value.
     fn add(&mut self, begins_row: bool, length: u64) {
         self.current = if begins_row && length > 0 { 1 } else { self.current + length };
         self.longest = self.longest.max(self.current);

@@ -161,6 +161,7 @@ fn names_columns(mapping: &Mapping, record: &Record, table: &Table, flags: &Flag
 
 /// Whether a record contains a time, which suggests that it is a row.
 fn has_time(record: &Record) -> bool {
+    // Any integer parses as a time, so texts as short as a year are not accepted as evidence.
     record.texts().iter().any(|text| text.len() > 4 && TimeParser::default().parse(text).is_ok())
 }
 

@@ -273,6 +273,8 @@ fn detect_csv_format(
     let Some(first_line) = rows.first().map(|(line, _)| *line) else {
         bail!("{name} is empty: give a file with rows")
     };
+
+    // With `--skip`, the user has chosen the first line. Passing no width turns off the search for the header.
     let width = most_common_width(&rows).map(|(width, _)| width).filter(|_| flags.skip.is_none());
 
     // One of the leading comments may be the header.
@@ -323,7 +325,7 @@ fn count_leading_lines(mut lines: Lines, flags: &Flags) -> Result<u64> {
     Ok(if lines.peek_line(0)?.is_none() { 0 } else { lines.number() - 1 })
 }
 
-/// Whether `head` looks like text, meaning that it has few control characters.
+/// Whether `head` looks like text: at most 8 bytes, or 5% of it, are control characters other than whitespace.
 fn is_text(head: &[u8]) -> bool {
     let control = head.iter().filter(|c| matches!(c, 0..=8 | 14..=31)).count();
     control <= 8 || control * 20 <= head.len()
@@ -335,6 +337,8 @@ fn uncommented(comment: &Record) -> Record {
     if let Some(first) = fields.first_mut() {
         *first = first.trim_start_matches('#').trim_start().to_owned();
     }
+
+    // A `#` that stood alone, as in `# time value` with spaces as separators, is not a column.
     fields.iter().skip(usize::from(fields[0].is_empty())).collect()
 }
 

@@ -272,7 +272,7 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), Civil
         }
     }
 
-    // The lengths of the numbers tell which of them is the year.
+    // The lengths of the numbers tell which of them is the year: `(year, 4)` matches a number of four digits.
     let (year, month, day, rest) = match (month, &numbers[..]) {
         (None, &[(digits, 8)]) => (digits / 10_000, digits / 100 % 100, digits % 100, &[][..]),
         (None, &[(year, 4), (month, 1..=2), (day, 1..=2), ref rest @ ..]) => {
@@ -289,7 +289,7 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<(i64, bool), Civil
         (Some((month, _)), &[(year, 4)]) => (year, month, 1, &[][..]),
         (Some((month, _)), &[(year, 4), (day, 1..=2), ref rest @ ..])
         | (Some((month, _)), &[(day, 1..=2), (year, 4), ref rest @ ..]) => (year, month, day, rest),
-        // `29-FEB-24`
+        // In `29-FEB-24`, one number precedes the month. The year is taken to be from 1970 to 2069.
         (Some((month, 1)), &[(day, 1..=2), (year, 2)]) => {
             (if year < 70 { 2000 + year } else { 1900 + year }, month, day, &[][..])
         }

@@ -11,7 +11,9 @@ use super::{DateOrder, TimeParser, civil, excerpt};
 #[derive(Clone, Debug, Default)]
 pub(in crate::import) struct TimeColumnStats {
     numbers: NumberStats,
+    /// The count of dates that are valid only with the day first, such as `13/02/2024`.
     day_first: u64,
+    /// The count of dates that are valid only with the month first, such as `02/13/2024`.
     month_first: u64,
     /// The first date that is valid both day-first and month-first.
     ambiguous_date: Option<String>,
@@ -112,6 +114,8 @@ impl NumberStats {
             if covers_all(self.quarters) && self.count > 2 {
                 return Err(AmbiguousFormat::FractionOrQuarter { example: excerpt(&self.example) });
             }
+
+            // If all decimals could be months, three different ones count as proof, and fewer are ambiguous.
             let months = self.months.as_ref().filter(|_| covers_all(self.decimals));
             return match months.map(BTreeSet::len) {
                 None | Some(0) => Ok((Unit::Years, false)),
@@ -134,6 +138,7 @@ impl NumberStats {
             return Err(AmbiguousFormat::UnknownEpoch { example: excerpt(&self.example) });
         }
 
+        // The most common magnitude decides. `max_by_key` returns the last maximum, so the coarser unit wins a tie.
         let dominant = (0..UNITS.len()).rev().max_by_key(|i| self.units[*i]);
         let Some(dominant) = dominant.filter(|i| self.units[*i] > 0) else {
             return Ok((Unit::Millis, false));
@@ -148,7 +153,9 @@ impl NumberStats {
 /// Statistics about hours with a point after a date, where `13.25` may mean 13:15 or 13:25.
 #[derive(Clone, Debug, Default)]
 struct HourStats {
+    /// The distinct minutes that the digits after the point could denote.
     seen: BTreeSet<u8>,
+    /// Whether some digits cannot be minutes, as in `13.75`, which shows that the column has fractions.
     decimals: bool,
     example: String,
 }

@@ -85,7 +85,9 @@ struct Candidate {
 #[derive(Clone, Debug, Default)]
 pub(super) struct IntervalStats {
     first: Option<Candidate>,
+    /// Whether some value suggests an interval.
     interval: bool,
+    /// Whether some value suggests an offset. This takes precedence over `interval`.
     offset: bool,
 }
 
@@ -120,6 +122,7 @@ impl IntervalStats {
         match &self.first {
             Some(Candidate { begin, end, text }) if !self.interval && !self.offset => {
                 // Without other evidence, only a span of up to an hour could be an interval.
+                // A span may cross midnight. Adding two days prevents an underflow, since `begin` can be up to 24:59.
                 let length = (end + 48 * 60 - begin) % (24 * 60);
                 if (1..=60).contains(&length) { Err(text) } else { Ok(false) }
             }

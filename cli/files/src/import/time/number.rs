@@ -110,6 +110,9 @@ impl<'a> Number<'a> {
         let mut mantissa = format!("{integer}{fraction}");
         let significant_digits = mantissa.trim_end_matches('0').len();
         let point = integer.len() + shift;
+
+        // A spreadsheet shortens a long number to six digits and a signed exponent, as in `1.70921E+12`. Java's
+        // `1.7E12` has no plus, and omits only zeros.
         let rounded =
             exponent.starts_with('+') && significant_digits <= 6 && point > mantissa.len();
         mantissa.extend(std::iter::repeat_n('0', point.saturating_sub(mantissa.len())));
@@ -185,6 +188,8 @@ impl<'a> Number<'a> {
     /// `2024.02`.
     pub(super) fn date(&self) -> Option<i64> {
         let text = &*self.integer;
+
+        // The offsets refer to `YYYYMMDDhhmmssSSS`. Omitted parts take their lowest value.
         let part = |offset: usize, default: u32| match text.get(offset..offset + 2) {
             None => Some(default),
             Some(digits) => digits.parse().ok(),

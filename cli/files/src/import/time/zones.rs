@@ -7,7 +7,7 @@ use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, NaiveTime};
 pub use stela_query::zones::ResolvedTime;
 use stela_query::zones::{self, Zone};
 
-/// A time zone. Its rules are looked up once, and kept for the rest of the process.
+/// The name and the rules of a time zone. They are looked up once, and kept for the rest of the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tz(&'static (String, Zone));
 
