@@ -57,7 +57,8 @@ pub(crate) fn assemble_table(
     let mut parts: BTreeMap<u32, FoundPartition> =
         parts.into_iter().map(|(pid, replicas)| (pid, assemble_partition(pid, replicas))).collect();
 
-    // Prefer a definition without signs of corruption, then the newest, then the most common.
+    // Prefer, in this order, a definition that shows no corruption, is supported, belongs to an up-to-date replica, is
+    // the newest (has the most columns, then indexes), and is the most common. Reversing lets the first win a tie.
     let candidates = definitions(replicas, &parts);
     let chosen = *candidates.iter().rev().max_by_key(|candidate| {
         let SharedDefinition { meta, count, is_up_to_date, .. } = **candidate;

@@ -1,5 +1,8 @@
 //! Reads the records of a binlog or snapshot file.
 //!
+//! A file consists of fixed-size *blocks*. A *record* is stored as one or more *fragments*, none of which crosses a
+//! block boundary. A *chunk* is the blocks that the reader buffers at a time.
+//!
 //! * Only complete records with valid checksums are returned, in order.
 //! * Corruption is reported, and reading resumes at the next block.
 //! * Memory is bounded by one chunk of the file, or one decompressed block, plus one record.
@@ -54,7 +57,8 @@ impl BlockFormat {
         if self == Self::Plain { PLAIN_BLOCK_BYTES } else { pack::BLOCK_BYTES }
     }
 
-    /// Returns the size of a fragment header in bytes.
+    /// Returns the size of a fragment header in bytes: 4 for the checksum, 2 for the length (4 in compressed files),
+    /// and 1 for the type.
     pub fn header_size(self) -> usize {
         if self == Self::Plain { 7 } else { 9 }
     }
@@ -177,6 +181,8 @@ impl<R: Read> RecordReader<R> {
         false
     }
 
+    /// Discards the partial record, and describes corruption at the current position. In a compressed file, only the
+    /// start of the block has a file offset.
     fn corruption(&mut self, reason: &str) -> RecordOrCorruption {
         self.partial_record = None;
         let offset_in_chunk =

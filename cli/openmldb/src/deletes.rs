@@ -38,9 +38,11 @@ pub(crate) struct DeleteSet {
     capacity: usize,
     /// After merging, the spans are sorted by key and time, and those of one key do not overlap.
     spans: Vec<DeletedSpan>,
+    /// The number of spans that the last merge left.
     merged: usize,
     /// The start of each hash bucket in the spans.
     bucket_starts: Vec<u32>,
+    /// Whether some delete applies to all keys.
     has_keyless: bool,
 }
 
@@ -180,6 +182,7 @@ fn merge_key(spans: &[DeletedSpan], merged: &mut Vec<DeletedSpan>) {
 
 /// Returns the top `bits` bits of the key hash.
 fn bucket(key: KeyHash, bits: u32) -> usize {
+    // The shift takes two steps, because a single one by 64 would overflow if `bits` is 0.
     (key.0 >> 1 >> (63 - bits)) as usize
 }
 

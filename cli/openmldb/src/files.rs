@@ -14,6 +14,10 @@ use crate::text::{Message, TextError};
 
 /// The size limit of a metadata file. It is enough for tables with thousands of columns and partitions.
 const MAX_TEXT_FILE_BYTES: u64 = 4 << 20;
+/// How much of the end of a file is read first in a search for its last entries.
+const INITIAL_TAIL_BYTES: u64 = 16 * PLAIN_BLOCK_BYTES as u64;
+/// The factor by which the tail grows if it does not reach back far enough.
+const TAIL_GROWTH_FACTOR: u64 = 8;
 
 /// Distinguishes entries that have the same log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +109,7 @@ impl LogFile {
 
     /// Returns the position of the last entry, reading only as much of the file's tail as necessary.
     fn last(&self) -> Option<LogPosition> {
-        let mut tail = 16 * PLAIN_BLOCK_BYTES as u64;
+        let mut tail = INITIAL_TAIL_BYTES;
         loop {
             let from = self.len.saturating_sub(tail);
             let records = RecordReader::open(&self.path, self.form, from, self.len).ok()?;
@@ -113,13 +117,13 @@ impl LogFile {
             if last.is_some() || from == 0 {
                 return last;
             }
-            tail *= 8;
+            tail *= TAIL_GROWTH_FACTOR;
         }
     }
 
     /// Returns the entry with this log index, searching from the end of the file.
     fn entry_at(&self, index: u64) -> Option<EntryId> {
-        let mut tail = 16 * PLAIN_BLOCK_BYTES as u64;
+        let mut tail = INITIAL_TAIL_BYTES;
         loop {
             let from = self.len.saturating_sub(tail);
             let records = RecordReader::open(&self.path, self.form, from, self.len).ok()?;
@@ -128,7 +132,7 @@ impl LogFile {
                 let (log_index, id) = entries.find(|(log_index, _)| *log_index >= index)?;
                 return (log_index == index).then_some(id);
             }
-            tail *= 8;
+            tail *= TAIL_GROWTH_FACTOR;
         }
     }
 
@@ -250,7 +254,7 @@ impl ReplicaFiles {
         };
 
         // The reader knows how the file ends only once it has consumed the last blocks.
-        let from = file.len.saturating_sub(16 * PLAIN_BLOCK_BYTES as u64);
+        let from = file.len.saturating_sub(INITIAL_TAIL_BYTES);
         let mut records = RecordReader::open(&file.path, file.form, from, file.len).ok()?;
         while records.next().is_some() {}
         let ending = records.ending()?;

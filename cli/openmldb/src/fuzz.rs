@@ -57,15 +57,18 @@ fn records(data: &[u8], form: BlockFormat) {
 
 /// Builds a file of fragments with valid checksums. In `data`, each fragment starts with its type and length.
 fn with_checksums(mut data: &[u8]) -> Vec<u8> {
+    let header_bytes = BlockFormat::Plain.header_size();
     let mut file = Vec::new();
     while let Some((&[kind, low, high], rest)) = data.split_first_chunk() {
         let remaining = PLAIN_BLOCK_BYTES - file.len() % PLAIN_BLOCK_BYTES;
-        if remaining < 7 {
+        if remaining < header_bytes {
             file.resize(file.len() + remaining, 0);
             continue;
         }
 
-        let len = usize::from(u16::from_le_bytes([low, high])).min(remaining - 7).min(rest.len());
+        let len = usize::from(u16::from_le_bytes([low, high]))
+            .min(remaining - header_bytes)
+            .min(rest.len());
         let (body, rest) = rest.split_at(len);
         let crc = masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), body));
         file.extend(crc.to_le_bytes());
@@ -90,6 +93,7 @@ fn packed(data: &[u8]) {
     records(&file, BlockFormat::Compressed);
 }
 
+/// Checks that `Record::parse` agrees with the decoder that prost generates.
 fn entry(data: &[u8]) {
     let Some(record) = Record::parse(data) else { return };
     let Ok(entry) = Entry::decode(data) else { return };

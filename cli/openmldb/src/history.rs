@@ -88,6 +88,7 @@ fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
     let comparable =
         (1..=end).rev().take(MAX_UNKNOWN_ENTRIES).find(|index| entries_at(*index).is_some());
     let Some(differing) = comparable.filter(|index| differs(*index)) else {
+        // No entry is known to differ, so the longer log wins, unless exactly one snapshot proves an election.
         let first_was_elected = has_later_snapshot(&files[0], &files[1], second.term, comparable);
         let second_was_elected = has_later_snapshot(&files[1], &files[0], first.term, comparable);
 
@@ -109,12 +110,13 @@ fn compare(first: &ReplicaSummary, second: &ReplicaSummary) -> Comparison {
     let shared_term = files.iter().find_map(|files| files.entry_at(shared)).map(|entry| entry.term);
 
     // A new term indicates an election or a restart. The other replica then holds the unreplicated tail of the previous
-    // leader.
+    // leader. If that does not decide, the higher term wins, and then the longer log.
     let rank =
         |term: u64, replica: &ReplicaSummary| (Some(term) != shared_term, term, replica.last);
     let first_is_later = rank(terms[0], first) >= rank(terms[1], second);
 
-    // Only a regular election shows that the cluster has discarded the other tail.
+    // Only a regular election shows that the cluster has discarded the other tail: the winner continues in a higher
+    // term, while the loser's tail begins and ends in the term that they shared.
     let [later, earlier] = if first_is_later { terms } else { [terms[1], terms[0]] };
     let loser = if first_is_later { second } else { first };
     let is_election = later > earlier

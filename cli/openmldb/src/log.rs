@@ -41,6 +41,7 @@ pub(crate) struct LogReader {
     /// The first corruption since the last valid record, with the 1-based position of its binlog.
     corruption: Option<(usize, String)>,
     problems: VecDeque<Problem>,
+    /// The entry to return once the problems that precede it have been returned.
     pending: Option<(Bytes, EntrySource)>,
     done: bool,
 }

@@ -76,7 +76,9 @@ pub(crate) struct TableMeta {
     pub(crate) db: String,
     pub(crate) name: String,
     pub(crate) columns: Vec<Column>,
+    /// The names of the columns that have a default value.
     pub(crate) defaults: Vec<String>,
+    /// The number of columns with which the table was created. Added columns follow them.
     pub(crate) first_columns: usize,
     pub(crate) versions: Vec<SchemaVersion>,
     pub(crate) indexes: Vec<Index>,
@@ -285,6 +287,7 @@ fn parse_table_ttl(message: &Message) -> Result<Ttl, MetaError> {
         return parse_ttl(ttl);
     }
 
+    // The single `ttl` number counts rows for `Latest`, and minutes for every other kind.
     let kind = ttl_kind(message)?;
     let limit = message.number("ttl")?;
     let rows = if kind == TtlKind::Latest { limit } else { 0 };

@@ -19,6 +19,8 @@ use super::level;
 
 /// The checkpoint table. It is dropped when every table is complete.
 pub(super) const CHECKPOINT_TABLE: &str = "openmldb_import";
+/// The number of rows fetched per request.
+const PAGE_ROWS: u32 = 1000;
 
 /// The import progress of one OpenMLDB partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -67,6 +69,8 @@ impl CheckpointStore {
     /// Fails if the checkpoint table cannot be created, or the cluster's format level is too low.
     pub(super) async fn open(client: &Client) -> Result<Self> {
         level::check_format_level(client).await?;
+
+        // The TTL keeps the newest row of each key, whatever its age.
         let table = NewTable::new(CHECKPOINT_TABLE).ttl(Ttl::either(0, 1)).partitions(1).exist_ok();
         client.create_table(table).await.with_context(|| format!("table {CHECKPOINT_TABLE}"))?;
         Ok(Self { client: client.clone(), table: client.table("", CHECKPOINT_TABLE).await? })
@@ -167,7 +171,7 @@ impl CheckpointStore {
         let mut cursor = Some(bytes::Bytes::new());
         while let Some(start) = cursor {
             let index = self.table.first_index();
-            let page = self.client.traverse(&self.table, 0, index, 1000, start).await?;
+            let page = self.client.traverse(&self.table, 0, index, PAGE_ROWS, start).await?;
             for (key, ..) in &page.rows {
                 let table = str::from_utf8(key).ok().and_then(|key| key.strip_prefix("table "));
                 if let Some(table) = table

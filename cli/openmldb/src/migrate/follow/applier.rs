@@ -59,6 +59,8 @@ impl FollowedPartition {
     ) -> Result<()> {
         let stored =
             checkpoints.newest::<PartitionProgress>(&progress_key(table, self.pid)).await?;
+
+        // A partition that was never followed continues from its import, or else starts empty.
         let (time, mut progress) = match stored {
             Some(stored) => stored,
             None => match checkpoints.import_checkpoint(table.tid(), self.pid).await? {
@@ -169,6 +171,8 @@ impl FollowedPartition {
                         .await?;
                 }
                 Err(RowError::Version(version)) => {
+                    // Columns were added after the decoder was created. The entry is not skipped: progress is saved up
+                    // to the entry before it, and the error makes the leader resend it.
                     self.store_batch(context, checkpoint, &done, &mut next, rows).await?;
                     self.write_checkpoint(context, checkpoint, &next).await?;
                     bail!("entry {index} has version {version} of the columns, which is new");
@@ -224,6 +228,7 @@ impl FollowedPartition {
             .unzip();
         let rejected = put_once(context.client, context.table, rows, &id).await?;
 
+        // The row count and the checksum cover only the rows that the table accepted.
         next.rows += (entries.len() - rejected.len()) as u64;
         next.sum = entries.iter().fold(next.sum, |total, (_, sum)| total.wrapping_add(*sum));
         for (i, reason) in rejected {

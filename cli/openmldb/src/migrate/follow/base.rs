@@ -63,6 +63,7 @@ pub(super) async fn import(follow: &mut FollowSession<'_>) -> Result<()> {
             anyhow::Ok(())
         };
 
+        // An error from the Stela cluster is passed to the caller. Any other error abandons only this table.
         match Box::pin(imported).await {
             Ok(()) => {}
             Err(error)
