@@ -52,7 +52,7 @@ impl Server {
         format!("{} {}", self.role.word(), self.number)
     }
 
-    /// Starts the process.
+    /// Starts the server. If `bound` is set, it does not outlive this process.
     pub(crate) fn launch(&mut self, program: &Path, nameservers: &str, bound: bool) -> Result<()> {
         let mut directory = OsString::from("--db_root_path=");
         directory.push(&self.dir);

@@ -128,6 +128,7 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
         Err(answer) => return answer,
     };
 
+    // Without a list of columns, the key is the column that has the name of the index.
     let words: Vec<&str> = rest.first().map_or(vec![name], |columns| columns.split(',').collect());
     let columns = match prepare_key_columns(session, table, &existing, &words).await {
         Ok(columns) => columns,

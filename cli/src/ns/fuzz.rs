@@ -14,6 +14,9 @@ use crate::print::{self, Layout, Style};
 use crate::shell::{Confirm, Shell as _, Words};
 use stela_test_support::fake::{self, FakeCluster};
 
+/// The number of lines of an input that are run as commands.
+const MAX_COMMANDS: usize = 8;
+
 /// A client that executes commands against an in-memory cluster, which is reset for each input.
 pub struct Commands {
     runtime: Runtime,
@@ -72,7 +75,7 @@ impl Commands {
         *self.session.db.lock() = String::new();
         self.session.tables.lock().clear();
 
-        for line in lines.lines().take(8) {
+        for line in lines.lines().take(MAX_COMMANDS) {
             // Skip watches, which never finish, and paths, which would access other files.
             if line.contains("watch") || line.contains('/') {
                 continue;

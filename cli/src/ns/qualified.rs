@@ -1,6 +1,9 @@
 //! Runs a command whose table is named `db/table` or `db.table`, by selecting that database for its duration.
 //!
-//! Invariant: a repeated `drop a.b` never falls through from the table `a.b` to a table of another database.
+//! `a.b` can mean the table `a.b` of the selected database (the *literal* meaning), or the table `b` of database `a`.
+//!
+//! Invariant: a destructive command reaches another database only as `db/table`. Otherwise, running `drop a.b` twice
+//! would first drop the table `a.b`, and then the table `b` of database `a`.
 
 use std::sync::Arc;
 
@@ -57,6 +60,7 @@ pub(super) async fn run(
     };
     let prefix = if args[position].starts_with(NAMED_TABLE) { NAMED_TABLE } else { "" };
 
+    // While the database of `--db` is selected, naming a table of another database is an error.
     let selected = session.db();
     let is_required = !selected.is_empty() && selected == session.db_flag;
     let scope = if is_required { Scope::Required(&selected) } else { Scope::Preferred(&selected) };
@@ -87,6 +91,9 @@ pub(super) async fn run(
 }
 
 /// Returns whether a command may reach a table of `db` by splitting a name at a dot.
+///
+/// Any command may do so within the selected database. Reading commands may reach every database, and so may adding
+/// commands while none is selected.
 fn may_split(command: &str, selected: &str, db: &str) -> bool {
     let may_change =
         if selected.is_empty() { ADDING_COMMANDS.contains(&command) } else { db == selected };

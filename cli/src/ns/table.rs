@@ -51,6 +51,8 @@ pub(super) async fn showdropped(session: &Session) -> Answer {
         Ok(tables) => tables,
         Err(e) => return Answer::refused("failed to show dropped tables. error msg: ", &e),
     };
+
+    // The newest table comes first. `dropped` and `restoring` are times in ms, or 0 if they do not apply.
     tables.sort_by_key(|table| std::cmp::Reverse((table.dropped.max(table.restoring), table.tid)));
 
     let mut output = Table::new(&["database", "name", "tid", "drop_time"]);

@@ -90,6 +90,8 @@ pub(super) async fn showns(session: &Session) -> Answer {
     });
     let mut nameservers: Vec<_> =
         futures::future::join_all(probes).await.into_iter().flatten().collect();
+
+    // The leader comes first, and the others follow in the order of their endpoints.
     nameservers.sort_by(|(a, _), (b, _)| (b.leader, &a.endpoint).cmp(&(a.leader, &b.endpoint)));
 
     let mut table = Table::new(&["endpoint", "real_endpoint", "role"]).with_details(&["version"]);
@@ -108,7 +110,7 @@ async fn version(endpoint: &str, timeout: Duration) -> Option<String> {
     let started_at = std::time::Instant::now();
     let channel = secure::connect(&address.connect_timeout(timeout)).await.ok()?;
 
-    // The time for connecting reflects the distance of this nameserver.
+    // A distant nameserver needs longer to reply, so the time that connecting took is added to the timeout.
     let mut client = NameserverClient::new(channel);
     let request = client.cluster(pb::ClusterRequest {});
     let reply = tokio::time::timeout(timeout + started_at.elapsed(), request).await;
@@ -119,7 +121,7 @@ async fn version(endpoint: &str, timeout: Duration) -> Option<String> {
 }
 
 /// Returns the tables that are visible in the session, sorted by name: first those without a database, then those of
-/// the selected one.
+/// the selected one. An empty `name` matches all tables. Any other matches at most two, of which the last wins.
 pub(super) async fn visible_tables(
     session: &Session,
     name: &str,
@@ -130,7 +132,7 @@ pub(super) async fn visible_tables(
         let reply = match session.client.admin().show_table(db, name, false).await {
             Ok(reply) => reply,
             Err(e) if e.code == Code::TableNotFound => continue,
-            // A role in the selected database is enough.
+            // A user with a role in only the selected database may not list the tables outside of it.
             Err(e) if e.code == Code::NotAllowed && db != session.db() => continue,
             // A database that does not exist, such as an internal one of OpenMLDB, has no tables to list.
             Err(e)
@@ -325,6 +327,7 @@ fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
     let mut table = Table::new(&columns).with_details(&["why"]);
 
     for op in ops {
+        // A time of 0 means that the operation has not started, or has not ended.
         let timestamp = |time: u64| if time == 0 { Cell::none() } else { Cell::timestamp(time) };
         let duration = match (op.start_time, op.end_time) {
             (0, _) => Cell::none(),

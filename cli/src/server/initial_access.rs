@@ -19,7 +19,8 @@ pub(super) fn is_requested(flags: &Flags) -> bool {
 
 /// Sets the initial policy of a nameserver, and restricts its guard accordingly.
 pub(super) fn configure(config: &mut Config, flags: &Flags) -> Result<(), FlagError> {
-    // A member does not read the password file, which the operator may have deleted.
+    // A nameserver with a node ID has already joined its Raft group. It uses the policy in its directory, because the
+    // operator may have deleted the password file since.
     config.initial_access = match Identity::read(&config.dir) {
         Ok(Some(identity)) if identity.node != 0 => {
             InitialAccess::read(&config.dir).map_err(|error| FlagError::new(error.to_string()))?

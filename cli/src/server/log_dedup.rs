@@ -22,8 +22,10 @@ struct TrackedLine {
 /// Tracks the lines of the last 10 s in order to suppress duplicates.
 #[derive(Default)]
 pub(super) struct LogDeduplicator {
+    /// The tracked lines, by the hash of their text without the timestamp.
     lines: HashMap<u64, TrackedLine>,
     hasher: RandomState,
+    /// When expired lines were last removed.
     swept: Option<Instant>,
 }
 

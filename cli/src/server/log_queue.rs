@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use stela_common::logging::DROPPED_LINES;
 
-/// The size of the waiting lines from which further ones are dropped.
+/// New lines are dropped once the queue holds this many bytes.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 
 /// The sending end of the queue. Each `write` queues one line.
@@ -32,6 +32,7 @@ struct State {
     bytes: usize,
     /// The number of lines that were dropped after `lines`.
     dropped: u64,
+    /// Whether the writer has taken lines from the queue that it has not finished writing.
     is_writing: bool,
 }
 

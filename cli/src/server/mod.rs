@@ -148,7 +148,7 @@ where
 
     let outcome = runtime.block_on(Box::pin(server(stop.clone())));
     if stop.is_cancelled() {
-        // A server that stops immediately must still report that it does.
+        // Wait until systemd has been notified of the stop. Shutting down the runtime would cancel that task.
         let _ = runtime.block_on(notifications);
     }
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
@@ -170,7 +170,7 @@ where
 /// Writes the queued log lines, and ensures that the process exits with `status` even if printing its error blocks.
 fn prepare_exit(status: i32) {
     logging::flush();
-    // Without this thread, the process still exits unless its standard error is full.
+    // A failure to start this thread is ignored, since it is needed only if standard error blocks.
     let _ = std::thread::Builder::new().name("exit".into()).spawn(move || {
         std::thread::sleep(OUTPUT_TIMEOUT);
         std::process::exit(status);
@@ -257,7 +257,7 @@ fn init_logging(flags: &Flags) -> Result<LogOutput, FlagError> {
         tracing_subscriber::registry().with(lines.with_filter(filter)).try_init().is_ok();
     if installed {
         let reader = handle.clone();
-        // This is the only place that sets them.
+        // Setting these hooks cannot fail, because no other code sets them.
         let _ = logging::FLUSH.set(Box::new(move || {
             queue.drain(OUTPUT_TIMEOUT);
         }));

@@ -97,7 +97,7 @@ pub(crate) fn table_position<S>(commands: &[Command<S>], name: &str) -> Option<u
     command.arg_kinds.iter().position(|kind| *kind == ArgKind::Table)
 }
 
-/// Returns the name that is closest to a mistyped word, if it is close enough.
+/// Returns the name that is closest to a mistyped word. It may differ by one edit, plus one per four of its letters.
 fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let distance = |name: &&str| strsim::osa_distance(&word, name);

@@ -80,6 +80,7 @@ impl Hinter for Completer {
 
 impl Highlighter for Completer {
     fn highlight_hint<'h>(&self, hint: &'h str) -> Cow<'h, str> {
+        // These ANSI sequences dim the hint, and then reset the style.
         format!("\x1b[2m{hint}\x1b[m").into()
     }
 }

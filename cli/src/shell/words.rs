@@ -10,8 +10,8 @@ use anyhow::{Result, anyhow};
 const QUOTABLE_ARGS: [&str; 8] =
     ["table_name", "key", "index_name", "ts", "st", "et", "limit", "filter_expired_data"];
 
-/// Returns further quotable argument names for the current command. In other commands such a word may be a value, whose
-/// quotes must be stored.
+/// Returns the further arguments whose value may be quoted, given the words `before` on the line. The list depends on
+/// the command: for `put`, a word such as `where="x"` is data and must keep its quotes.
 fn extra_quotable_args(before: &[Cow<'_, str>]) -> &'static [&'static str] {
     let by_name = before.get(1).is_some_and(|word| word.starts_with("table_name="));
     match before.first().map_or("", AsRef::as_ref) {
@@ -145,7 +145,7 @@ fn escape(text: &str) -> Option<(char, usize)> {
         'u' => {
             let digits = rest.get(1..)?.strip_prefix('{')?;
             let end = digits.bytes().take(MAX_ESCAPE_DIGITS + 1).position(|c| c == b'}')?;
-            code(&digits[..end], end + 4)
+            code(&digits[..end], r"\u{".len() + end + "}".len())
         }
         _ => None,
     }
@@ -200,6 +200,7 @@ pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>> {
     let pids: BTreeSet<u32> = if let Some((from, to)) = text.split_once('-') {
         let from = number(from)?;
         let to = number(to)?;
+        // No table has that many partitions, and expanding an arbitrary range could exhaust the memory.
         if to.saturating_sub(from) >= stela_types::schema::limits::PARTITIONS {
             return Err(invalid());
         }

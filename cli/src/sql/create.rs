@@ -244,6 +244,8 @@ fn ttl_kind(word: &str) -> Result<TtlKind> {
 }
 
 /// Skips a string, or a number with its sign, fraction and exponent.
+///
+/// A number can span several tokens: `-1.5e-3` is `-`, `1`, `.`, `5e`, `-`, `3`.
 fn skip_literal(cursor: &mut Cursor<'_>) -> Result<()> {
     loop {
         while cursor.symbol('-') || cursor.symbol('+') || cursor.symbol('.') {}
@@ -296,6 +298,7 @@ fn minutes(text: &str) -> Option<u64> {
 
 /// Interprets the words of `TTL=` as an age, a number of rows, or both, depending on `kind`.
 fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
+    // Each arm yields `(minutes, rows)`, with 0 for no limit, or `None` if the words do not fit.
     let limits = match (kind, limits) {
         (_, []) => Some((0, 0)),
         (TtlKind::Absolute, [age]) => minutes(age).zip(Some(0)),

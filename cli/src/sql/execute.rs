@@ -132,6 +132,8 @@ impl Session {
 
     async fn definition(&self, name: &TableName) -> Result<Definition, Refusal> {
         let reply = self.client.admin().show_table(self.db_of(name), &name.name, false).await?;
+
+        // An empty name lists all tables of the database, none of which is meant.
         let row =
             reply.tables.first().filter(|_| !name.name.is_empty()).ok_or(Code::TableNotFound)?;
         Ok(Definition::try_from(row.table.as_ref().ok_or(Malformed("table"))?)?)

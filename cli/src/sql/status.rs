@@ -61,7 +61,7 @@ pub(super) fn status(mut tables: Vec<pb::TableRow>, pattern: &str) -> Answer {
 fn cells(row: &pb::TableRow) -> Vec<Cell> {
     let table = row.table.clone().unwrap_or_default();
 
-    // All replicas have the same rows, so one per partition is counted: the leader if it is known.
+    // One replica per partition is counted: the live leader if it has reported, or else the most advanced replica.
     let representatives = row.partitions.iter().filter_map(|partition| {
         let reporting = partition.replicas.iter().filter(|replica| replica.known);
         reporting.max_by_key(|replica| (replica.leader && replica.alive, replica.offset))

@@ -2,6 +2,9 @@
 
 use anyhow::{Result, anyhow};
 
+/// The maximum number of characters of a token that a syntax error quotes.
+const MAX_QUOTED_TOKEN_CHARS: usize = 60;
+
 /// The syntax error for a statement that ends prematurely. The shell then reads another line.
 #[derive(Debug, thiserror::Error)]
 #[error("syntax error: expected {expected}, found the end of the statement")]
@@ -103,7 +106,7 @@ impl Cursor<'_> {
         if self.symbol(symbol) { Ok(()) } else { Err(self.error(&format!("'{symbol}'"))) }
     }
 
-    /// Consumes a word, a name or a string.
+    /// Consumes a word, a name or a string. `expected` describes it in the error if something else comes next.
     pub(super) fn text(&mut self, expected: &str) -> Result<String> {
         let Some((Token::Word(text) | Token::Name(text) | Token::String(text), rest)) =
             self.0.split_first()
@@ -135,7 +138,7 @@ impl Cursor<'_> {
             None => return UnexpectedEnd { expected: expected.to_owned() }.into(),
             Some(Token::Symbol(symbol)) => format!("'{symbol}'"),
             Some(Token::Word(text) | Token::Name(text) | Token::String(text)) => {
-                format!("'{}'", crate::print::quoted(text, 60))
+                format!("'{}'", crate::print::quoted(text, MAX_QUOTED_TOKEN_CHARS))
             }
         };
         anyhow!("syntax error: expected {expected}, found {actual}")

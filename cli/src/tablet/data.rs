@@ -20,6 +20,7 @@ struct CountArgs<'a> {
     pid: &'a str,
     key: &'a str,
     index: Option<&'a str>,
+    /// Whether expired rows are left out (`filter_expired_data`).
     filter: bool,
 }
 
@@ -102,6 +103,7 @@ pub(super) async fn delete(session: &Session, args: &[&str]) -> Answer {
     };
 
     let deleted = match delete_rows(session, tid, pid, key, rest.first().copied()).await {
+        // The key belongs to another partition, so this one has nothing to delete.
         Err(e) if e.code == Code::WrongPartition => Ok(()),
         deleted => deleted,
     };
@@ -118,7 +120,8 @@ async fn delete_rows(
     let index = index_of(session, tid, pid, index).await?;
     let key = Bytes::copy_from_slice(key.as_bytes());
     let request = pb::DeleteRequest {
-        // Delete from this replica only, whatever indexes there are.
+        // A tablet rejects a sender that does not know its newest index. This command addresses only one partition,
+        // whatever indexes there are, so it claims the highest version.
         table_version: u32::MAX,
         target: Some(pb::Target { tid, pid, epoch: 0 }),
         dimensions: vec![pb::Dimension { index, key }],

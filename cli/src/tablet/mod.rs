@@ -34,6 +34,7 @@ use crate::{VERSION, fail, print_stdout};
 
 /// Connecting may take the request timeout, but at least this long.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+const MAX_REPLY_BYTES: usize = 64 << 20;
 
 const NO_ZOOKEEPER: &str =
     "there is no ZooKeeper: a tablet connects to its nameservers automatically";
@@ -63,7 +64,7 @@ impl Session {
         let endpoint =
             endpoint.connect_timeout(self.timeout.max(MIN_CONNECT_TIMEOUT)).timeout(self.timeout);
         let channel = secure::connect(&endpoint).await.map_err(failed)?;
-        Ok(TabletClient::new(channel).max_decoding_message_size(64 << 20))
+        Ok(TabletClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES))
     }
 
     /// Sends one request to the tablet.

@@ -151,6 +151,7 @@ fn column(message: &Message) -> Result<Column> {
         match (field.as_str(), value) {
             ("name", Value::Word(word)) => name.clone_from(word),
             ("data_type" | "type", Value::Word(word)) => {
+                // An enum name such as `kString` becomes the type name `string`.
                 let plain =
                     word.strip_prefix('k').map_or_else(|| word.clone(), str::to_ascii_lowercase);
                 kind = Some(

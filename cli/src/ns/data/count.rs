@@ -16,6 +16,7 @@ struct CountArgs<'a> {
     table: &'a str,
     key: &'a str,
     index: Option<&'a str>,
+    /// Whether expired rows are left out (`filter_expired_data`). This is unrelated to the `--where` filters.
     filter: bool,
 }
 

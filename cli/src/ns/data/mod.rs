@@ -32,8 +32,9 @@ use crate::print::{Answer, Cell, Table};
 /// How long to wait for a nameserver before falling back to a cached table handle.
 const TABLE_REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Opens a table of the selected database. Error messages use `verb` for the command and `word` for the table, as it
-/// was typed. A cached table stays usable while no nameserver responds.
+/// Opens the table `name` of the selected database. A cached table stays usable while no nameserver responds.
+///
+/// `verb` and `word` are only for the error message: the command, and the argument as typed, such as `table_name=t1`.
 async fn open(
     session: &Session,
     verb: &str,
@@ -87,12 +88,13 @@ fn split_filters<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
 
     let mut words = args.iter();
     while let Some(word) = words.next() {
-        if *word == "--where" && others.len() >= 2 {
+        let has_table_and_key = others.len() >= 2;
+        if *word == "--where" && has_table_and_key {
             filters.push(words.next().copied().unwrap_or_default());
             continue;
         }
 
-        let bare = word.strip_prefix("where=").filter(|_| by_name || others.len() >= 2);
+        let bare = word.strip_prefix("where=").filter(|_| by_name || has_table_and_key);
         match word.strip_prefix("--where=").or(bare) {
             Some(condition) => filters.push(condition),
             None => others.push(*word),
@@ -131,16 +133,21 @@ async fn stored_key(
     index: u32,
     word: &str,
 ) -> Result<Bytes, Refusal> {
-    let null = table.normalize_key(index, word)?;
+    let key = table.normalize_key(index, word)?;
     let definition = table.schema().indexes.get(index as usize);
+
+    // The empty key is stored escaped.
     if let Some(definition) = definition.filter(|index| word.is_empty() && index.columns.len() == 1)
     {
         return Ok(table.schema().key_of(definition, &[Some(word)]).0);
     }
 
-    let Some(text) = definition.and_then(|index| index.with_dashes(&null)) else { return Ok(null) };
-    let rows = session.client.count(table, index, &null, None, ReadFrom::Leader).await?;
-    Ok(if rows > 0 { null } else { text })
+    // `key` reads each `-` as null. If the string `-` is stored differently, the existing rows decide between the two.
+    let Some(literal_key) = definition.and_then(|index| index.with_dashes(&key)) else {
+        return Ok(key);
+    };
+    let null_rows = session.client.count(table, index, &key, None, ReadFrom::Leader).await?;
+    Ok(if null_rows > 0 { key } else { literal_key })
 }
 
 /// Returns the key's partition if it has no known leader, so that an error message can name it.

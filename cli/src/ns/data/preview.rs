@@ -18,6 +18,7 @@ pub(crate) struct Limits {
     pub(crate) max_rows: u32,
 }
 
+/// Rows as `(key, time, value)`.
 type Rows = Vec<(Bytes, u64, Bytes)>;
 
 pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {

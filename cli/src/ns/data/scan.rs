@@ -1,4 +1,7 @@
 //! `scan`: reads the rows of a key in a time range.
+//!
+//! A scan goes backwards in time. Its start time `st` is therefore the newest time (inclusive), and its end time `et`
+//! the oldest (exclusive).
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -145,6 +148,7 @@ fn range(request: &ScanArgs) -> Result<Range> {
     })
 }
 
+/// Rows as `(time, value)`, newest first.
 type Rows = Vec<(u64, Bytes)>;
 
 /// Reads all rows of a range, with as many requests as necessary.
@@ -185,6 +189,8 @@ async fn scan_all(
 /// share it.
 fn next_page_range(range: Range, rows: &Rows) -> Range {
     let Some((last, _)) = rows.last() else { return range };
+
+    // The rows at that timestamp will be returned again, so the limit must allow for them.
     let overlap = rows.iter().rev().take_while(|(ts, _)| ts == last).count();
     let limit = match range.limit {
         0 => 0,
