@@ -1,7 +1,8 @@
 //! The parser of table names: `table`, `db/table` and `db.table`.
 //!
 //! No name contains a slash, so `db/table` has one meaning, and `/table` is in the default database. Names may contain
-//! dots, so the meaning of `a.b` depends on the tables that exist.
+//! dots, so the meaning of `a.b` depends on the tables that exist. Its *candidates* are the table `a.b` (the *literal*
+//! meaning) and the table `b` of database `a`.
 
 use anyhow::{Result, bail, ensure};
 use stela_client::Client;
@@ -87,6 +88,7 @@ impl<'a> TableName<'a> {
         let (db, table) = match (preferred, &existing[..]) {
             (Some(name), _) | (None, [name]) => *name,
             (None, []) if self.scope == Scope::Cluster => {
+                // The second candidate is the first one that splits the name at a dot.
                 candidates.get(1).copied().unwrap_or(self.literal())
             }
             (None, []) => self.literal(),
@@ -112,7 +114,8 @@ impl<'a> TableName<'a> {
         self.select(|(db, table)| {
             let is_database =
                 self.scope == Scope::Required(db) || databases.iter().any(|name| name == db);
-            is_database && table != self.text
+            let is_split = table != self.text;
+            is_database && is_split
         })
     }
 
@@ -126,6 +129,7 @@ impl<'a> TableName<'a> {
             return Ok(existing);
         }
 
+        // `forbidden` is the first candidate that splits the name at a dot and that the user may not read.
         let mut forbidden = None;
         for (db, table) in self.candidates() {
             match client.table(db, table).await {

@@ -17,6 +17,8 @@ pub(super) fn table(table: &Table, max_cell_bytes: usize, width: usize) -> Strin
 
     // Rows with the same first cell form a group, such as the rows of one table in `showtable`.
     let groups: Vec<&[Vec<_>]> = cells.rows.chunk_by(|a, b| a[0] == b[0]).collect();
+
+    // A single row shares no values. If no group has more, all rows are treated as one group.
     let groups =
         if groups.iter().all(|rows| rows.len() == 1) { vec![&cells.rows[..]] } else { groups };
 
