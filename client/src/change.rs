@@ -89,6 +89,7 @@ impl TableHandle {
         let missing = table.add_missing_columns(columns, level)?;
         table.validate()?;
 
+        // Lower format levels can add only one column per change. If no column is missing, the list is empty.
         let encoded = missing.iter().map(stela_proto::common::Column::from);
         if level < WIDE_TABLES_LEVEL || missing.is_empty() {
             return Ok(encoded.map(Change::AddColumn).collect());

@@ -1,10 +1,12 @@
 //! Deletes. Rows are located through one index and deleted from all indexes.
 //!
-//! A partition deletes its own index entries of a row. The entries in other partitions are deleted first, by key and
-//! value. The entry through which the row was found is deleted last, so an interrupted delete can be retried.
+//! A row has one *entry* per index, in the partition of its key in that index. A partition can delete only its own
+//! entries, so the client first scans the rows and deletes their entries in other partitions, by key and value. The
+//! entries through which the rows were found are deleted last, so that a retry finds the rows again.
 //!
-//! In an index without key escaping, different column values can encode to the same key. In that case the matching rows
-//! are deleted individually, by time and value, so that no other row is affected even by a concurrent write.
+//! In an index without key escaping, different column values can encode to the same key. For such an *ambiguous* key,
+//! a *matcher* selects the intended rows. They are deleted individually, by time and value, so that no other row is
+//! affected even by a concurrent write.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -86,6 +88,8 @@ impl Client {
         }
 
         let id = format!("delete {id}");
+
+        // This delete has an empty time range. It only looks up the id if `probe` is set, and records it otherwise.
         let empty_delete = |probe| {
             let dimensions = vec![pb::Dimension { index, key: Bytes::copy_from_slice(key) }];
             let table_version = table.routes.definition().version();
@@ -106,7 +110,7 @@ impl Client {
             )
         };
 
-        // A probe deletes nothing, and reveals whether the partition has recorded the id.
+        // `KeyNotFound` means that the partition has not recorded the id, so the delete still has to run.
         match empty_delete(true).await {
             Err(WriteError::Refused(e)) if e.code == Code::KeyNotFound => {}
             Err(WriteError::Unknown(text)) if text == Code::KeyNotFound.text() => {}
@@ -263,6 +267,8 @@ impl Client {
             if page.finished {
                 return Ok(outcome);
             }
+
+            // The next page resumes at the time of the last row, since more rows may share it.
             let Some((last_time, _)) = page.rows.last() else { return Ok(outcome) };
             match (*last_time, end.left) {
                 // The scan cannot resume here, because a tablet treats time 0 as unbounded.
@@ -274,7 +280,8 @@ impl Client {
                     range.st = ts;
                     cursor.left = Some(remaining_rows);
                 }
-                // An older tablet splits rows with the same time across pages only if they are very large.
+                // An older tablet does not report the remaining rows, so the scan skips to the next older time. Such a
+                // tablet splits rows with the same time across pages only if they are very large.
                 (ts, None) if ts > et.max(1) => range.st = ts - 1,
                 _ => return Ok(outcome),
             }

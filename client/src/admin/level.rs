@@ -77,6 +77,8 @@ fn level_wait(replies: &[Result<ShowLevelReply, Refusal>], needed: Level) -> (Du
     let has_blocking_server =
         reply.rows.iter().any(|row| row.needed && (row.holds || is_old(row.known)));
     let is_blocked = is_old(reply.next) || has_blocking_server;
+
+    // Waiting is useless if a server is old or pins the level. Any other obstacle may be just a late report.
     match (is_blocked, reply.waits.as_str()) {
         (true, "") => (Duration::ZERO, "a server runs an older release"),
         (true, blockers) => (Duration::ZERO, blockers),

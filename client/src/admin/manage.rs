@@ -19,6 +19,7 @@ const DEFAULT_REPLICAS: u32 = 3;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct NewTable {
+    /// The definition so far. Its `replica_num` is 0 until a number is chosen.
     table: Table,
     partitions: Option<u32>,
     ttl: Ttl,
@@ -199,6 +200,7 @@ impl NewTable {
         table.partition_num =
             partitions.unwrap_or(if needs_single_partition { 1 } else { DEFAULT_PARTITIONS });
 
+        // A schemaless table has one implicit index, which `Table::new` provides.
         if table.columns.is_empty() && table.indexes.is_empty() {
             table.indexes = Table::new("", 1, 1).indexes;
         }

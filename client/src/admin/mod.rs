@@ -380,7 +380,8 @@ impl Admin {
         let mut after = Some(pb::TableName::default());
         while after.is_some() {
             let request = pb::ShowTableRequest { after, ..template.clone() };
-            // Row requests wait for the lookup of one table. A listing may be slow even on a healthy nameserver.
+            // The lookup of one table is urgent, because row requests wait for it, so a late reply makes the client ask
+            // a second nameserver. A listing is not hedged like this, since it may be slow on a healthy nameserver too.
             let page = if request.name.is_empty() {
                 self.0.nameservers.send_request(false, deadline, "show_table", &request).await?
             } else {

@@ -1,5 +1,9 @@
 //! Computes features: several windows and lookups for an entity, or for a batch of entities, in one call.
 //!
+//! An *entity* is what the features describe, such as a card at the time of a payment. A *window* aggregates its rows,
+//! and a *lookup* takes fields from the newest matching row. The plan divides this work into *steps*, each of which is
+//! either a lookup or a group of windows.
+//!
 //! The windows of one key share a scan, and all scans of a call run concurrently.
 
 mod training;
@@ -32,7 +36,7 @@ use crate::{Client, GivenKey, ScanRows, TableHandle};
 const MAX_ENTITIES: usize = 10_000;
 const MAX_RESULT_BYTES: usize = 64 << 20;
 const MAX_CONCURRENT_SCANS: usize = 32;
-/// The lower limit in a server, where each scan reserves memory for its reply.
+/// Replaces `MAX_CONCURRENT_SCANS` if the client runs inside a server, where each scan reserves memory for its reply.
 const MAX_METERED_SCANS: usize = 4;
 /// The approximate memory usage of a result field, without its string.
 const FIELD_BYTES: usize = 96;
@@ -50,10 +54,11 @@ pub struct Features {
 struct Entity {
     values: Vec<Value>,
     time: Duration,
+    /// The current event as an encoded row, which is fed to the windows before the stored rows.
     event: Option<Vec<u8>>,
 }
 
-/// Some fields of a result with their positions.
+/// The output of one step: its fields as `(position in the result, value)`, and the memory reserved for them.
 #[derive(Default)]
 struct Computed {
     fields: Vec<(usize, Value)>,
@@ -248,7 +253,7 @@ impl Features {
             pacer.tick().await;
         }
 
-        // A scan finds its index by name, and learns of a new definition while it runs.
+        // Scans find their index by name, and may have picked up a new table definition that no longer fits the plan.
         for ((source, _), table) in self.plan.steps.iter().zip(&self.tables) {
             source.check_unchanged(&table.routes.definition())?;
         }
