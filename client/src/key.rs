@@ -1,4 +1,8 @@
 //! Application keys and their encoding in an index.
+//!
+//! An index joins the values of its key columns with `|`. Indexes created before format level 3 do not escape that
+//! character, so `("a|b", "c")` and `("a", "b|c")` have the same encoding there. Such an encoded key is *ambiguous*,
+//! and only the columns of a row show which key it belongs to.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -89,7 +93,8 @@ impl GivenKey {
                 });
                 Self::Columns(normalized.collect::<Result<_, _>>()?)
             }
-            // An index without escaping also accepts values that are already joined.
+            // The number of values is wrong. That is an error unless one contains `|`, because an index without
+            // escaping also accepts values that are already joined.
             (Self::Columns(values), names)
                 if !values.iter().flatten().any(|text| text.contains(&b'|')) =>
             {

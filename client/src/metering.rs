@@ -22,6 +22,8 @@ const INITIAL_REPLY_BYTES: usize = 48 << 10;
 const INITIAL_POLL_REPLY_BYTES: usize = 1 << 10;
 /// The limit on what a read allows for because an earlier reply was that large. It covers a full page of a scan.
 const MAX_EXPECTED_REPLY_BYTES: usize = 6 << 20;
+/// The limit on the margin that is added to the size which a tablet has asked for.
+const MAX_REPLY_MARGIN_BYTES: usize = 1 << 20;
 /// How long an operation computes before it yields to other tasks.
 const YIELD_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -59,6 +61,7 @@ struct Meter {
 struct Usage {
     /// The usage of each [`Pool`].
     pools: [PoolUsage; 2],
+    /// The bytes of state that the caller has reserved itself, and that the budget is not asked for.
     prepaid: usize,
     /// The total that the budget has granted.
     granted: usize,
@@ -116,7 +119,7 @@ impl Reserved {
         let Some(meter) = &self.meter else { return Ok(()) };
 
         // Usage up to the peak of the pool is already covered by the budget.
-        let (current, shortfall) = {
+        let (current, total_to_request) = {
             let mut usage = meter.usage.lock();
             let pool = &mut usage.pools[self.pool as usize];
             pool.current = pool.current - before + bytes;
@@ -127,7 +130,7 @@ impl Reserved {
             (current, Some(usage.needed()).filter(|needed| *needed > usage.granted))
         };
 
-        let total = shortfall.map_or(0, |needed| needed.next_multiple_of(GROWTH_STEP_BYTES));
+        let total = total_to_request.map_or(0, |needed| needed.next_multiple_of(GROWTH_STEP_BYTES));
         if total > 0 {
             meter.budget.grow_to(total).await?;
         }
@@ -193,7 +196,7 @@ impl ReplyAllowance {
     /// Raises the allowance for a reply of this size, with a margin for rows that are added meanwhile.
     pub(crate) async fn raise_to(&mut self, needed: u64) -> Result<(), Refusal> {
         let needed = usize::try_from(needed.min(u32::MAX.into())).unwrap_or(usize::MAX);
-        let margin = (needed / 4).min(1 << 20);
+        let margin = (needed / 4).min(MAX_REPLY_MARGIN_BYTES);
         let bytes = needed.saturating_add(margin).max(self.0.bytes);
         self.0.resize(bytes).await?;
 

@@ -17,7 +17,7 @@ impl Turn {
         Self { consumed: consumed.subscribe(), number }
     }
 
-    /// Waits until the part is the first, if it needs this many bytes.
+    /// If `bytes` exceeds the limit, waits until the results of all earlier parts have been consumed.
     pub(crate) async fn wait_if_large(&mut self, bytes: usize) {
         if bytes > MAX_WAITING_BYTES {
             // The sender outlives the parts.

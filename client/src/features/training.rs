@@ -25,7 +25,7 @@ use crate::{GivenKey, ScanRows, TableHandle, fields};
 
 /// The first pages of this many keys are read concurrently, so that their requests share frames.
 const MAX_CONCURRENT_KEYS: usize = 256;
-/// The lower limit for scans that need further pages, which are much larger.
+/// At most this many scans read further pages concurrently, because those are much larger than the first.
 const MAX_LONG_SCANS: usize = 8;
 /// Each page of a scan may have this many times the rows of the one before, up to `MAX_PAGE_ROWS`.
 const PAGE_GROWTH: usize = 4;
@@ -150,6 +150,8 @@ impl<'a> StepReader<'a> {
             }
         }
 
+        // A lookup in an index that is ordered by arrival has found nothing. If the key has a later row, the data was
+        // probably loaded after the events, which the result reports.
         if let (Step::Lookup(lookup), Some(time)) = (self.step, pass.miss_by_arrival_time()) {
             let is_reported = self.results.lock().has_late_rows(lookup);
             let later = self.scan(&key, &pass).after(time).limit(1);

@@ -187,6 +187,8 @@ pub(super) struct FieldSerializer;
 pub(super) struct BytesSerializer(Vec<u8>);
 
 const INVALID_FIELD_MESSAGE: &str = "a column takes a single value";
+/// The limit on the memory that is allocated for the length that a sequence announces.
+const MAX_PREALLOCATED_BYTES: usize = 1 << 20;
 
 /// Implements `Serializer` methods that convert their argument and wrap it in a variant of [`Field`].
 macro_rules! scalar {
@@ -264,7 +266,7 @@ impl Serializer for FieldSerializer {
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<BytesSerializer, ConversionError> {
-        Ok(BytesSerializer(Vec::with_capacity(len.unwrap_or(0).min(1 << 20))))
+        Ok(BytesSerializer(Vec::with_capacity(len.unwrap_or(0).min(MAX_PREALLOCATED_BYTES))))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<BytesSerializer, ConversionError> {

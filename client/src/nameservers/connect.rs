@@ -54,8 +54,8 @@ impl Nameservers {
                 return Err(no_answer(conflict));
             }
 
-            // Unless the cluster has standbys or a primary, a non-member that denies access may be the intended
-            // cluster.
+            // A seed that denies access, and that no reply names as a member, may be the cluster that the application
+            // means. The best reply is then accepted only from a primary or a standby, where other clusters are normal.
             let has_hidden_cluster = errors
                 .iter()
                 .any(|(seed, error)| error.is_denial() && !survey.is_identified(*seed));
@@ -81,6 +81,8 @@ impl Nameservers {
                 break;
             }
 
+            // Silent nameservers are retried until the caller's deadline. Other failures end the attempts sooner, so
+            // that an incorrect list is reported quickly.
             last_error = most_informative_error(last_error, errors);
             let is_silent = last_error.as_ref().is_some_and(ContactError::is_timeout);
             let until = if is_silent { deadline } else { started_at + SURVEY_PERIOD };

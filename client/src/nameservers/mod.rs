@@ -5,6 +5,8 @@
 //! follows failovers between clusters, and [`request_ids`] makes writes safe to retry. A [`peer`] is one nameserver,
 //! and [`mod@reply`] erases the types of its messages.
 //!
+//! A *seed* is an address that the application has listed. The other peers are discovered from the replies.
+//!
 //! Invariants:
 //! * No request is sent to a nameserver of another cluster.
 //! * A request is retried, at another nameserver if there is one, until it has a definite outcome or its deadline has
@@ -443,6 +445,7 @@ impl Nameservers {
             });
         }
 
+        // Add the seeds that are known to belong to this cluster, and then the members that are still missing.
         for seed in &self.seeds {
             let is_own = self.finder.is_current(&seed.endpoint) == Some(true);
             if is_own && !peers.iter().any(|peer| peer.endpoint == seed.endpoint) {

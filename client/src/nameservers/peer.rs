@@ -92,10 +92,8 @@ pub(super) enum AttemptError {
     Forbidden(String),
     /// The nameserver belongs to a cluster with another ID.
     OtherCluster(String),
-    NoAnswer {
-        sent: bool,
-        text: String,
-    },
+    /// Any other failure. `sent` is set if the nameserver may have received the request.
+    NoAnswer { sent: bool, text: String },
 }
 
 impl AttemptError {

@@ -1,5 +1,8 @@
 //! Finds the primary among the clusters whose nameservers the application has listed.
 //!
+//! A *group* is a primary and its standbys. A failover starts a new *generation*, which lets the client distinguish the
+//! new primary from a deposed one that still claims the role.
+//!
 //! Invariants:
 //! * The client moves only to a cluster of the same group, and only through an address that the application gave it. A
 //!   client that knows only a standby keeps reading from that standby.
@@ -151,7 +154,7 @@ impl PrimaryFinder {
         others.map(|(seed, _)| seed.clone()).collect()
     }
 
-    /// Returns whether a listed address is known to belong to the cluster that the client uses.
+    /// Returns whether a listed address belongs to the cluster that the client uses, or `None` if that is unknown.
     pub(crate) fn is_current(&self, endpoint: &str) -> Option<bool> {
         let state = self.state.lock();
         let (_, cluster) = state.seeds.iter().find(|(seed, _)| seed == endpoint)?;

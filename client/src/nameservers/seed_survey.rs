@@ -60,6 +60,8 @@ impl<'a> SeedSurvey<'a> {
     /// Returns the reply of the cluster to use: the primary of the newest generation, or else one of its standbys.
     /// Among equals, the earliest reply wins.
     pub(crate) fn best(&self) -> Option<&(usize, ClusterReply)> {
+        // Replies rank by generation, then by being the primary, then by knowing the cluster ID. They are reversed
+        // because `max_by_key` returns the last of equal elements.
         self.replies.iter().rev().max_by_key(|(_, reply)| {
             let role = role_of(reply).map(|(_, role)| role);
             let rank = role.map(|role| (role.generation(), role.mode() != Mode::Standby));

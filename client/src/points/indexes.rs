@@ -34,6 +34,8 @@ impl PointWrite<'_> {
         let definition = self.table.routes.definition();
         let first = &definition.indexes[self.first_index as usize];
 
+        // A TTL by count (`lat`) can expire a point that another index keeps, because each index counts per key. A TTL
+        // by age (`abs`) can do so only if the TTLs or the time columns differ.
         others.retain(|number| {
             let other = &definition.indexes[*number as usize];
             let is_age_different =
@@ -61,6 +63,8 @@ impl PointWrite<'_> {
                 }
             }
 
+            // This lookup may stop early at its size limit. A point that it has not reached must not pass for absent,
+            // so the result ends before that point.
             let other = self.look_up(index, &entries).await?;
             if let Some(first_unread) = positions.get(other.points.len()) {
                 lookup.points.truncate(*first_unread);

@@ -33,7 +33,7 @@ impl StoredPoint {
     }
 }
 
-/// The stored versions of the first points of a list.
+/// The stored versions of a prefix of the requested points, with `None` for a point that is not stored.
 #[derive(Default)]
 pub(super) struct Lookup {
     pub(super) points: Vec<Option<StoredPoint>>,
@@ -59,7 +59,8 @@ fn size(stored: Option<&StoredPoint>) -> usize {
 }
 
 impl PointWrite<'_> {
-    /// Reads as many of the first points as fit into a lookup, and at least one.
+    /// Reads the longest prefix of `points` that fits the size limits, which has at least one point. The caller must
+    /// ask again for the rest.
     pub(super) async fn look_up(&self, index: u32, points: &[Point]) -> Result<Lookup, Refusal> {
         let slots: Vec<_> = points.chunk_by(|a, b| a.ts == b.ts && a.key == b.key).collect();
         let mut unread = slots.iter();

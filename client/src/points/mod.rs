@@ -1,6 +1,10 @@
 //! Merges rows into [points](stela_types::point) by optimistic concurrency control. It is meant only for Stela's own
 //! servers and tools.
 //!
+//! A *slot* is a key and a timestamp. It can hold several *points*, which differ in their *identity*: the series and
+//! the nanoseconds. A *patch* is a row whose non-null columns overwrite those of its point. For example, the patch
+//! `b=3` turns the point `a=1 b=2` into `a=1 b=3`.
+//!
 //! A tablet stores a patch directly if its point is new, or if the patch overwrites all of it. For any other patch, the
 //! writer reads the point, and sends the merged row on the condition that the point is unchanged.
 //!
@@ -97,6 +101,7 @@ struct PointWrite<'a> {
     throttling: Throttling<'a>,
     /// The time after which conflicts are no longer retried.
     deadline: Instant,
+    /// The number of patches that were dropped because the merged row would be too large.
     oversized: usize,
     /// The first error of a partition. The write continues in the others.
     error: Option<Refusal>,
@@ -221,6 +226,8 @@ impl<'a> PointWrite<'a> {
         patches: &[Point],
         stored: &[Option<StoredPoint>],
     ) -> Result<Vec<Point>, Refusal> {
+        // A patch that adds nothing to its point needs no write to the first index. Any other yields a row in `merged`,
+        // whose patch and stored point are at the same position of `origins`.
         let mut unchanged = Vec::new();
         let mut merged = Vec::new();
         let mut origins = Vec::new();

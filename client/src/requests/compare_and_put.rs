@@ -94,6 +94,7 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
         return Ok(false);
     }
 
+    // The comparison may have restored exact values in `new_fields`, so the row is then encoded again.
     let new = if rounded.is_empty() {
         new
     } else {

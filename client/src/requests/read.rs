@@ -1,4 +1,10 @@
 //! Reads of one key.
+//!
+//! Several rows can have the same time, so a scan resumes at a time and a position among its rows: `skip` counts those
+//! that earlier pages have covered, and `left` those that remain. For example, if a page ends with two of the five rows
+//! at time 90, its token is `90.2.3`.
+//!
+//! Rows with time 0 need special cases throughout, because a tablet treats a bound of 0 as unbounded.
 
 use std::future::IntoFuture;
 use std::marker::PhantomData;
@@ -228,6 +234,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         if oldest_first {
             self.resume_time = Some(time);
         } else if time == 0 {
+            // A tablet cannot resume at time 0, so the scan reads from time 1 and skips rows on the client.
             self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
             self.range.st = 1;
             self.left = None;

@@ -98,6 +98,7 @@ impl RowSelector<'_> {
         }
 
         // The tablet's row could belong to a colliding key, so scan for the first one that matches.
+        // `FindRow` uses `Lt` only to express time 0, as "before 1".
         let only_time_zero = get.kind == TimeMatch::Lt;
         let is_exact = get.ts != 0 && !only_time_zero && get.kind != TimeMatch::Le;
         let range = Range::default().newest(get.ts);
@@ -155,6 +156,8 @@ impl RowSelector<'_> {
     async fn count_where(&self, filter: Filter) -> Result<u64, Refusal> {
         let mut query =
             AggregateRows::<(u64, u64)>::new(self.clone(), Some(vec![self.key.clone()]));
+
+        // Convert the bounds to the inclusive start and the exclusive end that an aggregate query takes.
         let start = self.above_zero.then(|| filter.et.saturating_add(1));
         let end = match (filter.st, filter.st_kind) {
             (0, _) => None,

@@ -11,6 +11,8 @@ use crate::{GivenKey, TableHandle};
 
 /// The number of rows that are read from a partition to find one with a time.
 const SAMPLE_ROWS: u32 = 16;
+/// The times from 1971 to September 2001, in seconds since 1970.
+const SECONDS_OF_1971_TO_2001: std::ops::Range<u64> = 31_536_000..1_000_000_000;
 
 impl TableHandle {
     /// Returns the unit in which an instant must be given as a bound for these keys. An `index` of `None` is the first
@@ -80,7 +82,7 @@ impl TableHandle {
 /// Rejects a comparison of a point in time with a stored time that is not in ms. That includes the seconds of 1971 to
 /// 2001, which as ms would all lie in the first days of 1970.
 fn check_for_instant(table: &Table, index: &Index, time: u64) -> Result<(), Refusal> {
-    if (31_536_000..1_000_000_000).contains(&time) {
+    if SECONDS_OF_1971_TO_2001.contains(&time) {
         let text = format!(
             "the time {time} of index {} may be in seconds or in ms: give the bound as an integer, or add an index that declares its time_unit",
             index.name

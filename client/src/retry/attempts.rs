@@ -23,6 +23,8 @@ const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A read that has reserved more than this for its reply uses the connection for large reads.
 const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
+/// The number of consecutive leader hints that are followed without a backoff.
+const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
 
 /// What to do after a request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -250,6 +252,7 @@ impl<'a> Attempts<'a> {
     pub(crate) async fn on_no_response(&mut self, failure: &CallFailure) -> bool {
         self.unanswered += 1;
         if failure.sent {
+            // The timeout of a long poll may already exceed the maximum, and must not shrink.
             self.attempt_timeout =
                 (self.attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT.max(self.attempt_timeout));
         }
@@ -282,7 +285,7 @@ impl<'a> Attempts<'a> {
 
         // A new leader is tried without a pause, but only twice in a row.
         let has_new_leader = redirect && epoch != 0 && self.apply_leader_hint(leader, epoch);
-        if has_new_leader && self.redirects < 2 {
+        if has_new_leader && self.redirects < MAX_IMMEDIATE_REDIRECTS {
             self.redirects += 1;
             return Instant::now() < self.deadline;
         }

@@ -32,6 +32,8 @@ impl<'a> RateLimitRetries<'a> {
         let remaining = self.deadline.saturating_duration_since(now);
         let remaining = remaining.saturating_sub(MIN_RETRY_TIMEOUT.min(timeout / 4));
 
+        // An application waits as long as its deadline allows. A server sets a completion timeout and leaves the
+        // waiting to its own callers, except to complete a partly stored request.
         let allowed = match self.shared.completion_timeout.get() {
             None => remaining,
             Some(limit) if is_partly_stored => remaining.min(limit.saturating_sub(waited)),

@@ -5,6 +5,12 @@
 //! other's with an HMAC keyed by the secret. The first message is an HTTP/1.1 request, so that an older version replies
 //! with an error. Afterwards the connection proceeds like any other, whether or not it was authenticated.
 //!
+//! ```text
+//! client -> server: client nonce, dialed address ("-" with TLS), fingerprints of the offered secrets
+//! server -> client: server nonce, position of the chosen secret, server proof; or "none" and a reason
+//! client -> server: client proof, if a secret was chosen
+//! ```
+//!
 //! **Invariants**
 //! * A proof is valid for one connection only, because it covers both nonces and a channel binding. With TLS, the
 //!   binding is exported keying material. Without TLS, it is the address that was dialed, which differs for a relay.

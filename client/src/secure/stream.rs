@@ -257,6 +257,8 @@ async fn tls_handshake(
 
 /// Returns whether a handshake error shows that the server supports TLS, even though the handshake failed.
 fn speaks_tls(error: &io::Error) -> bool {
+    // A plaintext server responds with bytes that are not a TLS message, or closes the connection. Every other error
+    // counts as TLS, so that it never causes a fallback to plaintext.
     let cause = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     match cause {
         Some(cause) => !matches!(cause, rustls::Error::InvalidMessage(_)),

@@ -44,7 +44,12 @@ pub struct Row {
 impl Row {
     /// Returns the approximate size of the row in a request, with a fixed overhead for each key and for the row.
     pub(super) fn size(&self) -> usize {
-        self.value.len() + self.dimensions.iter().map(|(_, key)| key.len() + 8).sum::<usize>() + 16
+        const KEY_OVERHEAD_BYTES: usize = 8;
+        const ROW_OVERHEAD_BYTES: usize = 16;
+
+        let key_bytes: usize =
+            self.dimensions.iter().map(|(_, key)| key.len() + KEY_OVERHEAD_BYTES).sum();
+        self.value.len() + key_bytes + ROW_OVERHEAD_BYTES
     }
 }
 

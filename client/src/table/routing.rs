@@ -184,7 +184,7 @@ impl Routes {
             return;
         }
 
-        // Each cluster has its own epochs.
+        // Epochs of different clusters cannot be compared, so the routes start over after a move to another cluster.
         let mut changed = routes.first().is_some_and(|route| !route.is_in(site));
         if changed {
             routes

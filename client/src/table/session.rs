@@ -28,6 +28,7 @@ pub(crate) struct Session {
 struct State {
     id: u64,
     next: u64,
+    /// Whether the partition has acknowledged a request, and therefore knows the session.
     established: bool,
     in_flight: BTreeSet<u64>,
 }

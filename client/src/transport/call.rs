@@ -1,4 +1,6 @@
 //! One call to a tablet: its request, its deadline, and the caller that waits for its response.
+//!
+//! Calls have no timers. Their connection checks all of them for expiry and silence in a periodic *sweep*.
 
 use std::time::Instant;
 
@@ -62,6 +64,7 @@ pub(super) struct Waiter {
     pub(super) answer: oneshot::Sender<CallEvent>,
     /// The number of consecutive sweeps without a message from the tablet.
     pub(super) silent_sweeps: u8,
+    /// Whether the tablet is sent a cancellation when the caller stops waiting. Only metered reads are cancelled.
     pub(super) is_cancellable: bool,
 }
 

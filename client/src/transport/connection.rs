@@ -1,5 +1,8 @@
 //! The connection to one tablet: a gRPC channel with one session stream, whose frames batch the calls of all callers.
 //!
+//! A *sweep* is the periodic check that fails expired calls and reports stalled ones. A *gateway* is a server that uses
+//! this client on behalf of its own callers.
+//!
 //! Invariants:
 //! * A connection has at most one socket, which a call opens when there is none. Bulk writes use a second connection to
 //!   the same tablet, and the large reads of a gateway a third.
@@ -90,6 +93,7 @@ pub(crate) struct TabletConnection {
 
 #[derive(Default)]
 struct State {
+    /// Whether a task runs the connection, which may still be opening.
     connected: bool,
     /// Incremented when a connection closes, which ends that connection's frame stream.
     generation: u64,
@@ -97,6 +101,7 @@ struct State {
     sent: HashMap<u64, Waiter>,
     /// The IDs of the sent calls whose cancellation has yet to be sent.
     cancelled: Vec<u64>,
+    /// Wakes the frame stream, which waits while there is nothing to send.
     waker: Option<Waker>,
 }
 

@@ -6,6 +6,7 @@
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
 
 /// The connection choice of one partition. Each unanswered write holds a read lock for its connection.
+/// The locks protect no data: a write lock is taken only to check, or to wait until, a connection has no such writes.
 #[derive(Default)]
 pub(crate) struct ConnectionPin {
     /// Makes writes choose in the order of their arrival.
