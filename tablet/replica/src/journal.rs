@@ -26,6 +26,7 @@ pub(crate) struct Journal {
     synced_write: Write,
     /// The write of the latest epoch record or truncation.
     control_write: Write,
+    /// The last entry that is known to be synced.
     synced: Offset,
     /// The writes that are not known to be synced, each with the offset of its last entry.
     unsynced: VecDeque<(Write, Offset)>,

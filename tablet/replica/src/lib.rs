@@ -5,6 +5,9 @@
 //! writes, time) and returns outputs (records to write, messages to send, proposals, the commit offset). It handles
 //! offsets and epochs, but never the bytes of an entry. The tablet (`stela-tablet`) and the simulation (`stela-tests`)
 //! run the same code.
+//!
+//! Comments cite the protocol's rules by number, such as R6. A condition on a constant of `V`, such as
+//! `V::RESUME_EPOCH`, enables a deliberate bug for the simulation. All of these constants are `false` on a tablet.
 
 mod commit;
 pub mod core;

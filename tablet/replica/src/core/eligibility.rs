@@ -1,5 +1,9 @@
 //! The leader's obligations towards eligible replicas, which have left the in-sync set but may still be elected (R46).
 //!
+//! An eligible replica can replace the leader only as long as it has every committed entry. The *commit limit* is an
+//! entry, recorded by the meta group, past which the leader does not commit. An eligible replica proves that it is up
+//! to date by having that entry.
+//!
 //! Invariants: while the last view lists an eligible replica, the commit offset stays where it is, or at most reaches
 //! the view's commit limit (R47, R48). Only a view lifts that restriction, so the outcome of a pending proposal does
 //! not matter. A replica that a pending proposal would make eligible is still in the commit set.

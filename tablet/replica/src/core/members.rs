@@ -45,6 +45,7 @@ use crate::progress::FollowerProgress;
 /// A proposal whose outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct PendingProposal {
+    /// The version of the view that the proposal replaces.
     expected: Version,
     /// The proposed set.
     pub(super) proposed: ProposedSet,
@@ -276,7 +277,8 @@ impl Leader {
             return None;
         }
 
-        // If the meta group has rejected the set with substitutes, the plain removal is the fallback.
+        // Caught-up replicas may substitute for the removed members, but only if straggler detection is enabled. If the
+        // meta group has rejected the set with substitutes, the plain removal is the fallback.
         let remaining: Vec<Member> =
             view.in_sync.iter().filter(|member| stays(member)).copied().collect();
         let substitutes =
