@@ -12,8 +12,10 @@ use crate::codec::input::{Input, put_varint};
 const PAGE_WORDS: usize = 256;
 const PAGE_ROWS: u64 = PAGE_WORDS as u64 * 64;
 
+/// The state of `PAGE_ROWS` consecutive rows.
 #[derive(Clone, Debug)]
 struct Page {
+    /// The number of dead rows.
     dead: u64,
     /// The bitmap, or `None` if no row or every row is dead.
     words: Option<Arc<[u64; PAGE_WORDS]>>,
@@ -51,6 +53,7 @@ fn masks(rows: Range<u64>) -> impl Iterator<Item = (usize, u64)> {
 pub struct DeadRows {
     pages: Vec<Page>,
     len: u64,
+    /// The number of pages that have a bitmap.
     bitmaps: usize,
 }
 

@@ -16,11 +16,14 @@ const PROBES: u32 = 6;
 
 /// Selects a line by the low bits of the hash, because the high bits are nearly equal within a section.
 fn line_of(hash: u64, lines: usize) -> usize {
+    // The multiplication and shift scale a 32-bit number to `0..lines` without a division.
     ((u128::from(hash as u32) * lines as u128) >> 32) as usize
 }
 
 /// Yields the byte and the mask of each bit that a key sets in its line.
 fn bits_of(hash: u64) -> impl Iterator<Item = (usize, u8)> {
+    // The hash is mixed again, because the keys of a line have similar hashes. Each probe then takes 10 of the upper
+    // 60 bits, and scales them to the 480 bits of the line.
     let mixed = (hash ^ hash >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (0..PROBES).map(move |probe| {
         let bit = ((mixed >> (4 + 10 * probe) & 0x3ff) as usize * LINE_CONTENT_BYTES * 8) >> 10;

@@ -6,6 +6,17 @@ use stela_types::schema::ColumnType;
 
 use crate::{DeadRows, DecodedColumn, DiskAccess, RowBuffer, Run, RunError, RunWriter, key_hash};
 
+/// The row count of the imaginary run whose dead rows are decoded.
+const RUN_ROWS: u64 = 1 << 20;
+/// The number of distinct keys that are written. It is small, so that each key gets several rows.
+const KEY_COUNT: u8 = 4;
+/// A time is one input byte shifted by 0 to 56 bits, so that times of every magnitude occur.
+const TIME_SHIFTS: u8 = 57;
+/// How many rows past the current key a skip may reach.
+const MAX_SKIPPED_ROWS: u64 = 1000;
+/// The highest column that is decoded on its own, which bounds the work for a run with many columns.
+const MAX_COLUMN_INDEX: usize = 16;
+
 thread_local! {
     static ACCEPTS_ANY_CHECKSUM: Cell<bool> = const { Cell::new(false) };
 }
@@ -28,14 +39,14 @@ pub fn run(input: &[u8]) {
     }
     ACCEPTS_ANY_CHECKSUM.set(false);
 
-    if let Some(dead) = DeadRows::decode(input, 1 << 20) {
-        assert_eq!(dead.count_live(0..1 << 20), (1 << 20) - dead.len());
+    if let Some(dead) = DeadRows::decode(input, RUN_ROWS) {
+        assert_eq!(dead.count_live(0..RUN_ROWS), RUN_ROWS - dead.len());
     }
 
-    // Each line becomes a row. There are only four keys, so that they get several rows.
+    // Each line becomes a row. Its first two bytes determine the key and the time, and the rest is the value.
     let row = |part: &[u8]| {
         let [key, time, value @ ..] = part else { return None };
-        Some((vec![key % 4], u64::from(*time) << (key % 57), value.to_vec()))
+        Some((vec![key % KEY_COUNT], u64::from(*time) << (key % TIME_SHIFTS), value.to_vec()))
     };
     let mut rows: Vec<Row> = input.split(|byte| *byte == b'\n').filter_map(row).collect();
     let types = vec![ColumnType::Varchar, ColumnType::Double, ColumnType::Float, ColumnType::Bool];
@@ -72,12 +83,13 @@ pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
         assert!(accepts_any_checksum() || lookup.as_ref() == Some(&entry), "a key is not found");
         reader.first_row_up_to(&entry, entry.newest / 2)?;
         reader.key_of(entry.rows.end - 1)?;
-        reader.skip_keys(&entry, u64::MAX, entry.rows.end.saturating_add(1000))?;
+        reader.skip_keys(&entry, u64::MAX, entry.rows.end.saturating_add(MAX_SKIPPED_ROWS))?;
 
         let mut start = entry.rows.start;
         while start < entry.rows.end {
             if reader.block_of(start)?.has_columns() {
-                for index in 0..=run.column_types().len().min(16) {
+                // The range is inclusive in order to also read a column that the run does not have.
+                for index in 0..=run.column_types().len().min(MAX_COLUMN_INDEX) {
                     reader.read_column(start, index, &mut column)?;
                 }
             }

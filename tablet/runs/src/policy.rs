@@ -72,8 +72,11 @@ pub struct Merge {
 /// Neighboring runs that could be merged.
 struct Candidate {
     runs: Range<usize>,
+    /// The live bytes of all these runs.
     bytes: u64,
+    /// The live bytes of the largest one.
     largest: u64,
+    /// The time between their oldest and their newest row.
     time_span: u64,
 }
 
@@ -129,6 +132,7 @@ pub fn choose_merge(runs: &[RunStats], rules: &MergeRules) -> Option<Merge> {
     }
 
     // A rewrite frees space, so it needs no budget, but it is wasted on rows that are about to expire.
+    // A run expires soon if even its newest row is in the oldest quarter of the retained times.
     let expires_soon = |run: &RunStats| {
         retained.is_some_and(|times| *run.times.end() <= times.start.saturating_add(2 * max_span))
     };

@@ -27,6 +27,7 @@ pub struct KeyEntry<'a> {
     pub rows: Range<u64>,
     /// The time of the key's first row.
     pub newest: u64,
+    /// The numbers of the blocks that hold the key's rows.
     blocks: Range<usize>,
     /// The index of the key in its first block.
     index: usize,
@@ -54,6 +55,7 @@ pub struct RunReader<'a> {
     /// Whether the next block continues the key of `block`.
     is_continued: bool,
     consecutive_blocks: usize,
+    /// The offset up to which sequential read-ahead has been requested.
     read_ahead_end: usize,
 }
 
@@ -138,6 +140,7 @@ impl<'a> RunReader<'a> {
     /// Returns the key that follows `entry`.
     pub fn next_key(&mut self, entry: &KeyEntry<'a>) -> Result<Option<KeyEntry<'a>>, RunError> {
         let Range { start: first, end: after } = entry.blocks;
+        // Only a key that fits into one block can share that block with its successor.
         let next = if after - first == 1 && entry.index + 1 < self.open(first)?.keys() {
             self.entry(first, entry.index + 1)?
         } else if after < self.footer.blocks {
@@ -405,6 +408,7 @@ impl<'a> RunReader<'a> {
             _ => return Err(RunError::corrupt("footer", 0)),
         };
 
+        // The footer has a copy of each section's first fence, which saves a read.
         if number.is_multiple_of(SECTION_BLOCKS) {
             return Ok(section.first);
         }
@@ -430,11 +434,13 @@ impl<'a> RunReader<'a> {
         blocks: Range<usize>,
         is_before: impl Fn(&Fence) -> bool,
     ) -> Result<usize, RunError> {
+        // The sections that start within `blocks` are searched by their first fences, which are in the footer.
         let first = blocks.start.div_ceil(SECTION_BLOCKS);
         let end = blocks.end.div_ceil(SECTION_BLOCKS);
         let inside = &self.footer.sections[first..end];
         let next = first + inside.partition_point(|section| is_before(&section.first));
 
+        // The result is after the start of the last section that satisfied `is_before`, and at most that of the next.
         let start = if next > first { (next - 1) * SECTION_BLOCKS + 1 } else { blocks.start };
         bisect(start..blocks.end.min(next * SECTION_BLOCKS), |number| {
             Ok(is_before(&self.fence(number)?))

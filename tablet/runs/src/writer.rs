@@ -31,6 +31,7 @@ pub struct RunWriter<W> {
     staged: StagedRows,
     /// An empty buffer, which takes the last key of a full block.
     spare: StagedRows,
+    /// The uncompressed size at which the staged block is full. It adapts after each block.
     block_limit: usize,
     /// The current key, its hash, and the number of its first row.
     key: Vec<u8>,
@@ -43,6 +44,7 @@ pub struct RunWriter<W> {
     /// The fences of the current section, and the hashes of the keys that start in it.
     fences: Vec<Fence>,
     hashes: Vec<u64>,
+    /// The encoded bytes that have not been passed to `sink` yet.
     out: Vec<u8>,
 }
 

@@ -9,7 +9,10 @@
 //! ```
 //!
 //! A block is *opaque*, with 0 columns, if the table has no schema or any row is not a well-formed row of it. A column
-//! that was added after a row was written is null in that row. A column with nulls is encoded as a single segment.
+//! that was added after a row was written is null in that row.
+//!
+//! Delta encoding restarts at each *segment*, which is normally the rows of one key. In a column with nulls, all stored
+//! values form a single segment.
 //!
 //! | Encoding | Values |
 //! |---|---|

@@ -97,6 +97,7 @@ impl<'a> RowBuffer<'a> {
                 bytes.extend_from_slice(&value.to_le_bytes());
                 bytes.truncate(bytes.len() - (8 - width));
             } else if bytes.len() <= MAX_DECODED_BYTES {
+                // Strings beyond the size limit are skipped, and the caller then reports the block as corrupt.
                 let string = column.string(block, dictionaries, value)?;
                 bytes.extend_from_slice(&(string.len() as u32).to_le_bytes());
                 bytes.extend_from_slice(string);

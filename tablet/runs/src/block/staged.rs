@@ -15,7 +15,7 @@ pub(crate) struct StagedRows {
     pub(crate) value_ends: Vec<usize>,
 }
 
-/// Returns one of the adjacent ranges that have these ends.
+/// Returns one of the adjacent ranges that have these ends. For example, the ends `[2, 5]` describe `0..2` and `2..5`.
 #[inline]
 pub(super) fn range_of(ends: &[usize], index: usize) -> Range<usize> {
     index.checked_sub(1).map_or(0, |before| ends[before])..ends[index]
