@@ -1,5 +1,7 @@
 //! Deduplicates retried writes by their request IDs (R32). The state is determined by the partition's log alone.
 //!
+//! A request ID consists of a *session*, which a client chooses at random, and a sequence number that counts from 1.
+//!
 //! **Invariants**
 //! * For each session, the last [`REMEMBERED_SEQUENCES`] sequence numbers are remembered with their offsets. For each
 //!   partition, the [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never
@@ -156,6 +158,7 @@ struct Undo {
 impl Session {
     /// Returns the index at which a request must be inserted to keep `seen` sorted.
     fn position(&self, seq: u64, offset: Offset) -> usize {
+        // Requests usually arrive in order and belong at the end, which needs no search.
         match self.seen.back() {
             Some(back) if *back >= (seq, offset) => {
                 self.seen.partition_point(|request| *request < (seq, offset))

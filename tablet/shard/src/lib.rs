@@ -1,6 +1,9 @@
 //! Drives the replication state machines ([`stela_replica`]) of a tablet and executes their outputs. The tablet runs
 //! this code with its real log, store, clock and network, and the simulation with simulated ones.
 //!
+//! A *core* is the state machine of one replica. A *shard* is a subset of the tablet's partitions that share a lock,
+//! and a *critical section* is the work that is done while that lock is held once.
+//!
 //! * [`shard`](mod@shard), [`replica`], [`health`] and [`dedup`] hold the state. [`host`] is the interface that the
 //!   tablet and the simulation implement.
 //! * [`step`](mod@step) runs critical sections, [`batch`] writes their records, and [`outputs`] executes the outputs of

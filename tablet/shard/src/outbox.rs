@@ -162,6 +162,7 @@ impl LeaderOutbox {
     fn first_excess_hello(&self) -> Option<PartitionKey> {
         let mut epoch_count = 0;
         for (key, hello) in &self.hellos {
+            // The other fields of a `Hello` are counted as two more epochs.
             epoch_count += hello.history.len() + 2;
             if epoch_count > MAX_EPOCHS_PER_MESSAGE {
                 return Some(*key);
