@@ -28,6 +28,8 @@ impl Backpressure {
 
     /// Waits until the pause has ended, or until `stop` is cancelled.
     pub(crate) async fn wait(&self, stop: &CancellationToken) {
+        // The pause is the first `pause_ms` of each period. If it fills the period, writes are stopped, and the loop
+        // repeats until the pause is shortened.
         while let pause_ms @ 1.. = self.pause_ms.load(Ordering::Relaxed)
             && let remaining_ms @ 1.. = pause_ms.saturating_sub(Millis::now().0 % PERIOD_MS)
         {

@@ -89,6 +89,7 @@ impl<T: Batchable> BatchQueue<T> {
 
     /// Waits until the receiver is dropped.
     pub async fn abandoned(&self) {
+        // The future is created before the check, so that a drop between the two is not missed.
         let receiver_dropped = self.0.on_receiver_drop.notified();
         if !self.0.state.lock().receiver_dropped {
             receiver_dropped.await;

@@ -5,6 +5,8 @@
 //! queueing delay, as in FAST TCP. The typical latency without a queue is the *base latency*. The limit grows while
 //! writes take less than a target slightly above it, and shrinks while they take longer.
 //!
+//! The limit is adjusted once per *round*, which lasts until a write that was admitted during it is acknowledged.
+//!
 //! A standing queue would be mistaken for base latency, and the target would creep up. As in BBR, every limit
 //! therefore drops to its minimum for a few round trips per period. Periods follow the cluster time, so all tablets do
 //! this together. Only rounds with the smallest limit raise the base latency. Any series of faster rounds lowers it,
@@ -158,6 +160,8 @@ impl CongestionLimit {
     fn end_round(&mut self, level_index: usize, latency: Duration, now: Instant) {
         self.recent[level_index].add(latency);
 
+        // A round that drains the pipeline measures the base latency, as does the first round of each level. A new
+        // limit keeps one drain round outstanding until `FIRST_DRAIN_DURATION` has passed.
         if self.drain_rounds > 0 || self.bases[level_index].samples.is_empty() {
             let first_acknowledged = *self.first_acknowledged.get_or_insert(now);
             let is_new = now.duration_since(first_acknowledged) < FIRST_DRAIN_DURATION;
@@ -165,6 +169,7 @@ impl CongestionLimit {
             self.drain_rounds = self.drain_rounds.saturating_sub(1).max(min_drain_rounds);
             self.bases[level_index].add(latency);
         } else {
+            // Above the smallest limit, the latency may include queueing, so it may lower the base but not raise it.
             if self.bytes == self.min_bytes {
                 self.bases[level_index].add(latency);
             } else if self.recent[level_index].median < self.bases[level_index].median {

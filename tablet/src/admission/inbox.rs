@@ -217,6 +217,8 @@ impl Inbox {
         self.bytes.fetch_sub(batch.charge, Ordering::Relaxed);
         self.is_shared.store(is_shared, Ordering::Relaxed);
         queue.report_progress(now);
+
+        // A full batch may have left ready writes in the queue, so the next wait must return immediately.
         if batch.is_full {
             queue.changed.notify_one();
         }

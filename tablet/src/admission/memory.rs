@@ -7,6 +7,9 @@
 //!
 //! Once half of the allowance is used, the tables that consumed it are rejected too, and the others get the second
 //! half.
+//!
+//! For example, with a limit of 100 and tables of 10, 30 and 70, the fair share is 60. The third table is *large* and
+//! is rejected. The other two are *small*, and have an *allowance* of 10 between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,6 +74,8 @@ impl MemoryPolicy {
         }
 
         let large = tables_above_fair_share(usage, limit);
+
+        // While the tablet first loads its indexes, their usage is incomplete, so the excess is recorded anew.
         if is_loading && !self.has_fit {
             self.excess = None;
         }

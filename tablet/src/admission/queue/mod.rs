@@ -2,6 +2,9 @@
 //!
 //! Each [`table`] has a congestion limit, and a queue for each [`partition`].
 //!
+//! The tablet is *shared* while several tables are being written, and only then do the limits apply. A write is *in
+//! flight* from when it leaves the queue until it is acknowledged or fails.
+//!
 //! **Invariants**
 //! * The writes to one partition leave in the order in which they arrived.
 //! * `ready` lists exactly the tables that have queued writes.

@@ -137,6 +137,8 @@ impl<T> TableQueue<T> {
             self.credit -= bytes.cast_signed();
             batch.bytes += bytes;
             batch.charge += charge;
+
+            // The level is a placeholder until the write is acknowledged.
             let flight = Flight { key, bytes, accepted_at: conditions.now, level: Ack::All };
             batch.writes.push((flight, write));
         }
@@ -148,6 +150,7 @@ impl<T> TableQueue<T> {
         }
     }
 
+    /// Detects stalled and stuck partitions, whose writes in flight then stop counting against the limit.
     fn check_progress(&mut self, now: Instant) {
         let is_recent = |time: Instant| now.duration_since(time) < PROGRESS_CHECK_INTERVAL;
         if self.last_progress_check.is_some_and(is_recent) {
