@@ -233,6 +233,7 @@ pub fn check_directory(config: &Config) -> Result<(), StartError> {
     let Some(identity) = Identity::read(&config.dir)? else { return Ok(()) };
     identity.check(config)?;
     snapshot::check_snapshot_format(&config.dir)?;
+    // The node ID is 0 until this nameserver has a number in its group. Before that, it cannot have voted.
     if identity.node != 0 && !fs::exists(config.dir.join(LOG)) {
         let what = "its log is missing: votes that it gave may be forgotten".into();
         return Err(StartError::Corrupt { dir: config.dir.clone(), what });

@@ -71,6 +71,7 @@ pub(crate) async fn sync_access_policy(group: Group, guard: Arc<Guard>) {
                         discard_initial_policy(&group);
                     }
                     guard.policy_freshness.confirm();
+                    // The next iteration applies the policy again, even if it has not changed.
                     applied_json = None;
                 }
 
@@ -137,6 +138,7 @@ async fn has_auth_disabled(endpoint: &str, timeout: Duration) -> Option<bool> {
     let mut client = NameserverClient::new(channel);
 
     let mut request = tonic::Request::new(pb::ClusterRequest {});
+    // The header asks the server to report as whom it has authenticated this request.
     request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
     let answer = tokio::time::timeout(timeout, client.cluster(request)).await.ok()?;
 

@@ -45,6 +45,7 @@ pub(super) fn apply_defaults(
         defaults.apply_to(table, unspecified, state.cluster_size());
     }
 
+    // A `min_insync` of 1 gives way to the cluster's default, unless the caller or the database has chosen it.
     let is_inherited = unspecified.contains(MIN_INSYNC) && defaults.number(MIN_INSYNC).is_some();
     if table.options.min_insync == 1 && !has_min_insync && !is_inherited {
         table.options.min_insync = state.min_insync_of_new_table(table.replica_num);

@@ -159,6 +159,8 @@ impl RegistryService {
         let mut replies = Vec::with_capacity(commands.len());
         let mut batch_size = commands.len();
 
+        // Each batch starts at the first command without a reply. A batch that is too large is halved, and any other
+        // failure leaves all remaining verdicts unknown.
         while let Some(batch) = commands[replies.len()..].chunks(batch_size).next() {
             let steps = failpoints::pass(&self.group, batch, When::Before);
             let explained = self.control.explain(batch);
@@ -274,6 +276,7 @@ impl Registry for RegistryService {
             return Ok(Response::new(self.unknown_verdict(&refusal)));
         }
 
+        // The request is itself the first proposal, and carries the others in `batched`. The reply has the same shape.
         let level = self.group.store().read(|state| state.level);
         let requests = std::iter::once(&request).chain(&request.batched);
         let changes: Vec<ChangeInSync> =

@@ -313,6 +313,7 @@ fn check_switchover(status: &pb::ShowReplicationReply, alias: &str) -> Result<()
         return Ok(());
     };
 
+    // A table without a first copy has no time yet (0), so its lag is judged in bytes.
     let oldest = status.time.saturating_sub(MAX_SWITCHOVER_LAG.as_millis() as u64);
     let lags = |table: &&pb::SiteTableRow| match table.complete_until {
         0 => table.lag_bytes > MAX_UNCOPIED_BYTES,

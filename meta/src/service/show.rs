@@ -56,6 +56,7 @@ pub(super) fn tables(
 
 /// Returns whether the request selects this table.
 fn is_selected(state: &State, request: &pb::ShowTableRequest, table: &Table) -> bool {
+    // `restoring` selects one hidden table by its ID, and overrides the other filters.
     if request.restoring != 0 {
         return table.tid.0 == request.restoring && table.hidden.is_some();
     }

@@ -49,6 +49,7 @@ impl NameserverService {
         table: Option<pb::TableName>,
         index: &str,
     ) -> Result<(), Refusal> {
+        // A table that is given only by its ID is picked from the listing of all databases.
         let pb::TableName { db, name, tid } = table.unwrap_or_default();
         let all_databases = name.is_empty();
         let request =
