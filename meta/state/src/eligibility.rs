@@ -27,6 +27,7 @@ impl Partition {
 
     /// Updates the eligible replicas after the in-sync set has changed from `former`, or a replica has been removed.
     pub(crate) fn update_eligibility(&mut self, former: &[Member], level: Level) {
+        // All trusted former members are added first. Those that are still members are removed again below.
         if level >= ELIGIBILITY_LEVEL {
             let trusted = former.iter().filter(|member| !member.untrusted);
             self.eligibility.replicas.extend(trusted.map(|member| member.tablet));

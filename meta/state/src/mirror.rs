@@ -1,5 +1,8 @@
 //! Plans the changes by which a standby's databases and tables follow the primary's catalog (X12, X13, X16).
 //!
+//! A stream ID identifies a table in all clusters. Below, `source` is the primary's definition and `local` the
+//! standby's. A table's *filled version* is the table version up to which its added indexes have been backfilled.
+//!
 //! Like the planner, this is level-triggered: the plan is empty once the standby matches the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,6 +183,7 @@ fn declared_durability(state: &State, catalog: &Catalog) -> BTreeMap<StreamId, D
 struct StandbyRecords {
     record: CatalogRecord,
     divergence: Divergence,
+    /// Whether there was a failover since all of the standby's tables last followed the catalog.
     has_failed_over: bool,
     /// Whether the format level has repairs. Without them, nothing could release a held table.
     can_repair: bool,
@@ -247,6 +251,7 @@ impl MirrorPlan {
         let has_consent = !records.can_repair || records.divergence.repairs.contains_key(&stream);
         match surplus.disposal(has_consent) {
             Disposal::Keep => {}
+            // A new TTL or a drop is only a change of the definition, so the table can keep following.
             Disposal::Discard if matches!(conflict, Conflict::Ttl | Conflict::Dropped) => {
                 _ = self.followed.insert(stream)
             }
@@ -286,6 +291,7 @@ impl MirrorPlan {
                 self.problems.insert(stream, NAME_IN_USE.to_owned());
                 continue;
             }
+            // A renamed table releases its old name by being hidden first.
             if mirrored.name != local.name && local.hidden.is_none() {
                 let hidden = Some(Hidden::Dropped(now));
                 self.changes.push(MirrorChange::Redefine(Table { hidden, ..local.clone() }));

@@ -20,6 +20,7 @@ impl Step<'_> {
         if value.len() > MAX_SETTING_BYTES {
             return Err(Refusal::new(Code::InvalidParameter, "the value is too long"));
         }
+        // The identity is set once. Later values are ignored.
         if key == BACKUP_IDENTITY && self.state.config.contains_key(key) {
             return Ok(Reply::Done);
         }
@@ -43,12 +44,9 @@ impl Step<'_> {
         let id = match open {
             Some(id) => id,
             None => {
-                let id = self.insert_op(
-                    OpKind::Backup,
-                    PartitionKey::default(),
-                    OpParams::default(),
-                    true,
-                );
+                let no_partition = PartitionKey::default();
+                let auto = true;
+                let id = self.insert_op(OpKind::Backup, no_partition, OpParams::default(), auto);
                 self.mark_started(id);
                 id
             }

@@ -39,22 +39,24 @@ impl Step<'_> {
     }
 
     pub(super) fn set_config(&mut self, key: &str, value: &str, by: &str) -> Outcome {
+        // A setting exists only from the format level that introduced it. Below that, its key is unknown.
         let is_one_of =
-            |keys: &[&str], level| keys.contains(&key) && self.state.level >= Level(level);
-        if is_one_of(&BACKUP_SETTINGS, 2) || is_one_of(&NEWER_BACKUP_SETTINGS, 3) {
+            |keys: &[&str], since: Level| keys.contains(&key) && self.state.level >= since;
+        if is_one_of(&BACKUP_SETTINGS, Level(2)) || is_one_of(&NEWER_BACKUP_SETTINGS, Level(3)) {
             return self.set_backup(key, value, by);
         }
-        if is_one_of(&[CLUSTER_ID], 4) {
+        if is_one_of(&[CLUSTER_ID], Level(4)) {
             return self.set_cluster_id(value, by);
         }
 
         let value = value.to_ascii_lowercase();
-        if is_one_of(&[DEFAULT_MIN_INSYNC], 5) {
+        if is_one_of(&[DEFAULT_MIN_INSYNC], Level(5)) {
             return self.set_default_min_insync(value, by);
         }
 
         // The remaining settings are booleans.
-        let is_known = key == "auto_failover" || is_one_of(&[AUTO_BALANCE, LEADERS_TOGETHER], 3);
+        let is_known =
+            key == "auto_failover" || is_one_of(&[AUTO_BALANCE, LEADERS_TOGETHER], Level(3));
         let is_boolean = value == "true" || value == "false";
         if !is_known || !is_boolean {
             return Err(Code::InvalidParameter.into());

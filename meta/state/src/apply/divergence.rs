@@ -45,8 +45,8 @@ impl Step<'_> {
         }
     }
 
-    /// On a primary, records that the catalog has changed. A Raft index repeats after a rollback, but not together
-    /// with the time.
+    /// On a primary, appends a revision to the history of the catalog. Its ID is a hash that includes the time, because
+    /// a cluster that was rolled back uses the same Raft indexes again for other changes.
     pub(super) fn revise_catalog(&mut self) {
         let Some(replication) =
             self.state.replication().filter(|replication| !replication.is_standby())

@@ -3,7 +3,8 @@
 //!
 //! Invariants: the new leader is a member of the in-sync set that is trusted, healthy, not held, and running as the
 //! registered incarnation. Untrusted and offline members leave the set, which is never empty. The leader of an epoch
-//! never changes.
+//! never changes. A confirmed eligible replica, which has left the set but has every committed entry, may be elected
+//! instead of a member (R48).
 //!
 //! An unclean election is exempt from the conditions on the leader. It is recorded as unclean and leaves only the
 //! leader in the set. Either an operator orders it (R16), or it picks the longest log when every member may have lost

@@ -233,6 +233,7 @@ impl Step<'_> {
 
     fn record_rejected_shrink(&mut self, key: PartitionKey) {
         if let Some(partition) = self.state.partitions.get_mut(&key) {
+            // The time 0 means that no shrink was ever rejected.
             partition.refused_shrink_at = self.now.max(1);
             partition.refused_shrink_epoch = partition.epoch;
             self.changed.insert(Key::Partition(key));

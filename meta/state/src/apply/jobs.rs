@@ -256,6 +256,7 @@ impl State {
     /// Checks the preconditions of a job. Returns the leaders that a `post-upgrade` has to move back.
     fn check_job(&self, kind: JobKind, tablets: &[TabletId]) -> Result<Vec<MovedLeader>, Refusal> {
         let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
+        // `scalein` takes one or more endpoints, and the other kinds a fixed number.
         let expected = match kind {
             JobKind::RecoverData | JobKind::ScaleOut => 0,
             JobKind::ScaleIn => tablets.len().max(1),

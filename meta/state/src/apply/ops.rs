@@ -19,7 +19,7 @@ use crate::op::{Op, OpKind, OpStatus, Task};
 use crate::reply::Reply;
 use crate::state::{MAX_RETAINED_OPS, Switch};
 
-/// The parameters of an operation, except its kind.
+/// The parameters of an operation, except its kind. They are documented at the fields of `Op` with the same names.
 #[derive(Clone, Copy, Default)]
 pub(super) struct OpParams {
     pub(super) tablet: TabletId,
@@ -96,6 +96,7 @@ impl Step<'_> {
         self.begin(child);
     }
 
+    /// Stores a new operation without queuing or starting it. `auto` marks a change that the cluster decided on.
     pub(super) fn insert_op(
         &mut self,
         kind: OpKind,
@@ -141,6 +142,7 @@ impl Step<'_> {
         let now_seconds = self.now / 1000;
         if let Some(op) = self.state.ops.get_mut(&id) {
             op.status = OpStatus::Doing;
+            // The time 0 is reserved for an operation that has not started.
             op.start = now_seconds.max(1);
             op.task = op.kind.first_task().word().into();
             op.version = version;

@@ -188,6 +188,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Queues a change of leader. With `always`, the order is accepted even while `auto_failover` is on.
     fn change_leader(
         &mut self,
         table: &TableRef,
@@ -238,6 +239,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Queues the operations that hold a tablet's replicas and move its leaders away. `concurrency` is only validated.
     fn offline_endpoint(&mut self, endpoint: &str, concurrency: u32) -> Outcome {
         self.require_manual_mode()?;
         let tablet = self.tablet_at(endpoint)?;
@@ -268,6 +270,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// Queues the recovery of a tablet's replicas. With `need_restore`, former leaders then get their leadership back.
     fn recover_endpoint(
         &mut self,
         endpoint: &str,

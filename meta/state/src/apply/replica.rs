@@ -72,6 +72,7 @@ impl Step<'_> {
             .map_or(1, |table| table.options.min_insync_zones as usize);
         let tablets = partition.replicas.iter().map(|replica| replica.tablet);
         let remaining = self.state.zone_count(tablets.clone().filter(|tablet| *tablet != from));
+        // If the replicas already span too few zones, it is enough that the removal keeps them all.
         // A replica that is not in sync contributes no zone, so it can always be replaced.
         if self.state.is_alive(partition, from)
             && remaining < zones.min(self.state.zone_count(tablets))

@@ -256,6 +256,7 @@ impl Step<'_> {
         let generation = replication.role.generation();
         change(&mut replication)?;
 
+        // A repair lasts only for the generation in which it was ordered.
         if replication.role.generation() != generation {
             self.remove_repairs(|_| true);
         }
@@ -266,11 +267,13 @@ impl Step<'_> {
         self.count_failovers(replication.role.generation());
 
         match (was_standby, replication.is_standby()) {
+            // The standby was promoted.
             (true, false) => {
                 self.remove_setting(WATERMARKS);
                 self.assign_streams();
                 self.take_over_catalog();
             }
+            // The primary was demoted.
             (false, true) => self.cancel_backfills(),
             _ => {}
         }
@@ -374,6 +377,7 @@ impl Step<'_> {
                     "cur nameserver is leader cluster: the other cluster is a primary, and loops and chains are not allowed; remove its standbys first",
                 ));
             }
+            // This cluster has already joined, so a repeated request succeeds without a change.
             Some(current) if current.group == group && current.role.generation() <= generation => {
                 return Ok(());
             }
@@ -448,7 +452,7 @@ impl Step<'_> {
             return;
         };
 
-        // The Raft index and the table ID repeat after a rollback, but not together with the time.
+        // A cluster that was rolled back reuses Raft indexes and table IDs. The time keeps its stream IDs distinct.
         let salt = if self.state.level >= REPAIR_LEVEL { self.now } else { 0 };
         let unreplicated = self
             .state

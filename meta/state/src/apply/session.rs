@@ -20,6 +20,7 @@ impl Step<'_> {
         let session = self.state.sessions.get(&request.client)?;
         match request.seq.cmp(&session.seq) {
             std::cmp::Ordering::Equal => Some(session.reply.clone()),
+            // Only the last reply is kept, so the outcome of an earlier request is no longer known.
             std::cmp::Ordering::Less => Some(Refusal::from(Code::UnknownOutcome).into()),
             std::cmp::Ordering::Greater => None,
         }

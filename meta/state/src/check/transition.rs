@@ -156,6 +156,7 @@ fn epochs(key: PartitionKey, old: &Partition, new: &Partition) -> Result<(), Inv
         new.version
     );
 
+    // Proposals detect a change of these fields by the version, so every such change must raise it.
     let decided = |partition: &Partition| {
         (
             partition.epoch,

@@ -15,7 +15,8 @@ const MOVED_FRACTION: f64 = 0.75;
 /// even out the number of replicas.
 const SIGNIFICANT_FRACTION: f64 = 0.125;
 
-/// At rest, the target of a move counts as this much fuller, and a replica as this much less significant.
+/// At rest (no operation has started since the planner last found nothing to move), the target of a move counts as this
+/// much fuller, and a replica as this much less significant.
 const AT_REST_MARGIN: f64 = 1.04;
 
 /// The imbalance that is not worth moving data for.
@@ -44,6 +45,7 @@ impl Layout<'_> {
 
         while self.planned() < limit {
             let shortlist = self.shortlist(Purpose::Relief);
+            // The fullest tablet sorts last. Among equally full ones, that is the one with the lowest index.
             sources.sort_by_cached_key(|tablet| (self.fullness(*tablet), Reverse(*tablet)));
 
             // The fullest source is tried first. One without a useful move is not tried again.
@@ -85,6 +87,7 @@ impl Layout<'_> {
             is_allowed.then_some((*index, gain))
         });
 
+        // The smallest key wins: a follower, then the table with the largest surplus on `from`, then the largest gain.
         let best = useful.min_by_key(|(index, gain)| {
             let replicas = |tablet| self.table_replicas(self.table_of(*index), tablet);
             let surplus = replicas(from).saturating_sub(replicas(to.tablet));
@@ -111,7 +114,8 @@ impl Layout<'_> {
             return None;
         }
 
-        // A small replica moves only if that also evens out the number of replicas.
+        // A small replica moves only if that also evens out the number of replicas. This takes a difference of two,
+        // because with a difference of one the tablets would merely swap their counts.
         let count = self.tablets[from].replicas.len();
         let totals = self.tablets[from].stored.weighted(count);
         let is_significant = size
