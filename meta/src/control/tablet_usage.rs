@@ -157,7 +157,8 @@ impl TabletUsage {
         let mut sync_times: Vec<u64> =
             healthy().map(|(_, usage)| usage.sync_us).filter(|us| *us > 0).collect();
         sync_times.sort_unstable();
-        // This is the lower median of the other tablets, for any tablet that is slower than it.
+        // A slow tablet is compared with the lower median of the other tablets. It sorts after that median, so among
+        // `n` times the median of the other `n - 1` is at index `(n - 2) / 2`, whichever tablet is the slow one.
         let typical = sync_times.len().checked_sub(2).map(|others| sync_times[others / 2]);
         let is_slow = |usage: &Usage| {
             usage.slow_syncs
@@ -168,7 +169,7 @@ impl TabletUsage {
         observed.slow.extend(healthy().filter(|(_, usage)| is_slow(usage)).map(|(id, _)| *id));
         observed.flapping = find_flapping(healthy().map(|(id, usage)| (*id, &usage.is_flapping)));
 
-        // Every tablet has sent a new load by the second after that delay.
+        // Once load reports count again, the tablets get one more interval to send theirs.
         observed.loads_are_stale = now < self.loads_from.plus(ASSESSMENT_INTERVAL);
         let is_suspect = healthy().any(|(_, usage)| usage.slow_syncs || usage.shortage.is_some());
         is_suspect.then(|| now.plus(ASSESSMENT_INTERVAL))
@@ -180,6 +181,7 @@ impl TabletUsage {
 fn find_flapping<'a>(
     verdicts: impl Iterator<Item = (TabletId, &'a BTreeMap<TabletId, bool>)>,
 ) -> BTreeSet<TabletId> {
+    // A tablet's margin is the number of verdicts that it is flapping, minus the number that it is steady.
     let mut margins: BTreeMap<TabletId, i32> = BTreeMap::new();
     for (leader, is_flapping) in verdicts {
         let flapping = is_flapping.values().filter(|is_flapping| **is_flapping).count();

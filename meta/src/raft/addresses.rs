@@ -41,11 +41,13 @@ pub struct Addresses(Arc<Mutex<KnownAddresses>>);
 
 #[derive(Default)]
 struct KnownAddresses {
+    /// The discovered address, by directory UUID.
     by_uuid: BTreeMap<String, String>,
     /// The last reported software version, by directory UUID.
     versions: BTreeMap<String, String>,
     /// The last reported failure domains, by directory UUID.
     localities: BTreeMap<String, Locality>,
+    /// The addresses that members have claimed, and that no discovery round has verified yet.
     hints: BTreeSet<String>,
 }
 
@@ -197,6 +199,8 @@ impl RaftNode {
         let stored = member.raft.metrics().borrow().membership_config.clone();
         let local_index = stored.log_id().map_or(0, |id| id.index);
 
+        // In a reply, `members_at` is the log index of the responder's membership, and `admitted` is the node ID that
+        // this directory has in it, or 0 if it has none.
         answers.iter().any(|(endpoint, answer)| {
             let Some(answer) = answer else { return false };
             let leads = answer.state() == pb::DirState::Group && answer.leader == *endpoint;
@@ -223,7 +227,9 @@ impl RaftNode {
             tracing::info!(id, endpoint = peer.endpoint, "a nameserver has another address now");
         }
 
-        let change = member.raft.change_membership(ChangeMembers::SetNodes(moved), true);
+        let keep_as_learners = true; // applies only to removed voters, and this change removes none
+        let change =
+            member.raft.change_membership(ChangeMembers::SetNodes(moved), keep_as_learners);
         match timeout(REQUEST_TIMEOUT, change).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the address is not stored yet"),

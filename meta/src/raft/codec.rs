@@ -209,6 +209,7 @@ pub fn decode_append(
 
 /// Encodes an AppendEntries response, including this nameserver's format level report.
 pub fn append_reply(reply: &AppendEntriesResponse<u64>, report: LevelReport) -> pb::AppendReply {
+    // A partial success without a log ID has no `Outcome`, so it is sent as the flag `partial_none`.
     use pb::append_reply::Outcome;
     let (outcome, partial_none) = match reply {
         AppendEntriesResponse::Success => (Some(Outcome::Success(true)), false),

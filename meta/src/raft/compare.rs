@@ -96,6 +96,7 @@ fn compare_checksums(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
 /// Compares checksums periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let mut delay = RECHECK_INTERVAL;
+    // The index at which the checksums last matched, or 0 before the first match.
     let mut matched_index = 0;
     loop {
         tokio::time::sleep(delay).await;
@@ -137,6 +138,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
                     );
                 }
 
+                // Any member with the authoritative state can supply it, and the leader is preferred.
                 let source = answers
                     .iter()
                     .filter(|peer| peer.sum == authoritative)

@@ -86,6 +86,7 @@ impl ElectionTimer {
         if is_leader || (is_new_term && timeout > self.min_timeout) {
             self.silence = Duration::ZERO;
         } else {
+            // The cap keeps a stall of this process from counting as silence of the leader.
             self.silence += elapsed.min(2 * TICK_INTERVAL);
         }
         self.silence >= timeout
@@ -98,6 +99,7 @@ impl ElectionTimer {
         }
 
         match self.delays.back_mut() {
+            // The new delay began before the last one ended. If either is a stall, the merged delay is one too.
             Some(last) if delay.ended.duration_since(last.ended) < delay.length => {
                 last.length = last.length.max(delay.length);
                 last.term = last.term.and(delay.term);

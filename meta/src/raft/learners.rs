@@ -189,6 +189,8 @@ impl RaftNode {
         });
     }
 
+    /// Adds a directory as a learner, and returns its node ID. An empty entry is committed first, because its index
+    /// yields an ID that no other member has had.
     async fn add_learner(&self, peer: Peer) -> Result<u64, AddLearnerError> {
         let member = self.member().ok_or(AddLearnerError::NotMember)?;
         let deadline = Instant::now() + SHORT_REQUEST_TIMEOUT;
@@ -202,7 +204,8 @@ impl RaftNode {
 
         let id = index + MAX_BOOTSTRAP_NODE_ID;
         let add = ChangeMembers::AddNodes(BTreeMap::from([(id, peer.clone())]));
-        member.raft.change_membership(add, true).await?;
+        let keep_as_learners = true; // applies only to removed voters, and neither change removes one
+        member.raft.change_membership(add, keep_as_learners).await?;
 
         // Remove earlier learners at the same endpoint, because their directories no longer exist.
         let obsolete = self.with_membership(|membership| {
@@ -217,7 +220,7 @@ impl RaftNode {
         });
         if let Some(obsolete) = obsolete.filter(|ids| !ids.is_empty()) {
             let remove = ChangeMembers::RemoveNodes(obsolete);
-            member.raft.change_membership(remove, true).await?;
+            member.raft.change_membership(remove, keep_as_learners).await?;
         }
         Ok(id)
     }

@@ -1,5 +1,9 @@
 //! The Raft group of the nameservers. No other module uses openraft or sled.
 //!
+//! Labels such as R17, O13 and D4 refer to the rules in `docs/internals/protocol-rules.md`. Two terms come from
+//! openraft. A *vote* is a term together with a candidate, and is *committed* once a quorum has granted it, which makes
+//! the candidate the leader. To *purge* is to delete the oldest log entries, which a snapshot has made unnecessary.
+//!
 //! * [`types`], [`codec`]: the openraft type configuration, and the wire and disk encoding.
 //! * [`log`], [`machine`], [`applied`], [`snapshot`], [`stored`]: storage, and opening it after a restart.
 //! * [`channels`], [`network`], [`service`]: RPCs between nameservers, each of which identifies its sender and

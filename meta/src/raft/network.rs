@@ -269,6 +269,7 @@ fn messages(
             Ok(Err(error)) => drop(fail.send(error)),
             Err(_) => {} // the process is exiting
         }
+        // The stream must not end, because the receiver takes its end for the end of the snapshot.
         std::future::pending().await
     };
     stream::once(read).flat_map(stream::iter)

@@ -55,6 +55,7 @@ pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct RaftNode {
     config: Config,
     dir_uuid: String,
+    /// The identity of the data directory.
     owner: IdentityStore,
     levels: PeerLevels,
     /// Held while the format level is raised, and while an operator's hold is stored.
@@ -71,7 +72,9 @@ pub struct RaftNode {
     unsupported_level: SetOnce<Level>,
     log: LogStore,
     store: Arc<Store>,
+    /// The writer of the applied state's copy in sled.
     copy: Arc<CopyWriter>,
+    /// The access to the state machine that remains after openraft has taken ownership of it.
     running: WeakMachine,
     /// The state machine, until it is handed to openraft.
     machine: Mutex<Option<Machine>>,
@@ -88,6 +91,7 @@ pub struct RaftNode {
     witnesses: Witnesses,
     member: SetOnce<RunningMember>,
     leadership: watch::Sender<Leadership>,
+    /// The reason why this nameserver is blocked: it is not a member yet, or lacks committed entries.
     waiting: watch::Sender<Option<String>>,
     pub(super) membership_changes: MembershipChanges,
     stop: CancellationToken,

@@ -88,6 +88,7 @@ impl Ticket {
         self.set(Self::WITHDRAWN)
     }
 
+    /// Leaves the waiting state. Returns `false` if the other side has taken or withdrawn the commands first.
     fn set(&self, to: u8) -> bool {
         self.0.compare_exchange(Self::WAITING, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }

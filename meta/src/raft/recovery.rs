@@ -186,7 +186,7 @@ async fn start_single_member_group(
     let now = wall_ms();
 
     // Terms are seeded with the time in seconds (O21), so this term is later than those of the old group and of any
-    // group recovered from another directory.
+    // group recovered from another directory. If the clock is not ahead of the old term, a wide margin is added.
     let term = match now / 1000 {
         time if time > last.leader_id.term => time,
         _ => last.leader_id.term + MAX_LOST_ENTRIES,

@@ -151,6 +151,7 @@ impl Raft for Service {
                 hint: hint.unwrap_or_default(),
                 ..Default::default()
             },
+            // The command had no effect. The flag `not_leader` reports that to the sender, which then retries safely.
             Err(ProposeError::Unsent(_)) => {
                 pb::ForwardReply { not_leader: true, ..Default::default() }
             }
@@ -234,6 +235,7 @@ impl Raft for Service {
         let index = request.get_ref().index;
         self.wait_until_applied(index).await;
 
+        // A state that is known to be incorrect must not count towards a majority, so its checksum is withheld.
         let sum = self.node.store().digest_at(index).filter(|_| !self.node.has_state_mismatch());
         let reply = pb::DigestReply { known: sum.is_some(), sum: sum.unwrap_or_default() };
         Ok(Response::new(reply))

@@ -39,6 +39,7 @@ struct Group {
     members: BTreeMap<u64, Peer>,
     voters: BTreeSet<u64>,
     committed: usize,
+    /// The last number that was used for a node ID or a disk UUID.
     numbers: u64,
     ports: u64,
 }
@@ -196,6 +197,8 @@ impl Group {
         Self::is_majority(&self.voters, &whole)
     }
 
+    /// Disturbs a random machine: it stops, starts, loses its disk, moves, or swaps addresses with another one.
+    /// Otherwise an operator adds a machine, or removes or promotes a member.
     fn fault(&mut self) {
         let at = self.random.random_range(0..self.machines.len());
         match self.random.random_range(0..8) {

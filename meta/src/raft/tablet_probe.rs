@@ -48,6 +48,7 @@ impl RaftNode {
     }
 
     /// Sends a `Reach` request to each other nameserver. Yields the address and the reply of those that respond.
+    /// Unless `lists_all` is set, a nameserver replies as soon as it has reached one tablet.
     fn ask_peers(
         &self,
         tablets: &BTreeSet<TabletId>,

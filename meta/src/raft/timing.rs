@@ -35,6 +35,7 @@ enum SenderRole {
 }
 
 /// Records what members 2 and 3 receive, and grants every request.
+/// The first field is the receiver's node ID, which is recorded with the sender's role and the time of each message.
 #[derive(Clone)]
 struct AcceptingNetwork(u64, UnboundedSender<(u64, SenderRole, Instant)>);
 

@@ -189,6 +189,7 @@ impl RaftNode {
     }
 
     /// Ends the pause once this nameserver no longer leads, so that the waiting commands are retried at its successor.
+    /// It never returns, so that it can run in a `select!` without ending the transfer.
     async fn resume_after_step_down(&self, pause: ProposalPause) -> Infallible {
         let mut leadership = self.leadership();
         let stepped_down = leadership.wait_for(|leadership| !leadership.here);

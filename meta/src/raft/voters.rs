@@ -322,7 +322,10 @@ impl RaftNode {
 
     async fn change(&self, change: ChangeMembers<u64, Peer>) -> Result<(), Refusal> {
         let member = self.member().ok_or(Code::NotLeader)?;
-        match timeout(REQUEST_TIMEOUT, member.raft.change_membership(change, false)).await {
+        let keep_as_learners = false; // a removed voter leaves the group
+        match timeout(REQUEST_TIMEOUT, member.raft.change_membership(change, keep_as_learners))
+            .await
+        {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(Refusal::new(Code::InvalidParameter, error.to_string())),
             Err(_) => Err(Code::SetFailed.into()),

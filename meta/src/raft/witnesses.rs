@@ -62,7 +62,7 @@ pub(super) struct WitnessEvidence {
     leader_reported: bool,
     /// The combined reports of the tablets that have searched for a leader.
     tablets: Option<TabletReport>,
-    /// Whether this process has heard from a leader.
+    /// Whether the wait after a restart is over: this process has heard from a leader, has led, or started empty.
     leader_seen: bool,
 }
 

@@ -119,8 +119,8 @@ impl VolatileState {
         *recorded_peers = peers;
     }
 
-    /// Returns the tablets that have sent a heartbeat within half a lease, with or without requesting one, and those
-    /// that have not. A new controller gives the tablets a whole lease to connect.
+    /// Splits the tablets into those that have sent a heartbeat within half a lease, and those that have not. A
+    /// heartbeat counts even if it requests no lease. A new controller gives the tablets a whole lease to connect.
     pub(in crate::control) fn heard_and_silent(
         &self,
         state: &State,

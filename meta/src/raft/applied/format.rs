@@ -9,7 +9,9 @@ use super::error::CopyError;
 use crate::raft::codec;
 use crate::raft::types::{LogId, StoredMembership};
 
+/// The key of the record that holds the last applied entry, the membership and the sum of the hashes.
 pub(super) const META: &[u8] = b"m";
+/// Chunks are small enough that sled never moves one into a blob file, which it would not sync.
 const CHUNK_BYTES: usize = 3 << 10;
 
 /// The hash and chunk count of each stored object, and the sum of the hashes.
@@ -38,6 +40,7 @@ pub(super) fn chunk_count(value: &[u8]) -> u16 {
     u16::try_from(value.len().div_ceil(CHUNK_BYTES).max(1)).unwrap_or(u16::MAX)
 }
 
+/// Returns the sled key of a chunk. The index is big-endian, so that a scan returns an object's chunks in order.
 pub(super) fn chunk_key(key: &[u8], chunk_index: u16) -> Vec<u8> {
     [b"o", key, &chunk_index.to_be_bytes()].concat()
 }
@@ -66,6 +69,7 @@ pub(in crate::raft) fn hash_of(key: &[u8], value: &[u8]) -> u64 {
     hash ^ (hash >> 29)
 }
 
+/// Encodes the record under `META`. It reuses the message `SnapshotMeta`, whose `id` carries the sum of the hashes.
 pub(super) fn encode_meta(
     last: Option<LogId>,
     membership: &StoredMembership,

@@ -16,6 +16,8 @@ use crate::raft::types::LogId;
 
 /// How long to wait for a database that was dropped in this process to release its lock.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
+const SLED_CACHE_BYTES: u64 = 16 << 20;
 
 /// The relation of a copy's applied entry to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,7 +100,8 @@ fn remove_discarded_copies(dir: &Path, keep: usize) {
 /// Opens the database, waiting for its lock. A database that was dropped in this process holds the lock until its last
 /// thread exits. No other process can hold it, because the directory is locked.
 pub(super) fn sled_open(path: &Path) -> sled::Result<sled::Db> {
-    let config = sled::Config::new().path(path).flush_every_ms(None).cache_capacity(16 << 20);
+    let config =
+        sled::Config::new().path(path).flush_every_ms(None).cache_capacity(SLED_CACHE_BYTES);
     let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
         match config.open() {
@@ -106,7 +109,7 @@ pub(super) fn sled_open(path: &Path) -> sled::Result<sled::Db> {
                 if e.to_string().contains("could not acquire lock")
                     && Instant::now() < deadline =>
             {
-                std::thread::sleep(Duration::from_millis(5));
+                std::thread::sleep(LOCK_RETRY_DELAY);
             }
             opened => return opened,
         }
@@ -171,7 +174,8 @@ fn open_existing(path: &Path) -> Result<(OpenCopy, Option<Applied>), CopyError> 
     let mut applied = Applied { last, membership, ..Applied::default() };
     let mut sums = ObjectHashes::default();
 
-    // The chunks of an object are adjacent, and the first one begins with their number.
+    // A chunk's key is `o`, the object's key, and a two-byte chunk index. The chunks of an object are therefore
+    // adjacent. The first one begins with the chunk count, also in two bytes.
     let mut value = Vec::new();
     let mut chunks_left = 0u16;
     for item in db.scan_prefix(b"o") {

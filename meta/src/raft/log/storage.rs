@@ -107,6 +107,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
         self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
+        // The record names the last offset to keep. Offsets are indexes plus one, so that is `since.index`.
         self.write(Kind::Truncate, since.index, since.leader_id.term, &[])
             .map_err(|e| StorageIOError::write_logs(&e))?;
         self.inner.tail.lock().truncate(since.index);

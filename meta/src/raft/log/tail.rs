@@ -153,7 +153,8 @@ impl Tail {
         true
     }
 
-    /// Encodes the checkpoint that starts each new segment.
+    /// Encodes the checkpoint that starts each new segment. It is not a snapshot, and only reuses `SnapshotChunk` as a
+    /// container: `meta` holds the ID of the last purged entry, and `data` that of the last committed one.
     pub(super) fn checkpoint(&self) -> Vec<u8> {
         let id = |id: &Option<LogId>| pb::SnapshotMeta {
             last: id.as_ref().map(codec::log_id),

@@ -46,6 +46,7 @@ impl Disk {
 #[derive(Default)]
 struct Server {
     disk: Disk,
+    /// The snapshots of the disk, to which a fault can roll it back.
     images: Vec<Disk>,
     up: bool,
     started: usize,
@@ -189,6 +190,7 @@ impl Group {
         }
     }
 
+    /// Stops or starts a random server, takes or restores a snapshot of its disk, or occasionally stops all servers.
     fn fault(&mut self) {
         let at = self.random.random_range(0..self.servers.len());
         match self.random.random_range(0..8) {
