@@ -33,6 +33,7 @@ impl Node {
         offset_index: &OffsetIndex,
         common: Offset,
     ) {
+        // Only a table that replaces rows records the last shared put. It is searched for backwards from `common`.
         if !origin.table.options.replace.is_nothing() {
             let mut shared = (1..=common.0).rev().take(MAX_SHARED_PUT_DISTANCE).map(Offset);
             origin.shared_put =

@@ -95,6 +95,8 @@ pub(crate) fn with_pause<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Detects ongoing writes from the growth of the log, at no cost to the write path.
+///
+/// It holds the last observed end of the log, and the time at which that end was first observed.
 #[derive(Default)]
 pub(crate) struct RecentWrites(Mutex<Option<(Position, Instant)>>);
 

@@ -1,4 +1,7 @@
 //! Tracks the disk read for which a replica's next entry is waiting.
+//!
+//! An entry is applied in *steps*, under the shard lock. A step that needs data from the disk requests a background
+//! read instead of blocking, and the next step follows when that read has finished.
 
 use std::collections::HashSet;
 

@@ -66,6 +66,7 @@ pub(super) async fn serve_changes(
         if wire::outcome(reply.status.as_ref()).is_err() {
             return reply;
         }
+        // A request without an offset only asks where the watch starts.
         let Some(after) = request.after else { return reply };
         if !reply.rows.is_empty() || !reply.deletes.is_empty() || Instant::now() >= deadline {
             return reply;
@@ -119,6 +120,8 @@ enum SkippedRows {
 }
 
 impl SkippedRows {
+    /// Determines which rows of the entry in `record` were skipped.
+    ///
     /// If the replica no longer knows the outcome, a row that was stored and later deleted also counts as skipped.
     fn of(replica: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
         if !entry::is_conditional_put(record.body()) {
@@ -139,6 +142,7 @@ impl SkippedRows {
         let entry = entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;
         let Content::Rows(rows) = entry.content() else { return Ok(Self::Known(Vec::new())) };
 
+        // Each row is looked up by its first dimension, which is its key and timestamp in one index.
         let firsts = rows.map(|row| Some((row.dimensions.clone().next()?, row)));
         if record.offset() <= replica.store.base() {
             let views = firsts.map(|first| replica.store.view_snapshot_rows(&first?.0));
@@ -170,8 +174,8 @@ impl SkippedRows {
     }
 }
 
-/// Reserves the memory of a reply as it grows. Without memory, the rest is only measured, so that the read starts over
-/// just once.
+/// Reserves the memory of a reply as it grows. Once a reservation fails, the remaining items are only measured, so that
+/// the read learns its full size and starts over just once.
 struct ReplySize {
     bytes: usize,
     has_memory: bool,

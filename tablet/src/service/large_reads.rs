@@ -17,8 +17,9 @@ use stela_runs::key_hash;
 
 use super::requests::REPLY_COPIES;
 
-/// The reply of a small read, and the memory that it takes.
+/// The maximum size of a small read's reply.
 pub(super) const MAX_SMALL_REPLY_BYTES: usize = 1 << 20;
+/// The memory that such a reply takes.
 const MAX_SMALL_READ_BYTES: usize = REPLY_COPIES * MAX_SMALL_REPLY_BYTES;
 /// How long the reads of a key count as large after one has found a large value.
 const RETENTION: Duration = Duration::from_secs(1);
@@ -48,6 +49,7 @@ impl SmallRead {
 impl ReadMemory for SmallRead {
     #[inline]
     fn ensure(&self, bytes: usize) -> Result<(), ReadFailure> {
+        // `bytes` is a running total, so its growth since the previous call is the memory of the latest value.
         let before = self.bytes.replace(bytes);
         self.expect(bytes).inspect_err(|_| {
             self.has_found_large_value.set(bytes.saturating_sub(before) > MAX_SMALL_READ_BYTES);
@@ -66,7 +68,7 @@ impl ReadMemory for SmallRead {
 pub(crate) struct LargeKeys {
     /// When each entry expires, by the table's ID and the key's hash.
     entries: Mutex<HashMap<(u32, u64), Millis>>,
-    /// When the last entry expires, in ms. Most reads need nothing else.
+    /// When the last entry expires, in ms. After that time, lookups need not lock `entries`.
     last_expiry: AtomicU64,
 }
 

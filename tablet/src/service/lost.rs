@@ -288,6 +288,7 @@ pub(super) fn encode_delete(delete: Delete<'_>) -> Option<pb::LostDelete> {
             Some(pb::LostDelete { newest: Some(newest), oldest, ..of_key })
         }
         RowSelector::Row { ts, hash, .. } => {
+            // The lower bound is exclusive, so this range contains exactly `ts`.
             let oldest = ts.and_then(|ts| ts.checked_sub(1));
             Some(pb::LostDelete { newest: ts, oldest, value_hash: Some(hash), ..of_key })
         }

@@ -22,6 +22,9 @@ use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
 use crate::write::code_of;
 
+/// The slots of the wait queue that a long read takes. Any other read takes one.
+const LONG_READ_WEIGHT: u32 = 16;
+
 /// The replica state that accompanies a reply.
 #[derive(Default)]
 pub(super) struct ReplyMetadata {
@@ -108,7 +111,7 @@ pub(super) trait Read {
     /// Returns how many slots of the wait queue the read takes. Long reads take more, because their replies may be
     /// large.
     fn weight(&self) -> u32 {
-        if self.is_long() { 16 } else { 1 }
+        if self.is_long() { LONG_READ_WEIGHT } else { 1 }
     }
 }
 

@@ -3,6 +3,11 @@
 //! Reads that are likely to cause a page fault run on a separate thread, and so do reads whose work is not bounded by a
 //! page. Such a read reserves its memory before it allocates it, and starts again if it had to wait for that.
 //! [Large reads](super::large_reads) run on the bulk threads.
+//!
+//! Three terms describe an expensive read:
+//! * A *large* read has a large reply, such as a page of a traversal.
+//! * A *long* read examines many more rows than it returns, such as an aggregate query. It usually runs on a worker.
+//! * A *bulky* read turns out to be long only once its rows are located, such as a watch that reaches a large entry.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -59,6 +64,7 @@ pub(super) async fn serve_read<R: Read>(
     let mut is_bulky = false;
     let mut is_large = is_known_to_be_large(reads, request, since);
 
+    // Each iteration is one attempt. A read starts over when it proves to be large or bulky, or after it has waited.
     loop {
         let has_reserved = reservation.bytes() > 0;
         if is_large || is_bulky || has_reserved {

@@ -33,6 +33,7 @@ pub(super) const REPLY_COPIES: usize = 2;
 /// The most that a page of a traversal takes: its usual size, its keys, and a last row of the largest size.
 const MAX_TRAVERSE_BYTES: usize = limits::VALUE + (3 << 20);
 
+/// Returns the client's minimum position as unclean elections and an offset, or `None` if only the leader may answer.
 fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
     (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
 }
@@ -204,6 +205,7 @@ impl Read for pb::ScanRequest {
 
         let mut row_count = 0;
         let mut reserved = Ok(());
+        // This closure returns the number of rows so far, or `None` if memory has run out, which ends the scan.
         let mut push = |ts: u64, value: &[u8]| {
             if let Err(failure) = memory.ensure(REPLY_COPIES * (rows.bytes() + value.len())) {
                 reserved = Err(failure);

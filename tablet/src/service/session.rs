@@ -299,6 +299,7 @@ struct ReadCall<'a> {
     /// The account to which the reply is charged.
     account: &'a Account,
     id: u64,
+    /// The memory that the caller allows for the reply, or 0 for no limit.
     max_reply_bytes: u64,
 }
 
@@ -321,7 +322,8 @@ impl ReadCall<'_> {
                 answer_within::<R>(&session.queue, id, max_reply_bytes, reply);
                 return Some(R::KIND);
             }
-            // Computing the exact size would delay the calls behind this one.
+            // The reply exceeds the caller's own limit, so the caller is told how much it needs. That is an estimate,
+            // because computing the exact size would delay the calls after this one.
             Err(NotServed::NeedsBytes(bytes)) if limit < MAX_SMALL_REPLY_BYTES => {
                 answer_needed_bytes(&session.queue, id, bytes.min(MAX_SMALL_REPLY_BYTES) as u64);
                 return None;

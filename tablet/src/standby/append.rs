@@ -139,10 +139,11 @@ enum Next {
     Wait,
 }
 
-/// Records whether the log has diverged from the primary's. A repair is finished once it has not.
+/// Records whether the log has diverged from the primary's. A repair is finished once the log is merely behind.
 fn record_comparison(leader: &mut Leader<'_>, offer: &Offer, source: &History) {
     let comparison = leader.view.compare(&leader.log(), source);
     let is_diverged = match comparison {
+        // The primary could not find the common offset, so this reply proves nothing.
         _ if matches!(offer, Offer::NeedsAllMarkers(_)) => return,
         Comparison::Stale => return,
         // The repair may still be canceled.
@@ -181,6 +182,7 @@ fn decide(
     match *offer {
         Offer::Error(_) | Offer::NeedsAllMarkers(_) => Next::Wait,
         _ if leader.is_paused(&node.cluster.sites.sources()) => Next::Wait,
+        // A log that is replaced from its start takes a snapshot of the whole history, whatever was offered.
         _ if leader.view.compare(&log, source) == Comparison::ReplaceAfter(Offset(0)) => {
             copy(source.last())
         }

@@ -1,6 +1,10 @@
 //! The tablet's part in replication between clusters. `docs/internals/cluster-replication.md` states the rules, and
 //! [`stela_standby`] makes the decisions.
 //!
+//! A primary's leader appends a *marker*, which identifies it, before any other entry. A log's *history* is its markers
+//! and its last offset, and two histories show up to which offset their logs are equal (X3). A *watermark* pairs a time
+//! with an offset: a standby that has committed the offset has every write acknowledged before that time (X8).
+//!
 //! * On the primary, [`source`] sends entries and snapshots.
 //! * On a standby, [`fetch`] requests entries and [`append`] stores them. [`reset`] rewinds a partition or replaces it
 //!   with the primary's snapshot. [`progress`] reports to the nameserver.

@@ -287,6 +287,7 @@ async fn replace(
 ) -> Result<(), RebuildError> {
     let RemoteLeader { node, key, stream, reaching, .. } = sender;
     let _permit = standby.incoming_copies.acquire().await;
+    // Creation indexes are local to a cluster, so the stream ID identifies the table in the names of partial files.
     let transfer = Source { node, key, created: stream.0, sender };
 
     // The snapshot may be older or newer than the offer, but both histories must agree where they overlap.

@@ -38,6 +38,8 @@ const MAX_SEARCHED_BYTES: u64 = 16 << 20;
 const COPY_CHUNK_BYTES: usize = 256 << 10;
 /// The size limit of a request, which has about 100 bytes per partition.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
+/// The bit that distinguishes a standby's transfer ID from the ID of a tablet.
+const STANDBY_ID_BIT: u32 = 1 << 31;
 
 /// Returns the gRPC service for the tablets of standby clusters.
 pub(crate) fn source_service(standby: Arc<Standby>) -> SourceServer<impl Source> {
@@ -48,7 +50,7 @@ pub(crate) fn source_service(standby: Arc<Standby>) -> SourceServer<impl Source>
 
 /// Returns the ID under which a snapshot is retained for a standby, as for a follower. No tablet has that ID.
 fn transfer_id(caller: Option<pb::Caller>) -> TabletId {
-    TabletId(caller.unwrap_or_default().cluster as u32 | 1 << 31)
+    TabletId(caller.unwrap_or_default().cluster as u32 | STANDBY_ID_BIT)
 }
 
 struct SourceService(Arc<Standby>);
@@ -370,11 +372,12 @@ fn offer(
         _ if common == Offset(0) && !request.has_all_markers => {
             (OfferMessage::NeedsAllMarkers(true), None)
         }
+        // An empty standby must get all committed entries in one copy; see `replace_partial_copy`.
         Offer::SnapshotReaching(_) if standby.history.last() == Offset(0) => {
             (OfferMessage::SnapshotReaching(committed.last().0), None)
         }
         Offer::SnapshotReaching(offset) => (OfferMessage::SnapshotReaching(offset.0), None),
-        // A standby that has to rewind discards the entries.
+        // Entries are sent only if they continue the standby's log. One that must rewind would discard them.
         Offer::EntriesAfter(offset) => {
             let is_wanted = offset == standby.history.last() && offset < committed.last();
             (OfferMessage::EntriesAfter(offset.0), is_wanted.then(|| offset.next()))

@@ -30,6 +30,8 @@ const PROBE_SERVER_DELAY: Duration = Duration::from_secs(3);
 /// The timeouts for a nearby nameserver.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// The delay before the nameservers are asked again, if none has confirmed the cluster name.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Waits until a nameserver confirms the cluster name. Returns `false` if the tablet is stopped first.
 pub(super) async fn await_cluster(
@@ -47,7 +49,7 @@ pub(super) async fn await_cluster(
                 let reason = problems.current(false).unwrap_or(reason);
                 tracing::warn!(nameservers, why = reason, "waits for a nameserver");
             }
-            sleep(Duration::from_millis(100)).await;
+            sleep(RETRY_DELAY).await;
         }
         Ok(true)
     };

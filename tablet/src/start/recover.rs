@@ -24,6 +24,8 @@ use crate::node::{Control, Membership, Node};
 
 /// The first format level at which a tablet records where its log ended (R14).
 const LOG_END_FENCE_LEVEL: Level = Level(3);
+/// The exit code after a failed sync of the log, which is `EX_IOERR` in `sysexits.h`.
+const IO_ERROR_EXIT_CODE: i32 = 74;
 
 /// Opens the tablet in a directory. Returns the replicas that are still to be loaded.
 pub(crate) fn open(
@@ -79,7 +81,7 @@ fn open_log(
         // After a failed sync, the page cache may differ from the disk, so nothing may be acknowledged any more.
         tracing::error!(%error, "a sync of the log failed; the tablet exits");
         stela_common::logging::flush();
-        std::process::exit(74);
+        std::process::exit(IO_ERROR_EXIT_CODE);
     })?;
 
     for corruption in &recovery.corruption {

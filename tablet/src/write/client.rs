@@ -31,7 +31,8 @@ pub(crate) fn submit(node: &Node, admission: &Admission, mut request: Request, c
     let key = request.key();
     let id = request.id();
     let is_in_log = |replica: &LocalReplica| {
-        let status = replica.dedup.lookup(id.session, id.seq, true);
+        let is_retry = true;
+        let status = replica.dedup.lookup(id.session, id.seq, is_retry);
         matches!(status, RequestStatus::Pending(_) | RequestStatus::Committed(_))
     };
     let skips_queue =
@@ -131,6 +132,8 @@ fn enqueue_or_answer(
             if let Some(table) = metered_table {
                 admission.quotas.lock().charge(&table.db, bytes, accepted_at);
             }
+
+            // Consecutive writes to one table record its activity only once.
             if last_table.replace(key.tid) != Some(key.tid) {
                 admission.write_activity.lock().record(key.tid, accepted_at);
             }

@@ -1,5 +1,8 @@
 //! Decides when a leader logs [expiry rules](stela_engine::expiry::index_expiry), and sweeps the memtables by them.
 //!
+//! Rules *cover* others if they remove every row that the others remove. To *lift* rules is to log less strict ones in
+//! their place, for example after a TTL has been extended from one day to a week.
+//!
 //! **Invariants**
 //! * No client's write follows rules that are stricter than the table's TTL in the log: [`lift_before_write`] precedes
 //!   every such write. A longer TTL, disabled expiry and a corrected clock therefore apply to all later rows.
@@ -185,6 +188,7 @@ pub(crate) fn trim_overfull_keys(
         replica.store.sweep_memtable_range(range);
     }
 
+    // No time cutoff removes a row with the largest timestamp, so this tests only the limit on the number of rows.
     let lacks_limit = |range: &ExpiryRange| {
         let in_force = replica.store.expiry()[usize::from(range.index)].in_force();
         !in_force.is_expired(u64::MAX, range.ttl.ttl.lat)
@@ -254,6 +258,8 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
 }
 
 /// Performs one [step](Store::sweep_memtable) of a sweep, or returns `None` if the replica is not available.
+///
+/// The result is whether new rules would remove more rows, and the cursor of the next step, if there is one.
 fn sweep_step(
     node: &Node,
     key: PartitionKey,

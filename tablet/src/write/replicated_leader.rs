@@ -62,11 +62,12 @@ impl<'a> Leader<'a> {
         // The log may have rejected the last entries.
         state.appended.1.truncate(last);
 
-        // A primary stays closed until the order is withdrawn, because its next leader would repeat the repair.
+        // A primary rejects writes until the order is withdrawn, because its next leader would repeat the repair. A
+        // standby is bound by the order only until it has finished the repair.
         let order = node.cluster.sites.repair(stream, key.pid);
-        let is_open = |order: &RepairOrder| order.id != replica.remote.repaired;
+        let is_unfinished = |order: &RepairOrder| order.id != replica.remote.repaired;
         let binding_order =
-            order.as_ref().filter(|order| is_open(order) || role.mode() != Mode::Standby);
+            order.as_ref().filter(|order| is_unfinished(order) || role.mode() != Mode::Standby);
         let consent = match binding_order {
             Some(order) if order.forced => Consent::ForcedRepair,
             Some(_) => Consent::Repair,
@@ -74,7 +75,7 @@ impl<'a> Leader<'a> {
             None => Consent::None,
         };
 
-        let repair = order.filter(is_open);
+        let repair = order.filter(is_unfinished);
         Some(Self { replica, key, stream, view: view(node, role, epoch, consent), repair })
     }
 

@@ -53,6 +53,8 @@ impl LogRetention {
     /// Returns the position from which the standbys may need the log.
     pub(crate) fn needed(&self) -> Option<Position> {
         let safe_time = self.complete_until_ms?.saturating_sub(COMMIT_DELAY_MS);
+
+        // The log is needed from the last sample before `safe_time`, or entirely if there is no such sample.
         let earlier = self.samples.partition_point(|(time, _)| *time < safe_time);
         Some(earlier.checked_sub(1).map_or(Position(0), |last| self.samples[last].1))
     }

@@ -29,7 +29,8 @@ use crate::admission::{CongestionLimit, PERIOD_MS};
 pub(crate) const MIN_CHUNK_BYTES: usize = 32 << 10;
 /// The largest chunk of a copy.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
-/// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. A larger limit allows twice its size.
+/// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. If twice the congestion limit is more,
+/// that is the bound instead.
 const MIN_EXEMPT_BYTES: usize = 256 << 10;
 
 /// The bytes of a copy, by the limits that apply to them.
@@ -106,6 +107,7 @@ impl CopyThrottle {
 
     /// Waits until the next chunk may be sent, and returns its maximum size.
     pub(crate) async fn next_chunk_size(&self) -> usize {
+        // Taking no bytes only waits until the bandwidth limit has covered the chunks that `on_sent` has charged.
         self.limiter.take(0).await;
         let capacity_freed = self.capacity_freed.notified();
         if self.state.lock().available_bytes() == 0 {

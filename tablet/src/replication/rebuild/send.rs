@@ -116,6 +116,7 @@ async fn start_transfer(
     let (snapshot, pin) = newest_usable_snapshot(maintenance, key, reaching).await?;
     verify(node, key, snapshot.file()).await?;
 
+    // This size determines how much the log may grow before it is no longer retained for the transfer.
     let row_bytes: u64 = snapshot.runs().iter().map(|runs| runs.row_bytes()).sum();
     let total = snapshot.total_bytes().max(row_bytes);
     let source = SnapshotSource { id: snapshot.header().id, total, snapshot };
@@ -164,6 +165,7 @@ async fn newest_usable_snapshot(
     key: PartitionKey,
     reaching: Offset,
 ) -> Result<(Arc<Snapshot>, Pin), Status> {
+    // The second iteration pins the snapshot that the first one has made.
     for _ in 0..2 {
         if let Some(pinned_snapshot) = pin_usable_snapshot(maintenance, key, reaching) {
             return Ok(pinned_snapshot);

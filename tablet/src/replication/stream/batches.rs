@@ -2,6 +2,9 @@
 //!
 //! Partitions in which the follower is in sync come first, because writes wait for them. The backlog of the other
 //! partitions is a copy, which gets only the bytes that the [`CopyThrottle`] allows.
+//!
+//! The bytes that the throttle grants for one message are an *allowance*. A partition is *dirty* if it may have records
+//! to send, and its *cursor* points to the next of them.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, Range};

@@ -32,13 +32,15 @@ pub(super) enum Piece {
     Rest { prefix_bytes: usize },
 }
 
-/// Chooses the next piece of the record at `position`, which is `len` bytes long. `prefix` is the partition's last one.
+/// Chooses the next piece of the record at `position`, which is `len` bytes long. `prefix` is what the partition has
+/// sent as fragments so far, possibly of another record.
 pub(super) fn next_piece(
     prefix: Option<SentPrefix>,
     (position, len): (Position, usize),
     allowance: usize,
 ) -> Piece {
-    // Exempt batches have overtaken the fragments. If that happened to every record, the backlog would never shrink.
+    // A prefix of another record means that batches exempt from the throttle have overtaken the fragments. If that
+    // happened to every record, the backlog would never shrink, so this one is sent unsplit.
     if prefix.is_some_and(|prefix| prefix.position != position) {
         return Piece::Rest { prefix_bytes: 0 };
     }
