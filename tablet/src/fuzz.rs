@@ -29,6 +29,10 @@ use crate::directory::lost_found::{TailFile, TailFileName, TailReadOutcome};
 
 const KEY: PartitionKey = PartitionKey::new(5, 7);
 
+/// The first byte of a put and of a deletion in the plain format.
+const PLAIN_PUT_KIND: u8 = 1;
+const PLAIN_DELETE_KIND: u8 = 2;
+
 /// A scratch directory and log shared by the fuzz targets.
 pub struct FuzzHarness {
     dir: PathBuf,
@@ -55,6 +59,7 @@ impl FuzzHarness {
         Self { dir: dir.to_owned(), log, table: Arc::new(table) }
     }
 
+    /// Returns the path for a scratch file, after removing the file that an earlier input has left there.
     fn path(&self, name: &str) -> PathBuf {
         let path = self.dir.join(name);
         if fs::exists(&path) {
@@ -503,11 +508,11 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
             PutCondition::Always if rows.any(|row| !row.checksummed) => {
                 Writer::plain_put(session, seq, 0)
             }
-            PutCondition::Always if body[0] == 1 => Writer::plain_put(session, seq, 0),
+            PutCondition::Always if body[0] == PLAIN_PUT_KIND => Writer::plain_put(session, seq, 0),
             PutCondition::Always if now > 0 => Writer::put_at(session, seq, 0, now),
             PutCondition::Always => Writer::put(session, seq, 0),
         },
-        Content::Deletes(_) if body[0] == 2 => Writer::plain_delete(session, seq),
+        Content::Deletes(_) if body[0] == PLAIN_DELETE_KIND => Writer::plain_delete(session, seq),
         Content::Deletes(deletes) if deletes.by_value => Writer::delete_by_value(session, seq, now),
         Content::Deletes(deletes) => Writer::delete(session, seq, now, deletes.everywhere),
         Content::Expiry(_) => Writer::expiry(now),

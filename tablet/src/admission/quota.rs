@@ -2,6 +2,10 @@
 //!
 //! A put is first [checked](Quotas::check), and [charged](Quotas::charge) only once its replica has accepted it. A put
 //! that fails for another reason therefore costs nothing.
+//!
+//! A *grant* states whether a database is full, and this tablet's *share* of its write rate. Bytes that are written
+//! beyond the share are a *debt*, which is repaid over time. A *continuation* completes a put that other partitions
+//! have already stored. It may exceed a quota briefly, because rejecting it would leave the put incomplete.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,8 +20,8 @@ use super::token_bucket::TokenBucket;
 /// The nameserver adapts the shares to the demand within about this many seconds.
 const REDISTRIBUTION_SECONDS: f64 = 1.0;
 
-/// A continuation is admitted into a debt that takes this long to repay. New puts wait for all of it, so the average
-/// rate is unchanged.
+/// A continuation is admitted if the debt can be repaid within this time. Other puts wait until the entire debt is
+/// repaid, so the average rate is unchanged.
 const CONTINUATION_DEBT_DURATION: Duration = Duration::from_secs(2);
 /// After a database has become full, continuations are admitted for this long, and up to this many bytes.
 const STORAGE_GRACE_PERIOD: Duration = Duration::from_secs(5);

@@ -8,6 +8,10 @@ use stela_types::ids::PartitionKey;
 use stela_types::route;
 use stela_types::schema::{Ack, Table};
 
+/// The bytes that the size estimate of a request adds for each row and each dimension, besides keys and values.
+const ROW_OVERHEAD_BYTES: usize = 16;
+const DIMENSION_OVERHEAD_BYTES: usize = 8;
+
 /// A write request from a client.
 pub enum Request {
     /// An insertion of rows.
@@ -131,13 +135,18 @@ impl Request {
     /// Returns the approximate size of the request.
     pub(crate) fn bytes(&self) -> usize {
         let key_bytes = |dimensions: &[pb::Dimension]| {
-            dimensions.iter().map(|dimension| dimension.key.len() + 8).sum::<usize>()
+            dimensions
+                .iter()
+                .map(|dimension| dimension.key.len() + DIMENSION_OVERHEAD_BYTES)
+                .sum::<usize>()
         };
 
         match self {
             Self::Put(put) | Self::PutIfNewest(put, _) => {
-                let rows =
-                    put.rows.iter().map(|row| row.value.len() + key_bytes(&row.dimensions) + 16);
+                let rows = put
+                    .rows
+                    .iter()
+                    .map(|row| row.value.len() + key_bytes(&row.dimensions) + ROW_OVERHEAD_BYTES);
                 let merge = put
                     .merge
                     .iter()
@@ -145,7 +154,10 @@ impl Request {
                 rows.chain(merge).sum()
             }
             Self::Delete(delete) => {
-                let rows = delete.rows.iter().map(|row| row.key.len() + row.value.len() + 16);
+                let rows = delete
+                    .rows
+                    .iter()
+                    .map(|row| row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES);
                 key_bytes(&delete.dimensions) + rows.sum::<usize>()
             }
         }

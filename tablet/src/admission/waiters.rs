@@ -1,4 +1,7 @@
 //! Clients that are waiting for a write, and the replies sent to them.
+//!
+//! A *session* carries many calls on one stream, and its replies are batched into messages. Their memory is *charged*
+//! to a budget. A *progress report* is a reply without content, which makes the client postpone its timeouts.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

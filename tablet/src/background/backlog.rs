@@ -11,6 +11,7 @@ use crate::background::Maintenance;
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
+/// The longest pause in each period of `PERIOD_MS`. Only too many unapplied entries stop writes entirely.
 const MAX_PAUSE_MS: u64 = 18;
 
 /// The memtable limit grows by this much for each replica, so that many replicas do not cause tiny runs.
@@ -100,6 +101,7 @@ impl Backlog {
             excess.saturating_mul(MAX_PAUSE_MS) / (range.end - range.start).max(1)
         };
 
+        // Flushes begin at the memtable limit. The pause begins at 1.5 times the limit, and is longest at 2.5 times.
         let limit = self.memtable_limit;
         let memtables = limit.saturating_add(limit / 2)..limit.saturating_mul(5) / 2;
         let for_memtables = if self.is_converting || memtables.is_empty() {

@@ -114,7 +114,8 @@ impl Maintenance {
         common: Option<Offset>,
         may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<Offset, Refusal> {
-        self.install_exclusively(key, file, common, may_replace, true).await
+        let read_back = true;
+        self.install_exclusively(key, file, common, may_replace, read_back).await
     }
 
     /// Installs a snapshot from a backup into an empty replica. No data is replaced and the backup still exists, so the
@@ -128,9 +129,11 @@ impl Maintenance {
         file: PathBuf,
         may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<Offset, Refusal> {
-        self.install_exclusively(key, file, Some(Offset(0)), may_replace, false).await
+        let read_back = false;
+        self.install_exclusively(key, file, Some(Offset(0)), may_replace, read_back).await
     }
 
+    /// Installs a snapshot under the snapshot lock. With `read_back`, the file is first verified on the disk.
     async fn install_exclusively(
         self: &Arc<Self>,
         key: PartitionKey,
@@ -199,6 +202,8 @@ impl Maintenance {
             // Best effort, as above; it can still be installed later.
             let _ = files::publish(disk, &path, file);
         })?;
+
+        // The record is in the log now, so the runs must not be moved back even if a later step fails.
         moved.paths.clear();
         self.await_synced(record_end)?;
 

@@ -4,6 +4,9 @@
 //! name. It then writes a manifest at the same offset, in which the output replaces the inputs. Flushes continue
 //! meanwhile.
 //!
+//! A merge is *required* if its index has too many runs, and otherwise *optional*. A *long entry*, such as a large
+//! deletion, takes many steps to apply. Installing a merge would repeat these steps, so an optional merge waits for it.
+//!
 //! **Invariants**
 //! * The inputs are removed only after the new manifest is active, so a crash or a full disk loses nothing.
 //! * A row that is removed from an input during the merge is dead in the output.
@@ -35,8 +38,9 @@ use crate::replica::LocalReplica;
 const WORK_SLICE: Duration = Duration::from_millis(10);
 /// The limit on one sleep, so that a merge notices soon that the tablet is stopping.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-/// How many times as long as it has worked an optional merge pauses, while writes arrive and while a backup runs.
+/// An optional merge pauses for this multiple of its working time while writes arrive.
 const PAUSE_FACTOR_FOR_WRITES: u32 = 1;
+/// An optional merge pauses for this multiple of its working time while a backup runs.
 const PAUSE_FACTOR_FOR_BACKUP: u32 = 9;
 /// How often a finished merge checks whether the long entry that it waits for has been applied.
 const LONG_ENTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);

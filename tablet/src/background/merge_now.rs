@@ -104,6 +104,7 @@ impl Maintenance {
         self.node.shard(key).partitions.get(&key).map(read).ok_or(Code::TableNotFound.into())
     }
 
+    /// Returns whether any of these runs is no longer in the replica's active snapshot.
     fn has_lost_run(&self, key: PartitionKey, ids: &[u64]) -> Result<bool, Refusal> {
         self.read_replica(key, |replica| {
             saved_runs(replica).filter(|run| ids.contains(&run.file.id())).count() < ids.len()
@@ -127,6 +128,8 @@ impl Maintenance {
         self.finish_trim_passes(key).await
     }
 
+    /// Flushes until no trim pass remains. A trim pass marks the expired rows in the runs of an index as dead, and each
+    /// flush continues it for a limited time.
     async fn finish_trim_passes(self: &Arc<Self>, key: PartitionKey) -> Result<(), Refusal> {
         while self.read_replica(key, |replica| replica.store.has_trim_pass())? {
             self.make_snapshot(key).await?;
@@ -150,6 +153,7 @@ impl Maintenance {
             bytes: layer.file.file().bytes(),
             dead_share: layer.dead_share(),
             times: layer.run().times(),
+            // Marking the other runs as busy keeps the policy from choosing them.
             is_busy: !pending.contains(&layer.file.id()),
         };
         let indexes: Vec<Vec<RunStats>> = self.read_replica(key, |replica| {

@@ -1,7 +1,7 @@
 //! Starts the merges that the [policy](stela_runs::choose_merge) chooses.
 //!
-//! Two merges can run at a time. One lane takes only small or required merges, so that a long merge of old runs cannot
-//! let new runs accumulate.
+//! A *lane* is a task that performs one merge at a time, and there are two. The first takes only small or required
+//! merges, so that a long merge of old runs in the second cannot let new runs accumulate.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,6 +33,7 @@ pub(crate) const LANES: [Lane; 2] = [
 const MAX_TABLET_RUNS: usize = 20_000;
 /// The delay before a partition is merged again after an I/O error.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+const MS_PER_MINUTE: u64 = 60_000;
 
 /// A merge that the policy has chosen for one index.
 struct Candidate {
@@ -179,7 +180,9 @@ fn dead_share(replica: &LocalReplica, index: usize, layer: &Layer) -> f64 {
 fn retained_times(replica: &LocalReplica, index: usize, now: u64) -> Option<Range<u64>> {
     let retention = replica.store.table().indexes.get(index)?.retention();
     let cutoff = retention.cutoff(now).filter(|_| replica.store.expires_by_age(index))?;
-    // The current time is the cutoff of the moment at which a row written now expires.
-    let current = retention.cutoff(now.saturating_add(retention.ttl.abs.saturating_mul(60_000)))?;
+
+    // One TTL from now, the cutoff will have reached the timestamp of a row that is written now.
+    let ttl_ms = retention.ttl.abs.saturating_mul(MS_PER_MINUTE);
+    let current = retention.cutoff(now.saturating_add(ttl_ms))?;
     Some(cutoff..current)
 }

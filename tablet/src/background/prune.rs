@@ -65,6 +65,7 @@ impl Maintenance {
             layers.retain(|layer| !obsolete.contains(&layer.file.id()));
             expiry.has_stale_key_count |= layers.len() < runs.layers().len();
 
+            // The remaining keys are not counted again, but there cannot be more keys than rows.
             let mut pruned = IndexRuns::new(layers, runs.keys);
             pruned.keys = pruned.keys.min(pruned.rows());
             remaining.push(pruned);

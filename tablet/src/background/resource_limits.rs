@@ -56,6 +56,7 @@ fn parse_mem_total(info: &str) -> Option<u64> {
 fn limit_files(cgroups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in cgroups.lines() {
+        // A line has the form `hierarchy:controllers:path`, such as `0::/system.slice`.
         let mut fields = line.splitn(3, ':').skip(1);
         let Some(controllers) = fields.next() else { continue };
         let Some(group) = fields.next() else { continue };

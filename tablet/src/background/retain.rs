@@ -81,6 +81,7 @@ impl Maintenance {
     /// to separate files.
     async fn unpin_log(self: &Arc<Self>, key: PartitionKey) {
         let free = self.node.free_disk_bytes();
+        // This is `None` for a corrupt or orphaned replica, which cannot make a regular snapshot.
         let may_fit = {
             let shard = self.node.shard(key);
             let intact = shard.partitions.get(&key).filter(|replica| replica.health.is_intact());
@@ -181,7 +182,8 @@ impl Maintenance {
         // whether it was too late.
         let pins = self.pins.lock();
 
-        // Concurrent appends land after these positions, so they are safe.
+        // A quarter of the target size is kept for followers that were briefly unreachable. Concurrent appends land
+        // after `recent`, so they are never deleted.
         let recent = Position(self.node.log.end().0.saturating_sub(self.log_keep() / 4));
         let mut oldest_needed =
             pins.values().copied().chain(self.retained_for_standbys()).fold(recent, Ord::min);

@@ -85,10 +85,10 @@ impl Maintenance {
         let mut keys = Vec::new();
         for shard in self.node.shards() {
             let changed = shard.partitions.iter().filter(|(_, replica)| changed(replica));
-            let share = |replica: &LocalReplica| {
+            let changed_per_mille = |replica: &LocalReplica| {
                 replica.store.bytes_since_snapshot() * 1000 / replica.store.disk().max(1)
             };
-            keys.extend(changed.map(|(key, replica)| (share(replica), *key)));
+            keys.extend(changed.map(|(key, replica)| (changed_per_mille(replica), *key)));
         }
 
         keys.sort_unstable_by(|a, b| b.cmp(a));

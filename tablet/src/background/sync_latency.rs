@@ -15,6 +15,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The moving average of the sync duration, and whether it has been too high for too long.
 #[derive(Debug, Default)]
 pub(crate) struct SyncLatency {
+    /// The durations of all syncs up to the previous sample.
     syncs: Histogram,
     last_sync: Millis,
     average: Option<Duration>,
@@ -28,6 +29,8 @@ impl SyncLatency {
     pub(crate) fn sample(&mut self, syncs: Histogram, now: Millis, timing: &Timing) {
         let previous_syncs = std::mem::replace(&mut self.syncs, syncs);
         let count = u32::try_from(self.syncs.count() - previous_syncs.count()).unwrap_or(u32::MAX);
+
+        // The sample is the mean duration of the new syncs. The division fails if there were none.
         let Some(sample) = (self.syncs.sum() - previous_syncs.sum()).checked_div(count) else {
             if now.since(self.last_sync) >= IDLE_TIMEOUT {
                 *self = Self { syncs: std::mem::take(&mut self.syncs), ..Self::default() };
@@ -43,6 +46,7 @@ impl SyncLatency {
         let limit = timing.slow_follower;
         if limit.is_zero() || average <= limit {
             self.above_since = None;
+            // A slow disk recovers only below half of the limit, so that the verdict does not flap.
             self.is_slow &= average >= limit / 2;
         } else {
             let since = *self.above_since.get_or_insert(now);

@@ -71,6 +71,7 @@ async fn restore(
     let (snapshots, logs): (Vec<BackupChunk>, Vec<BackupChunk>) =
         chunks.partition(|chunk| chunk.rows);
 
+    // A test restore must not bring the tablet close to its memory or disk limit.
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
         let chunks = snapshots.iter().flat_map(BackupChunk::with_runs).chain(&logs);
@@ -199,6 +200,7 @@ async fn install(
         require_level(node, RUNS_LEVEL)?;
     }
 
+    // The rows move to another table, so the original's identity, epochs, request IDs and log position are replaced.
     let header = move |old: Header| Header {
         id: rand::random(),
         key,

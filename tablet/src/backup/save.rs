@@ -42,6 +42,7 @@ const READ_BATCH_BYTES: usize = 1 << 20;
 const MAX_LOG_CHUNK_BYTES: u64 = 64 << 30;
 /// How far this tablet's clock may lag behind the backup's end time.
 const MAX_CLOCK_LAG: Duration = Duration::from_secs(10);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// `read_position` yields the leader's read position, and is first polled once the time of the backup has passed.
 pub(crate) fn serve(
@@ -70,6 +71,7 @@ struct BackupPlan {
 
 impl BackupPlan {
     /// Chooses the data for a backup up to the entry `to`, without pinning the log.
+    /// `uncleans` is the partition's number of unclean elections, each of which may have replaced committed entries.
     fn new(replica: &LocalReplica, request: &pb::BackupRequest, to: Offset, uncleans: u64) -> Self {
         // The previous backup can be continued if it ends in this log's history, and the next entry still exists.
         let after = Offset(request.after);
@@ -100,6 +102,7 @@ struct PartitionBackupTask {
     location: BackupLocation,
     folder: String,
     rate_limit: ByteRateLimiter,
+    /// The number of bytes read so far, for progress reports.
     done: Arc<AtomicU64>,
 }
 
@@ -201,7 +204,7 @@ async fn await_time(node: &Node, until: u64) -> Result<(), Refusal> {
                 "the clock of this tablet is behind: check time synchronization on the servers";
             return Err(Refusal::new(Code::BackupFailed, text));
         }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ struct Inspector {
     log_start: Position,
     /// The offset of each partition's first entry in the log.
     first_offsets: BTreeMap<PartitionKey, Offset>,
-    /// The partitions that have records in the log.
+    /// The partitions that have records in the log. Each is removed once a readable snapshot of it is found.
     partitions_in_log: BTreeSet<PartitionKey>,
 }
 

@@ -3,6 +3,10 @@
 //! A replica is created when the meta group lists this tablet among a partition's replicas. It is dropped only by an
 //! order that names the creation index of its table (R20); [`removal`] handles orders for single replicas. A replica
 //! that the catalog does not know is kept and reported (R37), even if the catalog later reuses its table ID.
+//!
+//! A *view* is the meta group's decision on a partition: its replicas, leader and in-sync set. The *creation index*
+//! is the Raft index at which a table was created, which distinguishes tables with the same ID. An *orphan* is data
+//! that was recovered without a record of its table.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -154,6 +158,7 @@ fn matches_local_data(node: &Node, table: &Table, key: PartitionKey) -> bool {
         node.control().tables.get(&table.tid).map(|hosted| hosted.table.created_index);
     match (hosted_index, node.shard(key).orphans.get(&key)) {
         (Some(created_index), _) => created_index == table.created_index,
+        // Only a snapshot names an orphan's table. Without one, the orphan matches only if it has no entries.
         (None, Some(orphan)) => match &orphan.snapshot {
             Some(snapshot) => snapshot.header().created_index == table.created_index,
             None => orphan.last == Offset(0),

@@ -3,6 +3,9 @@
 //! New tables and fences are synced before they take effect, which takes seconds on a slow disk. Heartbeats and lease
 //! renewals continue meanwhile: a partition that no queued message mentions is up to date, so the lease in a later
 //! message applies to it immediately (R17).
+//!
+//! The *fences* are the highest controller epoch and decision index seen so far, by which stale orders are rejected. A
+//! large update is split into several messages, of which all but the last have `more` set.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -73,7 +76,8 @@ impl DecisionQueue {
     ) {
         let node = &applier.node;
 
-        // Grants need no disk, so they are not queued, where a later lease could supersede their message.
+        // Quota grants need no disk, so they apply immediately. In the queue, their message could be superseded by a
+        // later lease, and they would be lost.
         if let Some(granted) = &down.quotas
             && is_current(node, &down)
         {
@@ -82,7 +86,9 @@ impl DecisionQueue {
             applier.admission.has_quotas.store(!quotas.is_empty(), Ordering::Relaxed);
         }
 
+        // A lease counts only in the last message of an update, and only from the current nameserver leader.
         let until = lease_expiry(&down).filter(|_| !down.more && is_current(node, &down));
+
         // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
         let follows_lease =
             self.waiting.back().is_some_and(|(previous, _)| is_lease_only(previous));

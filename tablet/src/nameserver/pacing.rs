@@ -22,7 +22,7 @@ use crate::replica::creation::{TIME_PER_REPLICA, creation_time};
 
 /// How many partitions are changed in one critical section.
 pub(crate) const PARTITIONS_PER_LOCK: usize = 32;
-/// This is half of the time that the nameserver gives a new leader to start serving (R23).
+/// The usual limit on pacing one message. It is half of the time in which a new leader must start serving (R23).
 const MAX_DURATION: Duration = Duration::from_secs(1);
 
 /// The schedule on which one message of the nameserver is applied.
@@ -69,6 +69,7 @@ impl Pacing {
 
 /// Returns the time after which the pauses of a message end.
 pub(crate) fn max_duration(update: &NameserverUpdate) -> Duration {
+    // A view in epoch 1 belongs to a new table. Any other view makes the minimum zero, so `MAX_DURATION` applies.
     let creation_times = update.views.iter().map(|(table, view)| match view.epoch {
         Epoch(1) => creation_time(table.partition_num),
         _ => Duration::ZERO,

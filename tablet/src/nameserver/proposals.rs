@@ -90,6 +90,7 @@ fn take_batch(node: &Node, limit: usize) -> Batch {
 
 /// Sends proposals, and passes their verdicts to the partitions. Returns the partitions that have received one.
 async fn send_batch(node: Arc<Node>, mut leader: LeaderClient, batch: Batch) -> Vec<PartitionKey> {
+    // The first proposal is the request itself, and the others are nested in it. The reply has the same shape.
     let mut messages = batch.iter().map(|(key, proposal)| encode(&node, *key, proposal));
     let Some(first) = messages.next() else { return Vec::new() };
     let mut request =

@@ -57,6 +57,8 @@ enum RemovalError {
 /// leader changes.
 pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
     let key = removal.key;
+
+    // The order is ignored if it is for another table with this ID, or if the replica is already being deleted.
     {
         let mut control = node.control();
         let hosted = control.tables.get(&key.tid);

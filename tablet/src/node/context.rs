@@ -62,6 +62,7 @@ fn record_len(record: &Record<LocalReplica>) -> usize {
     match record {
         Record::New { body, .. } => RECORD_HEADER + body.len(),
         Record::Received { entry, .. } => entry.raw.len(),
+        // These records have at most one byte of body, which in an epoch record states whether the replica leads.
         Record::Epoch { .. } | Record::Truncate { .. } | Record::Purge => RECORD_HEADER + 1,
     }
 }

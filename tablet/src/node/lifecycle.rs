@@ -140,6 +140,7 @@ impl Lifecycle {
                     return false;
                 }
 
+                // A count of 0 completes the handover. If the stream closes first, the next nameserver must respond.
                 let ended =
                     changes.wait_for(|state| remaining(state).is_none_or(|count| count == 0)).await;
                 if ended.is_ok_and(|state| remaining(&state).is_some()) {

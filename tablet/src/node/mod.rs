@@ -326,6 +326,7 @@ impl Node {
                 tokio::task::spawn_blocking(move || node.rebuild_store(key));
             }
 
+            // These replicas have entries left to apply. Offset 0 commits nothing new, but resumes that work.
             for key in behind {
                 let is_still_behind = self.with_shard_at(index, |context| {
                     commit(context, key, Offset(0));
@@ -351,16 +352,16 @@ impl Node {
         });
     }
 
-    /// Quarantines a replica whose data is corrupt, unless its rebuild count has changed from `rebuilt`.
+    /// Quarantines a replica whose data is corrupt, unless it has been rebuilt since the caller read `rebuild_count`.
     pub(crate) fn quarantine_unless_rebuilt(
         &self,
         key: PartitionKey,
-        rebuilt: u64,
+        rebuild_count: u64,
         reason: String,
     ) {
         self.with_shard(key, |context| {
             let Some(replica) = context.shard.partitions.get(&key) else { return };
-            if replica.rebuild_count == rebuilt && replica.health.is_intact() {
+            if replica.rebuild_count == rebuild_count && replica.health.is_intact() {
                 quarantine(context, key, reason);
             }
         });

@@ -97,8 +97,10 @@ fn verify_file(
     let file = file.clone();
     drop(shard);
 
-    // The file may have replaced the one at the cursor, and be shorter.
+    // The snapshot file has the ID `u64::MAX`, so an overflow means that only the entries remain.
     let next_file = file_id.checked_add(1).map_or(entries, |id| Cursor::File { key, id, chunk: 0 });
+
+    // The file may have replaced the one at the cursor, and be shorter.
     let from = if file_id == id { chunk } else { 0 };
     let to = file.chunks().min(from.saturating_add(CHUNKS_PER_READ));
     if from >= to {

@@ -70,7 +70,8 @@ struct RunningSnapshotGuard<'a> {
 impl Drop for RunningSnapshotGuard<'_> {
     fn drop(&mut self) {
         if let Some(replica) = self.node.shard(self.key).partitions.get_mut(&self.key) {
-            replica.snapshots.end(false);
+            let is_file_kept = false;
+            replica.snapshots.end(is_file_kept);
         }
     }
 }
@@ -157,8 +158,10 @@ impl Maintenance {
                 tracing::error!(%key, %error, "an inactive snapshot cannot be removed");
                 // The file may survive a crash, so its entries must not be truncated.
                 if let Some(replica) = self.node.shard(key).partitions.get_mut(&key) {
-                    replica.snapshots.end(true);
+                    let is_file_kept = true;
+                    replica.snapshots.end(is_file_kept);
                 }
+                // Dropping the guard would end that protection.
                 std::mem::forget(running_guard);
             }
             return Err(reason);

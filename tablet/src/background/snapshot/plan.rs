@@ -41,8 +41,10 @@ impl SnapshotPlan {
         ReplaySource { log, offset_index: &self.offset_index, key: self.header.key }
     }
 
-    /// Returns the slice size, unless runs would change the result of a deletion that the live store applied without
-    /// any.
+    /// Returns the slice size, or `None` if the flush must write all rows at once.
+    ///
+    /// Some deletions find their rows in other indexes by the positions of the values, which runs do not have. If the
+    /// live store applied such a deletion without runs, replaying it after a flushed slice could give another result.
     pub(super) fn safe_slice_bytes(
         &self,
         source: ReplaySource<'_>,

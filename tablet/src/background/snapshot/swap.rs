@@ -82,6 +82,7 @@ impl Maintenance {
                 continue;
             }
 
+            // The new store has caught up, except for a long entry that the live store is still applying.
             if replica.store.is_applying_long_entry() && !store.is_partly_applied() {
                 let position = self.entry_position(replica, key, applied.next())?;
                 drop(shard);

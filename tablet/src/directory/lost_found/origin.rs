@@ -60,6 +60,7 @@ impl Origin {
         let skipped: Vec<_> = outcomes.iter().flat_map(|puts| puts.skipped_rows(offset)).collect();
 
         (0..).zip(rows).filter_map(move |(position, row)| {
+            // The ranges are sorted, so only the first one that ends after this row can contain it.
             let next = skipped.partition_point(|range| range.end <= position);
             let is_skipped = skipped.get(next).is_some_and(|range| range.contains(&position));
             (!stored_nothing && !is_skipped).then_some(row)

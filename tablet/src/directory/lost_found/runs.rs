@@ -15,7 +15,8 @@ pub(super) fn read(layers: &[Layer], index: u32, unread: &mut [u64], page: &mut 
         cursor.find_next(page);
     }
 
-    // The runs are listed newest first, and among equal elements `max_by_key` returns the last.
+    // Reading backwards takes the greatest row first. On a tie, `max_by_key` returns the last cursor, which is that of
+    // the oldest run because the runs are listed newest first.
     while !page.is_full()
         && let Some(cursor) = cursors.iter_mut().max_by_key(|cursor| cursor.next)
         && let Some(RowOrder { key, ts, .. }) = cursor.next
@@ -29,7 +30,7 @@ pub(super) fn read(layers: &[Layer], index: u32, unread: &mut [u64], page: &mut 
     }
 }
 
-/// The order of rows in a run.
+/// The order of rows in a run: by the hash of the key, then by the key, and then newest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RowOrder<'a> {
     hash: u64,

@@ -111,8 +111,10 @@ impl SavedSnapshot {
         runs + self.file.as_ref().map_or(0, |file| file.bytes())
     }
 
-    /// Returns the number of rows. Among several partitions, each row counts in the one that has its first index, so
-    /// that the counts add up. Otherwise, or if that would hide all rows, the largest index counts.
+    /// Returns the number of rows.
+    ///
+    /// A row can be in several partitions, one for each index. If the table has more than one, only the first index
+    /// is therefore counted, so that their counts add up. Otherwise, or if that index is empty, the largest is counted.
     pub(crate) fn rows(&self, table: Option<&Table>) -> u64 {
         let counts: Vec<u64> = match self.full_snapshot() {
             Some(file) => file.header().indexes.iter().map(|section| section.rows).collect(),

@@ -134,6 +134,7 @@ impl TailFile {
                 TailReadOutcome::Damaged(format!("at byte {end}: {reason}"))
             }
             None if end < self.len => TailReadOutcome::More(end),
+            // A file that was truncated between two records parses cleanly. Only its name shows what is missing.
             None if last.is_some_and(|offset| offset != self.name.last) || self.len == 0 => {
                 TailReadOutcome::Damaged(format!("it ends before entry {}", self.name.last))
             }

@@ -75,6 +75,8 @@ pub(super) async fn exchange_heartbeats(
             outcome = decisions.next(&heartbeats.applier) => {
                 let down = outcome?;
                 on_applied(node, &down, &mut initial_sync);
+
+                // The first applied message confirms this nameserver as the leader, to which proposals are then sent.
                 leader.send_if_modified(|current| {
                     let is_new = current.is_none();
                     current.get_or_insert_with(|| client.clone());
