@@ -15,6 +15,15 @@
 //!
 //! After a restart, [`recovery`] opens the snapshot and applies the later entries again.
 //!
+//! # Terms
+//!
+//! * A *layer* is a run together with its *dead* rows: those that have been removed, but are still in its file.
+//! * A row *counts as removed* once an expiry rule in the log selects it, even if this replica has not freed it yet.
+//! * A *dimension* is the key and the timestamp under which a row is stored in one index.
+//! * *Key order* is the order of the keys' hashes, and among equal hashes that of their bytes.
+//! * The *position of a row* counts the rows of its key from the newest, which has position 0. The *position of a
+//!   value*, which a row pointer holds, locates it in the log, in a full snapshot or in a run.
+//!
 //! # Example
 //!
 //! ```

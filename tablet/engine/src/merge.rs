@@ -89,6 +89,7 @@ pub(crate) fn rows_removed_during_merge(
 ) -> Result<Arc<DeadRows>, ReadError> {
     debug_assert_eq!(inputs.len(), current.len(), "both lists must have the same runs");
 
+    // The walk can stop once every newly dead row has been mapped to its row number in the output.
     let mut unmapped_rows: u64 =
         inputs.iter().zip(current).map(|(a, b)| b.dead.len() - a.dead.len()).sum();
     let mut dead = DeadRows::default();
@@ -101,6 +102,7 @@ pub(crate) fn rows_removed_during_merge(
     let mut output_row = 0;
     while unmapped_rows > 0 && walk.advance()? {
         while let Some(Span::Run(run, rows)) = walk.rows().next_span(usize::MAX.into())? {
+            // The span was live during the merge, so any row of it that is dead now has been removed since.
             let current_dead = &current[run].dead;
             let mut start = rows.start;
             while start < rows.end {

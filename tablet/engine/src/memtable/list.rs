@@ -99,6 +99,7 @@ impl List {
     /// Returns a list that has at least the `count` newest rows, and the number of pointers that were copied for it.
     #[must_use]
     pub(crate) fn copy_newest(&self, count: usize) -> (Self, usize) {
+        // A clone shares the nodes of the tree, so it copies at most one leaf.
         if count > LEAF_CAPACITY {
             return (self.clone(), LEAF_CAPACITY);
         }
@@ -134,6 +135,7 @@ impl List {
         let rank = |position: usize| older - (position.max(1) - 1).min(older);
         self.older.remove(rank(positions.end)..rank(positions.start));
 
+        // If the inline row is removed too, the newest remaining row takes its place.
         if positions.contains(&0)
             && let Some(next) = self.older.pop()
         {

@@ -37,6 +37,7 @@ pub(crate) type Key = SmallVec<[u8; 16]>;
 pub(crate) struct Memtable {
     /// Maps hash prefixes to buckets. It is empty until the first insert.
     directory: Vec<u32>,
+    /// The number of leading hash bits that index the directory.
     depth: u32,
     buckets: Vec<Bucket>,
     keys: u64,
@@ -57,6 +58,7 @@ impl Drop for Memtable {
 
 #[derive(Debug, Default)]
 struct Bucket {
+    /// The number of leading hash bits that all keys of the bucket share.
     depth: u32,
     /// The low 32 bits of each key's hash.
     tags: Vec<u32>,
@@ -197,6 +199,8 @@ impl Memtable {
     ) -> Option<u64> {
         let hash = hash(key);
         let rows = self.insert_hashed(hash, key, pointer);
+
+        // Testing for equality reports a key once as it crosses the threshold, and not on every further insert.
         (rows == row_limit.saturating_add(row_limit / 8 + SURPLUS_ROWS)).then_some(hash)
     }
 
@@ -238,6 +242,7 @@ impl Memtable {
     /// Returns `false` if the oldest timestamp and the number of rows prove that none has expired.
     #[must_use]
     pub(crate) fn may_have_expired_rows(&self, rules: &ExpiryRules) -> bool {
+        // The longest possible list has all rows except one for each other key.
         let last_position = self.rows - self.keys;
         self.oldest.is_some_and(|oldest| rules.is_expired(oldest, last_position))
     }
@@ -466,6 +471,7 @@ impl Memtable {
             while let Some(slot) = self.buckets.get(bucket).and_then(|bucket| bucket.slots.get(i)) {
                 let is_kept = match rows_to_keep(&slot.list, rules) {
                     Some(live) if keys.contains(&hash(&slot.key)) => {
+                        // A list cannot be empty, so a key without live rows is removed entirely.
                         self.edit(bucket, i, |list| live > 0 && list.keep(live) > 0)
                     }
                     _ => true,

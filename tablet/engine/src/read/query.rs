@@ -213,6 +213,7 @@ impl FoundRows {
             values.prefetch_head(position);
         }
 
+        // The estimate assumes the average row of the newest run, or without runs, the length of the first value.
         let run = self.files.runs.layers().first().map(|layer| layer.run());
         let average_len = run.map(|run| (run.row_bytes() / run.rows().max(1)) as usize);
         let newest_len =
@@ -417,6 +418,7 @@ impl KeyView {
             _ => range.skip as usize,
         };
 
+        // `passed_rows` counts the returned rows and those that `skip` omits. The callback returns `false` to stop.
         let mut pointers = Vec::with_capacity(limit.min(INITIAL_SCAN_ROWS));
         let mut finished = true;
         let mut last_ts = None;

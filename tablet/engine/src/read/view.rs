@@ -66,6 +66,7 @@ impl KeyView {
 /// A copy of consecutive keys of a memtable.
 #[derive(Debug)]
 pub(crate) struct MemtableExcerpt {
+    /// The hash and the key from which the copy was taken.
     start: (u64, Key),
     keys: Vec<(Key, List)>,
     /// The memtable's first key after the excerpt. A walk must stop there, because it lacks the later rows.
@@ -115,8 +116,8 @@ impl MemtableExcerpt {
         KeyWalk::new(keys, runs.layers(), (self.start.0, &self.start.1), DiskAccess::Wait)
     }
 
-    /// Returns the hash and the key at which the next excerpt starts, if a walk that has reached `reached` must stop.
-    /// `None` means that the walk has no more keys.
+    /// Returns the hash and the key at which the next excerpt starts, if a walk must stop because it has left this one.
+    /// `reached` is the walk's current hash and key, or `None` if the walk has no more keys.
     #[inline]
     pub(crate) fn end_before(&self, reached: Option<(u64, &[u8])>) -> Option<(u64, &[u8])> {
         let end = self.end.as_ref().map(|(hash, key)| (*hash, key.as_slice()));

@@ -245,6 +245,7 @@ struct ReplicaLoader {
     /// The last offset in the snapshot.
     base: Offset,
     entries: Vec<EntryLocation>,
+    /// How many of the entries to apply: the committed ones, unless one of them refers to an unknown index.
     committed: usize,
     /// How many of the entries are in the store.
     done: usize,
@@ -262,6 +263,7 @@ impl ReplicaLoader {
             Err(reason) => (Store::new(table), Some(reason.to_string())),
         };
 
+        // The rows of the snapshot are loaded, so only the committed entries remain.
         progress.add(progress.total - committed as u64);
         let bulk = InsertBatch::default();
         Self {

@@ -210,6 +210,7 @@ impl RecoveredReplica {
     fn index_obsolete_record(&mut self, position: Position, record: &Record<'_>) {
         match record.kind {
             Kind::Entry => {
+                // The index must cover consecutive offsets, so it starts again after a gap.
                 if self.last_obsolete.map(Offset::next) != Some(record.offset) {
                     self.offset_index = OffsetIndex::default();
                 }

@@ -1,6 +1,7 @@
 //! A sparse index from a partition's offsets to positions in the log, like Kafka's offset index.
 //!
-//! The index keeps about one mark per 32 KiB of log. A lookup scans the log from the nearest mark.
+//! The index keeps about one *mark*, a pair of an offset and a log position, per 32 KiB of log. A lookup scans the log
+//! from the last mark at or before its offset.
 //!
 //! **Invariants** (R26, R27)
 //! * Marks ascend in both offset and position.
@@ -41,6 +42,7 @@ impl OffsetIndex {
             Some((last, mark_position)) if *last == offset => {
                 *mark_position = (*mark_position).max(position)
             }
+            // No mark is added out of order, or close to the previous one.
             Some((last, mark_position))
                 if *last > offset
                     || position.0.saturating_sub(mark_position.0) < MARK_INTERVAL_BYTES => {}

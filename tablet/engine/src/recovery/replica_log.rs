@@ -98,6 +98,7 @@ impl ReplicaLog {
     pub fn appended(&mut self, offset: Offset, entry: RecentEntry, base: Offset, applied: Offset) {
         debug_assert_eq!(offset, self.last().next());
 
+        // A replay can start at the first entry after the snapshot, unless it needs the earlier `Installed` record.
         if offset == base.next() && !self.installed {
             self.replay_from = entry.at;
         }

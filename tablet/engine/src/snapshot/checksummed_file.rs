@@ -209,8 +209,10 @@ pub(crate) fn check_frame(
         return corruption(format!("the checksums at byte {sums_at} are corrupt"));
     }
 
-    // A corrupt first chunk is the more precise explanation of a mismatch, so it is reported first.
-    if data.get(..12) != file.get(body.len()..body.len() + 12) {
+    // The preamble and the footer begin with the same magic and version. A corrupt first chunk is the more precise
+    // explanation of a mismatch, so it is reported first.
+    let shared_bytes = VERSION_FIELD + size_of::<u32>();
+    if data.get(..shared_bytes) != file.get(body.len()..body.len() + shared_bytes) {
         verified(file, 0..chunks(file).min(1))?;
         return corruption("the preamble does not match the footer");
     }

@@ -79,6 +79,7 @@ impl Section {
         }
 
         // The counts determine how much memory is reserved, so they must be plausible.
+        // A key takes at least 8 bytes, for its length and its row count, and a row takes 16.
         let min_bytes = self.keys.saturating_mul(8).saturating_add(self.rows.saturating_mul(16));
         if min_bytes > self.to - self.from {
             return Err("an index is shorter than its keys and rows");
@@ -140,6 +141,7 @@ impl<'a> Keys<'a> {
         self.rest.len()
     }
 
+    /// Decodes the next key and its rows, each of which is prefixed with a `u32` count. Returns `None` if truncated.
     fn key(&mut self) -> Option<(&'a [u8], Rows<'a>)> {
         let split_counted = |bytes: &'a [u8], item_bytes: usize| {
             let (len, rest) = bytes.split_first_chunk()?;

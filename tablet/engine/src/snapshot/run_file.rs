@@ -22,6 +22,8 @@ const MAX_VERIFIED_ON_OPEN_BYTES: u64 = 1 << 20;
 const TIME_SAMPLE_ROWS: u64 = 64;
 /// A smaller difference between two shares may be an error of the samples.
 const MIN_SIGNIFICANT_SHARE: f64 = 0.125;
+/// Rows count as larger than average if their share of the bytes exceeds their share of the rows by this factor.
+const LARGER_ROWS_FACTOR: f64 = 1.5;
 
 /// An open run. Its content never changes, so its random ID identifies it on every tablet and in every backup.
 pub struct RunFile {
@@ -54,7 +56,8 @@ impl TimeSample {
         is_selected: impl Fn(u64, u64) -> bool,
     ) -> f64 {
         let share_of_bytes = share(&self.by_bytes, is_selected);
-        let are_larger = share_of_bytes > 1.5 * share_of_rows + MIN_SIGNIFICANT_SHARE;
+        let are_larger =
+            share_of_bytes > LARGER_ROWS_FACTOR * share_of_rows + MIN_SIGNIFICANT_SHARE;
         if are_larger { share_of_bytes } else { share_of_rows }
     }
 }

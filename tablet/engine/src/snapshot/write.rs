@@ -92,6 +92,7 @@ impl Writer {
     /// Returns the number of bytes that a value of length `len` takes in a file of this format.
     #[must_use]
     pub(crate) fn stored_len(format: Format, len: usize) -> u64 {
+        // A value is preceded by its `u32` length and, except in the plain format, by a `u32` checksum.
         len as u64 + if format == Format::Plain { 4 } else { 8 }
     }
 

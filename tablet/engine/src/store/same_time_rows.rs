@@ -149,6 +149,7 @@ impl SameTimeRows {
     pub(crate) fn extend(&mut self, id: GroupId, rows: Vec<(u64, u64)>) {
         let group = self.groups.entry(id).or_default();
         debug_assert!(!group.is_complete, "a complete group must not be read again");
+        // The caller reads `VALUES_PER_STEP` rows at a time, so a shorter batch is the last one.
         group.is_complete = rows.len() < VALUES_PER_STEP;
         self.indexed_rows += rows.len();
 

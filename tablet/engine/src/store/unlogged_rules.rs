@@ -15,7 +15,7 @@ pub struct UnloggedRules {
     /// The leader's epoch and its last offset. After any further entry, the rules could select rows that must be
     /// retained.
     pub after: (Epoch, Offset),
-    /// The end of the tablet's log, behind which those entries lie.
+    /// The end of the tablet's log at that time. Applying an entry at or after this position discards the rules.
     pub log_end: Position,
 }
 

@@ -194,6 +194,7 @@ impl Store {
             }
         };
 
+        // A put that fails to read after its first row is half applied, which reads must not see.
         let is_put = matches!(entry.content(), Content::Rows(_));
         progress.is_put_interrupted |= is_put && outcome.is_err() && progress.items > 0;
         match outcome {
@@ -304,6 +305,7 @@ impl Store {
         row: &Row<'_>,
         values_read: &mut usize,
     ) -> Result<Option<bool>, ReadError> {
+        // A put-if-absent skips the row if its first key has an unexpired row with the same timestamp and value.
         if let PutCondition::Absent(now) = put.when()
             && let Some(ttl) = row.ttl
             && let Some(first) = row.dimensions.clone().next()

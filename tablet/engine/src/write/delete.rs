@@ -1,7 +1,8 @@
 //! Applies deletions.
 //!
 //! A deletion selects rows by one index, and may also remove their [secondary entries](super::secondary_entries) from
-//! the other indexes.
+//! the other indexes. Its log entry is a list of *items*, each of which selects a key, a range of time or a single row.
+//! An item that selects nothing only records the TTL of an index.
 //!
 //! **Invariants**
 //! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
@@ -106,6 +107,7 @@ impl Store {
         let secondaries =
             (deletes.everywhere && self.may_have_secondary_entries()).then_some(secondaries);
 
+        // The step has a budget of items, which a long search by value reduces.
         let mut last_item = progress.items + self.keys_per_step();
         let mut remaining = deletes.resume(progress.next_item);
         loop {
@@ -150,6 +152,7 @@ impl Store {
         secondaries: Option<SecondaryTerms<'_>>,
         progress: &mut EntryProgress,
     ) -> Result<bool, ReadError> {
+        // A row of any age may determine what is removed from the other indexes, so a replay needs all runs.
         if secondaries.is_some() {
             self.old_row_use[delete.index].note_search_from(0);
         }
@@ -179,6 +182,7 @@ impl Store {
             }
         };
 
+        // All keys have lost their rows up to `newest`, which can make entire runs obsolete.
         if is_done && let RowSelector::Times { key: None, newest, oldest: None } = delete.which {
             self.old_row_use[delete.index].note_removal_up_to(newest);
         }

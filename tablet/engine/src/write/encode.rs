@@ -88,7 +88,9 @@ impl Store {
         let mut purged = purged.map(|(number, _)| number).peekable();
         purged.peek()?;
 
-        let mut writer = entry::Writer::delete(0, 0, now, false);
+        // The entry has no request ID, and must leave the rows in the other indexes.
+        let everywhere = false;
+        let mut writer = entry::Writer::delete(0, 0, now, everywhere);
         for number in purged {
             writer.deletion(number, RowSelector::ALL, &Retention::default());
         }

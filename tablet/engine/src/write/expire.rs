@@ -133,6 +133,7 @@ impl Store {
 
         let start = (key_hash, &[][..]);
         let excerpt = MemtableExcerpt::copy(memtable, start, SCANNED_KEYS_PER_STEP, |_, list| {
+            // All rows of a key are needed, and the budget counts keys.
             (list.len(), 1)
         });
         ExpiryStep::Deferred(RunExpiryScan {
@@ -151,7 +152,8 @@ impl Store {
         }
         let Some(oldest) = self.oldest_time(index) else { return false };
 
-        // All other keys of the memtable have at least one row.
+        // No row has expired unless one with the oldest timestamp, at the end of the longest possible list, would have.
+        // That list has all rows except one for each other key of the memtable.
         let other_keys = self.memtables[index].keys().saturating_sub(1);
         let longest_list = self.rows_in(index) - other_keys;
         rules.cover(ExpiryRule { cutoff: oldest, position: longest_list.saturating_sub(1) })
@@ -229,6 +231,8 @@ impl Store {
         if !self.expiry[dimension.index].effective().is_expired(dimension.ts, u64::MAX) {
             return Ok(());
         }
+
+        // The default retention has no TTL, so only the logged rules apply and the time is irrelevant.
         self.expire_key(step, dimension.index, dimension.key, &Retention::default(), 0)
     }
 

@@ -32,12 +32,14 @@ impl Store {
         self.old_row_use[first.index].note_search_from(first.ts);
         self.expire_key(step, first.index, first.key, &row.ttl.unwrap_or_default(), terms.now)?;
 
+        // Two versions are enough: the newest is compared, and a second shows that it is not the only one.
         let same_point = ValueMatch::SamePoint(merge.layout, row.value);
         let Some(versions) = self.find_same_time(step, &first, same_point, 2, values_read)? else {
             return Ok(None);
         };
 
-        // A point that was deleted since the writer read it must not get its old fields back.
+        // This outcome holds if no version is stored. It is a conflict if the writer expects one (0 means none),
+        // because a point that was deleted since the writer read it must not get its old fields back.
         let expected = merge.expected_version(position);
         let mut outcome = if expected == 0 { RowOutcome::Stored } else { RowOutcome::Conflict };
         if let Some(newest) = versions.get(..1) {

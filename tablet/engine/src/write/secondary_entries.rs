@@ -32,6 +32,8 @@ const RUN_LOOKUP_COST: usize = 64;
 /// If finding a batch of secondary entries examines many keys or other rows, later batches grow up to this size to
 /// share that work.
 const MAX_BATCH_ROWS: usize = 16_384;
+/// Batches grow once their search costs more than this many examined rows per deleted row and index.
+const MAX_COST_PER_ENTRY: usize = 4;
 
 /// The terms under which an entry removes secondary entries.
 #[derive(Clone, Copy)]
@@ -39,6 +41,7 @@ pub(crate) struct SecondaryTerms<'a> {
     /// The TTL of each index, and the wall-clock time at which it applies.
     pub(crate) ttls: &'a [Retention],
     pub(crate) now: u64,
+    /// Whether secondary entries are matched by the hash of their value, instead of by its position.
     pub(crate) by_value: bool,
 }
 
@@ -116,7 +119,7 @@ impl Store {
         &mut self,
         step: Step<'_>,
         source: usize,
-        rule: SecondaryTerms<'_>,
+        terms: SecondaryTerms<'_>,
         search: &mut SecondarySearch,
     ) -> Result<bool, ReadError> {
         if !search.is_batch_complete {
@@ -131,8 +134,8 @@ impl Store {
 
             let (index, key) = first.key().clone();
             let secondaries = first.get();
-            self.expire_key(step, index, &key, &rule.ttls[index], rule.now)?;
-            let (removal, examined) = if rule.by_value {
+            self.expire_key(step, index, &key, &terms.ttls[index], terms.now)?;
+            let (removal, examined) = if terms.by_value {
                 let current = search.current.get_or_insert_with(|| ValueSearch::new(secondaries));
                 self.find_next_secondary_entries(step, index, &key, current)?
             } else {
@@ -142,7 +145,7 @@ impl Store {
             self.remove(index, &key, removal);
 
             // A search by position has no runs to read.
-            let key_cost = examined + if rule.by_value { RUN_LOOKUP_COST } else { 0 };
+            let key_cost = examined + if terms.by_value { RUN_LOOKUP_COST } else { 0 };
             cost += KEY_COST + key_cost;
             search.batch_cost += key_cost;
             if search.current.as_ref().is_none_or(ValueSearch::is_done) {
@@ -152,7 +155,7 @@ impl Store {
         }
 
         // If the search was costly for the size of the batch, a larger batch shares that work among more rows.
-        if search.batch_cost > 4 * search.in_batch * self.memtables.len() {
+        if search.batch_cost > MAX_COST_PER_ENTRY * search.in_batch * self.memtables.len() {
             search.batch_growth = (2 * search.in_batch).min(MAX_BATCH_ROWS);
         }
         search.in_batch = 0;
@@ -172,6 +175,8 @@ impl Store {
         values_read: &mut usize,
     ) -> Result<Option<Removal>, ReadError> {
         let mut search = ValueSearch::new(secondaries);
+
+        // A lookup by hash needs a single known timestamp. Otherwise the rows are scanned.
         let [Some(ts)] = search.times[..] else {
             let (removal, _) = self.find_by_value(step, index, key, &mut search, usize::MAX)?;
             return Ok(Some(removal));
@@ -253,7 +258,9 @@ impl Store {
         let mut rows = self.key_rows(step, index, key);
         let mut candidates = Vec::new();
 
-        // The timestamps that are finished, and the rows of the last one that precede its candidates.
+        // Candidates are collected one timestamp at a time, and `finished` counts the timestamps that fit entirely.
+        // If the limit interrupts one, its candidates start at `first_of_last`, and `passed` counts its rows that were
+        // examined and kept. The next call skips those, whereas the matches will have been removed by then.
         let mut finished = 0;
         let mut passed = search.passed;
         let mut first_of_last = 0;

@@ -5,6 +5,8 @@
 //!   also marks such rows as dead in the older runs.
 //! * A flush continues a pass over all keys once an eighth of the rows in the runs may have expired. Each run estimates
 //!   that from a sample of its timestamps, so an index in which nothing expires is not read.
+//!
+//! To *trim* is to free such rows. A *pass* trims the keys of an index in hash order, and can span several flushes.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -124,6 +126,7 @@ impl Store {
         let lifted: ExpiryRules = expiry.lifted_rule().into_iter().collect();
         let expired = self.untrimmed_rows(index, &expiry.effective());
 
+        // The rows of a lifted rule are always worth a pass, and other expired rows only once there are enough of them.
         expiry.has_pass()
             || self.has_untrimmed_runs(index, &lifted)
             || (expired > 0 && expired * ROWS_PER_EXPIRED_ROW >= self.runs[index].rows())
@@ -176,8 +179,8 @@ impl Store {
         bytes as u64 + purged.map(|layer| layer.file.file().bytes()).sum::<u64>()
     }
 
-    /// Performs one step of a sweep of the memtables, at `cursor`. Returns whether `rules_of` its index would remove
-    /// more rows than the step did, and the cursor at which to continue.
+    /// Performs one step of a sweep of the memtables, at `cursor`, which frees only rows that count as removed. Returns
+    /// whether the rules that `rules_of` gives for the index would remove further rows, and the next cursor.
     pub fn sweep_memtable(
         &mut self,
         cursor: ExpiryCursor,
@@ -295,6 +298,8 @@ impl Store {
             if self.trim_next_keys(step, index, from, &rules, &mut progress)? {
                 break None;
             }
+
+            // A pass resumes at a hash, so it must get beyond `from` before it stops, or it would never advance.
             let last_hash = progress.key.as_deref().map_or(from, key_hash);
             if last_hash > from && !should_continue() {
                 break Some(last_hash);

@@ -421,6 +421,7 @@ fn old_data_format_error() -> Refusal {
     Refusal::new(Code::InvalidParameter, "not while tablets run with --data_format=1")
 }
 
+/// Returns the selector for a key, or for all keys. A key whose range of time is unbounded is selected as a whole.
 fn row_selector(key: Option<&[u8]>, times: Option<TimeRange>) -> RowSelector<'_> {
     match (key, times) {
         (Some(key), None | Some((u64::MAX, None))) => RowSelector::Key(key),

@@ -123,6 +123,7 @@ fn copy_nulls(decoded: &DecodedColumn<'_>, column: &mut BatchColumn) {
     }
 }
 
+/// Copies the values of a numeric column, and widens the bits of each `f32` to those of an `f64`.
 fn copy_numbers(decoded: &DecodedColumn<'_>, kind: ColumnType, column: &mut BatchColumn) {
     column.values.extend_from_slice(decoded.values());
     if kind == ColumnType::Float {

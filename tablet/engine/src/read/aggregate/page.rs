@@ -1,4 +1,7 @@
 //! Locates the rows of one page of a query.
+//!
+//! A page describes its rows twice. Its *stretches* tell where they are stored, for reading them. Its *owners* tell
+//! which keys they belong to, for computing a cursor if the reply is full before all rows have been aggregated.
 
 use std::ops::Range;
 
@@ -117,6 +120,8 @@ impl QueryView {
         };
 
         let mut walk = excerpt.walk(&self.index.runs)?;
+
+        // Without a time range, a check of the time unit or expiry, rows can be taken regardless of their timestamps.
         let takes_whole_keys = (self.start, self.end) == (0, None)
             && self.unchecked_unit.is_none()
             && self.index.expiry.is_empty();
@@ -219,6 +224,7 @@ impl QueryView {
         page: &LocatedPage,
         added: usize,
     ) -> Result<Option<Cursor>, ReadError> {
+        // The first row that was not added belongs to the last owner that starts at or before it.
         let number = page.owners.partition_point(|(first_row, _)| *first_row <= added) - 1;
         let (first_row, owner) = &page.owners[number];
         let (key, position) = match owner {

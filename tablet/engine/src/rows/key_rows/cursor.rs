@@ -1,4 +1,8 @@
 //! Iterates over the rows of a key by merging the memtable and the runs.
+//!
+//! The memtable and each run are the *sources* of the merge, and the next row of a source is its *head*. The cursor
+//! takes a *span* of rows from the source with the newest head, until another head comes first. For example, if the
+//! memtable has the timestamps 9, 8 and 3, and a run has 8 and 5, the spans are `[9, 8]`, `[8, 5]` and `[3]`.
 
 use std::ops::Range;
 
@@ -92,6 +96,7 @@ impl<'a> KeyRows<'a> {
     /// Places the cursor at a position, or at the end if there are fewer rows.
     #[inline]
     pub(crate) fn seek_position(&mut self, position: usize) -> Result<(), ReadError> {
+        // Only the rows after the nearest anchor need to be skipped.
         let before = self.anchors.iter().filter(|(_, newer)| *newer <= position);
         let (ts, newer) = before.max_by_key(|(_, newer)| *newer).copied().unwrap_or((u64::MAX, 0));
         self.seek(ts);
@@ -116,11 +121,15 @@ impl<'a> KeyRows<'a> {
         Ok(())
     }
 
-    /// Skips some of the next `count` rows, and returns how many. Each source offers an equal share of them. The share
-    /// whose last row is the newest precedes the last rows of the others, so it is entirely among the `count` rows.
+    /// Skips some of the next `count` rows, and returns how many, or `None` at the end.
+    ///
+    /// Each source offers its next rows, up to an equal share of `count`, and the share whose last row is the newest is
+    /// skipped. That row precedes the last row of every other share, so only offered rows can precede it. At most
+    /// `count` rows thus lead up to and include it.
     fn skip_share(&mut self, count: usize) -> Result<Option<usize>, ReadError> {
         let share = (count / (self.runs.len() + 1)).max(1);
 
+        // This holds the last row of the best share so far, and the number of rows in that share.
         let mut best: Option<(Head, usize)> = None;
         if let Some(list) = self.memtable.filter(|list| self.memtable_position < list.len()) {
             let rows = share.min(list.len() - self.memtable_position);

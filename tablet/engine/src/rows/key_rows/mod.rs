@@ -34,6 +34,7 @@ const DECODE_AHEAD_ROWS: usize = 256;
 #[inline]
 #[must_use]
 pub(crate) fn is_in_run(position: u64) -> bool {
+    // `IN_RUN` must be set, and the two flags above it, `IN_SNAPSHOT` and `NO_CHECKSUM`, must be clear.
     position >> 61 == 1
 }
 

@@ -39,6 +39,7 @@ impl Removal {
     /// Removes the rows from an index.
     pub(crate) fn apply(self, key: &[u8], memtable: &mut Memtable, runs: &mut IndexRuns) {
         if !self.memtable.is_empty() {
+            // Removing the last range first keeps the positions of the earlier ones valid.
             let mut ranges = self.memtable.into_iter().rev();
             memtable.change(key, |list| ranges.all(|positions| list.remove(positions)));
         }
@@ -167,6 +168,7 @@ fn positions_in_list(list: &List, pointers: &[RowPointer]) -> SmallVec<[usize; 4
 #[must_use]
 pub(crate) fn position_in_list(list: &List, pointer: RowPointer) -> Option<usize> {
     // Among equal timestamps, the rows in the log come first, from its end backwards. Those of a full snapshot follow.
+    // In the sort key, `false` puts the log first, and inverting the bits of a position reverses the order.
     let order = |position: u64| match position & IN_SNAPSHOT {
         0 => (false, !(position & !NO_CHECKSUM)),
         _ => (true, position),
