@@ -11,6 +11,7 @@ use super::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Deletes<'a> {
     pub(super) cursor: Cursor<'a>,
+    /// Whether the entry has the format of earlier versions (kind 2), in which each item deletes an entire key.
     pub(super) plain: bool,
     /// The wall-clock time at which the leader accepted the entry in milliseconds, or 0 if unknown.
     pub now: u64,

@@ -47,6 +47,7 @@ impl MarkerEntry {
         body.extend(nonce.iter().flat_map(|nonce| nonce.get().to_le_bytes()));
     }
 
+    /// Returns `None` if the seal flag is neither 0 nor 1, or if the offset is 0, which no entry has.
     pub(crate) fn decode(bytes: [u8; Self::BYTES], nonce: Option<NonZeroU64>) -> Option<Self> {
         let (words, &[seal @ (0 | 1)]) = bytes.as_chunks() else { return None };
         let [stream, offset, failovers, first_primary, switchovers, primary, epoch] =
@@ -74,7 +75,7 @@ impl Markers {
         self.list.is_empty()
     }
 
-    /// Records the next marker.
+    /// Records the next marker, which replaces any markers at or after its offset.
     pub fn push(&mut self, entry: MarkerEntry) {
         if self.stream != entry.stream {
             self.stream = entry.stream;

@@ -44,6 +44,7 @@ impl Writer {
         terms: &MergeTerms<'_>,
         ttls: impl ExactSizeIterator<Item = Retention>,
     ) -> Self {
+        // The entry starts like a replacing put, so only the kind in its first byte must be overwritten.
         let mut writer =
             Self::replacing(session, seq, bytes, now, &PutCondition::Absent(now), ttls);
         writer.kind = MERGING;

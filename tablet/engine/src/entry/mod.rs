@@ -18,6 +18,8 @@
 //! ```
 //!
 //! Integers are little endian. Kinds 1 and 2 come from earlier versions and can still be read.
+//! A *dimension* is the key and the timestamp of a row in one index. `now` is the leader's wall-clock time in ms. In a
+//! deletion, `a` and `b` are the newest and the oldest bound of a time range, or the timestamp and the hash of a row.
 //!
 //! [`writer`] encodes a body, and [`Entry::parse`] reads it with a [`cursor`]. Its content is described by [`put`]
 //! (with [`replacing`] and [`merging`]), [`delete`], [`expiry`], [`rules`] or [`markers`].
@@ -59,6 +61,7 @@ pub use self::replacing::ReplaceTerms;
 pub use self::rules::LoggedRules;
 pub use self::writer::Writer;
 
+// The kinds of entries. The plain kinds are those of earlier versions.
 const PLAIN_PUT: u8 = 1;
 const PLAIN_DELETE: u8 = 2;
 const PUT: u8 = 3;
@@ -81,6 +84,7 @@ const EVERYWHERE_BY_POSITION: u8 = 1;
 /// The value of `everywhere` in a deletion from format level 4.
 const EVERYWHERE_BY_VALUE: u8 = 2;
 
+// The values of `what` in a deletion. `SELECT_TIMES` is a time range of one key, and `SELECT_ALL_TIMES` of all keys.
 const SELECT_KEY: u8 = 0;
 const SELECT_TIMES: u8 = 1;
 const SELECT_ALL_TIMES: u8 = 2;
@@ -196,15 +200,18 @@ impl<'a> Entry<'a> {
         cursor.remaining = cursor.u32().ok_or(TRUNCATED)?;
 
         let plain = matches!(kind, PLAIN_PUT | PLAIN_DELETE);
+        let checksummed = !plain;
+
+        // Kinds that do not need `now` to be applied skip over it.
         let content = match kind {
-            PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, PutCondition::Always)),
+            PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, checksummed, PutCondition::Always)),
             PUT_AT => {
                 cursor.u64().ok_or(TRUNCATED)?;
-                Content::Rows(Rows::new(cursor, true, PutCondition::Always))
+                Content::Rows(Rows::new(cursor, checksummed, PutCondition::Always))
             }
             PUT_IF_ABSENT => {
                 let now = cursor.u64().ok_or(TRUNCATED)?;
-                Content::Rows(Rows::new(cursor, true, PutCondition::Absent(now)))
+                Content::Rows(Rows::new(cursor, checksummed, PutCondition::Absent(now)))
             }
             PUT_IF_NEWEST => {
                 let now = cursor.u64().ok_or(TRUNCATED)?;
@@ -215,7 +222,7 @@ impl<'a> Entry<'a> {
                     0 => Expected::Nothing,
                     _ => Expected::Row { ts, hash },
                 };
-                Content::Rows(Rows::new(cursor, true, PutCondition::Newest(now, expected)))
+                Content::Rows(Rows::new(cursor, checksummed, PutCondition::Newest(now, expected)))
             }
             REPLACING => Content::Rows(replacing::parse(cursor).ok_or(TRUNCATED)?),
             MERGING => Content::Rows(merging::parse(cursor).ok_or(TRUNCATED)?),

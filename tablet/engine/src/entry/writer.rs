@@ -14,6 +14,7 @@ use super::{
 /// Encodes the body of an entry.
 pub struct Writer {
     pub(super) bytes: Vec<u8>,
+    /// The number of items added so far.
     pub(super) count: u32,
     pub(super) kind: u8,
 }
@@ -112,6 +113,8 @@ impl Writer {
         writer
     }
 
+    /// Writes the header, whose item count stays 0 until `finish` fills it in. `session` and `seq` identify the
+    /// client's request, and are 0 if there is none. `capacity` is the expected size after the header.
     pub(super) fn new(kind: u8, session: u64, seq: u64, capacity: usize) -> Self {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + capacity);
         bytes.push(kind);
@@ -190,6 +193,7 @@ impl Writer {
         self.ttl(&range.ttl);
     }
 
+    /// Writes a TTL, whose first byte has the time unit in its high half and the kind in its low half.
     pub(super) fn ttl(&mut self, Retention { ttl, unit }: &Retention) {
         let kind = match ttl.kind {
             TtlKind::Absolute => 0,
@@ -224,6 +228,7 @@ impl Writer {
     /// Returns the encoded body.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
+        // The item count is the last field of the header.
         self.bytes[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&self.count.to_le_bytes());
         self.bytes.into()
     }

@@ -4,13 +4,18 @@
 //! every row that it selects counts as removed, including rows that are put later. No read or entry can observe such a
 //! row, so each replica frees its space whenever that is cheapest.
 //!
-//! A longer TTL *lifts* rules. The rows that they selected stay removed:
-//! * A lifted rule by age stays in effect until its rows are gone. A put that it would hide removes them first.
+//! A rule *covers* another if it selects every row that the other selects: "timestamps up to 100" covers "up to 80".
+//! When the log sets new rules that do not cover an old one, as after a TTL is extended, the old rule is *lifted*. The
+//! rows that it selected must not reappear:
+//! * A lifted rule by age keeps hiding its rows until they are gone. A put that it would hide removes them first.
 //! * A lifted rule by position would hide more rows with every put, so the entry that lifts it removes its rows.
+//!
+//! The *effective* rules, which hide rows, are therefore the active rules plus the lifted rule by age. To *trim* the
+//! runs is to mark their expired rows as dead. A *pass* trims all keys in hash order, and may span several flushes.
 //!
 //! **Invariants**
 //! * The active rules are the same on all replicas. The other fields describe only this replica's files.
-//! * The [effective](IndexExpiry::effective) rules cover `trimmed` and the rules of the pass.
+//! * The [effective](IndexExpiry::effective) rules cover `trimmed` and the rules of an unfinished pass.
 
 use std::ops::RangeInclusive;
 
@@ -21,12 +26,14 @@ use super::ttl::{ExpiryRule, ExpiryRules};
 /// The state of expiry in one index. It is stored in snapshots.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct IndexExpiry {
-    /// The rules of the last entry that set any.
+    /// The active rules, from the last entry that set any.
     in_force: ExpiryRules,
     /// The cutoff of a lifted rule by age, while rows up to it may still be stored.
     lifted_cutoff: Option<u64>,
-    /// The rules by which no live row of the runs has expired, if the memtable is disregarded.
+    /// The rules for which the runs are fully trimmed: every row that they select there is already marked as dead.
+    /// Positions are counted within the runs, so newer rows in the memtable can still make more rows expire.
     trimmed: ExpiryRules,
+    /// The unfinished pass, if there is one.
     pass: Option<TrimPass>,
     /// Whether runs were dropped unread, so that the keys of the others must be counted again.
     pub has_stale_key_count: bool,
@@ -35,14 +42,14 @@ pub struct IndexExpiry {
 /// A walk over all keys of the runs, which marks expired rows as dead. It may span several flushes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct TrimPass {
-    /// The rules that have been in effect since the pass began.
+    /// The rules that have been effective ever since the pass began. They are added to `trimmed` when it finishes.
     rules: ExpiryRules,
     /// The key hash at which the pass continues.
     next_hash: u64,
 }
 
 impl IndexExpiry {
-    /// Returns the rules that the log has set.
+    /// Returns the active rules.
     #[must_use]
     pub fn in_force(&self) -> &ExpiryRules {
         &self.in_force
@@ -71,6 +78,7 @@ impl IndexExpiry {
     /// Activates new rules. The rows of the [rules by position that they lift](Self::lifted_by_position) must be
     /// gone. `oldest` is a lower bound of the timestamps in the index.
     pub(crate) fn set_rules(&mut self, new_rules: ExpiryRules, oldest: Option<u64>) {
+        // The old cutoff is kept only if the new rules would reveal rows up to it, and such rows may still be stored.
         let is_still_needed = |cutoff: &u64| {
             !new_rules.cover(ExpiryRule::by_age(*cutoff)) && oldest.is_some_and(|ts| ts <= *cutoff)
         };
@@ -86,7 +94,8 @@ impl IndexExpiry {
         self.restrict_to_effective_rules();
     }
 
-    /// Limits what counts as trimmed to the effective rules, because later puts may break any other rule.
+    /// Limits what counts as trimmed to the effective rules. Later puts may add rows that any other rule selects, and
+    /// those rows stay live.
     fn restrict_to_effective_rules(&mut self) {
         let effective = self.effective();
         self.trimmed = self.trimmed.intersection(&effective);
@@ -97,13 +106,14 @@ impl IndexExpiry {
         }
     }
 
-    /// Records that no live row of the runs has expired by an effective rule.
+    /// Records that the runs are fully trimmed for `rule`, which the effective rules must cover.
     pub(crate) fn mark_trimmed(&mut self, rule: ExpiryRule) {
         self.trimmed.extend([rule]);
     }
 
     /// Returns the timestamps at which rows of the runs may have expired by a rule, or `None` if there are none.
     pub(crate) fn untrimmed_times(&self, rule: ExpiryRule) -> Option<RangeInclusive<u64>> {
+        // A trimmed rule that spares no more of the newest rows than `rule` has done the work up to its own cutoff.
         let stricter = self.trimmed.iter().filter(|trimmed| trimmed.position <= rule.position);
         let first = match stricter.map(|trimmed| trimmed.cutoff).max() {
             Some(cutoff) => cutoff.checked_add(1)?,

@@ -2,6 +2,9 @@
 //!
 //! At a given time, every TTL amounts to at most two [rules](ExpiryRule). Rows always expire from the oldest end of a
 //! list, so a row count describes the result completely.
+//!
+//! For example, "older than an hour *or* beyond the newest 10 rows" is two rules: one by age, whose position is 0, and
+//! one by position, whose cutoff is `u64::MAX`. With *and*, it is a single rule that has both limits.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -10,6 +13,8 @@ use stela_types::time_unit::Retention;
 
 /// A key with up to this many rows is trimmed as soon as one row has expired.
 const SHORT_LIST_ROWS: usize = 256;
+/// A longer list is trimmed once it has more than one expired row for this many live ones.
+const LIVE_ROWS_PER_EXPIRED_ROW: usize = 8;
 
 /// Selects the rows that are both old enough and far enough from the newest row of their key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -129,6 +134,7 @@ impl ExpiryRules {
     ) -> Result<usize, E> {
         let mut live = len;
         for rule in self.iter() {
+            // A rule spares the first `position` rows or the rows newer than its cutoff, whichever are more.
             let protected = usize::try_from(rule.position).unwrap_or(usize::MAX);
             if protected < live {
                 live = live.min(newer_than(rule.cutoff)?.max(protected));
@@ -173,8 +179,9 @@ impl From<ExpiryRules> for Vec<ExpiryRule> {
 /// Returns whether a sweep removes the expired rows of a key that has `live` unexpired ones among `len`. A long list is
 /// trimmed only once enough rows have expired to justify the work.
 pub(crate) fn should_trim(live: usize, len: usize) -> bool {
-    let are_few = len > SHORT_LIST_ROWS && live > 0 && len - live <= live / 8;
-    live < len && !are_few
+    let has_few_expired =
+        len > SHORT_LIST_ROWS && live > 0 && len - live <= live / LIVE_ROWS_PER_EXPIRED_ROW;
+    live < len && !has_few_expired
 }
 
 #[cfg(test)]
