@@ -1,4 +1,8 @@
 //! Converts between column values and the buffers of Arrow arrays, which avoids a Python object for each value.
+//!
+//! The first buffer of an array is its validity bitmap, with a set bit for each non-null value. Numbers follow in one
+//! buffer, where a null also takes a slot, and booleans in a second bitmap. Strings need offsets and bytes: `ab` and
+//! `c` have the offsets 0, 2 and 3 into `abc`.
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -149,7 +149,8 @@ impl Features {
         let kinds: Vec<ColumnType> =
             features.output().columns.iter().map(|column| column.kind).collect();
         let compute = async move { features.training_set(entities).await.map_err(request_error) };
-        run(py, true, compute, move |py, set| {
+        let blocking = true;
+        run(py, blocking, compute, move |py, set| {
             let columns = kinds.into_iter().zip(set.columns);
             let buffers: Vec<_> =
                 columns.map(|(kind, values)| arrow::to_buffers(py, kind, &values)).collect();

@@ -98,9 +98,13 @@ impl Selection<Time> {
         if bounds.iter().any(|bound| matches!(bound, Some(Time::Instant(_)))) {
             return table.time_unit(self.index.as_deref(), keys).await;
         }
+
+        // Integer bounds are not converted, so any unit will do.
         Ok(TimeUnit::default())
     }
 
+    /// Converts the bounds to `unit`, rounding each so that it selects the same rows. In seconds, `time >= 1.5` becomes
+    /// `time >= 2`, but `time > 1.5` becomes `time > 1`.
     pub(crate) fn in_unit(self, unit: TimeUnit) -> Selection<u64> {
         let convert = |bound: Option<Time>, rounding| {
             bound.map(|bound| match bound {

@@ -49,6 +49,7 @@ impl Table {
         Self { table, field_cache, state, replicas, is_unit_checked: Arc::default() }
     }
 
+    /// Returns the table, or fails if the connection is closed or belongs to another process.
     fn checked_handle(&self) -> PyResult<Arc<TableHandle>> {
         self.state.check_usable()?;
         Ok(self.table.clone())
@@ -365,7 +366,8 @@ impl Table {
                 Err(refusal) => forward_rows(stream::iter([Err(refusal)]).boxed(), sender).await,
             }
         });
-        Ok(Rows::new(receiver, self.field_cache.clone(), false))
+        let as_columns = false;
+        Ok(Rows::new(receiver, self.field_cache.clone(), as_columns))
     }
 
     fn add_column<'py>(
@@ -514,7 +516,8 @@ impl Table {
             started.await.unwrap_or_else(closed).map_err(request_error)
         };
         run(py, blocking, started, move |py, token| {
-            let rows = Rows::new(receiver, field_cache, false);
+            let as_columns = false;
+            let rows = Rows::new(receiver, field_cache, as_columns);
             Ok((rows, token).into_pyobject(py)?.into_any().unbind())
         })
     }

@@ -74,7 +74,7 @@ impl Value {
             return Ok(Self::Bytes(bytes));
         }
 
-        // Handle numpy scalars.
+        // A numpy scalar converts itself with `item()`. If that returns the same type, the recursion would not end.
         if object.get_type().name()? == "datetime64" {
             return Instant::from_numpy(object).map(Self::Instant);
         }
@@ -292,6 +292,7 @@ impl InputRow {
             let row = row?;
             match Self::from_python(&row) {
                 Ok(row) => input_rows.push(row),
+                // This is the only row, so the error needs no row number.
                 Err(e) if input_rows.is_empty() && rows.next().is_none() => return Err(e),
                 Err(e) => {
                     return Err(with_context(
