@@ -184,6 +184,7 @@ fn count_key_columns(key: &[u8]) -> Option<usize> {
             b'|' => columns += 1,
             b'\\' => match bytes.next() {
                 Some(b'|' | b'\\') => {}
+                // `\-` is valid only as the entire value of a column.
                 Some(b'-') if at_column_start && bytes.peek().is_none_or(|next| **next == b'|') => {
                 }
                 _ => return None,

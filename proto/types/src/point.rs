@@ -52,7 +52,7 @@ impl Layout<'_> {
 /// Returns the bytes of a table's [`Layout`], or `None` if its rows cannot be identified as points.
 #[must_use]
 pub fn layout_of(table: &Table) -> Option<Vec<u8>> {
-    // Such a table has a single row for each key and timestamp.
+    // With `replace=time`, a key and a timestamp already identify a single row, so the layout is empty.
     if !table.options.replace.is_nothing() {
         return table.has_schema().then(Vec::new);
     }

@@ -169,6 +169,8 @@ fn is_unbounded(time: u64) -> bool {
 /// Returns the name of the unit that a row's timestamp appears to be in, or `None` if it is plausible as ms.
 #[must_use]
 pub fn of_row(time: u64) -> Option<&'static str> {
+    // In seconds, the first range is the years 2001 to 2286. The others start in 1973 in their own units. Read as ms,
+    // these values would lie in 1970 or after the year 5000.
     match time {
         1_000_000_000..10_000_000_000 => Some("seconds"),
         100_000_000_000_000..100_000_000_000_000_000 => Some("microseconds"),

@@ -334,6 +334,7 @@ impl From<&Table> for pb::Table {
             replica_num: table.replica_num,
             created_index: table.created_index,
             added_columns: table.added_columns,
+            // In the message, 0 means that the table is not hidden, so both times must be at least 1.
             dropped: match table.hidden {
                 Some(Hidden::Dropped(dropped_at)) => dropped_at.max(1),
                 Some(Hidden::Restoring(_)) | None => 0,

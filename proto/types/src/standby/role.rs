@@ -1,5 +1,9 @@
 //! The role of a cluster. Each change is one entry in the cluster's own metadata log, so any nameserver can resume an
 //! interrupted switchover.
+//!
+//! A *switchover* hands the primary role to a standby, the *successor*, without losing writes. The primary stops writes
+//! and appends a marker, the *seal*, to each log, so a successor that has every seal has every write. A *failover*
+//! promotes a standby without waiting for that.
 
 use serde::{Deserialize, Serialize};
 
