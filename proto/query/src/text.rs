@@ -113,6 +113,7 @@ impl QueryText {
                     "wall_clock={value} is neither true nor false"
                 )));
             }
+            // The guard does the work: it binds the value to the next `?` in the filters, if there is one.
             ("param", _) if bind_next(&mut self.conditions, value) => {}
             ("param", _) => {
                 return Err(invalid_parameter(format!(

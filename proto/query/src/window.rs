@@ -1,9 +1,14 @@
 //! Sliding windows, in which each result covers its own bucket and some preceding ones.
 //!
-//! Partial aggregates can be merged but not subtracted. A window is therefore a queue made of two stacks, and each
-//! bucket is merged four times regardless of the window length. A merged sketch is much larger than the values of one
-//! bucket, so the older stack is divided into blocks, and only the oldest block has a merged partial aggregate for each
-//! bucket. This keeps about 2 √n merged aggregates for n buckets.
+//! Partial aggregates can be merged but not subtracted. A window is therefore a queue made of two stacks. Buckets enter
+//! the newer stack, which keeps one running total. They leave from the older stack, where each is merged with those
+//! after it: for the buckets a, b and c, it holds a+b+c, b+c and c, so dropping a is a pop. The result is the top of
+//! the older stack merged with the running total. When a bucket of the newer stack must leave, that stack becomes the
+//! older one.
+//!
+//! A merged sketch is much larger than the values of one bucket, so the older stack is divided into blocks, and only
+//! the oldest block has a merged partial aggregate for each bucket. This keeps about 2 √n merged aggregates for n
+//! buckets. Each bucket is merged four times regardless of the window length.
 
 use stela_types::code::Refusal;
 

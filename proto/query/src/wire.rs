@@ -277,6 +277,7 @@ impl Query {
                 return Err(Malformed("parts"));
             }
 
+            // The result columns start with the grouping columns, so they give the types of the group's values.
             let group = bucket
                 .group
                 .iter()

@@ -12,7 +12,11 @@ use super::zones;
 const DAY_SECONDS: i64 = 86_400;
 /// The table ends with the year 2099. A later year uses the last year in the table that has the same calendar.
 const END_YEAR: i32 = 2100;
+/// The start of `END_YEAR`, in seconds since 1970.
 const END_SECONDS: i64 = 4_102_444_800;
+/// Between 1901 and 2099, the weekdays and leap years repeat with this period, so it contains every possible calendar.
+const CALENDAR_CYCLE_YEARS: i32 = 28;
+/// The most transitions that a received table may have.
 const MAX_TRANSITIONS: usize = 2000;
 
 /// The offsets of a zone from 1970 on. All times are in seconds.
@@ -46,6 +50,7 @@ impl ZoneRules {
 
     /// Returns the earliest time at which local clocks show `local`, or `None` if they skip it.
     pub(crate) fn earliest(&self, local: i64) -> Option<i64> {
+        // The offset depends on the time that is sought, so try the nearby offsets and keep those that give `local`.
         let candidates =
             [-DAY_SECONDS, 0, DAY_SECONDS].map(|shift| local - self.offset(local + shift));
         candidates.into_iter().filter(|time| time + self.offset(*time) == local).min()
@@ -76,7 +81,8 @@ impl ZoneRules {
 /// Maps a time to the same date and time in a year of the table that has the same calendar.
 fn in_equivalent_year(time: i64) -> Option<i64> {
     let new_year = DateTime::from_timestamp(time, 0)?.date_naive().with_ordinal(1)?;
-    let mut years = (END_YEAR - 28..END_YEAR).filter_map(|year| NaiveDate::from_yo_opt(year, 1));
+    let mut years = (END_YEAR - CALENDAR_CYCLE_YEARS..END_YEAR)
+        .filter_map(|year| NaiveDate::from_yo_opt(year, 1));
     let equivalent_new_year = years.rfind(|day| {
         day.weekday() == new_year.weekday() && day.leap_year() == new_year.leap_year()
     })?;

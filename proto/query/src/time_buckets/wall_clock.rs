@@ -105,6 +105,9 @@ impl WallClock {
     }
 
     /// Returns the local time of the boundary with this number.
+    ///
+    /// Boundaries are numbered consecutively. Without a shift, number 0 is January of the year 0 for months, 0001-01-01
+    /// for whole weeks, and 1970-01-01 otherwise.
     fn boundary(self, length: BucketLength, number: i64) -> i64 {
         let unshifted = match length {
             BucketLength::Months(months) => {
@@ -140,7 +143,11 @@ impl WallClock {
 
         let zone = Zone(zone);
         let time = time.cast_signed();
+
+        // A boundary that a clock change repeats counts twice only for short buckets.
         let occurrences = if matches!(length, BucketLength::Millis(..=HOUR_MS)) { 2 } else { 1 };
+
+        // The bucket is narrowed down to the nearest boundary on each side of `time`.
         let mut start = 0;
         let mut end = CALENDAR_END_MS.cast_signed();
         let mut previous_offset = None;
