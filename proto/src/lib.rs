@@ -6,6 +6,7 @@
 
 mod session;
 
+/// Defines a module with the generated code of a protobuf package, and re-exports the hand-written types `$own` in it.
 macro_rules! package {
     ($name:ident, $package:literal $(, $own:path)*) => {
         pub mod $name {

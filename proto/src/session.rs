@@ -10,6 +10,7 @@ use prost::{DecodeError, Message};
 
 use crate::tablet::{Answer, Call, PutReply, ScanReply, ScanRow, answer};
 
+/// Defines a frame: a message whose only field is a list of items. `$decode` decodes one item.
 macro_rules! frame {
     ($(#[$doc:meta])* $name:ident { $items:ident: $item:ty }, $decode:expr) => {
         $(#[$doc])*
@@ -106,10 +107,13 @@ const ANSWER_ID: u32 = 1;
 const ANSWER_PUT: u32 = 2;
 const ANSWER_SCAN: u32 = 4;
 
+/// The space reserved for the timestamp, the field keys and the lengths of a row.
+const ROW_OVERHEAD_BYTES: usize = 20;
+
 impl EncodedRows {
     /// Allocates space for `rows` rows whose values total `values` bytes.
     pub fn with_capacity_for(rows: usize, values: usize) -> Self {
-        Self(Vec::with_capacity(values + rows * 20))
+        Self(Vec::with_capacity(values + rows * ROW_OVERHEAD_BYTES))
     }
 
     /// Adds a row.
@@ -168,6 +172,8 @@ fn put_field(buffer: &mut Vec<u8>, key: u8, number: u64) {
     let word = number & 0x0fff_ffff | (number & 0x00ff_ffff_f000_0000) << 4;
     let word = word & 0x0000_3fff_0000_3fff | (word & 0x0fff_c000_0fff_c000) << 2;
     let word = word & 0x007f_007f_007f_007f | (word & 0x3f80_3f80_3f80_3f80) << 1;
+
+    // Set the continuation bit in the first `len - 1` bytes, write all eight, and drop those after the varint.
     buffer.extend_from_slice(&(word | CONTINUATION_BITS >> (8 * (9 - len))).to_le_bytes());
     buffer.truncate(start + len);
 }
@@ -264,6 +270,8 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
 }
 
 /// Encoded field keys: a varint with tag 1, and length-delimited fields with tags 2 and 4.
+/// Tag 1 is the ID of an answer or the timestamp of a row, tag 2 is a row of a scan reply or the value of a row, and
+/// tag 4 is the scan reply of an answer.
 const VARINT_1: u8 = 1 << 3;
 const BYTES_2: u8 = 2 << 3 | 2;
 const BYTES_4: u8 = 4 << 3 | 2;
@@ -278,6 +286,8 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
         return Some((*byte).into());
     }
 
+    // The varint ends at the first byte without a continuation bit. If fewer than 8 bytes remain, the stand-in
+    // `u64::MAX` has no such byte, which leaves the decoding to prost.
     let word = rest.first_chunk().map_or(u64::MAX, |word| u64::from_le_bytes(*word));
     let len = (!word & CONTINUATION_BITS).trailing_zeros() as usize / 8 + 1;
     if len > 8 {
