@@ -72,6 +72,7 @@ impl State {
             return false;
         }
 
+        // The head of the queue has no earlier operations. Any other one must be able to overtake all of them.
         let mut earlier = self.open_ops(partition).take_while(|(other, _)| *other != id);
         earlier.all(|(_, earlier)| overtakes && !op.waits_for(earlier))
     }

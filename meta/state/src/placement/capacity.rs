@@ -2,6 +2,9 @@
 //!
 //! The thresholds form a ladder, so that a tablet never receives a replica that it must give up again: balancing fills
 //! memory to 80%, a tablet is low on space above 90%, and it counts as relieved only below 85%.
+//!
+//! The `AT_REST` thresholds are stricter. They apply to an automatic move after a period without moves, so that sizes
+//! that fluctuate around a threshold do not start one.
 
 use crate::observed::Resources;
 

@@ -97,6 +97,8 @@ impl Layout<'_> {
         Some(replicas)
     }
 
+    /// Selects the leader of a new partition. The criteria, in order: it has a zone, if the replicas can span zones; it
+    /// is suitable; it has ample space; it balances the leaders; it has few replicas of the table; it is the emptiest.
     fn place_leader(&self, table: &TableModel, eligible: &[TabletIndex]) -> Option<TabletIndex> {
         let mut zones = eligible
             .iter()
@@ -135,6 +137,7 @@ impl Layout<'_> {
         let share = |resource: usize| {
             self.tablets[tablet].capacity[resource] / self.total_capacity[resource]
         };
+        // The added half makes a larger tablet win even while all counts are zero.
         ordered((count as f64 + 0.5) / share(0).min(share(1)))
     }
 }

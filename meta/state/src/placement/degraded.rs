@@ -58,6 +58,7 @@ fn add_missing_replicas(
                 (observed.gone.contains(id), in_same_zone.count())
             })?;
 
+            // The first candidate wins a tie, so the chosen one moves to the end of the list.
             tablets.push(chosen);
             candidates.retain(|id| *id != chosen);
             candidates.push(chosen);

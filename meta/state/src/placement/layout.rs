@@ -147,7 +147,9 @@ pub(crate) struct Layout<'a> {
     /// The memory and disk capacity of all eligible tablets.
     pub(super) total_capacity: [f64; 2],
     numbers: DomainNumbers,
+    /// The planned moves, for display. One move may take several operations.
     moves: Vec<Move>,
+    /// The operations that carry out the moves.
     work: Vec<Work>,
     /// The number of partitions with operations in `work`.
     planned: usize,

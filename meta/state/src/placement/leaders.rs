@@ -159,6 +159,7 @@ impl Layout<'_> {
 
 /// Returns whether moving one leader between tablets with these counts improves the balance.
 fn evens_out(from: LeaderCount, to: LeaderCount) -> bool {
+    // A move narrows the difference by two, so with a difference of one the tablets only swap their counts.
     let evens_out_table = from.table >= to.table + 2;
     let keeps_table_balance = from.table == to.table + 1;
     let evens_out_total = from.total >= to.total + 2;

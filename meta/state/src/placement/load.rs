@@ -24,10 +24,13 @@ const BALANCE_LOAD_PERCENT: f64 = 60.0;
 const MERGE_LOAD_PERCENT: f64 = 50.0;
 /// A partition below this fraction of the average load on its leader is considered idle.
 const IDLE_FRACTION: f64 = 0.25;
+/// Tablets report each partition's share of their load in thousandths.
+const PER_MILLE: u32 = 1000;
 
 /// The estimated load of each tablet, updated as leader moves are planned.
 pub(super) struct Loads {
     tablets: Vec<TabletLoad>,
+    /// Whether the loads have yet to be measured since leaders last moved.
     are_stale: bool,
 }
 
@@ -57,8 +60,8 @@ impl Loads {
                 measured,
                 expected: measured.unwrap_or_default(),
                 threads: f64::from(observed.threads.get(&tablet.id).copied().unwrap_or(1).max(1)),
-                default_share: f64::from(1000_u32.saturating_sub(reported))
-                    / 1000.0
+                default_share: f64::from(PER_MILLE.saturating_sub(reported))
+                    / f64::from(PER_MILLE)
                     / others.max(1) as f64,
                 leaders: tablet.led.len(),
             }
@@ -78,7 +81,7 @@ impl Loads {
             layout.conditions.observed.load_shares.get(&layout.tablets[partition.leader].id);
         let share = shares.and_then(|shares| shares.get(&partition.key));
         share.map_or(self.tablets[partition.leader].default_share, |per_mille| {
-            f64::from(*per_mille) / 1000.0
+            f64::from(*per_mille) / f64::from(PER_MILLE)
         })
     }
 
@@ -95,6 +98,7 @@ impl Loads {
             / self.tablets[tablet].threads
     }
 
+    /// Returns the expected load of `to` once it also leads the partition.
     fn load_with(&self, layout: &Layout<'_>, index: PartitionIndex, to: TabletIndex) -> f64 {
         self.tablets[to].expected + self.load_on(layout, index, to)
     }
@@ -201,7 +205,12 @@ impl Layout<'_> {
 
     /// Moves the leaders of the tablet that leads the fewest partitions to the one that leads the most.
     fn consolidate(&mut self, loads: &Loads, limit: usize) {
+        // A tablet with more leaders has a lower rank, and its index breaks ties. Leaders move only to a lower rank,
+        // so two tablets never exchange them.
         let rank = |tablet: TabletIndex| (Reverse(self.tablets[tablet].led.len()), tablet);
+
+        // Collect the (source, target) pairs whose combined load fits on the target. The first pair in the set has
+        // the source with the fewest leaders and, among its targets, the one with the most.
         let mut pairs = BTreeSet::new();
         for index in (0..self.partitions.len()).filter(|index| self.is_leader_movable(*index)) {
             let from = self.partitions[index].leader;

@@ -114,12 +114,14 @@ impl Layout<'_> {
         counts
     }
 
+    /// Returns why a drain has left the replica on `from`. Lack of space is assumed if no other cause applies.
     fn drain_obstacle(&self, index: PartitionIndex, from: TabletIndex) -> DrainObstacle {
         let partition = &self.partitions[index];
         let mut targets = (0..self.tablets.len())
             .filter(|to| self.tablets[*to].is_eligible() && !partition.has_replica_on(*to))
             .peekable();
 
+        // The forecast of a job pauses a partition only if it has no leader.
         if partition.paused {
             DrainObstacle::NoLeader
         } else if !self.can_release(index, from, Purpose::Removal) {
@@ -245,11 +247,11 @@ impl Layout<'_> {
             return false;
         }
 
-        let worst =
+        let worst_accepted =
             if is_voluntary { self.tablets[from].impairment } else { Impairment::LowOnSpace };
         partition.leader != from
             || self.needs_new_leader_replica(index)
-            || partition.successors().any(|next| self.tablets[next].impairment <= worst)
+            || partition.successors().any(|next| self.tablets[next].impairment <= worst_accepted)
     }
 
     /// Returns whether the leader can hand over only to a new replica, because it has no follower that accepts writes.

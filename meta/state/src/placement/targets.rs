@@ -214,6 +214,8 @@ impl Layout<'_> {
         to: TabletIndex,
     ) -> bool {
         let replicas = &self.partitions[index].replicas;
+        // If all replicas are in sync, the caller's comparison of all replicas suffices. Moving one that is not in
+        // sync takes nothing from the in-sync set.
         if replicas.iter().all(|replica| replica.electable)
             || replicas.iter().any(|replica| replica.tablet == from && !replica.electable)
         {
@@ -243,6 +245,8 @@ impl Layout<'_> {
         // The shortlist only shows that a target exists. The best one is chosen among all candidates.
         let stays = |replica: &ReplicaModel| !self.tablets[replica.tablet].leaving;
         self.candidates(purpose).filter(is_acceptable).map(|to| to.tablet).min_by_key(|to| {
+            // Spread comes first, above all among the replicas that stay. The cost is taken with half of the replica
+            // added, which is its average over the copy.
             (
                 self.concentration_after(index, from, *to, stays),
                 self.concentration_after(index, from, *to, |_| true),

@@ -92,6 +92,8 @@ impl Pass<'_> {
             (first.key, first.kind) == (op.key, OpKind::AddReplica)
                 && first.status != OpStatus::Done
         };
+
+        // The steps (add, switch, delete) have consecutive IDs, so the copy's ID is lower by two.
         (op.kind, op.status) == (OpKind::DelReplica, OpStatus::Inited)
             && op.is_automatic_move()
             && self.state.ops.get(&OpId(id.0.saturating_sub(2))).is_some_and(is_failed_copy)

@@ -50,7 +50,7 @@ struct Candidate {
 impl Pass<'_> {
     /// Plans an election for each partition that needs a leader and can get one now.
     pub(super) fn elect<R: Mutations>(&mut self) {
-        let mut load = self.find_open_partitions();
+        let mut leader_counts = self.find_open_partitions();
 
         for key in self.open.clone() {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
@@ -62,27 +62,27 @@ impl Pass<'_> {
             }
 
             self.confirm_eligible::<R>(key, partition);
-            let Some(elect) = self.election::<R>(key, partition, &load) else {
+            let Some(elect) = self.election::<R>(key, partition, &leader_counts) else {
                 self.distrust::<R>(key, partition);
                 continue;
             };
 
             // Counting the new leader spreads the remaining elections of this pass over the tablets.
-            load.increment(key.tid, elect.leader);
+            leader_counts.increment(key.tid, elect.leader);
             self.commands.push(Command::Elect(elect));
         }
     }
 
     /// Adds the partitions that need a leader to `open`, and counts the leaders of the others.
     fn find_open_partitions(&mut self) -> LeaderCounts {
-        let mut load = LeaderCounts::default();
+        let mut leader_counts = LeaderCounts::default();
         let restoring = self.restoring();
         for (key, partition, report) in self.observed.with_leaders(self.state) {
             if restoring.contains(&key.tid) {
                 continue;
             }
             if self.is_leader_active(partition, report) && !self.needs_replacement(key, partition) {
-                *load.total.entry(partition.leader).or_default() += 1;
+                *leader_counts.total.entry(partition.leader).or_default() += 1;
             } else {
                 self.open.push(key);
             }
@@ -93,11 +93,11 @@ impl Pass<'_> {
         for tid in tables {
             for (pid, partition) in self.state.partitions_of(tid) {
                 if self.open.binary_search(&PartitionKey { tid, pid }).is_err() {
-                    *load.by_table.entry((tid, partition.leader)).or_default() += 1;
+                    *leader_counts.by_table.entry((tid, partition.leader)).or_default() += 1;
                 }
             }
         }
-        load
+        leader_counts
     }
 
     /// Returns the election for a leaderless partition, if one is possible now.
@@ -105,7 +105,7 @@ impl Pass<'_> {
         &self,
         key: PartitionKey,
         partition: &Partition,
-        load: &LeaderCounts,
+        leader_counts: &LeaderCounts,
     ) -> Option<Elect> {
         // An election that an operator asked for also happens with `auto_failover` off (R12, R21).
         let surrendered = self.has_surrendered(key, partition).then_some(partition.leader);
@@ -121,7 +121,7 @@ impl Pass<'_> {
             unclean,
         };
 
-        if let Some(leader) = self.choose::<R>(key, partition, load) {
+        if let Some(leader) = self.choose::<R>(key, partition, leader_counts) {
             if auto && !self.state.allows_automatic_changes() {
                 return None;
             }
@@ -270,7 +270,7 @@ impl Pass<'_> {
         &self,
         key: PartitionKey,
         partition: &Partition,
-        load: &LeaderCounts,
+        leader_counts: &LeaderCounts,
     ) -> Option<(TabletId, Incarnation)> {
         let replicas = partition.replicas.iter().map(|replica| replica.tablet).enumerate();
         let mut candidates = Vec::new();
@@ -294,7 +294,7 @@ impl Pass<'_> {
 
         let best = candidates
             .into_iter()
-            .min_by_key(|candidate| self.rank(key, partition, load, *candidate))?;
+            .min_by_key(|candidate| self.rank(key, partition, leader_counts, *candidate))?;
         Some((best.tablet, best.incarnation))
     }
 
@@ -303,7 +303,7 @@ impl Pass<'_> {
         &self,
         key: PartitionKey,
         partition: &Partition,
-        load: &LeaderCounts,
+        leader_counts: &LeaderCounts,
         candidate: Candidate,
     ) -> impl Ord {
         let Candidate { position, tablet, incarnation } = candidate;
@@ -342,7 +342,7 @@ impl Pass<'_> {
             acks_early.then_some(Reverse(log_end)),
             (self.conditions.suitability(key.tid, tablet), is_removed),
             Reverse(log_end),
-            self.conditions.balance_rank(load.get(key.tid, tablet)),
+            self.conditions.balance_rank(leader_counts.get(key.tid, tablet)),
             position,
         )
     }

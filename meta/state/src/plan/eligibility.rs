@@ -115,6 +115,7 @@ impl Pass<'_> {
 
     /// Lets the leaders serve whose predecessors are fenced. The partitions of the others count as open.
     pub(super) fn confirm_fenced(&mut self) {
+        // Only the keys that `elect` added to `open` are sorted, so the search excludes those appended below.
         let leaderless_count = self.open.len();
         for (key, partition) in &self.state.partitions {
             if !partition.eligibility.awaits_fencing

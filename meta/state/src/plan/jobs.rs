@@ -205,11 +205,14 @@ impl Pass<'_> {
         self.state.tables.get(&tid).is_some_and(|table| table.hidden.is_none())
     }
 
+    /// Returns whether `pre-upgrade` still has to move the partition's leader off the job's tablets.
     pub(super) fn needs_handover(&self, job: &Job, partition: &Partition) -> bool {
         let stays = job.allow_single_replica && partition.replicas.len() == 1;
         job.tablets.contains(&partition.leader) && !stays
     }
 
+    /// Returns whether `post-upgrade` still has to return the leadership to `home`, the upgraded tablet, or to remove
+    /// the temporary replica that `pre-upgrade` added.
     fn needs_handback(&self, partition: &Partition, moved: &MovedLeader, home: TabletId) -> bool {
         partition.replica(home).is_some()
             && (partition.leader != home

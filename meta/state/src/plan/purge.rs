@@ -41,6 +41,8 @@ pub fn expired(
     // The other dropped tables are purged early if there are too many, or if that relieves a tablet.
     dropped.sort_unstable();
     let mut retained_partitions: usize = dropped.iter().map(|(.., partitions)| partitions).sum();
+
+    // A tablet that is still deleting a table is about to gain space, so nothing more is purged for its sake.
     let deleting = state.tombstones.values().flat_map(|tombstone| &tombstone.waiting);
     let mut low_on_space: BTreeSet<TabletId> = low_on_space - &deleting.copied().collect();
     for (_, tid, partitions) in dropped {

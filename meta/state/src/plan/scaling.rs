@@ -50,7 +50,8 @@ impl Pass<'_> {
             .max(self.state.partitions.len() / PARTITIONS_PER_FORECAST_MOVE);
         layout.assume_finished();
         while layout.moves().len() < max_moves {
-            self.plan_round(layout, kind, tablets, round.min(max_moves), true);
+            let is_idle = true;
+            self.plan_round(layout, kind, tablets, round.min(max_moves), is_idle);
             if layout.planned() == 0 {
                 return;
             }

@@ -32,6 +32,8 @@ struct Evidence<'a> {
 }
 
 impl Evidence<'_> {
+    /// Returns why the former leader is replaced. Failures take precedence over planned moves. `None` leaves the
+    /// explanation to the state machine, as for a switch that an operator or a job has ordered.
     fn election(&self, elect: &Elect) -> Option<String> {
         let partition = self.state.partitions.get(&elect.key)?;
         let leader = partition.leader;

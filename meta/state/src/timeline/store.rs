@@ -1,5 +1,8 @@
-//! Adds events to the timeline, and evicts the oldest. Two things are grouped: the partitions of one incident, and a
-//! change that keeps repeating.
+//! Adds events to the timeline, and evicts the oldest.
+//!
+//! A *group* is a stored event into which similar ones are merged. That happens in two cases:
+//! * An *incident* is one change that affects many partitions, such as the elections after a tablet has failed.
+//! * A *series* is an incident that keeps repeating. Its first few incidents stay separate, and the rest are merged.
 //!
 //! Invariant: IDs follow the order of the last occurrences. A group that grows therefore gets a new ID, so that the
 //! newest event about a flapping server always shows its current state.
@@ -80,6 +83,7 @@ impl State {
             return None;
         }
 
+        // The series is ordered newest first, so truncating it excludes the incidents that stay separate.
         let mut groups = self.series_before(event);
         groups.truncate(groups.len().saturating_sub(INDIVIDUAL_INCIDENTS));
         groups.retain(|(_, group)| is_open(group, event.time));
@@ -129,6 +133,7 @@ fn is_similar(group: &Event, event: &Event) -> bool {
         && (event.partitions.is_some() || group.tables == event.tables)
 }
 
+/// Returns whether a group is still young enough to take further events.
 fn is_open(group: &Event, now: u64) -> bool {
     group.first_time.abs_diff(now) <= MAX_GROUP_DURATION_MS
 }
