@@ -76,6 +76,8 @@ impl<'a> BucketTable<'a> {
     /// Returns the number of a row's bucket, which is created if necessary.
     #[inline]
     pub(crate) fn find(&mut self, time: u64, fields: &[Field<'_>]) -> usize {
+        // Without grouping, the time alone identifies a bucket. Its start is compared too, because `enter` may have
+        // changed the current time bucket since the last lookup.
         if self.query.group_by.is_empty() && !self.ids.is_empty() && self.times.contains(&time) {
             let number = self.last_number;
             if self.ids[number].1 == self.start {

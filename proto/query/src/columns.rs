@@ -24,7 +24,9 @@ pub struct BatchColumn {
     pub values: Vec<u64>,
     /// Whether each row is null. It is empty if the column has no nulls.
     pub nulls: Vec<bool>,
+    /// All strings, concatenated.
     text: String,
+    /// The offset in `text` at which each string ends, by its number.
     string_ends: Vec<usize>,
     longest_string: usize,
     /// For each string, the start of a time bucket and the number of the string's bucket in it. Only a group-by column

@@ -26,6 +26,7 @@ impl QueryResult<'_> {
                 let last = end.map(millis).or_else(|| starts().max()).unwrap_or(first);
 
                 // Months and clock changes make some buckets shorter than their nominal length.
+                // The range may also start and end within a bucket, so two more buckets are counted.
                 let shortest = (self.query.every.length.nominal_ms() / 2).max(1);
                 usize::try_from(last.saturating_sub(first) / shortest)
                     .unwrap_or(usize::MAX)

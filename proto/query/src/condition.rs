@@ -104,6 +104,7 @@ impl ColumnPredicate {
 
 /// Returns the smallest string that is greater than all strings with this prefix, if there is one.
 fn after_prefix(mut prefix: String) -> Option<String> {
+    // Increment the last character, so that "ab" becomes "ac". One that has no successor is dropped instead.
     loop {
         if let Some(next) = (prefix.pop()?..=char::MAX).nth(1) {
             prefix.push(next);

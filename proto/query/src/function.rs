@@ -98,7 +98,9 @@ pub(crate) enum Accumulator {
         millionths: u32,
     },
     Variance {
+        /// Whether the values are a sample rather than the entire population.
         is_sample: bool,
+        /// Whether the result is the square root of the variance, the standard deviation.
         is_root: bool,
     },
     Series(Change),

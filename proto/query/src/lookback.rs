@@ -162,9 +162,11 @@ impl<'a> Lookback<'a> {
             parts.buckets.retain(|(group, _), _| result.buckets_of(group).next().is_some());
         }
 
-        self.prune(&mut parts, false);
+        // More rows of this range may follow, so its buckets can still change.
+        let is_final = false;
+        self.prune(&mut parts, is_final);
         range_result.merge(parts)?;
-        self.prune(&mut range_result.partials, false);
+        self.prune(&mut range_result.partials, is_final);
         Ok(())
     }
 
@@ -177,9 +179,10 @@ impl<'a> Lookback<'a> {
         earlier: &mut QueryResult<'_>,
         mut range_result: PartialResult,
     ) -> Result<(), Refusal> {
-        self.prune(&mut range_result, true);
+        let is_final = true;
+        self.prune(&mut range_result, is_final);
         earlier.merge(range_result)?;
-        self.prune(&mut earlier.partials, true);
+        self.prune(&mut earlier.partials, is_final);
         Ok(())
     }
 
@@ -232,8 +235,9 @@ impl<'a> Lookback<'a> {
     /// Returns how many more buckets of a group each aggregate needs.
     fn missing_buckets(&self, earlier: &QueryResult<'_>, group: &GroupKey) -> Vec<u8> {
         let mut missing = self.needed_buckets();
+        let is_final = true;
         for parts in earlier.buckets_of(group) {
-            self.take_bucket(parts, &mut missing, true);
+            self.take_bucket(parts, &mut missing, is_final);
         }
         missing
     }

@@ -81,6 +81,7 @@ fn split_quoted(text: &str, quote: char) -> Option<(String, &str)> {
     }
 }
 
+/// A recursive descent parser. `not` binds most tightly, then `and`, then `or`.
 struct Parser<'a> {
     columns: &'a [Column],
     tokens: std::iter::Peekable<std::vec::IntoIter<Token>>,

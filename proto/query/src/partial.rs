@@ -44,6 +44,7 @@ pub(crate) struct Sum {
     pub(crate) count: u64,
     pub(crate) integer: i128,
     pub(crate) float: f64,
+    /// The accumulated rounding error of `float`, which is added back at the end.
     pub(crate) compensation: f64,
 }
 
@@ -369,6 +370,7 @@ fn replaces(
     match selection {
         Selection::Smallest => compare(new, old.into()) == Some(Ordering::Less),
         Selection::Greatest => compare(new, old.into()) == Some(Ordering::Greater),
+        // Rows with the same time arrive newest insert first, so on a tie the arriving row is the older one.
         Selection::Oldest => time <= *old_time,
         Selection::Newest => time > *old_time,
     }

@@ -10,7 +10,7 @@ use super::{FeaturePlan, Source, Step};
 /// An index accepts no longer TTL.
 const MAX_TTL_MINUTES: u64 = 30 * 365 * 24 * 60;
 
-/// The stored rows that a window or a lookup reads. They are within both limits.
+/// How far back a window or a lookup reads, by age and by number of rows. Both limits apply, and `None` is no limit.
 struct Reach {
     label: String,
     minutes: Option<u64>,
@@ -41,6 +41,7 @@ impl Reach {
     }
 
     fn is_truncated_by(&self, ttl: Ttl) -> bool {
+        // `abs` is the TTL's age limit in minutes, and `lat` its row limit. Zero disables a limit.
         let by_age = ttl.abs != 0 && self.minutes.is_none_or(|minutes| minutes > ttl.abs);
         let by_count = ttl.lat != 0 && self.rows.is_none_or(|rows| rows > ttl.lat);
 

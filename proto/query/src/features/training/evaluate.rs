@@ -124,6 +124,7 @@ impl<'a> Evaluation<'a> {
 
         let mut own_rows = OwnRows::new(self);
         let mut end = 0;
+        // For each group of entities with the same time, `start..end` are the rows with exactly that time.
         for tied in positions.chunk_by_mut(|a, b| a.time == b.time) {
             let now = tied[0].time;
             let start = self.skip(end, |time| time < now);

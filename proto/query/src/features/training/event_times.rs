@@ -55,7 +55,8 @@ impl<'a> EventTimes<'a> {
         self.unit.floor(self.entities.times[position.entity])
     }
 
-    /// Reports each event before whose time the index has a row of that time or a later one.
+    /// Reports the events that see a row too early: the index puts the row before the event, although the row's own
+    /// time column is not earlier than the event's.
     pub(super) fn report_early_rows(
         &self,
         evaluation: Evaluation<'_>,

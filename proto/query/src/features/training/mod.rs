@@ -1,5 +1,8 @@
 //! Training sets: the features of many past entities, from one pass over the rows of each key.
 //!
+//! *Serving* computes the features of one entity on request. An *event* is an entity that is itself a row of the main
+//! table, such as a payment. By the time of training, that row is usually stored: it is the event's *own row*.
+//!
 //! **Invariant**: an entity gets the values that serving gave it just before it was stored. Both modes select rows by
 //! the same bounds of a [`Window`](super::Window), and compute results with the same partial aggregates. Training only
 //! hides the event's own row, and the rows of its time that were stored after it.

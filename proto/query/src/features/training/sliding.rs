@@ -34,7 +34,8 @@ enum State<'a> {
         /// The aggregate of all other values.
         newer: PartialAggregate,
     },
-    /// The rows that are selected once those before them have left.
+    /// A monotonic queue, whose first row is the selected one. A row is dropped once a newer one beats it, because the
+    /// newer one stays in the frame for longer. For `min`, the values 3, 7, 5 leave the rows of 3 and 5.
     Candidates(Selection, VecDeque<usize>),
     /// The newest rows are read directly, up to this many.
     Newest(usize),
@@ -218,6 +219,7 @@ impl<'a> SlidingAggregate<'a> {
                     ranks.remove(entry);
                 }
 
+                // `Selected` only carries the finished percentile, so its selection and time do not matter.
                 PartialAggregate::Selected(
                     Selection::Newest,
                     number.map(|number| (0, Value::Double(number))),

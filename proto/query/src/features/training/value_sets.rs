@@ -136,6 +136,7 @@ impl<'a> Ranks<'a> {
     /// Returns the number with this 0-based rank.
     pub(super) fn number_at(&mut self, rank: u64) -> Option<f64> {
         let rank = usize::try_from(rank).ok()?;
+        // Move the split until the wanted entry is the last of `lower` or the first of `upper`.
         while self.lower.len() > rank + 1 {
             self.upper.insert(self.lower.pop_last()?);
         }
