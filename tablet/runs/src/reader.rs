@@ -108,8 +108,8 @@ impl<'a> RunReader<'a> {
             // A block that continues a key has no other keys.
             if fence.key_row == fence.row {
                 let block = self.open(previous)?;
-                let index = bisect(0..block.keys(), |index| Ok(is_before(block.key(index))))?;
-                if index < block.keys() {
+                let index = bisect(0..block.key_count(), |index| Ok(is_before(block.key(index))))?;
+                if index < block.key_count() {
                     start_block = previous;
                     start_index = index;
                 }
@@ -141,7 +141,7 @@ impl<'a> RunReader<'a> {
     pub fn next_key(&mut self, entry: &KeyEntry<'a>) -> Result<Option<KeyEntry<'a>>, RunError> {
         let Range { start: first, end: after } = entry.blocks;
         // Only a key that fits into one block can share that block with its successor.
-        let next = if after - first == 1 && entry.index + 1 < self.open(first)?.keys() {
+        let next = if after - first == 1 && entry.index + 1 < self.open(first)?.key_count() {
             self.entry(first, entry.index + 1)?
         } else if after < self.footer.blocks {
             self.entry(after, 0)?
@@ -332,7 +332,7 @@ impl<'a> RunReader<'a> {
             let later = number + 1..self.footer.blocks;
             blocks.end = self.partition_point(later, |fence| fence.key_row <= rows.start)?;
             let end = self.fence_or_end(blocks.end)?.row;
-            if self.block.keys() > 1 || end <= rows.end || end > self.footer.rows {
+            if self.block.key_count() > 1 || end <= rows.end || end > self.footer.rows {
                 return Err(self.block.corrupt());
             }
             rows.end = end;

@@ -191,7 +191,7 @@ impl<W: Write> RunWriter<W> {
         };
         let is_equal = block.parse(&self.out).is_some()
             && block.times() == staged.times
-            && block.keys() == staged.keys()
+            && block.key_count() == staged.keys()
             && (0..staged.keys()).all(|index| is_same_key(&block, index))
             && values.decode(&block, types, dictionaries, 0..staged.rows()).is_ok()
             && (0..staged.rows()).all(|row| values.get(row as u64) == Some(staged.value(row)));

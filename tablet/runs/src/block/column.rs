@@ -93,7 +93,7 @@ impl<'a> DecodedColumn<'a> {
             }
             (TIME, false) => out[row_range.clone()].copy_from_slice(&block.times()[row_range]),
             (KEY, true) => {
-                for key in 0..block.keys() {
+                for key in 0..block.key_count() {
                     out[block.rows_of_key(key)].fill(key as u64);
                 }
             }

@@ -11,17 +11,25 @@ use crate::codec::packed::Packed;
 /// A verified block, with its keys and times decoded. Row indexes count from the start of the block.
 #[derive(Default)]
 pub struct Block<'a> {
-    /// The offset in the run, and the size in bytes.
+    /// The byte offset of the block in the run.
     pub(crate) offset: usize,
+    /// The stored size in bytes.
     pub(crate) len: usize,
+    /// The number of the block's first row in the run.
     pub(crate) first_row: u64,
+    /// For each key, the index after its last row.
     pub(super) row_ends: Vec<usize>,
+    /// For each key, the offset in `key_bytes` at which it ends.
     key_ends: Packed<'a>,
+    /// The keys, concatenated.
     key_bytes: &'a [u8],
+    /// The time of each row.
     times: Vec<u64>,
     /// The highest column count of any row, or 0 if the block is opaque.
     pub(super) columns: usize,
+    /// The column count of each row. An opaque block does not use it.
     pub(super) column_counts: Packed<'a>,
+    /// For each column, the offset in `body` at which it ends. An opaque block does not use it.
     pub(super) column_ends: Packed<'a>,
     /// The columns or the opaque values, followed by padding.
     pub(super) body: &'a [u8],
@@ -29,8 +37,9 @@ pub struct Block<'a> {
 
 impl<'a> Block<'a> {
     /// Replaces the content with the block at the start of `padded`, which must be followed by the padding that packed
-    /// numbers need.
+    /// numbers need. Returns `None` if the block is malformed. The [module overview](super) shows the layout.
     pub(crate) fn parse(&mut self, padded: &'a [u8]) -> Option<()> {
+        // A block is never empty, so both counts are stored minus one, which lets 256 fit into a byte.
         let mut input = Input(padded);
         let rows = usize::from(input.byte()?) + 1;
         let keys = usize::from(input.byte()?) + 1;
@@ -92,7 +101,7 @@ impl<'a> Block<'a> {
     }
 
     #[inline]
-    pub(crate) fn keys(&self) -> usize {
+    pub(crate) fn key_count(&self) -> usize {
         self.row_ends.len()
     }
 
