@@ -69,7 +69,7 @@ pub struct QueryView {
     query: Query,
     table: Arc<Table>,
     /// The number of the index, if its timestamps must be checked to be in milliseconds.
-    unchecked_unit: Option<usize>,
+    index_with_unknown_unit: Option<usize>,
     keys: QueryKeys,
     index: IndexView,
     start: u64,
@@ -138,11 +138,11 @@ impl Store {
             }
         };
 
-        let unchecked_unit = has_unknown_unit.then_some(number);
+        let index_with_unknown_unit = has_unknown_unit.then_some(number);
         Ok(QueryView {
             query,
             table,
-            unchecked_unit,
+            index_with_unknown_unit,
             keys,
             index: view,
             start,
@@ -158,6 +158,8 @@ struct Added {
     rows: usize,
     bytes: usize,
     last_ts: u64,
+    /// Whether the aggregator could decode the rows. [`QueryView::add_page`] adds a timestamp to the error and fails
+    /// the query.
     outcome: Result<(), RowError>,
 }
 
@@ -194,11 +196,14 @@ impl QueryView {
         let mut values = files.values.reader().with_read_ahead();
         let mut runs = RunFeed::new(self.index.runs.layers(), &self.query, &self.table.columns);
 
+        // `pointers` holds the memtable rows that are still to be added. The other variables describe the rows added so
+        // far: their number, the bytes read for them, and the timestamp of the last one.
         let mut pointers = &page.pointers[..];
         let mut page_rows = 0;
         let mut read_bytes = 0;
         let mut last_ts = None;
         for stretch in &page.stretches {
+            // A stretch may take several steps, each of which resumes after the `stretch_rows` already added.
             let mut stretch_rows = 0;
             while stretch_rows < stretch.rows() {
                 // A full page still takes the rows with its last timestamp, one at a time, up to a hard limit.

@@ -123,7 +123,7 @@ impl QueryView {
 
         // Without a time range, a check of the time unit or expiry, rows can be taken regardless of their timestamps.
         let takes_whole_keys = (self.start, self.end) == (0, None)
-            && self.unchecked_unit.is_none()
+            && self.index_with_unknown_unit.is_none()
             && self.index.expiry.is_empty();
 
         for visited in 0.. {
@@ -175,7 +175,7 @@ impl QueryView {
         rows: &mut KeyRows<'_>,
         page: &mut LocatedPage,
     ) -> Result<(), ReadFailure> {
-        if let Some(index) = self.unchecked_unit
+        if let Some(index) = self.index_with_unknown_unit
             && let Some(newest) = rows.next_row()?
         {
             let purpose = if self.query.has_buckets() {
