@@ -13,10 +13,12 @@ pub(super) struct PartitionProgress {
     pub(super) last: u64,
     /// The term of the last stored entry.
     pub(super) term: u64,
-    /// The insertion time of the newest row, by the clock of the OpenMLDB client.
+    /// The time of the newest put that was followed, in Unix milliseconds by the clock of the OpenMLDB client, or 0 if
+    /// there was none. The reported lag is measured from it.
     pub(super) put: u64,
-    /// The expected number of rows. `sum` is their [checksum](super::super::compare::row_checksum).
+    /// The expected number of rows.
     pub(super) rows: u64,
+    /// The wrapping sum of the expected rows' [checksums](super::super::compare::row_checksum).
     pub(super) sum: u64,
     /// The number of changes that the table rejected.
     pub(super) refused: u64,
@@ -27,8 +29,8 @@ pub(super) struct PartitionProgress {
     /// The fingerprint of the last entry. It is unknown if a snapshot has dropped that entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) fingerprint: Option<u64>,
-    /// The last log index at which the partition was empty, or else the index before the first one that could be
-    /// checked.
+    /// The last log index at which the partition was empty, or may have been. If the leader has an empty snapshot at a
+    /// later index while rows are stored here, its table was truncated or all of its rows have expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) empty_at: Option<u64>,
 }
@@ -55,11 +57,15 @@ impl PartitionProgress {
     pub(super) fn after_import(checkpoint: &ImportCheckpoint) -> Option<Self> {
         // `copy` identifies the imported replica as "TERM LAST_INDEX TID BYTES".
         let mut numbers = checkpoint.copy.split(' ').map(str::parse);
-        let term = numbers.next()?.ok()?;
+        let term: u64 = numbers.next()?.ok()?;
         let last = numbers.next()?.ok()?;
         let tid = u32::try_from(numbers.next()?.ok()?).ok()?;
 
         let rows = checkpoint.read - checkpoint.refused;
+
+        // An import reveals only the state at `last`. If that has rows, the partition may still have been empty one
+        // entry earlier.
+        let empty_at = if rows == 0 { last } else { last.saturating_sub(1) };
         Some(Self {
             tid,
             last,
@@ -68,7 +74,7 @@ impl PartitionProgress {
             sum: checkpoint.sum,
             refused: checkpoint.refused,
             fingerprint: checkpoint.fingerprint,
-            empty_at: Some(last.saturating_sub(u64::from(rows > 0))),
+            empty_at: Some(empty_at),
             ..Self::default()
         })
     }
