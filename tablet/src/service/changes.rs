@@ -48,6 +48,8 @@ const DELETE_OVERHEAD_BYTES: usize = 640;
 /// A watch moves each row through this many vectors.
 const CALLER_ROW_COPIES: usize = 3;
 const MAX_WATCHED_KEYS: usize = 10_000;
+/// The range that covers every row of a put, however many it has.
+const ALL_ROWS: Range<u32> = 0..u32::MAX;
 
 /// Serves a watch request, waiting for a row if none has been written since the client's offset.
 pub(super) async fn serve_changes(
@@ -127,13 +129,14 @@ impl SkippedRows {
         if !entry::is_conditional_put(record.body()) {
             return Ok(Self::Known(Vec::new()));
         }
-        match replica.skipped_puts.was_skipped(record.offset()) {
-            Some(true) => Ok(Self::Known(std::iter::once(0..u32::MAX).collect())),
-            Some(false) => {
-                Ok(Self::Known(replica.skipped_puts.skipped_rows(record.offset()).collect()))
-            }
-            None => Self::from_stored_rows(replica, record),
+
+        let Some(stored_nothing) = replica.skipped_puts.was_skipped(record.offset()) else {
+            return Self::from_stored_rows(replica, record);
+        };
+        if stored_nothing {
+            return Ok(Self::Known(vec![ALL_ROWS]));
         }
+        Ok(Self::Known(replica.skipped_puts.skipped_rows(record.offset()).collect()))
     }
 
     /// Infers the forgotten outcome of a conditional put from the rows that the store has now.
@@ -142,20 +145,26 @@ impl SkippedRows {
         let entry = entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;
         let Content::Rows(rows) = entry.content() else { return Ok(Self::Known(Vec::new())) };
 
-        // Each row is looked up by its first dimension, which is its key and timestamp in one index.
-        let firsts = rows.map(|row| Some((row.dimensions.clone().next()?, row)));
+        // Each row is looked up by its first dimension, which is its key and timestamp in one index. If the snapshot
+        // covers the entry, only views are captured here, and `contains` searches them later.
         if record.offset() <= replica.store.base() {
-            let views = firsts.map(|first| replica.store.view_snapshot_rows(&first?.0));
+            let views = rows.map(|row| {
+                let dimension = row.dimensions.clone().next()?;
+                replica.store.view_snapshot_rows(&dimension)
+            });
             return Ok(Self::UnlessInSnapshot(views.collect()));
         }
 
-        let is_missing = |first: &Option<_>| {
-            first.as_ref().is_some_and(|(dimension, row)| {
-                !replica.store.contains_row_of_record(record.position(), dimension, row)
-            })
-        };
-        let missing = (0..).zip(firsts).filter(|(_, first)| is_missing(first));
-        Ok(Self::Known(missing.map(|(position, _)| position..position + 1).collect()))
+        // A row of a newer entry counts as skipped unless the memtable points to it.
+        let mut skipped = Vec::new();
+        for (position, row) in (0..).zip(rows) {
+            if let Some(dimension) = row.dimensions.clone().next()
+                && !replica.store.contains_row_of_record(record.position(), &dimension, &row)
+            {
+                skipped.push(position..position + 1);
+            }
+        }
+        Ok(Self::Known(skipped))
     }
 
     fn contains(&self, log: &Log, position: u32, row: &Row<'_>) -> Result<bool, ReadError> {
@@ -191,6 +200,8 @@ impl ReplySize {
 }
 
 /// Encodes the entry at `offset` for a reply, if it is a deletion.
+///
+/// The entry is not lost: watches reuse [`pb::LostEntry`], the message in which lost+found returns a log entry.
 fn encode_deletes(
     entry: &Entry<'_>,
     offset: u64,
@@ -319,7 +330,10 @@ impl Read for pb::ChangesRequest {
             with_deletes: changes.with_deletes,
             ..Default::default()
         };
-        Ok((reply, 0))
+
+        // Watches do not report how many rows they have examined.
+        let examined_rows = 0;
+        Ok((reply, examined_rows))
     }
 
     fn reply(

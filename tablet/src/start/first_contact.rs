@@ -33,6 +33,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before the nameservers are asked again, if none has confirmed the cluster name.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The outcome of asking each nameserver once for the name of its cluster.
+pub(super) enum ProbeOutcome {
+    /// At least one nameserver has confirmed the name.
+    Confirmed,
+    /// No nameserver has confirmed the name. `reason` describes the last one's failure.
+    Unconfirmed { reason: String },
+}
+
 /// Waits until a nameserver confirms the cluster name. Returns `false` if the tablet is stopped first.
 pub(super) async fn await_cluster(
     config: &Config,
@@ -42,11 +50,12 @@ pub(super) async fn await_cluster(
     let problems = CredentialProblems::default();
     let poll_nameservers = async {
         let mut warned_at = Millis::default();
-        while let Some(reason) = probe_and_record(config, &problems).await? {
+        while let ProbeOutcome::Unconfirmed { reason } = probe_and_record(config, &problems).await?
+        {
             if Millis::now().since(warned_at) > heartbeat::WARNING_INTERVAL {
                 warned_at = Millis::now();
                 let nameservers = config.nameservers.join(",");
-                let reason = problems.current(false).unwrap_or(reason);
+                let reason = problem_before_joining(&problems).unwrap_or(reason);
                 tracing::warn!(nameservers, why = reason, "waits for a nameserver");
             }
             sleep(RETRY_DELAY).await;
@@ -63,6 +72,12 @@ pub(super) async fn await_cluster(
     }
 }
 
+/// Returns the current credential problem. Since the tablet has not joined yet, a problem with any nameserver counts.
+fn problem_before_joining(problems: &CredentialProblems) -> Option<String> {
+    let has_joined = false;
+    problems.current(has_joined)
+}
+
 /// Answers probes as live but not ready, so that a supervisor does not keep restarting the tablet. Dropping the future
 /// closes its connections.
 async fn answer_probes(
@@ -74,7 +89,7 @@ async fn answer_probes(
     let listener = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
     let probes =
         Router::new().route("/livez", get(async || http::readiness(Ok(())))).fallback(move || {
-            let problem = problems.current(false);
+            let problem = problem_before_joining(&problems);
             let reason = problem.as_deref().unwrap_or("this tablet waits for a nameserver");
             std::future::ready(http::readiness(Err(reason)))
         });
@@ -85,9 +100,8 @@ async fn answer_probes(
     Err(served.map_or_else(io::Error::other, |()| io::Error::other("the server has ended")))
 }
 
-/// Checks the cluster name with the nameservers. Returns `None` if one confirms it, or otherwise the reason why none
-/// answered.
-pub(super) async fn probe_nameservers(config: &Config) -> Result<Option<String>, StartError> {
+/// Checks the cluster name with the nameservers. Fails if any of them belongs to another cluster.
+pub(super) async fn probe_nameservers(config: &Config) -> Result<ProbeOutcome, StartError> {
     probe_and_record(config, &CredentialProblems::default()).await
 }
 
@@ -95,7 +109,7 @@ pub(super) async fn probe_nameservers(config: &Config) -> Result<Option<String>,
 async fn probe_and_record(
     config: &Config,
     problems: &CredentialProblems,
-) -> Result<Option<String>, StartError> {
+) -> Result<ProbeOutcome, StartError> {
     let names = futures::future::join_all(
         config.nameservers.iter().map(|endpoint| fetch_cluster_name(endpoint)),
     )
@@ -128,7 +142,7 @@ async fn probe_and_record(
         }
         answered = true;
     }
-    Ok((!answered).then_some(reason))
+    Ok(if answered { ProbeOutcome::Confirmed } else { ProbeOutcome::Unconfirmed { reason } })
 }
 
 /// Returns the name of a nameserver's cluster, which is empty until it has joined one.
