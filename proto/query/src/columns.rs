@@ -1,5 +1,8 @@
 //! Aggregates rows that are stored by column, without encoding them as rows.
 //!
+//! An *interval* is one of the time ranges into which the query divides its rows. A *bucket* holds the partial
+//! aggregates of one group in one interval, and is identified by a number.
+//!
 //! **Invariant**: the result is the same, bit for bit, as if [`Aggregator::add`] had received the rows in this order.
 
 use std::ops::Range;
@@ -13,8 +16,26 @@ use super::memory::MAX_QUERY_BYTES;
 use super::partial::PartialAggregate;
 use super::{Aggregate, Aggregator};
 
-/// Marks a string whose bucket has not been looked up yet.
-const UNKNOWN_BUCKET: usize = usize::MAX;
+/// The result of the last bucket lookup for a string. It is valid only within one interval.
+#[derive(Clone, Copy, Debug)]
+struct CachedBucket {
+    interval_start: u64,
+    bucket: usize,
+}
+
+impl CachedBucket {
+    /// Marks a string whose bucket has not been looked up yet.
+    const UNKNOWN: Self = Self { interval_start: 0, bucket: usize::MAX };
+
+    /// Returns the string's bucket in an interval. Calls `find` only if that bucket is not cached.
+    #[inline]
+    fn get_or_find(&mut self, interval_start: u64, find: impl FnOnce() -> usize) -> usize {
+        if self.interval_start != interval_start || self.bucket == Self::UNKNOWN.bucket {
+            *self = Self { interval_start, bucket: find() };
+        }
+        self.bucket
+    }
+}
 
 /// The values of one column of a [`ColumnBatch`]. The default is a column of nulls.
 #[derive(Clone, Debug, Default)]
@@ -29,9 +50,8 @@ pub struct BatchColumn {
     /// The offset in `text` at which each string ends, by its number.
     string_ends: Vec<usize>,
     longest_string: usize,
-    /// For each string, the start of a time bucket and the number of the string's bucket in it. Only a group-by column
-    /// has these.
-    string_buckets: Vec<(u64, usize)>,
+    /// The most recent bucket of each string, by the string's number. Only a group-by column has these.
+    string_buckets: Vec<CachedBucket>,
 }
 
 impl BatchColumn {
@@ -143,8 +163,8 @@ impl Aggregator<'_> {
         columns.map(|(values, column)| values.field(row, column.kind)).collect()
     }
 
-    /// Returns the leading rows that are in the current time bucket, and at least one.
-    fn rows_in_time_bucket(&self, batch: &ColumnBatch, rows: &Range<usize>) -> Range<usize> {
+    /// Returns the leading rows that are in the current interval, and at least one.
+    fn rows_in_interval(&self, batch: &ColumnBatch, rows: &Range<usize>) -> Range<usize> {
         let times = self.buckets.current_times();
         if times == (0..=u64::MAX) {
             return rows.clone();
@@ -156,50 +176,50 @@ impl Aggregator<'_> {
     fn add_by_time(&mut self, batch: &ColumnBatch, mut rows: Range<usize>) {
         while !rows.is_empty() {
             let bucket = self.buckets.find(batch.times[rows.start], &[]);
-            let bucket_rows = self.rows_in_time_bucket(batch, &rows);
-            rows.start = bucket_rows.end;
-            self.add_to_bucket(batch, bucket, bucket_rows);
+            let interval_rows = self.rows_in_interval(batch, &rows);
+            rows.start = interval_rows.end;
+            self.add_to_bucket(batch, bucket, interval_rows);
         }
     }
 
-    /// Groups by one string column. Each string's bucket is looked up only once per time bucket.
+    /// Groups by one string column. Each string's bucket is looked up only once per interval.
     fn add_by_string(&mut self, batch: &mut ColumnBatch, group: usize, mut rows: Range<usize>) {
         // The buffers are taken out of the batch, so that they can change while its columns are borrowed.
         let mut string_buckets = std::mem::take(&mut batch.columns[group].string_buckets);
         let mut row_buckets = std::mem::take(&mut batch.row_buckets);
-        string_buckets.resize(batch.columns[group].string_ends.len(), (0, UNKNOWN_BUCKET));
+        string_buckets.resize(batch.columns[group].string_ends.len(), CachedBucket::UNKNOWN);
 
-        let strings = &batch.columns[group].values;
+        let string_numbers = &batch.columns[group].values;
         while !rows.is_empty() {
-            let start = self.buckets.enter(batch.times[rows.start]);
-            let bucket_rows = self.rows_in_time_bucket(batch, &rows);
-            rows.start = bucket_rows.end;
+            // Take the leading rows that share an interval. Among them, the string alone determines the bucket.
+            let interval_start = self.buckets.enter(batch.times[rows.start]);
+            let interval_rows = self.rows_in_interval(batch, &rows);
+            rows.start = interval_rows.end;
 
-            let mut bucket_of = |this: &mut Self, row: usize| {
-                let (cached_start, bucket) = &mut string_buckets[strings[row] as usize];
-                if *cached_start != start || *bucket == UNKNOWN_BUCKET {
-                    *bucket = this.bucket_of_string(batch, group, row);
-                    *cached_start = start;
-                }
-                *bucket
+            let mut bucket_of = |row: usize| {
+                let cached = &mut string_buckets[string_numbers[row] as usize];
+                cached.get_or_find(interval_start, || self.bucket_of_string(batch, group, row))
             };
 
-            // Rows with the same string share a bucket, and are added together.
-            if is_uniform(&strings[bucket_rows.clone()]) {
-                let bucket = bucket_of(self, bucket_rows.start);
-                self.add_to_bucket(batch, bucket, bucket_rows);
+            // If all of these rows have the same string, they share a bucket and are added together.
+            if is_uniform(&string_numbers[interval_rows.clone()]) {
+                let bucket = bucket_of(interval_rows.start);
+                self.add_to_bucket(batch, bucket, interval_rows);
                 continue;
             }
 
+            // Otherwise, find each row's bucket first, so that each aggregate can read its column in one loop.
             row_buckets.clear();
-            row_buckets.extend(bucket_rows.clone().map(|row| bucket_of(self, row)));
-            self.add_to_buckets(batch, &row_buckets, bucket_rows);
+            row_buckets.extend(interval_rows.clone().map(bucket_of));
+            self.add_to_buckets(batch, &row_buckets, interval_rows);
         }
 
+        // The next call reuses the cached buckets and the allocation.
         batch.columns[group].string_buckets = string_buckets;
         batch.row_buckets = row_buckets;
     }
 
+    /// Looks up the bucket of a row after a cache miss. The lookup needs only the field of the group-by column.
     #[inline(never)]
     fn bucket_of_string(&mut self, batch: &ColumnBatch, group: usize, row: usize) -> usize {
         let mut fields = Fields::from_elem(Field::Null, group + 1);
