@@ -17,7 +17,7 @@ use stela_query::{
 };
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
-use stela_types::schema::{Index, Table};
+use stela_types::schema::{Index, Table, TimeUnit};
 use tokio::sync::watch;
 
 use super::{RowSelector, selector_methods};
@@ -41,7 +41,8 @@ pub struct AggregateRows<'a, T> {
     selector: RowSelector<'a>,
     /// The keys to aggregate, or `None` for the whole table.
     keys: Option<Vec<GivenKey>>,
-    /// The time range, with an inclusive start and an exclusive end.
+    /// The time range that is queried, with an inclusive start and an exclusive end. `after` and `until` add 1 to fit
+    /// this form, so `selector.times` also keeps the bounds as the application gave them, for validation.
     pub(super) range: (Option<u64>, Option<u64>),
     text: QueryText,
     /// An additional filter for a query over all keys.
@@ -56,6 +57,14 @@ struct Source {
     key: Option<Bytes>,
     /// An additional filter, for example to exclude other rows with the same encoded key.
     filter: Option<Condition>,
+}
+
+/// A query and the schema that it was compiled for.
+struct CompiledQuery {
+    query: Query,
+    schema: Arc<Table>,
+    /// The time unit of the queried index.
+    unit: TimeUnit,
 }
 
 /// One execution of a query over all of its sources.
@@ -383,21 +392,8 @@ impl<'a, T> AggregateRows<'a, T> {
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
 
-        // Compile the query, and check that the cluster and the selected keys support it.
         self.text.conditions.append(&mut self.selector.conditions);
-        let compile = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
-        let (query, schema) = self.selector.table.prepare(compile).await?;
-        let definition = schema.indexes.get(index as usize);
-        let unit = definition.and_then(|index| index.time_unit).unwrap_or_default();
-        let query = query.in_unit(unit);
-        self.selector
-            .table
-            .require_level(query.level(), "these aggregates and bucket options")
-            .await?;
-        let has_several_keys = self.keys.as_ref().is_none_or(|keys| keys.len() > 1);
-        if has_several_keys && let Some(definition) = definition {
-            query.check_several_keys(&definition.columns)?;
-        }
+        let CompiledQuery { query, schema, unit } = self.compile(index).await?;
 
         let pass = Pass {
             schema: &schema,
@@ -410,27 +406,57 @@ impl<'a, T> AggregateRows<'a, T> {
         let mut answer = QueryResult::new(&query, &schema.columns);
         self.run_pass(pass, &mut answer, reserved).await?;
 
-        // With a lookback, the first buckets continue from the values before the range.
-        let mut earlier_rows = Vec::new();
+        // The rows before the range are needed to fill gaps, so their memory stays reserved until the end.
         let mut earlier_memory = Reserved::default();
-        if let Some(lookback) = self.text.lookback(&query)? {
-            let search =
-                lookback::Search { request: &self, query: &query, pass, lookback, result: &answer };
-            let mut earlier = QueryResult::new(&query, &schema.columns);
-            search.run(&mut earlier, &mut earlier_memory).await?;
+        let earlier_rows =
+            self.apply_lookback(&query, pass, &mut answer, &mut earlier_memory).await?;
 
-            earlier_memory.add(earlier.max_row_bytes()).await?;
-            earlier_rows = answer.continue_from(earlier, &lookback)?;
-        }
-
+        // Completing the result can add buckets, so their memory is reserved first.
         reserved.resize(answer.max_bytes_when_complete(&self.text, start, end)).await?;
         answer.complete(&self.text, start, end)?;
+
         let fixed_time = unit.to_millis(start.unwrap_or(0));
         let columns = answer.columns().to_vec();
         let rows = self.finalize(&query, answer, earlier_rows, fixed_time, reserved).await?;
 
         let indexes = vec![Index::new("time", &[])];
         Ok((Table { columns, indexes, ..Table::new(&schema.name, 1, 1) }, rows))
+    }
+
+    /// Compiles the query for an index, and checks that the cluster and the selected keys support it.
+    async fn compile(&self, index: u32) -> Result<CompiledQuery, Refusal> {
+        let table = self.selector.table;
+        let compile = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
+        let (query, schema) = table.prepare(compile).await?;
+        let definition = schema.indexes.get(index as usize);
+        let unit = definition.and_then(|index| index.time_unit).unwrap_or_default();
+        let query = query.in_unit(unit);
+
+        table.require_level(query.level(), "these aggregates and bucket options").await?;
+        let has_several_keys = self.keys.as_ref().is_none_or(|keys| keys.len() > 1);
+        if has_several_keys && let Some(definition) = definition {
+            query.check_several_keys(&definition.columns)?;
+        }
+        Ok(CompiledQuery { query, schema, unit })
+    }
+
+    /// Continues the first buckets of `answer` from the values before the range, if the query has a lookback. Returns
+    /// the result rows before the range, and grows `reserved` to cover them.
+    async fn apply_lookback(
+        &self,
+        query: &Query,
+        pass: Pass<'_>,
+        answer: &mut QueryResult<'_>,
+        reserved: &mut Reserved,
+    ) -> Result<Vec<(u64, Vec<Value>)>, Refusal> {
+        let Some(lookback) = self.text.lookback(query)? else { return Ok(Vec::new()) };
+
+        let search = lookback::Search { request: self, query, pass, lookback, result: answer };
+        let mut earlier = QueryResult::new(query, &pass.schema.columns);
+        search.run(&mut earlier, reserved).await?;
+
+        reserved.add(earlier.max_row_bytes()).await?;
+        answer.continue_from(earlier, &lookback)
     }
 
     /// Computes the result rows, and resizes `reserved` to them. Without buckets, each has the time `fixed_time`.
