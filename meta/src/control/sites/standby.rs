@@ -1,5 +1,11 @@
-//! The standby's controller: applies the primary's catalog (X12, X13), gives its tablets the primary's routes, and
-//! stores its watermarks (X8).
+//! The standby's controller: applies the primary's catalog, gives its tablets the primary's routes, and stores its
+//! watermarks.
+//!
+//! **Invariants**
+//! * The standby makes its tables match the newest catalog of its generation (X12).
+//! * Before it drops a table that it cannot adapt to the catalog, it saves the table's entries to `lost+found/` (X13).
+//! * The standby has every write that the primary's lineage acknowledged before a stored *watermark*, which is a time
+//!   on the primary's clock. The metadata keeps the watermarks across elections (X8).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -140,25 +146,24 @@ impl SitesState {
         site.problem = self.standby.error.clone().unwrap_or_default();
         site.catalog_index = self.standby.highest_index(replication);
 
-        site.tables = self.progress.tables(state, generation);
-        self.describe_divergence(state, generation, &mut site.tables);
+        site.tables = self.table_progress(state, generation);
         site.tables.extend(self.standby.missing_tables.iter().map(|(stream, problem)| {
             pb::TableProgress { stream: stream.0, problem: problem.clone(), ..Default::default() }
         }));
     }
 
-    /// Marks the tables that keep rows which the primary lacks, and adds what the primary needs to copy them.
-    fn describe_divergence(
-        &self,
-        state: &State,
-        generation: Generation,
-        tables: &mut [pb::TableProgress],
-    ) {
+    /// Returns the progress of each replicated table. Marks the tables that keep rows which the primary lacks, and adds
+    /// what the primary needs to copy them.
+    fn table_progress(&self, state: &State, generation: Generation) -> Vec<pb::TableProgress> {
+        let mut tables = self.progress.tables(state, generation);
+
+        // A table is *held* if the standby keeps it unchanged, because following the catalog would remove rows.
         let conflicts = state.catalog_record().held;
         let repairs = state.divergence().repairs;
         let diverged = self.progress.diverged_partitions(state, generation);
         let catalog = self.standby.catalog(generation).map(|(catalog, _)| catalog);
 
+        // `tables` has one entry for each of `replicated_tables`, in the same order.
         for (progress, (stream, table)) in tables.iter_mut().zip(state.replicated_tables()) {
             progress.filled_version = table.filled_version();
             progress.repairing = repairs.contains_key(&stream);
@@ -167,7 +172,10 @@ impl SitesState {
                 let source = catalog.and_then(|catalog| catalog.tables.get(&stream));
                 progress.has_other_ttl = *conflict == Conflict::Ttl
                     || source.is_some_and(|source| mirror::has_other_ttl(source, table));
-                progress.held = Some((&Table { before: Vec::new(), ..table.clone() }).into());
+
+                // The message's `held` field carries the held table's definition, and `problem` carries the conflict.
+                let own_definition = Table { before: Vec::new(), ..table.clone() };
+                progress.held = Some((&own_definition).into());
                 progress.problem = describe_conflict(*conflict).to_owned();
                 progress.diverged = true;
             } else if let Some(pids) = diverged.get(&stream) {
@@ -188,6 +196,7 @@ impl SitesState {
                     .collect();
             }
         }
+        tables
     }
 
     /// Returns the change that stores the diverged partitions, if they have changed.
