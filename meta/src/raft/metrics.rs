@@ -128,9 +128,9 @@ impl RaftNode {
 
     /// Writes the network and disk latencies. `silence_ms` is the age of the leader's last quorum acknowledgement.
     fn write_latencies(&self, silence_ms: Option<u64>, text: &mut MetricsText) {
-        if let Some(distance) = self.distance() {
+        if let Some(round_trip) = self.longest_round_trip() {
             let help = "The longest round trip to another nameserver that answers.";
-            text.gauge("stela_raft_round_trip_seconds", help, distance.as_secs_f64());
+            text.gauge("stela_raft_round_trip_seconds", help, round_trip.as_secs_f64());
         }
         if let Some(silence_ms) = silence_ms {
             let help = "The time since the leader was last acknowledged by a quorum.";

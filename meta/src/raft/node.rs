@@ -53,47 +53,68 @@ pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The local node of the nameservers' Raft group.
 pub struct RaftNode {
+    // Configuration and identity.
     config: Config,
+    /// A copy of the directory UUID in `owner`, which identifies this directory in messages to other members.
     dir_uuid: String,
     /// The identity of the data directory.
     owner: IdentityStore,
+
+    // Format levels.
+    /// The level reports of the other nameservers.
     levels: PeerLevels,
     /// Held while the format level is raised, and while an operator's hold is stored.
     pub(super) level_change_lock: tokio::sync::Mutex<()>,
     /// The reason why the format level cannot be raised.
     level_blockers: Mutex<String>,
-    /// The reason of the last request to take over the leadership, and the time at which that request expires.
-    pub(super) transfer_reason: Mutex<Option<(String, Instant)>>,
     /// Whether the leader's messages carry a format level. Those of the first released version do not.
     leader_sends_level: AtomicBool,
-    /// Whether the local state differs from that of the other members.
-    state_mismatch: AtomicBool,
-    /// Set if the group's active format level is not supported by this version.
-    unsupported_level: SetOnce<Level>,
+
+    // The log and the state machine.
     log: LogStore,
+    /// The applied state.
     store: Arc<Store>,
     /// The writer of the applied state's copy in sled.
     copy: Arc<CopyWriter>,
     /// The access to the state machine that remains after openraft has taken ownership of it.
-    running: WeakMachine,
+    weak_machine: WeakMachine,
     /// The state machine, until it is handed to openraft.
     machine: Mutex<Option<Machine>>,
+    /// Whether the local state differs from that of the other members.
+    state_mismatch: AtomicBool,
+
+    // The network.
+    /// The pool of connections to other nameservers.
     channels: Channels,
     /// The longest round-trip time to a reachable member.
-    distance: Mutex<Option<Duration>>,
+    longest_round_trip: Mutex<Option<Duration>>,
+    /// The discovered addresses of the members.
     addresses: Addresses,
+
+    // Membership and leadership.
+    /// The state that decides whether this process may stand for election.
+    witnesses: Witnesses,
+    /// Set once this nameserver is a member and openraft has started.
+    member: SetOnce<RunningMember>,
+    /// The leader of the group, as far as this nameserver knows.
+    leadership: watch::Sender<Leadership>,
+    /// The reason of the last request to take over the leadership, and the time at which that request expires.
+    pub(super) transfer_reason: Mutex<Option<(String, Instant)>>,
+    /// The reason why this nameserver is blocked: it is not a member yet, or lacks committed entries.
+    waiting: watch::Sender<Option<String>>,
+    /// Ensures that only one membership change runs at a time.
+    pub(super) membership_changes: MembershipChanges,
+
+    // Reasons for the process to exit.
+    /// Set if the group's active format level is not supported by this version.
+    unsupported_level: SetOnce<Level>,
     /// Set to the address of another process that has the same directory and is known to the group.
     replaced: SetOnce<String>,
     /// Set if the group has removed this member.
     removed: SetOnce<()>,
     /// Set if the leader's log has diverged from this directory.
     diverged_leader: SetOnce<DivergedLeader>,
-    witnesses: Witnesses,
-    member: SetOnce<RunningMember>,
-    leadership: watch::Sender<Leadership>,
-    /// The reason why this nameserver is blocked: it is not a member yet, or lacks committed entries.
-    waiting: watch::Sender<Option<String>>,
-    pub(super) membership_changes: MembershipChanges,
+    /// Cancelled at shutdown.
     stop: CancellationToken,
 }
 
@@ -142,10 +163,10 @@ impl RaftNode {
             log,
             store: machine.store(),
             copy: machine.copy(),
-            running: machine.downgrade(),
+            weak_machine: machine.downgrade(),
             machine: Mutex::new(Some(machine)),
             channels: Channels::new(&config.raft),
-            distance: Mutex::default(),
+            longest_round_trip: Mutex::default(),
             addresses: Addresses::default(),
             replaced: SetOnce::new(),
             removed: SetOnce::new(),
@@ -228,12 +249,12 @@ impl RaftNode {
         &self.channels
     }
 
-    pub(super) fn set_distance(&self, distance: Option<Duration>) {
-        *self.distance.lock() = distance;
+    pub(super) fn set_longest_round_trip(&self, round_trip: Option<Duration>) {
+        *self.longest_round_trip.lock() = round_trip;
     }
 
-    pub(super) fn distance(&self) -> Option<Duration> {
-        *self.distance.lock()
+    pub(super) fn longest_round_trip(&self) -> Option<Duration> {
+        *self.longest_round_trip.lock()
     }
 
     pub(super) fn addresses(&self) -> &Addresses {
@@ -279,7 +300,7 @@ impl RaftNode {
 
     /// See [`Machine::capture`].
     pub(super) fn capture_state(&self) -> Result<(SnapshotMeta, Image), MachineError> {
-        Ok(self.running.upgrade()?.capture()?)
+        Ok(self.weak_machine.upgrade()?.capture()?)
     }
 
     /// See [`Machine::replace`].
@@ -288,7 +309,7 @@ impl RaftNode {
         meta: &SnapshotMeta,
         image: &Image,
     ) -> Result<(), MachineError> {
-        self.running.upgrade()?.replace(&self.log, meta, image)
+        self.weak_machine.upgrade()?.replace(&self.log, meta, image)
     }
 
     /// Returns the identity store of the directory.

@@ -50,7 +50,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             .zip(current)
             .map(|(previous, current): (Duration, Duration)| previous.min(current));
         previous = current;
-        node.set_distance(steady);
+        node.set_longest_round_trip(steady);
 
         let Some(time) = steady else { continue };
         let Some((_, endpoint)) = farthest else { continue };
