@@ -125,13 +125,13 @@ impl EncodedRows {
         // Protobuf omits a field that has its default value.
         let ts_field = if ts == 0 { 0 } else { 1 + encoded_len_varint(ts) };
         let value_field = if len == 0 { 0 } else { 1 + encoded_len_varint(len) + value.len() };
-        put_field(buffer, BYTES_2, (ts_field + value_field) as u64);
+        put_field(buffer, SCAN_ROW_KEY, (ts_field + value_field) as u64);
 
         if ts != 0 {
-            put_field(buffer, VARINT_1, ts);
+            put_field(buffer, ROW_TS_KEY, ts);
         }
         if len != 0 {
-            put_field(buffer, BYTES_2, len);
+            put_field(buffer, ROW_VALUE_KEY, len);
             buffer.extend_from_slice(value);
         }
     }
@@ -169,12 +169,12 @@ fn put_field(buffer: &mut Vec<u8>, key: u8, number: u64) {
     }
 
     // Spread the number into halves of 28 bits, quarters of 14 bits, and bytes of 7 bits.
-    let word = number & 0x0fff_ffff | (number & 0x00ff_ffff_f000_0000) << 4;
-    let word = word & 0x0000_3fff_0000_3fff | (word & 0x0fff_c000_0fff_c000) << 2;
-    let word = word & 0x007f_007f_007f_007f | (word & 0x3f80_3f80_3f80_3f80) << 1;
+    let word = (number & 0x0fff_ffff) | ((number & 0x00ff_ffff_f000_0000) << 4);
+    let word = (word & 0x0000_3fff_0000_3fff) | ((word & 0x0fff_c000_0fff_c000) << 2);
+    let word = (word & 0x007f_007f_007f_007f) | ((word & 0x3f80_3f80_3f80_3f80) << 1);
 
     // Set the continuation bit in the first `len - 1` bytes, write all eight, and drop those after the varint.
-    buffer.extend_from_slice(&(word | CONTINUATION_BITS >> (8 * (9 - len))).to_le_bytes());
+    buffer.extend_from_slice(&(word | (CONTINUATION_BITS >> (8 * (9 - len)))).to_le_bytes());
     buffer.truncate(start + len);
 }
 
@@ -222,13 +222,13 @@ fn answer(bytes: Bytes) -> Result<Answer, DecodeError> {
 fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
     let mut rest = &bytes[..];
     let mut id = 0;
-    if rest.first() == Some(&VARINT_1) {
+    if rest.first() == Some(&ANSWER_ID_KEY) {
         rest = &rest[1..];
         id = varint(&mut rest)?;
     }
 
     // The scan reply must be the only other field.
-    if rest.first() != Some(&BYTES_4) {
+    if rest.first() != Some(&ANSWER_SCAN_KEY) {
         return None;
     }
     rest = &rest[1..];
@@ -240,7 +240,7 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
     // Only the rows are decoded by hand, and their values share the memory of the frame.
     let mut reply = ScanReply::default();
     while let Some(key) = fields.first() {
-        if *key != BYTES_2 {
+        if *key != SCAN_ROW_KEY {
             let (tag, wire_type) = decode_key(&mut fields).ok()?;
             reply.merge_field(tag, wire_type, &mut fields, DecodeContext::default()).ok()?;
             continue;
@@ -258,8 +258,8 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
         while let Some((key, after)) = row.split_first() {
             row = after;
             match *key {
-                VARINT_1 => ts = varint(&mut row)?,
-                BYTES_2 => value = bytes.slice_ref(length_delimited(&mut row)?),
+                ROW_TS_KEY => ts = varint(&mut row)?,
+                ROW_VALUE_KEY => value = bytes.slice_ref(length_delimited(&mut row)?),
                 _ => return None,
             }
         }
@@ -269,12 +269,13 @@ fn decode_scan_answer(bytes: &Bytes) -> Option<Answer> {
     Some(Answer { id, kind: Some(answer::Kind::Scan(reply)) })
 }
 
-/// Encoded field keys: a varint with tag 1, and length-delimited fields with tags 2 and 4.
-/// Tag 1 is the ID of an answer or the timestamp of a row, tag 2 is a row of a scan reply or the value of a row, and
-/// tag 4 is the scan reply of an answer.
-const VARINT_1: u8 = 1 << 3;
-const BYTES_2: u8 = 2 << 3 | 2;
-const BYTES_4: u8 = 4 << 3 | 2;
+// An encoded field key is `(field number << 3) | wire type`. Wire type 0 is a varint, and 2 is length-delimited.
+const ANSWER_ID_KEY: u8 = 1 << 3;
+const ANSWER_SCAN_KEY: u8 = (4 << 3) | 2;
+const SCAN_ROW_KEY: u8 = (2 << 3) | 2;
+const ROW_TS_KEY: u8 = 1 << 3;
+const ROW_VALUE_KEY: u8 = (2 << 3) | 2;
+
 /// The maximum number of rows to preallocate.
 const MAX_PREALLOCATED_ROWS: usize = 16_384;
 
@@ -296,10 +297,10 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
     *rest = &rest[len..];
 
     // Drop the bytes after the varint, and join its groups of 7 bits.
-    let word = word & u64::MAX >> (8 * (8 - len));
-    let word = word & 0x007f_007f_007f_007f | word >> 1 & 0x3f80_3f80_3f80_3f80;
-    let word = word & 0x0000_3fff_0000_3fff | word >> 2 & 0x0fff_c000_0fff_c000;
-    Some(word & 0x0fff_ffff | word >> 4 & 0x00ff_ffff_f000_0000)
+    let word = word & (u64::MAX >> (8 * (8 - len)));
+    let word = (word & 0x007f_007f_007f_007f) | ((word >> 1) & 0x3f80_3f80_3f80_3f80);
+    let word = (word & 0x0000_3fff_0000_3fff) | ((word >> 2) & 0x0fff_c000_0fff_c000);
+    Some((word & 0x0fff_ffff) | ((word >> 4) & 0x00ff_ffff_f000_0000))
 }
 
 /// Consumes a length-delimited field and returns its contents.
@@ -367,8 +368,8 @@ mod tests {
         for bits in 0..64 {
             for number in [(1 << bits) - 1, 1 << bits, 0xd6e8_feb8_6659_fd93 >> bits] {
                 let mut written = Vec::new();
-                let mut expected = vec![VARINT_1];
-                put_field(&mut written, VARINT_1, number);
+                let mut expected = vec![ROW_TS_KEY];
+                put_field(&mut written, ROW_TS_KEY, number);
                 encode_varint(number, &mut expected);
                 assert_eq!(written, expected, "{number}");
                 for following in [&[][..], &[0; 8], &[0xff; 8]] {
