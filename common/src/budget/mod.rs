@@ -437,7 +437,8 @@ fn fits_in_share(bytes: usize, user_bytes: usize, total_bytes: usize, limit: usi
     let is_favored = user_bytes <= SMALL_BYTES && total_bytes < limit / 8 * 5;
 
     // Any other user must afterwards hold less than what remains free. The new bytes count twice, because they add to
-    // the former and subtract from the latter.
+    // the former and subtract from the latter. They are capped at `limit / 4` before they are doubled, so that a
+    // request of any size counts as at most half of the budget. Otherwise, a very large one could never fit.
     is_favored || user_bytes + total_bytes + 2 * bytes.min(limit / 4) < available
 }
 
