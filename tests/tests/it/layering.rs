@@ -4,6 +4,7 @@ mod graph;
 mod scan;
 mod syntax;
 mod tests;
+mod tokens;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::graph::ModuleGraph;
-use super::syntax::{
-    ITEM_KEYWORDS, SourcePath, Token, is_test_only, item_length, parse_paths, peek, tokenize,
-};
+use super::syntax::{ITEM_KEYWORDS, SourcePath, is_test_only, item_length, parse_paths, peek};
+use super::tokens::{Token, tokenize};
 
 /// A function that returns the contents of a file, if the file exists.
 type ReadFile<'a> = &'a dyn Fn(&Path) -> Option<String>;
@@ -78,8 +77,7 @@ impl Scanner {
     fn scan_file(&mut self, module: &Module, read: ReadFile<'_>) {
         let name = module.file.display();
         let source = read(&module.file).unwrap_or_else(|| panic!("cannot read {name}"));
-        let stream = source.parse().unwrap_or_else(|error| panic!("cannot parse {name}: {error}"));
-        self.scan(&tokenize(stream), module, read);
+        self.scan(&tokenize(&source), module, read);
     }
 
     fn scan(&mut self, mut tokens: &[Token], module: &Module, read: ReadFile<'_>) {

@@ -1,38 +1,15 @@
 //! Recognizes paths and test-only code in Rust tokens. Unlike a syntax tree, tokens also cover the contents of macros.
 
-use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use super::tokens::Token;
 
 /// The keywords that precede the name of a new item.
 pub const ITEM_KEYWORDS: [&str; 7] = ["const", "enum", "fn", "static", "struct", "trait", "type"];
-
-/// A token, or a group of tokens in delimiters.
-pub struct Token {
-    /// The source text, or only the opening delimiter of a group.
-    pub text: String,
-    /// The contents of a group.
-    pub inner: Vec<Token>,
-}
 
 /// A path as written in an expression or in one leaf of a `use` tree.
 pub struct SourcePath {
     pub segments: Vec<String>,
     /// The name that an import of this path introduces, or `*`.
     pub binding: String,
-}
-
-pub fn tokenize(stream: TokenStream) -> Vec<Token> {
-    let convert = |tree| match tree {
-        TokenTree::Group(group) => {
-            let opening = match group.delimiter() {
-                Delimiter::Brace => "{",
-                Delimiter::Bracket => "[",
-                Delimiter::Parenthesis | Delimiter::None => "(",
-            };
-            Token { text: opening.to_owned(), inner: tokenize(group.stream()) }
-        }
-        other => Token { text: other.to_string(), inner: Vec::new() },
-    };
-    stream.into_iter().map(convert).collect()
 }
 
 /// Returns the texts of the first `N` tokens, padded with empty strings.
