@@ -15,10 +15,12 @@ mod placement;
 mod put_cost;
 mod released;
 mod sim;
+mod site;
 mod standby_sim;
 mod stopped;
 mod suite;
 mod truthfulness;
+mod wait;
 mod watchdog;
 mod workload;
 

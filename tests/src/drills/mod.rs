@@ -8,12 +8,10 @@ mod http;
 mod operations;
 mod promise;
 mod scale;
-pub(crate) mod site;
 mod sizes;
 mod stage;
 mod stall_probe;
 mod verdict;
-pub(crate) mod wait;
 
 use std::fmt;
 use std::time::Duration;

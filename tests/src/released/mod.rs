@@ -46,7 +46,7 @@ use self::commands::Runner;
 use self::level::{Level, levels};
 use crate::check::Outcome;
 use crate::cluster::{Cluster, Role};
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 use crate::workload::await_fully_replicated;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,7 +13,7 @@ use super::commands::Runner;
 use super::level_4::DB;
 use super::level_4::data::{self, METERS, Reading};
 use crate::cluster::{Cluster, Setup};
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 
 /// The backup location, relative to the directory of the recorded files.
 const LOCATION: &str = "shared-runs";

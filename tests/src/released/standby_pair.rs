@@ -16,8 +16,8 @@ use super::level_4::data::{self, METERS};
 use super::level_4::{DB, standbys};
 use super::{WAIT_TIMEOUT, ensure_same_facts, pack, sessions, snapshots};
 use crate::cluster::Cluster;
-use crate::drills::site::{self, await_standbys};
-use crate::drills::wait::until_ok;
+use crate::site::{self, await_standbys};
+use crate::wait::until_ok;
 use crate::workload::{await_fully_replicated, await_supported_level};
 
 const PRIMARY: &str = "primary";

@@ -15,8 +15,8 @@ use stela_types::schema::Ttl;
 
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::wait::until_ok;
 use crate::workload::{await_fully_replicated, create_table};
 
 /// The default of `--tablet_silence_timeout`.

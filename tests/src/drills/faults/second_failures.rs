@@ -14,9 +14,9 @@ use crate::cluster::{Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
-use crate::drills::wait::await_out_of_sync;
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
+use crate::wait::await_out_of_sync;
 use crate::workload::{TablePartition, await_supported_level};
 
 /// Covers the timeout of an isolated leader, the lease of a predecessor and the restart of two tablets.

@@ -15,10 +15,10 @@ use stela_proto::nameserver::{PartitionRow, TableName};
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::net::{Flow, Party, between};
 use crate::truthfulness::observe;
+use crate::wait::until_ok;
 use crate::workload::{DB, await_fully_replicated, create_table, fill, key_per_partition};
 
 const BYTES_PER_SECOND: u32 = 12_500_000;

@@ -16,8 +16,8 @@ use tokio::process::Command;
 use super::standby_over_wan::wan::{self, LinkQuality, Wan};
 use crate::cluster::{Cluster, Role, Setup, isolated_command};
 use crate::drills::promise::Promise;
-use crate::drills::site::{self, await_standbys};
 use crate::drills::{Outcome, Plan, verdict};
+use crate::site::{self, await_standbys};
 use crate::truthfulness::observe;
 use crate::workload::{DB, await_fully_replicated, create_table};
 

@@ -22,8 +22,8 @@ use crate::cluster::{Cluster, Setup};
 use crate::drills::http::HttpClient;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig};
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::wait::until_ok;
 use crate::workload::{
     DB, LoadOptions, await_fully_replicated, create_table, fill, key_per_partition, leaders, plain,
 };

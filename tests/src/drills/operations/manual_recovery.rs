@@ -20,9 +20,9 @@ use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::truthfulness::observe;
+use crate::wait::until_ok;
 use crate::workload::{
     DB, await_fully_replicated, await_supported_level, create_defined_table, run_job,
 };

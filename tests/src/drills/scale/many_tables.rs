@@ -13,8 +13,8 @@ use stela_client::Client;
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::http::HttpClient;
 use crate::drills::promise::Promise;
-use crate::drills::wait::await_out_of_sync;
 use crate::drills::{Outcome, Plan};
+use crate::wait::await_out_of_sync;
 use crate::workload::{DB, create_table};
 
 /// The number of tables, unless `--rounds` overrides it.

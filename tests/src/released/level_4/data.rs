@@ -10,8 +10,8 @@ use stela_client::{Client, NewTable, TableHandle, TimeUnit, Ttl};
 use stela_proto::nameserver::TableName;
 
 use super::DB;
-use crate::drills::site::WAIT_TIMEOUT;
-use crate::drills::wait::until_ok;
+use crate::site::WAIT_TIMEOUT;
+use crate::wait::until_ok;
 
 pub const METERS: &str = "meters";
 /// 2100-01-01 at midnight UTC in seconds, which no time to live reaches.

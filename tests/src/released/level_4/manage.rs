@@ -7,8 +7,8 @@ use stela_client::{
 use stela_proto::nameserver::Survival;
 
 use super::DB;
-use crate::drills::site::WAIT_TIMEOUT;
-use crate::drills::wait::until_ok;
+use crate::site::WAIT_TIMEOUT;
+use crate::wait::until_ok;
 
 pub const ZONES: [&str; 2] = ["east", "west"];
 const ZONED: &str = "zoned";

@@ -34,8 +34,8 @@ use self::zones::zone_of;
 use crate::cluster::{Role, Setup};
 use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan};
+use crate::wait::until_ok;
 use crate::workload::DB;
 
 /// The maximum time that a metadata write may wait. An election takes less.

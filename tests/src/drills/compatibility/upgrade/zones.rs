@@ -11,7 +11,7 @@ use stela_types::schema::{OptionChanges, Options, Table};
 
 use crate::cluster::Cluster;
 use crate::drills::stage::TABLES;
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 use crate::workload::{DB, create_defined_table};
 
 const ZONES: [&str; 3] = ["east", "north", "west"];

@@ -14,8 +14,8 @@ use stela_common::clock::wall_ms;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::drills::wait::until_ok;
 use crate::truthfulness::observe;
+use crate::wait::until_ok;
 use crate::workload::DB;
 
 pub(super) const TABLE: &str = "events";

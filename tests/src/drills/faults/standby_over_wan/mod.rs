@@ -29,9 +29,9 @@ use self::events::{Events, Ledger};
 use self::wan::{LinkQuality, Wan};
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys};
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::site::{self, WAIT_TIMEOUT, await_standbys};
+use crate::wait::until_ok;
 use crate::workload::{DB, await_fully_replicated, create_table};
 
 const LINK: LinkQuality = LinkQuality { one_way_delay: Duration::from_millis(80), loss_rate: 0.01 };

@@ -8,8 +8,8 @@ use super::{PARTITIONS, TABLE_COUNT, WAIT_TIMEOUT, leading_zone};
 use crate::cluster::Role;
 use crate::drills::gaps::Gaps;
 use crate::drills::stage::Stage;
-use crate::drills::wait::until_ok;
 use crate::net::{Flow, Party, between};
+use crate::wait::until_ok;
 
 /// Disconnects a zone from the other zones and the clients until every partition accepts writes again. Its packets are
 /// held, so that no closed connection reveals the failure.

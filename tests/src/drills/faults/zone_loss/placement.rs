@@ -8,7 +8,7 @@ use stela_proto::nameserver::ReplicaRow;
 use super::{LEADER_ZONE, WAIT_TIMEOUT, ZONES, reports};
 use crate::cluster::Cluster;
 use crate::drills::stage::Stage;
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 use crate::workload::DB;
 
 /// Checks that the replicas are spread over the zones, and that the cluster reports this once they are in sync.

@@ -13,7 +13,7 @@ use super::placement::zones_of;
 use crate::cluster::{Role, stela};
 use crate::drills::http::HttpClient;
 use crate::drills::stage::Stage;
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 use crate::workload::DB;
 
 /// The time within which the reports must reflect a change. It is shorter than the delay of a background repair.

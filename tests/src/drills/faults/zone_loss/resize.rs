@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::WAIT_TIMEOUT;
 use crate::drills::stage::Stage;
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 use crate::workload::run_job;
 
 /// Starts a new tablet in each of `zones`, and checks that `scaleout` gives it replicas.

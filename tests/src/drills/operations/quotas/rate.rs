@@ -13,8 +13,8 @@ use super::WAIT_TIMEOUT;
 use crate::cluster::{Cluster, Role};
 use crate::drills::http::HttpClient;
 use crate::drills::promise::Promise;
-use crate::drills::wait::until_ok;
 use crate::truthfulness::observe;
+use crate::wait::until_ok;
 use crate::workload::key_per_partition;
 
 pub const BYTES_PER_SECOND: u64 = 256 << 10;

@@ -6,7 +6,7 @@ use anyhow::{Result, bail, ensure};
 use stela_client::{Client, Code, Deletion, ReadFrom, TableHandle, WriteError};
 
 use super::WAIT_TIMEOUT;
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 use crate::workload::key_per_partition;
 
 pub const MAX_BYTES: u64 = 1 << 20;

@@ -13,9 +13,9 @@ use rustix::process::Signal;
 use stela_common::fs;
 
 use self::site::Site;
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Clock, Disk, Faults};
+use crate::wait::until_ok;
 
 /// The rows that this drill tests, in order, each with whether it takes only a few seconds.
 const ROWS: [(&str, bool); 22] = [

@@ -4,9 +4,9 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{await_line, await_rows, kill_all, put, shell};
 use crate::cluster::{Cluster, Role};
-use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys, run_rejected};
-use crate::drills::wait::until_ok;
 use crate::faults::{Clock, Faults};
+use crate::site::{self, WAIT_TIMEOUT, await_standbys, run_rejected};
+use crate::wait::until_ok;
 use crate::workload::DB;
 
 const HOUR_MS: i64 = 3_600_000;

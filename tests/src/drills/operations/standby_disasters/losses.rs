@@ -9,7 +9,7 @@ use tokio::process::Command;
 use super::{await_line, await_rows, kill_all, put, shell};
 use crate::cluster::{Cluster, stela};
 use crate::drills::compatibility::upgrade::states::copy_dir_recursively;
-use crate::drills::site::{self, await_standbys, run_rejected};
+use crate::site::{self, await_standbys, run_rejected};
 use crate::workload::{DB, create_table};
 
 /// Waits until the doctor offers to repair a table from a cluster, and runs the command as printed.

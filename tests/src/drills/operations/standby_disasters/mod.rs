@@ -13,9 +13,9 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Cluster, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::site::{self, WAIT_TIMEOUT};
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::site::{self, WAIT_TIMEOUT};
+use crate::wait::until_ok;
 use crate::workload::{DB, await_supported_level};
 
 /// The number of keys over which the rows of a table are spread.

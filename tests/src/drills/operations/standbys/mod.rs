@@ -14,9 +14,9 @@ use stela_client::{Client, Code, ReadFrom};
 
 use crate::cluster::{Cluster, Setup, stela};
 use crate::drills::promise::Promise;
-use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys, run_rejected};
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::site::{self, WAIT_TIMEOUT, await_standbys, run_rejected};
+use crate::wait::until_ok;
 use crate::workload::{DB, create_table};
 
 const TABLE: &str = "orders";

@@ -9,8 +9,8 @@ use stela_common::fs;
 use super::{await_rows, expect};
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::operations::metrics::request;
-use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys, run_rejected};
-use crate::drills::wait::until_ok;
+use crate::site::{self, WAIT_TIMEOUT, await_standbys, run_rejected};
+use crate::wait::until_ok;
 use crate::workload::{await_supported_level, create_table};
 
 /// The log that the primary keeps for a standby, and the amount that is written while the standby is down.

@@ -11,8 +11,8 @@ use stela_proto::nameserver::{AddStandby, ChangeUserRequest, JoinConsent};
 
 use super::{TABLE, await_rows, put_once, small_setup};
 use crate::cluster::{Cluster, stela};
-use crate::drills::site::WAIT_TIMEOUT;
-use crate::drills::wait::until_ok;
+use crate::site::WAIT_TIMEOUT;
+use crate::wait::until_ok;
 use crate::workload::{DB, await_supported_level, create_table};
 
 const SECRET: &str = "the replication secret";

@@ -11,7 +11,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::BULK_TABLE;
 use super::writer::{Protocol, VALUE, Writer};
-use crate::drills::wait::until_ok;
+use crate::wait::until_ok;
 
 const REQUESTS_IN_FLIGHT: u64 = 200;
 const ROWS_PER_REQUEST: usize = 250;

@@ -18,8 +18,8 @@ use stela_common::fs;
 use self::loads::{Load, LoadKind};
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::promise::Promise;
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::wait::until_ok;
 
 /// With this duration, rows live for the shortest TTL, which is one minute.
 const DEFAULT_SECONDS: u64 = 600;

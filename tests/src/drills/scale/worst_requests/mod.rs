@@ -28,8 +28,8 @@ use self::observer::Observer;
 use crate::cluster::{Cluster, ExtraSettings, Setup};
 use crate::drills::http::HttpClient;
 use crate::drills::promise::Promise;
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::wait::until_ok;
 
 const BUDGET_MIB: u64 = 64;
 /// What a server may use beyond its budget for one kind of request. `docs/reference/limits.md` states more, because

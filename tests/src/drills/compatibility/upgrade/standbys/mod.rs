@@ -23,9 +23,9 @@ use super::other_version;
 use crate::cluster::{Cluster, Setup};
 use crate::drills::compatibility::rolling_restart::OTHER;
 use crate::drills::promise::Promise;
-use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys};
-use crate::drills::wait::until_ok;
 use crate::drills::{Outcome, Plan, verdict};
+use crate::site::{self, WAIT_TIMEOUT, await_standbys};
+use crate::wait::until_ok;
 use crate::workload::{DB, await_fully_replicated, await_supported_level, create_table};
 
 /// The first format level that has standby clusters.

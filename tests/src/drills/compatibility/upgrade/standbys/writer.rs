@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{TABLE, key};
 use crate::cluster::Cluster;
-use crate::drills::site::{self, WAIT_TIMEOUT, await_standbys};
-use crate::drills::wait::until_ok;
+use crate::site::{self, WAIT_TIMEOUT, await_standbys};
 use crate::truthfulness::observe;
+use crate::wait::until_ok;
 use crate::workload::DB;
 
 /// The number of rows that must be acknowledged between two steps.

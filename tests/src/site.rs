@@ -8,8 +8,8 @@ use serde_json::Value;
 use stela_common::clock::wall_ms;
 use tokio::process::Command;
 
-use super::wait::until_ok;
 use crate::cluster::{Cluster, stela};
+use crate::wait::until_ok;
 
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
