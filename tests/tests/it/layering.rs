@@ -1,4 +1,4 @@
-//! Checks the direction of dependencies, between the top-level modules of each product crate and between crates.
+//! Checks the direction of dependencies, between the top-level modules of each crate and between crates.
 
 mod graph;
 mod scan;
@@ -79,9 +79,7 @@ fn assert_independent(package: &str, feature_flags: &[&str], forbidden: &[&str])
 #[test]
 fn top_level_modules_have_no_cycles() {
     let workspace = Workspace::load();
-    let products =
-        workspace.packages.iter().filter(|package| !workspace.is_under(package, "tests"));
-    let roots: Vec<&Path> = products.flat_map(Package::crate_roots).collect();
+    let roots: Vec<&Path> = workspace.packages.iter().flat_map(Package::crate_roots).collect();
     assert!(!roots.is_empty());
 
     let read = |file: &Path| fs::read_to_string(file).ok();
