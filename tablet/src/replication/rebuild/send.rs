@@ -20,6 +20,9 @@ use crate::node::Node;
 use crate::node::pins::Pin;
 use crate::node::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 
+/// The limit on the snapshots that one request makes. The first one may be outdated by the time that it is pinned.
+const MAX_SNAPSHOT_ATTEMPTS: usize = 2;
+
 /// Streams the requested snapshot or run, starting at the byte offset that the follower already has.
 ///
 /// # Errors
@@ -165,17 +168,20 @@ async fn newest_usable_snapshot(
     key: PartitionKey,
     reaching: Offset,
 ) -> Result<(Arc<Snapshot>, Pin), Status> {
-    // The second iteration pins the snapshot that the first one has made.
-    for _ in 0..2 {
-        if let Some(pinned_snapshot) = pin_usable_snapshot(maintenance, key, reaching) {
-            return Ok(pinned_snapshot);
-        }
+    if let Some(pinned_snapshot) = pin_usable_snapshot(maintenance, key, reaching) {
+        return Ok(pinned_snapshot);
+    }
+
+    for _ in 0..MAX_SNAPSHOT_ATTEMPTS {
         let snapshot_offset =
             maintenance.make_snapshot(key).await.map_err(|e| Status::unavailable(e.text))?;
         if snapshot_offset == Offset(0) {
             return Err(Status::unavailable(format!(
                 "nothing of partition {key} is committed yet"
             )));
+        }
+        if let Some(pinned_snapshot) = pin_usable_snapshot(maintenance, key, reaching) {
+            return Ok(pinned_snapshot);
         }
     }
     Err(Status::unavailable(format!(
