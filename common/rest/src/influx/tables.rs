@@ -28,6 +28,8 @@ use crate::{Gateway, TablePath};
 
 /// The time after which a lookup fails, so that a collector gets its answer within its default timeout of 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of steps in which that time is counted.
+const LOOKUP_TIMEOUT_STEPS: u32 = 60;
 /// The limit on the changes to one table. A concurrent request may take the name of a planned column.
 const MAX_CHANGES: usize = 8;
 /// The limit on the tables that a request creates. Its retry continues with the others.
@@ -260,8 +262,21 @@ pub(super) async fn with_lookup_timeout<T>(
     lookup: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
     let text = "the nameservers do not respond: a majority of them must be up";
-    let outcome = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
-    outcome.map_err(|_| Refusal::new(Code::RpcFailed, text))?
+    tokio::select! {
+        biased;
+        outcome = lookup => outcome,
+        () = lookup_timeout() => Err(Refusal::new(Code::RpcFailed, text)),
+    }
+}
+
+/// Waits for [`LOOKUP_TIMEOUT`], in which a stall of this thread counts as one step.
+///
+/// Bulk requests share a thread of low priority, and a lookup makes no progress while that thread is busy or starved.
+/// That delay must not be blamed on the nameservers, because some collectors never retry.
+async fn lookup_timeout() {
+    for _ in 0..LOOKUP_TIMEOUT_STEPS {
+        tokio::time::sleep(LOOKUP_TIMEOUT / LOOKUP_TIMEOUT_STEPS).await;
+    }
 }
 
 /// Turns an error with the expected code into success.
@@ -329,5 +344,32 @@ pub(super) fn reason_for_missing_table(
             Ok(()) => not_created(Code::Busy.into()),
             Err(reason) => reason,
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_lookup_times_out() {
+        let started = tokio::time::Instant::now();
+
+        let outcome = with_lookup_timeout::<()>(std::future::pending()).await;
+
+        assert_eq!(outcome.unwrap_err().code, Code::RpcFailed);
+        assert_eq!(started.elapsed().as_secs(), LOOKUP_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lookup_survives_stalls_of_its_own_thread() {
+        let stalled_lookup = async {
+            for _ in 0..5 {
+                tokio::time::advance(LOOKUP_TIMEOUT).await;
+            }
+            Ok(())
+        };
+
+        assert!(with_lookup_timeout(stalled_lookup).await.is_ok());
     }
 }
