@@ -13,7 +13,7 @@ use super::File;
 
 /// The number of bytes submitted to the disk at a time. With chunks four times as large, a concurrent log sync takes
 /// twice as long, and the file is written no faster.
-const CHUNK_BYTES: usize = 128 << 10;
+pub(super) const CHUNK_BYTES: usize = 128 << 10;
 
 impl File {
     /// Like [`write_at`](Self::write_at), but waits for the writeback of each chunk before it writes the next.
@@ -24,6 +24,22 @@ impl File {
         for (chunk, offset) in bytes.chunks(CHUNK_BYTES).zip((offset..).step_by(CHUNK_BYTES)) {
             self.write_at(chunk, offset)?;
             write_back(self.inner(), offset, chunk.len())?;
+        }
+        Ok(())
+    }
+
+    /// Like [`write_paced`](Self::write_paced), for a file that grows by pieces of any size. Only the chunks that
+    /// `bytes` completes are written back, so that small pieces share one request to the disk.
+    ///
+    /// # Errors
+    /// An I/O error. The contents of the file are then undefined, and it must not be synced again.
+    pub fn append_paced(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_at(bytes, offset)?;
+
+        let chunk_bytes = CHUNK_BYTES as u64;
+        let end = offset + bytes.len() as u64;
+        for chunk in offset / chunk_bytes..end / chunk_bytes {
+            write_back(self.inner(), chunk * chunk_bytes, CHUNK_BYTES)?;
         }
         Ok(())
     }

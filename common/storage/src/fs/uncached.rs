@@ -13,6 +13,7 @@ use rustix::fs::Advice;
 use rustix::io::Errno;
 
 use super::File;
+use super::paced::CHUNK_BYTES;
 
 /// `O_DIRECT` requires addresses, offsets and lengths to be block-aligned. No disk has larger blocks than this.
 const BLOCK_BYTES: usize = 4096;
@@ -98,7 +99,9 @@ fn is_unreadable(error: &io::Error) -> bool {
 fn fill(file: &std::fs::File, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < bytes.len() {
-        match file.read_at(&mut bytes[read..], offset + read as u64) {
+        // A log sync waits for the requests that the disk has already received, so each one is small.
+        let end = bytes.len().min(read + CHUNK_BYTES);
+        match file.read_at(&mut bytes[read..end], offset + read as u64) {
             Ok(0) => break,
             Ok(count) => read += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -144,7 +144,7 @@ impl PartialSnapshot {
             ));
         }
 
-        self.file.write_at(bytes, self.len)?;
+        self.file.append_paced(bytes, self.len)?;
         self.len += bytes.len() as u64;
         if self.len - self.synced >= MAX_UNSYNCED_BYTES {
             self.sync()?;
