@@ -92,15 +92,16 @@ struct Round {
 
 impl Default for CongestionLimit {
     fn default() -> Self {
-        Self::with_minimum(MIN_LIMIT_BYTES)
+        Self::new(MIN_LIMIT_BYTES, MIN_LIMIT_BYTES)
     }
 }
 
 impl CongestionLimit {
-    /// Creates a limit that starts at `min_bytes`, and never shrinks below that.
-    pub(crate) fn with_minimum(min_bytes: usize) -> Self {
+    /// Creates a limit that never shrinks below `min_bytes`. It starts there, and continues at `initial_bytes` once it
+    /// has measured the base latency.
+    pub(crate) fn new(min_bytes: usize, initial_bytes: usize) -> Self {
         Self {
-            bytes: min_bytes,
+            bytes: initial_bytes,
             min_bytes,
             period: 0,
             bases: Default::default(),

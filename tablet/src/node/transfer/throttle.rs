@@ -25,8 +25,11 @@ use super::ByteRateLimiter;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::{CongestionLimit, PERIOD_MS};
 
-/// The smallest chunk of a copy, which is also its smallest limit.
-pub(crate) const MIN_CHUNK_BYTES: usize = 32 << 10;
+/// The smallest chunk of a copy, which is also its smallest limit. It takes 0.7 ms at 100 Mbit/s.
+pub(crate) const MIN_CHUNK_BYTES: usize = 8 << 10;
+/// The limit that follows the first measurement of the base latency. A distant follower would need many round trips to
+/// reach it from the smallest limit.
+const INITIAL_LIMIT_BYTES: usize = 64 << 10;
 /// The largest chunk of a copy.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. If twice the congestion limit is more,
@@ -60,7 +63,7 @@ impl Default for ThrottleState {
     fn default() -> Self {
         Self {
             stream: None,
-            congestion: CongestionLimit::with_minimum(MIN_CHUNK_BYTES),
+            congestion: CongestionLimit::new(MIN_CHUNK_BYTES, INITIAL_LIMIT_BYTES),
             in_flight: VecDeque::new(),
             bytes_in_flight: CopiedBytes::default(),
         }

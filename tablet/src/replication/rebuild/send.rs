@@ -46,15 +46,25 @@ pub async fn serve(
     let file_request = FileRequest { snapshot_id, run_id, offset };
     let file = OutgoingFile::open(&maintenance, key, peer, file_request, Offset(0), permit).await?;
 
-    Ok(futures::stream::try_unfold(file, async |mut file| {
+    Ok(throttled_chunks(file))
+}
+
+/// Yields the chunks of a file as the follower's throttle allows.
+fn throttled_chunks(file: OutgoingFile) -> impl Stream<Item = Result<pb::FetchChunk, Status>> {
+    futures::stream::try_unfold((file, 0), async |(mut file, previous_bytes)| {
+        // The connection writes the previous chunk first. If the permit request overtook it, the grant would
+        // acknowledge bytes that are still queued in the network.
+        tokio::task::yield_now().await;
+        let throttle = file.node.transfers.throttle(file.peer);
+        throttle.on_sent(CopiedBytes { throttled: previous_bytes, exempt: 0 });
         if file.is_finished() {
             return Ok(None);
         }
-        let throttle = file.node.transfers.throttle(file.peer);
+
         let chunk = file.read_chunk(throttle.next_chunk_size().await).await?;
-        throttle.on_sent(CopiedBytes { throttled: chunk.data.len(), exempt: 0 });
-        Ok(Some((chunk, file)))
-    }))
+        let bytes = chunk.data.len();
+        Ok(Some((chunk, (file, bytes))))
+    })
 }
 
 /// Checks that the request is meant for this incarnation (R3), and for this creation of a partition that it leads
