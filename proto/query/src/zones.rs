@@ -110,8 +110,18 @@ pub fn all() -> impl Iterator<Item = Zone> {
 /// Returns the zone of this machine, or the zone that `TZ` names.
 #[must_use]
 pub fn local() -> Zone {
+    if let Some(zone) = std::env::var("TZ").ok().as_deref().and_then(find_variant) {
+        return zone;
+    }
+
     let system = Zone(TimeZone::system());
     system.iana_name().and_then(find).unwrap_or(system)
+}
+
+/// Looks up a value of `TZ` in the database's `posix/` or `right/` directory, which jiff skips.
+fn find_variant(value: &str) -> Option<Zone> {
+    let path = value.strip_prefix(':').unwrap_or(value);
+    path.strip_prefix("posix/").or_else(|| path.strip_prefix("right/")).and_then(find)
 }
 
 /// Converts a time in ms since 1970 to local time.
@@ -162,6 +172,14 @@ mod tests {
 
     fn offset(name: &str, time: &str) -> Option<i32> {
         Some(find(name)?.0.to_offset(time.parse().unwrap()).seconds() / 60)
+    }
+
+    #[test]
+    fn posix_and_right_variants_name_their_zone() {
+        for value in ["posix/Asia/Tokyo", ":right/Asia/Tokyo"] {
+            assert_eq!(find_variant(value).unwrap().iana_name(), Some("Asia/Tokyo"));
+        }
+        assert_eq!(find_variant("GMT+2"), None, "a POSIX rule has the opposite sign");
     }
 
     #[test]
