@@ -23,11 +23,13 @@ use stela_common::fs;
 use stela_types::code::Code;
 use stela_types::row::{self, Value};
 use stela_types::schema::{ColumnType, Table};
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::csv::{Csv, GzipCsv};
 use self::parquet::Parquet;
 use crate::import::time::{column_name, format_exact};
 use stela_terminal::print::Cell;
+use stela_terminal::signals::CaughtSignal;
 use stela_terminal::table_args::TableSelector;
 
 /// The number of rows fetched per request.
@@ -192,11 +194,33 @@ async fn export(args: &Args) -> Result<ExitCode> {
 }
 
 /// Writes the rows that `read_rows` supplies. It is called a second time if the file turns out to need a timestamp
-/// column.
+/// column. SIGINT and SIGTERM end the process once the partial file has been removed.
 ///
 /// # Errors
 /// Fails if `read_rows` fails or the file cannot be written.
 pub async fn write_file(
+    output: &Output,
+    table: &Table,
+    read_rows: impl AsyncFnMut(&mut RowSink<'_>) -> Result<()>,
+) -> Result<()> {
+    // Standard output needs no cleanup, and a handler could not end a write that blocks on a full pipe.
+    let work = Box::pin(write_and_publish(output, table, read_rows));
+    if output.to == Path::new("-") {
+        return work.await;
+    }
+
+    // A handler for SIGHUP would override `nohup`.
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let caught = tokio::select! {
+        outcome = work => return outcome,
+        _ = interrupt.recv() => CaughtSignal::Interrupt,
+        _ = terminate.recv() => CaughtSignal::Terminate,
+    };
+    std::process::exit(caught.status().into())
+}
+
+async fn write_and_publish(
     output: &Output,
     table: &Table,
     mut read_rows: impl AsyncFnMut(&mut RowSink<'_>) -> Result<()>,
@@ -335,12 +359,11 @@ impl Target {
         if path == Path::new("-") {
             return Ok(Self { path: path.to_owned(), temp_path: None });
         }
-        if fs::exists(path) {
-            bail!("{} already exists: choose another file name", path.display());
-        }
+        check_absent(path)?;
 
+        // Concurrent exports to one name must not share a temporary file.
         let mut temp_path = path.as_os_str().to_owned();
-        temp_path.push(".part");
+        temp_path.push(format!(".{:08x}.part", rand::random::<u32>()));
         Ok(Self { path: path.to_owned(), temp_path: Some(temp_path.into()) })
     }
 
@@ -371,7 +394,7 @@ impl Target {
             );
         }
 
-        let error_context = || format!("{} cannot be written", temp_path.display());
+        let error_context = || format!("{} cannot be written", self.path.display());
         let file = fs::create(temp_path).with_context(error_context)?;
         if name.ends_with(".parquet") {
             ensure!(
@@ -396,12 +419,18 @@ impl Target {
         let disk = fs::Disk::real();
         let file = disk.open_write(temp_path)?;
         file.sync(fs::SyncReason::Replace)?;
+        check_absent(&self.path)?;
         disk.rename(temp_path, &self.path)?;
 
         // The path is cleared last, so that `drop` removes the partial file after an error.
         self.temp_path = None;
         Ok(Some(file.len()?))
     }
+}
+
+fn check_absent(path: &Path) -> Result<()> {
+    ensure!(!fs::exists(path), "{} already exists: choose another file name", path.display());
+    Ok(())
 }
 
 impl Drop for Target {
@@ -470,6 +499,24 @@ mod tests {
         let target = Target { path, temp_path: Some(temp_path.clone()) };
         assert!(target.publish().is_err());
         assert!(!fs::exists(&temp_path));
+    }
+
+    #[test]
+    fn the_slower_of_two_exports_to_one_name_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rows.csv");
+        let [faster, slower] = ["faster", "slower"].map(|content| {
+            let target = Target::create(&path).unwrap();
+            fs::write(target.temp_path.as_ref().unwrap(), content).unwrap();
+            target
+        });
+
+        faster.publish().unwrap();
+        let error = slower.publish().unwrap_err();
+
+        assert!(error.to_string().contains("already exists"), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), b"faster");
+        assert_eq!(fs::read_dir(dir.path()).unwrap(), [path]);
     }
 
     #[test]
