@@ -71,6 +71,8 @@ struct Scanner {
     /// The names that each module defines or imports.
     names: BTreeMap<Vec<String>, BTreeSet<String>>,
     references: Vec<Reference>,
+    /// The file that a `#[path]` attribute names for the next module.
+    declared_file: Option<PathBuf>,
 }
 
 impl Scanner {
@@ -85,6 +87,11 @@ impl Scanner {
             let length = match peek::<3>(tokens) {
                 ["#", "!", "["] if is_test_only(&tokens[2].inner) => return,
                 ["#", "[", _] if is_test_only(&tokens[1].inner) => item_length(tokens),
+                ["#", "[", _] if peek::<2>(&tokens[1].inner) == ["path", "="] => {
+                    let relative_path = tokens[1].inner[2].text.trim_matches('"');
+                    self.declared_file = Some(module.file.with_file_name(relative_path));
+                    2
+                }
                 ["mod", name, ";" | "{"] => {
                     self.scan_submodule(name, &tokens[2], module, read);
                     3
@@ -114,7 +121,10 @@ impl Scanner {
         }
 
         module.file = module.dir.join("mod.rs");
-        if read(&module.file).is_none() {
+        if let Some(file) = self.declared_file.take() {
+            module.dir = file.with_file_name("");
+            module.file = file;
+        } else if read(&module.file).is_none() {
             module.file = module.dir.with_extension("rs");
         }
         self.scan_file(&module, read);

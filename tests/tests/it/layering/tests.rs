@@ -38,6 +38,13 @@ fn every_form_of_path_is_an_edge() {
 }
 
 #[test]
+fn a_path_attribute_names_the_file_of_one_module() {
+    let root = r#"#[path = "other.rs"] #[allow(unused)] mod a; mod b;"#;
+    let files = [("lib.rs", root), ("other.rs", "use crate::b;"), ("b.rs", "use crate::a;")];
+    assert_eq!(cycles(&files).len(), 1);
+}
+
+#[test]
 fn reexports_belong_to_their_module() {
     for path in ["B::new", "Alias", "Globbed", "c"] {
         assert!(closes_cycle(&format!("fn f() {{ crate::{path}() }}")), "{path}");
