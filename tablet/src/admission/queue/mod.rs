@@ -23,6 +23,7 @@ use std::time::Instant;
 use stela_types::ids::{PartitionKey, TableId};
 use stela_types::schema::Ack;
 
+use self::partition::SpareBuffers;
 use self::table::TableQueue;
 
 /// The size of one batch, which is smaller than a log segment.
@@ -86,11 +87,18 @@ pub(super) struct FairQueue<T> {
     len: usize,
     /// The period in which idle partitions were last forgotten.
     period: u64,
+    spares: SpareBuffers<T>,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { tables: BTreeMap::new(), ready: VecDeque::new(), len: 0, period: 0 }
+        Self {
+            tables: BTreeMap::new(),
+            ready: VecDeque::new(),
+            len: 0,
+            period: 0,
+            spares: SpareBuffers::default(),
+        }
     }
 }
 
@@ -104,7 +112,7 @@ impl<T> FairQueue<T> {
         if !table.has_backlog() {
             self.ready.push_back(key.tid);
         }
-        table.push(key.pid, size, write);
+        table.push(key.pid, size, write, &mut self.spares);
         self.len += 1;
     }
 
@@ -127,7 +135,7 @@ impl<T> FairQueue<T> {
             && let Some(tid) = self.ready.pop_front()
         {
             let Some(table) = self.tables.get_mut(&tid) else { continue };
-            if table.take_turn(tid, conditions, &mut batch) {
+            if table.take_turn(tid, conditions, &mut batch, &mut self.spares) {
                 self.ready.push_back(tid);
             } else if table.has_backlog() {
                 blocked.push(tid);

@@ -12,6 +12,9 @@ pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(750);
 /// A partition with writes in flight uses at least this much of the limit. Each partition is replicated and
 /// acknowledged separately, which takes CPU time however small its writes are.
 pub(super) const MIN_LIMIT_USAGE_BYTES: usize = 1 << 10;
+/// The limits on the spare buffers of a shard, and on the writes that fit in each.
+const MAX_SPARE_BUFFERS: usize = 32;
+const MAX_SPARE_CAPACITY: usize = 64;
 
 /// Whether a partition's writes in flight are being acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -24,6 +27,29 @@ pub(super) enum Progress {
     /// The limit does not apply, because the partition may be unable to commit. Its replica decides whether further
     /// writes wait or are rejected.
     Stuck,
+}
+
+/// The buffers of forgotten partitions. Unless the tablet is shared, each batch forgets all partitions, whose queues
+/// would otherwise have to grow again for the next one.
+pub(super) struct SpareBuffers<T>(Vec<VecDeque<(Size, T)>>);
+
+impl<T> Default for SpareBuffers<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> SpareBuffers<T> {
+    pub(super) fn new_partition(&mut self) -> PartitionQueue<T> {
+        PartitionQueue { writes: self.0.pop().unwrap_or_default(), ..PartitionQueue::default() }
+    }
+
+    pub(super) fn recycle(&mut self, partition: PartitionQueue<T>) {
+        assert!(!partition.has_backlog(), "only an empty queue is forgotten");
+        if self.0.len() < MAX_SPARE_BUFFERS && partition.writes.capacity() <= MAX_SPARE_CAPACITY {
+            self.0.push(partition.writes);
+        }
+    }
 }
 
 /// The state of one partition.

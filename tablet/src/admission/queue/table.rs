@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use stela_types::ids::{PartitionId, PartitionKey, TableId};
 use stela_types::schema::Ack;
 
-use super::partition::{PartitionQueue, Progress};
+use super::partition::{PartitionQueue, Progress, SpareBuffers};
 use super::{Batch, Conditions, Flight, Size};
 use crate::admission::congestion::CongestionLimit;
 
@@ -69,8 +69,14 @@ impl<T> TableQueue<T> {
         partitions.flat_map(PartitionQueue::writes)
     }
 
-    pub(super) fn push(&mut self, pid: PartitionId, size: Size, write: T) {
-        let partition = self.partitions.entry(pid).or_default();
+    pub(super) fn push(
+        &mut self,
+        pid: PartitionId,
+        size: Size,
+        write: T,
+        spares: &mut SpareBuffers<T>,
+    ) {
+        let partition = self.partitions.entry(pid).or_insert_with(|| spares.new_partition());
         if !partition.has_backlog() {
             self.ready.push_back(pid);
         }
@@ -83,6 +89,7 @@ impl<T> TableQueue<T> {
         tid: TableId,
         conditions: Conditions,
         batch: &mut Batch<T>,
+        spares: &mut SpareBuffers<T>,
     ) -> bool {
         if conditions.is_shared {
             self.congestion.enter_period(conditions.period, conditions.now);
@@ -99,14 +106,20 @@ impl<T> TableQueue<T> {
             && let Some(pid) = self.ready.pop_front()
         {
             let before = batch.writes.len();
-            self.take_from(PartitionKey { tid, pid }, conditions, batch);
+            self.take_from(PartitionKey { tid, pid }, conditions, batch, spares);
             blocked = if batch.writes.len() == before { blocked + 1 } else { 0 };
         }
         blocked < self.ready.len()
     }
 
     /// Takes writes of one partition as far as the credit and the limit allow, and requeues it if it has more.
-    fn take_from(&mut self, key: PartitionKey, conditions: Conditions, batch: &mut Batch<T>) {
+    fn take_from(
+        &mut self,
+        key: PartitionKey,
+        conditions: Conditions,
+        batch: &mut Batch<T>,
+        spares: &mut SpareBuffers<T>,
+    ) {
         // An equal share for each partition keeps a slow one from occupying the whole limit.
         let limit = self.congestion.limit();
         let share = limit.div_ceil(self.partitions.len().max(1));
@@ -145,8 +158,10 @@ impl<T> TableQueue<T> {
 
         if partition.has_backlog() {
             self.ready.push_back(key.pid);
-        } else if partition.is_unused() {
-            self.partitions.remove(&key.pid);
+        } else if partition.is_unused()
+            && let Some(unused) = self.partitions.remove(&key.pid)
+        {
+            spares.recycle(unused);
         }
     }
 
