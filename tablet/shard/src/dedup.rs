@@ -45,8 +45,6 @@ pub enum RequestStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Dedup {
     sessions: HashMap<u64, Session, BuildHasherDefault<SessionHasher>>,
-    /// The sessions, keyed by the offset of their last entry.
-    order: BTreeMap<Offset, u64>,
     /// The undo records of uncommitted entries, in log order.
     undo: VecDeque<Undo>,
     /// The number of evicted sessions.
@@ -227,7 +225,6 @@ impl From<&DedupSnapshot> for Dedup {
         Self {
             single_requests: SingleRequests { offsets, order: once.iter().copied().collect() },
             sessions: sessions.clone().into_iter().collect(),
-            order: sessions.iter().map(|(session, state)| (state.last, *session)).collect(),
             undo: VecDeque::new(),
             forgotten: *forgotten,
             committed: *committed,
@@ -301,10 +298,6 @@ impl Dedup {
         } else {
             None
         };
-        if let Some((last, _)) = previous {
-            self.order.remove(&last);
-        }
-        self.order.insert(offset, session);
 
         let state = self.sessions.entry(session).or_insert_with(|| Session {
             since: offset,
@@ -320,9 +313,10 @@ impl Dedup {
         self.undo.push_back(Undo { offset, session, seq, before: previous, evicted });
     }
 
-    /// Removes and returns the session that appended least recently.
+    /// Removes and returns the session that appended least recently. No two sessions end at the same offset, so the
+    /// result does not depend on the order of the map.
     fn evict(&mut self) -> Option<Box<(u64, Session)>> {
-        let (_, session) = self.order.pop_first()?;
+        let (&session, _) = self.sessions.iter().min_by_key(|(_, state)| state.last)?;
         self.forgotten += 1;
         self.sessions.remove(&session).map(|state| Box::new((session, state)))
     }
@@ -340,11 +334,9 @@ impl Dedup {
 
     /// Reverts the last appended entry, and restores the session that it evicted.
     fn revert(&mut self, undo: Undo) {
-        self.order.remove(&undo.offset);
         match undo.before {
             None => drop(self.sessions.remove(&undo.session)),
             Some((last, highest)) => {
-                self.order.insert(last, undo.session);
                 if let Some(state) = self.sessions.get_mut(&undo.session) {
                     state.last = last;
                     state.highest = highest;
@@ -356,7 +348,6 @@ impl Dedup {
         if let Some(evicted) = undo.evicted {
             let (session, state) = *evicted;
             self.forgotten -= 1;
-            self.order.insert(state.last, session);
             self.sessions.insert(session, state);
         }
     }
@@ -607,7 +598,7 @@ mod tests {
             dedup.committed(Offset(n));
         }
         assert!(dedup.undo.is_empty());
-        assert_eq!((dedup.sessions.len(), dedup.order.len()), (MAX_SESSIONS, MAX_SESSIONS));
+        assert_eq!(dedup.sessions.len(), MAX_SESSIONS);
         assert!(dedup.sessions.values().all(|s| s.seen.len() <= 64));
     }
 }

@@ -81,7 +81,7 @@ pub trait Host {
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError>;
 
     /// Acknowledges writes.
-    fn acknowledge(&mut self, key: PartitionKey, writes: Vec<(Offset, Vec<Waiter<Self>>)>);
+    fn acknowledge(&mut self, key: PartitionKey, writes: Vec<(Offset, Waiter<Self>)>);
 
     /// Fails the callers of writes that this replica will not acknowledge. `waiters` may be empty.
     fn fail_waiters(

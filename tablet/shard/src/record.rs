@@ -61,6 +61,11 @@ impl<R: Replica> Default for PendingWork<R> {
 }
 
 impl<R: Replica> PendingWork<R> {
+    /// Allocates space for `count` more records.
+    pub fn reserve(&mut self, count: usize) {
+        self.records.reserve(count);
+    }
+
     /// Adds a record of a partition.
     pub fn write(&mut self, key: PartitionKey, record: Record<R>) {
         self.records.push((key, record));

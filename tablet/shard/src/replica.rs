@@ -258,7 +258,7 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
     }
 
     /// Removes and returns the waiters whose writes can be acknowledged now.
-    pub(crate) fn take_acknowledged(&mut self) -> Vec<(Offset, Vec<W>)> {
+    pub(crate) fn take_acknowledged(&mut self) -> Vec<(Offset, W)> {
         self.waiting.take_up_to(self.acknowledged.min(self.applied))
     }
 

@@ -266,27 +266,25 @@ impl Host for ShardContext<'_> {
         applied
     }
 
-    fn acknowledge(&mut self, key: PartitionKey, entries: Vec<(Offset, Vec<Waiter>)>) {
+    fn acknowledge(&mut self, key: PartitionKey, waiters: Vec<(Offset, Waiter)>) {
         let Shard { common, writes, .. } = &mut *self.shard;
         let Some(replica) = common.partitions.get(&key) else { return };
         let mut reply = replica.ack_reply();
         let now = Instant::now();
 
-        for (offset, waiters) in entries {
+        for (offset, waiter) in waiters {
             reply.offset = offset.0;
             reply.skipped_rows = replica.skipped_puts.bounds_of_skipped_rows(offset);
             let Some(was_skipped) = replica.skipped_puts.was_skipped(offset) else {
-                fail_waiters(waiters, &Code::UnknownOutcome.into(), "", replica.core.epoch());
+                fail_waiters([waiter], &Code::UnknownOutcome.into(), "", replica.core.epoch());
                 continue;
             };
 
             let skipped_reply = was_skipped.then(|| condition_unmet_reply(&reply));
-            for waiter in waiters {
-                writes.add(now.saturating_duration_since(waiter.accepted_at));
-                waiter.caller.answer(skipped_reply.as_ref().unwrap_or(&reply));
-                if let Some(permit) = waiter.permit {
-                    permit.acknowledge(waiter.level, now);
-                }
+            writes.add(now.saturating_duration_since(waiter.accepted_at));
+            waiter.caller.answer(skipped_reply.as_ref().unwrap_or(&reply));
+            if let Some(permit) = waiter.permit {
+                permit.acknowledge(waiter.level, now);
             }
         }
     }

@@ -25,6 +25,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use stela_common::clock::Millis;
 use stela_common::log::{self, Log, Position};
+use stela_engine::entry::only_adds_rows;
 use stela_engine::recovery::loading::{LoadedStore, LoadingProgress, StoreRebuild};
 use stela_engine::recovery::log_scan::RecoveredReplica;
 use stela_engine::recovery::replica_log::{RecentEntry, ReplicaLog};
@@ -49,6 +50,9 @@ use self::remote_state::RemoteState;
 use self::snapshots::SnapshotState;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::waiters::Waiter;
+
+/// While small puts are applied, the clock is read once for this many bytes of them.
+const UNTIMED_PUT_BYTES: usize = 2 << 10;
 
 /// One replica on this tablet.
 pub struct LocalReplica {
@@ -270,7 +274,15 @@ impl LocalReplica {
         }
 
         let is_waiting = Cell::new(false);
-        let must_stop = || is_waiting.get() || Instant::now() >= until;
+        let untimed_bytes_left = Cell::new(0_usize);
+        let must_stop = || {
+            if untimed_bytes_left.get() > 0 {
+                return is_waiting.get();
+            }
+            untimed_bytes_left.set(UNTIMED_PUT_BYTES);
+            is_waiting.get() || Instant::now() >= until
+        };
+
         let blocked_entry = state.apply(must_stop, |offset| {
             let position = entries
                 .position_of(log, key, offset)
@@ -280,6 +292,10 @@ impl LocalReplica {
                 .map_err(|error| ApplyError::LocalCorruption(error.to_string()))?;
 
             let applied = store.apply_step(log, position, record.body(), disk_wait.access());
+            let is_brief = matches!(applied, Ok(Applied::Done)) && only_adds_rows(record.body());
+            let cost = if is_brief { record.body().len() } else { UNTIMED_PUT_BYTES };
+            untimed_bytes_left.set(untimed_bytes_left.get().saturating_sub(cost));
+
             match &applied {
                 Ok(applied @ (Applied::Done | Applied::Existed | Applied::Partly)) => {
                     skipped_puts.record(offset, *applied, store);

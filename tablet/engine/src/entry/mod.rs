@@ -132,6 +132,12 @@ pub fn is_conditional_put(body: &[u8]) -> bool {
     matches!(content, Ok(Content::Rows(rows)) if rows.when != PutCondition::Always)
 }
 
+/// Returns whether an entry only adds rows, so that the time to apply it depends on its size rather than on the store.
+#[must_use]
+pub fn only_adds_rows(body: &[u8]) -> bool {
+    matches!(body.first().copied(), Some(PLAIN_PUT | PUT | PUT_AT))
+}
+
 /// Returns a copy of the entry without its request ID.
 #[must_use]
 pub fn without_request_id(body: &[u8]) -> Bytes {

@@ -20,10 +20,19 @@ pub fn flush<H: Host>(host: &mut H) {
     while !records.as_slice().is_empty() {
         match host.append(records.as_slice()) {
             Ok(appended) => {
-                for (position, (key, record)) in
-                    appended.positions.into_iter().zip(records.by_ref())
-                {
+                let last_index = appended.positions.len().saturating_sub(1);
+                for (index, position) in appended.positions.into_iter().enumerate() {
+                    let Some((key, record)) = records.next() else { break };
+                    let is_client_write = matches!(record, Record::New { .. });
                     on_record_written(host, key, record, position, appended.end);
+
+                    // Consecutive writes to a partition are scheduled together.
+                    let next = records.as_slice().first().filter(|_| index < last_index);
+                    let has_successor =
+                        matches!(next, Some((next_key, Record::New { .. })) if *next_key == key);
+                    if is_client_write && !has_successor {
+                        schedule_shipping(host, key);
+                    }
                 }
             }
             // Later records may depend on the failed one, so they fail too.
@@ -83,23 +92,25 @@ fn on_record_written<H: Host>(
     }
 }
 
-/// Registers the caller of a write that is now in the log, and schedules the entry for shipping.
+/// Registers the caller of a write that is now in the log.
 fn on_client_write_appended<H: Host>(
     host: &mut H,
     key: PartitionKey,
     offset: Offset,
     waiter: Waiter<H>,
 ) {
-    let shard = host.shard();
-    shard.wake(key);
-    shard.wait(key, offset, waiter);
+    host.shard().wait(key, offset, waiter);
 
     apply_if_leader_ack(host, key);
     if host.shard().is_suspended(key) {
         // An entry could not be applied. The earlier waiters were failed then, so fail this one too.
         fail_all_waiters(host, key, WriteFailure::NotLeading);
     }
+}
 
+/// Schedules the new entries of a leader for shipping, and its replica for ticks and for a report.
+fn schedule_shipping<H: Host>(host: &mut H, key: PartitionKey) {
+    host.shard().wake(key);
     for outgoing in host.shard().outgoing.values_mut() {
         if outgoing.ships.contains_key(&key) {
             outgoing.queue.fill(|outbox| outbox.dirty(key));

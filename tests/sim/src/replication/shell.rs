@@ -194,7 +194,7 @@ impl Host for ShardContext<'_> {
         Ok(())
     }
 
-    fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
+    fn acknowledge(&mut self, key: PartitionKey, waiters: Vec<(Offset, Waiter)>) {
         let Some(replica) = self.process.shard.partitions.get(&key) else { return };
         let process = (self.node, self.process.incarnation);
         let epoch = replica.core.epoch();
@@ -207,9 +207,6 @@ impl Host for ShardContext<'_> {
         let min_zones = replica.options.min_insync_zones;
         let zones_raised_at = replica.zones_raised_at;
 
-        let waiters = done.into_iter().flat_map(|(entry_offset, waiters)| {
-            waiters.into_iter().map(move |waiter| (entry_offset, waiter))
-        });
         for (offset, waiter) in waiters {
             if min_zones > 1 && offset > zones_raised_at {
                 self.context.zoned_writes.push(ZonedWrite {
