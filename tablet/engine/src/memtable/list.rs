@@ -47,12 +47,11 @@ impl List {
 
     /// Adds a row.
     pub(crate) fn insert(&mut self, pointer: RowPointer) {
-        let older = if pointer.ts >= self.newest.ts {
-            std::mem::replace(&mut self.newest, pointer)
+        if pointer.ts >= self.newest.ts {
+            self.older.push(std::mem::replace(&mut self.newest, pointer));
         } else {
-            pointer
-        };
-        self.older.insert(older);
+            self.older.insert(pointer);
+        }
     }
 
     /// Returns the number of rows.

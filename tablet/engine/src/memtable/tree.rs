@@ -140,6 +140,17 @@ impl Tree {
         }
     }
 
+    /// Adds a pointer that is at least as new as all others. A small tree is not read, which saves a cache miss.
+    pub(crate) fn push(&mut self, pointer: RowPointer) {
+        match self {
+            Self::Leaf(pointers) if pointers.len() < LEAF_CAPACITY => {
+                grow(pointers);
+                pointers.push(pointer);
+            }
+            _ => self.insert(pointer),
+        }
+    }
+
     /// Inserts a pointer. If the leaf or node overflows, splits it and returns the new right sibling.
     fn insert_or_split(&mut self, pointer: RowPointer) -> Option<Self> {
         let pointers = match self {
