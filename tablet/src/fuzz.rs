@@ -22,6 +22,7 @@ use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
+use stela_types::put_rows;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use crate::directory::files::{Fences, Files, Identity};
@@ -260,15 +261,19 @@ impl FuzzHarness {
         let level = if flags & 8 != 0 { Level::FIRST } else { Level::KNOWN };
         let mut store = Store::new(Arc::new(table));
 
-        // The rest of the input is tried both as a put and as a delete.
+        // The rest of the input is tried as a put, as packed rows and as a delete.
         let expected = (flags & 16 != 0).then_some(Expected::Nothing);
-        let put = pb::PutRequest::decode(input).map(|request| {
-            (request.rows.len(), store.encode_put(&request, expected.as_ref(), format, 9, level))
-        });
+        let encode_put = |request: &pb::PutRequest| {
+            let rows = put_rows::Rows::of(request).count();
+            (rows, store.encode_put(request, expected.as_ref(), format, 9, level))
+        };
+        let put = pb::PutRequest::decode(input).map(|request| encode_put(&request));
+        let packed_rows = bytes::Bytes::copy_from_slice(input);
+        let packed = encode_put(&pb::PutRequest { packed_rows, ..Default::default() });
         let delete = pb::DeleteRequest::decode(input)
             .map(|request| (0, store.encode_delete(&request, format, 9, level)));
 
-        for (rows, body) in [put, delete].into_iter().flatten() {
+        for (rows, body) in [put, Ok(packed), delete].into_iter().flatten() {
             let Ok(body) = body else { continue };
             let entry = Entry::parse(&body).expect("an admitted request is an entry");
             if let Content::Rows(stored) = entry.content() {

@@ -19,6 +19,7 @@ pub mod options;
 pub mod plural;
 pub mod point;
 pub mod position;
+pub mod put_rows;
 pub mod quota;
 pub mod route;
 pub mod row;

@@ -5,10 +5,11 @@ use stela_proto::tablet as pb;
 use stela_shard::replica::RequestId;
 use stela_types::code::Refusal;
 use stela_types::ids::PartitionKey;
+use stela_types::put_rows::Rows;
 use stela_types::route;
 use stela_types::schema::{Ack, Table};
 
-/// The bytes that the size estimate of a request adds for each row and each dimension, besides keys and values.
+/// The bytes that the size estimate of a deletion adds for each row and each dimension, besides keys and values.
 const ROW_OVERHEAD_BYTES: usize = 16;
 const DIMENSION_OVERHEAD_BYTES: usize = 8;
 
@@ -91,11 +92,9 @@ impl Request {
         let pid = self.target().pid;
         let check = |key: &[u8]| route::check(key, pid, table.partition_num);
         match self {
-            Self::Put(put) | Self::PutIfNewest(put, _) => put
-                .rows
-                .iter()
-                .flat_map(|row| &row.dimensions)
-                .try_for_each(|dimension| check(&dimension.key)),
+            Self::Put(put) | Self::PutIfNewest(put, _) => Rows::of(put)
+                .flat_map(|row| row.dimensions)
+                .try_for_each(|dimension| check(dimension.key)),
             Self::Delete(delete) => {
                 delete.dimensions.iter().try_for_each(|dimension| check(&dimension.key))?;
                 delete.rows.iter().try_for_each(|row| check(&row.key))
@@ -143,15 +142,11 @@ impl Request {
 
         match self {
             Self::Put(put) | Self::PutIfNewest(put, _) => {
-                let rows = put
-                    .rows
-                    .iter()
-                    .map(|row| row.value.len() + key_bytes(&row.dimensions) + ROW_OVERHEAD_BYTES);
                 let merge = put
                     .merge
                     .iter()
                     .map(|merge| merge.layout.len() + size_of_val(&merge.expected[..]));
-                rows.chain(merge).sum()
+                Rows::of(put).packed_bytes() + merge.sum::<usize>()
             }
             Self::Delete(delete) => {
                 let rows = delete

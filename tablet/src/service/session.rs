@@ -29,6 +29,7 @@ use super::read_state::Reads;
 use super::{MAX_WATCHERS, watch_rows};
 use crate::admission::Admission;
 use crate::admission::batch_queue::BatchQueue;
+use crate::admission::large_write::MAX_SMALL_WRITE_BYTES;
 use crate::admission::request::Request;
 use crate::admission::waiters::{Answers, Caller, rejected_write_reply};
 use crate::node::Node;
@@ -44,6 +45,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 const MIN_PROGRESS_BYTES: u64 = 512;
 /// The maximum number of reads per session that may wait for a read permit.
 const MAX_PARKED_SESSION_READS: usize = 1024;
+/// Calls that take constant time read the clock only once in this many.
+const BRIEF_CALLS_PER_TICK: usize = 32;
 
 /// Serves one session until the client or the node ends it.
 pub(super) fn serve(
@@ -190,7 +193,7 @@ impl Session {
         let mut counts = [0; READ_KIND_COUNT];
         let mut pacer = Pacer::default();
 
-        for call in frame.calls {
+        for (position, call) in frame.calls.into_iter().enumerate() {
             // An empty call cancels the waiting read with its ID.
             if call.kind.is_none() && self.waiting.cancel(call.id) {
                 continue;
@@ -201,6 +204,7 @@ impl Session {
                 return Err(Status::unavailable(busy.text));
             }
 
+            let is_brief = is_only_queued(&call);
             if let Some(authorizer) = &mut self.authorizer
                 && let Err(refusal) = authorize_call(&self.reads.node, authorizer, started, &call)
             {
@@ -208,7 +212,9 @@ impl Session {
             } else if let Some(kind) = self.serve_call(call) {
                 counts[kind as usize] += 1;
             }
-            pacer.tick().await;
+            if !is_brief || position.is_multiple_of(BRIEF_CALLS_PER_TICK) {
+                pacer.tick().await;
+            }
         }
 
         // These reads are too short to time individually, so record the average.
@@ -241,6 +247,15 @@ impl Session {
         }
         None
     }
+}
+
+/// Returns whether a call is a put that enters the inbox without its rows being read.
+fn is_only_queued(call: &pb::Call) -> bool {
+    let Some(call::Kind::Put(put)) = &call.kind else { return false };
+    !put.again
+        && put.rows.is_empty()
+        && put.merge.is_none()
+        && put.packed_rows.len() <= MAX_SMALL_WRITE_BYTES
 }
 
 fn decode_frame(bytes: Bytes) -> Result<pb::SessionFrame, Status> {

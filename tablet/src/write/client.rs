@@ -42,7 +42,9 @@ pub(crate) fn submit(node: &Node, admission: &Admission, mut request: Request, c
     }
 
     let write = QueuedWrite { request, encoded, caller, bytes, permit: None };
-    node.with_shard(key, |context| handle_write(context, admission, write, &mut None));
+    node.with_shard(key, |context| {
+        handle_write(context, admission, write, node.time.now(), &mut None)
+    });
 }
 
 /// Handles the writes to one shard until the node stops.
@@ -59,9 +61,11 @@ pub async fn drain(node: Arc<Node>, admission: Arc<Admission>, shard_index: usiz
         let writes = admission.inbox.take(&admission.write_activity, node.time.now(), shard_index);
         if writes.len() > 0 {
             node.with_shard_at(shard_index, |context| {
+                context.work.reserve(writes.len());
+                let cluster_time = node.time.now();
                 let mut last_table = None;
                 for write in writes {
-                    handle_write(context, &admission, write, &mut last_table);
+                    handle_write(context, &admission, write, cluster_time, &mut last_table);
                 }
             });
             tokio::task::yield_now().await;
@@ -75,6 +79,7 @@ fn handle_write(
     context: &mut ShardContext<'_>,
     admission: &Admission,
     write: QueuedWrite,
+    cluster_time: u64,
     last_table: &mut Option<TableId>,
 ) {
     let QueuedWrite { request, encoded, caller, bytes, permit } = write;
@@ -85,6 +90,7 @@ fn handle_write(
         id: request.id(),
         bytes,
         accepted_at: context.shard.locked_at,
+        cluster_time,
     };
     enqueue_or_answer(context, admission, &write, caller, permit, last_table);
 

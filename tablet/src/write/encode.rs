@@ -11,17 +11,18 @@ use crate::admission::large_write::EncodedWrite;
 use crate::admission::request::Request;
 use crate::node::Node;
 
-/// Validates a write against the definition of its table, and returns the body of its entry.
+/// Validates a write against the definition of its table, and returns the body of its entry. `now` is the
+/// cluster time in ms.
 pub(super) fn encode(
     node: &Node,
     store: &Store,
     request: &Request,
     level: Level,
+    now: u64,
 ) -> Result<Bytes, Refusal> {
     request.check_keys(store.table())?;
 
     let format = node.config.data_format;
-    let now = node.time.now();
     match request {
         // The client learned of the new format level before this tablet did.
         _ if request.is_merge() && level < MERGE_LEVEL => Err(Code::NotServing.into()),
@@ -45,10 +46,13 @@ pub(crate) fn encode_in_advance(node: &Node, request: &mut Request) -> Option<Bo
     let key = request.key();
     let definition = node.shard(key).partitions.get(&key)?.store.without_rows();
     let level = node.level();
-    let body = encode(node, &definition, request, level);
+    let body = encode(node, &definition, request, level, node.time.now());
 
     match request {
-        Request::Put(put) | Request::PutIfNewest(put, _) => put.rows = Vec::new(),
+        Request::Put(put) | Request::PutIfNewest(put, _) => {
+            put.rows = Vec::new();
+            put.packed_rows = Bytes::new();
+        }
         Request::Delete(delete) => {
             delete.rows = Vec::new();
             delete.dimensions = Vec::new();

@@ -15,6 +15,7 @@ use stela_shard::replica::RequestId;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionKey};
 use stela_types::level::Level;
+use stela_types::put_rows::{Row, Rows};
 use stela_types::schema::{Ack, Table};
 
 use super::encode::{encode, level_too_low};
@@ -40,6 +41,8 @@ pub(super) struct ClientWrite<'a> {
     /// The size that the request had with its rows.
     pub(super) bytes: usize,
     pub(super) accepted_at: Instant,
+    /// The cluster time in ms, which is read once per batch, after the shard is locked.
+    pub(super) cluster_time: u64,
 }
 
 impl ClientWrite<'_> {
@@ -85,7 +88,7 @@ pub(super) fn validate_write(
     replica.work.add_write(write.bytes);
     let body = match write.encoded {
         Some(encoded) => encoded.body_for(&replica.store, node.level())?,
-        None => encode(node, &replica.store, request, node.level())?,
+        None => encode(node, &replica.store, request, node.level(), write.cluster_time)?,
     };
     let level = replica.core.ack_level(request.requested_ack());
 
@@ -138,7 +141,7 @@ fn check_definition(table: &Table, table_version: u32, request: &Request) -> Res
 
     if let Request::Put(put) = request
         && put.filling
-        && !put.rows.iter().all(|row| targets_only_filling_index(table, row))
+        && !Rows::of(put).all(|row| targets_only_filling_index(table, row))
     {
         let text = "the index is not being filled any more";
         return Err(Refusal::new(Code::AddIndexFailed, text));
@@ -147,9 +150,9 @@ fn check_definition(table: &Table, table_version: u32, request: &Request) -> Res
 }
 
 /// Returns whether a row goes into the index that is being filled, and into no other.
-fn targets_only_filling_index(table: &Table, row: &pb::Row) -> bool {
+fn targets_only_filling_index(table: &Table, mut row: Row<'_>) -> bool {
     let filling = table.filling().map(|(index, _)| index);
-    row.dimensions.iter().all(|dimension| Some(dimension.index as usize) == filling)
+    row.dimensions.all(|dimension| Some(dimension.index as usize) == filling)
 }
 
 /// Checks that the active format level can store a standalone request ID, if the write has one.

@@ -13,6 +13,7 @@ use stela_storage::fs::Disk;
 use stela_storage::log::{BatchRecord, Kind, Log, NewRecord, Options, Position, Recovery};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
+use stela_types::put_rows::Rows;
 use stela_types::route::partition_of;
 use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType, Index, Table};
@@ -109,8 +110,11 @@ impl Partitions {
         let seq = self.offsets[pid as usize] + 1;
         self.offsets[pid as usize] = seq;
         let target = Some(pb::Target { tid: 7, pid, epoch: 0 });
-        let rows = vec![row];
-        (pid as usize, pb::PutRequest { target, session: 9, seq, rows, ..Default::default() })
+        let packed_rows = Rows::new(&[row], &[]).pack();
+        (
+            pid as usize,
+            pb::PutRequest { target, session: 9, seq, packed_rows, ..Default::default() },
+        )
     }
 
     /// Processes `requests` as one batch and returns their positions in the log.

@@ -1,13 +1,14 @@
 //! Validates a write completely before anything changes, and encodes it as the body of a log entry.
 
-use std::borrow::Cow;
 use std::cell::LazyCell;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::point::Layout;
+use stela_types::put_rows::{Dimension, Row, Rows};
 use stela_types::row::{self, Field, Value};
 use stela_types::schema::{ColumnType, Index, Table, limits};
 use stela_types::wire::Malformed;
@@ -31,11 +32,18 @@ pub(crate) fn put(
     now: u64,
     timed: bool,
 ) -> Result<Bytes, Refusal> {
-    if request.rows.is_empty() {
+    if Rows::of(request).is_exhausted() {
         return Err(Malformed("rows").into());
     }
     check_id(request.session, request.seq, request.once)?;
-    let size = checked_request_size(request)?;
+
+    let replaces = !table.options.replace.is_nothing();
+    let (row_count, mut size) = measure_rows(request)?;
+    if replaces || request.merge.is_some() {
+        size += CONDITION_BYTES + table.indexes.len() * TTL_BYTES;
+    } else if request.if_absent || expected.is_some() {
+        size += CONDITION_BYTES + row_count * TTL_BYTES;
+    }
 
     let mut writer = match &request.merge {
         Some(_) if format == Format::Plain => return Err(old_data_format_error()),
@@ -44,17 +52,20 @@ pub(crate) fn put(
         None => start_put(table, request, expected, format, size, now, timed)?,
     };
 
-    let put = Put { table, ts_columns, request, replaces: !table.options.replace.is_nothing() };
-    let mut integers = Vec::new();
+    let put = Put { table, ts_columns, request, replaces };
+    let mut integers = Integers::new();
 
     // The condition refers only to the first row.
     let mut expected = expected;
-    for row in &request.rows {
-        put.encode_row(row, expected, &mut integers, &mut writer)?;
+    for row in Rows::of(request) {
+        put.encode_row(&row, expected, &mut integers, &mut writer)?;
         expected = None;
     }
     Ok(writer.finish())
 }
+
+/// The value of each column of a row that could be a timestamp.
+type Integers = SmallVec<[Option<i64>; 16]>;
 
 /// A put whose rows are being validated and encoded.
 struct Put<'a> {
@@ -69,34 +80,32 @@ impl Put<'_> {
     /// Validates one row and appends it to the entry. `integers` is a buffer that all rows share.
     fn encode_row(
         &self,
-        row: &pb::Row,
+        row: &Row<'_>,
         expected: Option<&Expected>,
-        integers: &mut Vec<Option<i64>>,
+        integers: &mut Integers,
         writer: &mut Writer,
     ) -> Result<(), Refusal> {
         let table = self.table;
-        self.check_value(&row.value, integers)?;
-
-        // Only key escapes and `replace=time` need owned values, so they are decoded on first use.
-        let values = LazyCell::new(|| row::decode(&table.columns, &row.value).unwrap_or_default());
-        let all_dimensions = if self.replaces {
-            Cow::Owned(complete_dimensions(table, row, &values))
-        } else {
-            Cow::Borrowed(&row.dimensions[..])
-        };
-
-        // Keys for deleted indexes are dropped, and so is a row that has no others.
-        let dimensions =
-            || all_dimensions.iter().filter(|dimension| !is_for_deleted_index(table, dimension));
-        let Ok(count) = u16::try_from(dimensions().count()) else {
+        self.check_value(row.value, integers)?;
+        let Some(first_sent) = row.dimensions.clone().next() else {
             return Err(Code::InvalidDimension.into());
         };
-        let Some(first) = dimensions().next() else {
-            if row.dimensions.is_empty() {
-                return Err(Code::InvalidDimension.into());
-            }
-            return Ok(());
+
+        // Only key escapes and `replace=time` need owned values, so they are decoded on first use.
+        let values = LazyCell::new(|| row::decode(&table.columns, row.value).unwrap_or_default());
+        let missing =
+            if self.replaces { missing_dimensions(table, row, &values) } else { Vec::new() };
+
+        // Keys for deleted indexes are dropped, and so is a row that has no others.
+        let dimensions = row
+            .dimensions
+            .clone()
+            .chain(missing.iter().map(Dimension::from))
+            .filter(|dimension| !is_for_deleted_index(table, *dimension));
+        let Ok(count) = u16::try_from(dimensions.clone().count()) else {
+            return Err(Code::InvalidDimension.into());
         };
+        let Some(first) = dimensions.clone().next() else { return Ok(()) };
         if !self.request.escapes {
             check_omitted_keys(table, row, &values)?;
         }
@@ -105,34 +114,34 @@ impl Put<'_> {
         writer.row(count, &ttl);
 
         let mut has_key = [false; limits::INDEXES];
-        for dimension in dimensions() {
+        for dimension in dimensions {
             // A row has one key for each index.
             let index = check_dimension(table, dimension)?;
             match has_key.get_mut(usize::from(index)) {
                 Some(has_key) if !*has_key => *has_key = true,
                 _ => return Err(Code::InvalidDimension.into()),
             }
-            if table.indexes[usize::from(index)].may_have_escapes(&dimension.key) {
+            if table.indexes[usize::from(index)].may_have_escapes(dimension.key) {
                 check_escapes(table, dimension, &values)?;
             }
 
             let ts = self.timestamp_in(index, row, integers)?;
             if let Some(Expected::Row { ts: newest, .. }) = expected
                 && ts < *newest
-                && dimension.index == row.dimensions[0].index
+                && dimension.index == first_sent.index
             {
                 let text = "the row is older than the one that it should replace";
                 return Err(Refusal::new(Code::InvalidParameter, text));
             }
-            writer.dimension(index, ts, &dimension.key);
+            writer.dimension(index, ts, dimension.key);
         }
 
-        writer.value(&row.value);
+        writer.value(row.value);
         Ok(())
     }
 
     /// Checks the size of a value and, if the table has a schema, its [columns](check_row).
-    fn check_value(&self, value: &[u8], integers: &mut Vec<Option<i64>>) -> Result<(), Refusal> {
+    fn check_value(&self, value: &[u8], integers: &mut Integers) -> Result<(), Refusal> {
         if value.len() > limits::VALUE {
             return Err(too_large("a value", value.len(), limits::VALUE));
         }
@@ -146,7 +155,7 @@ impl Put<'_> {
     fn timestamp_in(
         &self,
         index: u16,
-        row: &pb::Row,
+        row: &Row<'_>,
         integers: &[Option<i64>],
     ) -> Result<u64, Refusal> {
         let Some(&Some(column)) = self.ts_columns.get(usize::from(index)) else {
@@ -165,12 +174,12 @@ impl Put<'_> {
 /// Rejects a row from a client that writes no escapes, if one of the keys that this put omits needs them.
 fn check_omitted_keys(
     table: &Table,
-    row: &pb::Row,
+    row: &Row<'_>,
     values: &LazyCell<Vec<Value>, impl FnOnce() -> Vec<Value>>,
 ) -> Result<(), Refusal> {
+    let has_key = keyed_indexes(row);
     for (number, index) in table.live_indexes() {
-        let has_key = row.dimensions.iter().any(|dimension| dimension.index as usize == number);
-        if !has_key && table.needs_escapes(index, values) {
+        if has_key.get(number) != Some(&true) && table.needs_escapes(index, values) {
             return Err(missing_escapes_error(index));
         }
     }
@@ -221,14 +230,17 @@ fn start_merging_put(
     let mode = pb::MergeMode::try_from(merge.mode).map_err(|_| Malformed("mode"))?;
     if !table.has_schema()
         || merge.layout.len() > usize::from(u16::MAX)
-        || merge.expected.len() > request.rows.len()
+        || merge.expected.len() > Rows::of(request).count()
     {
         return Err(Malformed("merge").into());
     }
 
     // The reply refers to rows by position, so none may be omitted.
-    for row in &request.rows {
-        let [dimension] = &row.dimensions[..] else { return Err(Code::InvalidDimension.into()) };
+    for mut row in Rows::of(request) {
+        let dimension = row.dimensions.next().ok_or(Code::InvalidDimension)?;
+        if row.dimensions.next().is_some() {
+            return Err(Code::InvalidDimension.into());
+        }
         if is_for_deleted_index(table, dimension) {
             return Err(Code::IndexNotFound.into());
         }
@@ -318,7 +330,7 @@ fn encode_key_deletions(
     writer: &mut Writer,
 ) -> Result<(), Refusal> {
     for dimension in &request.dimensions {
-        let index = check_dimension(table, dimension)?;
+        let index = check_dimension(table, dimension.into())?;
         let definition = &table.indexes[usize::from(index)];
         if definition.deleted {
             return Err(Code::IndexNotFound.into());
@@ -337,8 +349,8 @@ fn encode_row_deletions(
     writer: &mut Writer,
 ) -> Result<(), Refusal> {
     for row in &request.rows {
-        let dimension = pb::Dimension { index: row.index, key: row.key.clone() };
-        let index = check_dimension(table, &dimension)?;
+        let dimension = Dimension { index: row.index, key: &row.key };
+        let index = check_dimension(table, dimension)?;
         let definition = &table.indexes[usize::from(index)];
         if definition.deleted {
             continue;
@@ -346,7 +358,7 @@ fn encode_row_deletions(
 
         if definition.may_have_escapes(&row.key) {
             let values = row::decode(&table.columns, &row.value).unwrap_or_default();
-            check_escapes(table, &dimension, &values)?;
+            check_escapes(table, dimension, &values)?;
         }
 
         let selector = RowSelector::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
@@ -380,11 +392,7 @@ fn encode_time_deletions(
 }
 
 /// Rejects a row key from a client that does not escape keys as the index requires.
-fn check_escapes(
-    table: &Table,
-    dimension: &pb::Dimension,
-    values: &[Value],
-) -> Result<(), Refusal> {
+fn check_escapes(table: &Table, dimension: Dimension<'_>, values: &[Value]) -> Result<(), Refusal> {
     match table.indexes.get(dimension.index as usize) {
         Some(index) if table.key(index, values) != dimension.key => {
             Err(missing_escapes_error(index))
@@ -401,20 +409,40 @@ fn missing_escapes_error(index: &Index) -> Refusal {
     Refusal::new(Code::InvalidDimension, text)
 }
 
-/// Completes a row's keys for all indexes, if the table has only one partition. A client may send the key for a
-/// backfilling index in a separate put, and the row could be replaced in between.
-fn complete_dimensions(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
-    let mut dimensions = row.dimensions.clone();
-    let has_key = |number: u32| row.dimensions.iter().any(|dimension| dimension.index == number);
-    if table.partition_num == 1 && table.has_schema() && has_key(0) {
-        for (number, index) in (0..).zip(&table.indexes) {
-            let key = table.key(index, values);
-            if !index.deleted && !has_key(number) && (1..=limits::KEY).contains(&key.len()) {
-                dimensions.push(pb::Dimension { index: number, key });
-            }
+/// Returns the keys that a row omits, if the table has only one partition. A client may send the key for a backfilling
+/// index in a separate put, and the row could be replaced in between.
+fn missing_dimensions(
+    table: &Table,
+    row: &Row<'_>,
+    values: &LazyCell<Vec<Value>, impl FnOnce() -> Vec<Value>>,
+) -> Vec<pb::Dimension> {
+    let mut dimensions = Vec::new();
+    let has_key = keyed_indexes(row);
+    if table.partition_num != 1 || !table.has_schema() || !has_key[0] {
+        return dimensions;
+    }
+
+    for ((number, index), has_key) in (0..).zip(&table.indexes).zip(has_key) {
+        if index.deleted || has_key {
+            continue;
+        }
+        let key = table.key(index, values);
+        if (1..=limits::KEY).contains(&key.len()) {
+            dimensions.push(pb::Dimension { index: number, key });
         }
     }
     dimensions
+}
+
+/// Returns for each index whether the row has a key in it.
+fn keyed_indexes(row: &Row<'_>) -> [bool; limits::INDEXES] {
+    let mut has_key = [false; limits::INDEXES];
+    for dimension in row.dimensions.clone() {
+        if let Some(has_key) = has_key.get_mut(dimension.index as usize) {
+            *has_key = true;
+        }
+    }
+    has_key
 }
 
 fn old_data_format_error() -> Refusal {
@@ -432,25 +460,39 @@ fn row_selector(key: Option<&[u8]>, times: Option<TimeRange>) -> RowSelector<'_>
     }
 }
 
-/// The approximate size of a row or dimension, excluding its content.
+/// The size that a key or a deleted row adds to its content in the limit on requests.
 const ITEM_OVERHEAD_BYTES: usize = 16;
 
-/// Checks a put against the size limit, and returns the approximate size of its entry.
-fn checked_request_size(request: &pb::PutRequest) -> Result<usize, Refusal> {
-    let row_bytes = |row: &pb::Row| {
-        row.value.len()
-            + row
-                .dimensions
-                .iter()
-                .map(|dimension| dimension.key.len() + ITEM_OVERHEAD_BYTES)
-                .sum::<usize>()
-    };
+// The sizes of the fields of an entry. A body that fills its buffer exactly becomes `Bytes` without an allocation.
+const ROW_FIELD_BYTES: usize = 10;
+const DIMENSION_FIELD_BYTES: usize = 14;
+const TTL_BYTES: usize = 17;
+/// An upper bound for the fixed fields of a put that has a condition or replaces rows.
+const CONDITION_BYTES: usize = 64;
 
-    let size = request.rows.iter().map(row_bytes).sum();
+/// Checks the framing and the total size of a put's rows. Returns their number, and their size in an entry.
+fn measure_rows(request: &pb::PutRequest) -> Result<(usize, usize), Refusal> {
+    let mut row_count = 0;
+    let mut key_count = 0;
+    let mut content_bytes = 0;
+    let mut rows = Rows::of(request);
+    for row in rows.by_ref() {
+        row_count += 1;
+        content_bytes += row.value.len();
+        for dimension in row.dimensions {
+            key_count += 1;
+            content_bytes += dimension.key.len();
+        }
+    }
+    if !rows.is_exhausted() {
+        return Err(Malformed("packed_rows").into());
+    }
+
+    let size = content_bytes + key_count * ITEM_OVERHEAD_BYTES;
     if size > limits::REQUEST {
         return Err(too_large("a request", size, limits::REQUEST));
     }
-    Ok(size + request.rows.len() * ITEM_OVERHEAD_BYTES)
+    Ok((row_count, content_bytes + row_count * ROW_FIELD_BYTES + key_count * DIMENSION_FIELD_BYTES))
 }
 
 /// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which uses 0 (R32).
@@ -470,12 +512,12 @@ fn too_large(subject: &str, len: usize, limit: usize) -> Refusal {
 }
 
 /// Returns whether a dimension belongs to a deleted index. Clients with an outdated schema still send these.
-fn is_for_deleted_index(table: &Table, dimension: &pb::Dimension) -> bool {
+fn is_for_deleted_index(table: &Table, dimension: Dimension<'_>) -> bool {
     table.indexes.get(dimension.index as usize).is_some_and(|index| index.deleted)
 }
 
 /// Checks the key and the index of a dimension, and returns the number of the index.
-fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refusal> {
+fn check_dimension(table: &Table, dimension: Dimension<'_>) -> Result<u16, Refusal> {
     if dimension.key.len() > limits::KEY {
         return Err(too_large("a key", dimension.key.len(), limits::KEY));
     }
@@ -488,11 +530,7 @@ fn check_dimension(table: &Table, dimension: &pb::Dimension) -> Result<u16, Refu
 }
 
 /// Validates an encoded row. Sets `integers` to the value of each column that could be a timestamp.
-fn check_row(
-    table: &Table,
-    value: &[u8],
-    integers: &mut Vec<Option<i64>>,
-) -> Result<(), row::RowError> {
+fn check_row(table: &Table, value: &[u8], integers: &mut Integers) -> Result<(), row::RowError> {
     integers.clear();
     let mut null_column = None;
 
@@ -517,6 +555,13 @@ fn timestamp_of(integer: Option<i64>) -> Result<u64, &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+    use stela_types::put_rows::unpack;
+    use stela_types::schema::Replace;
+
     use super::*;
     use crate::entry::{Content, Entry};
     use crate::fixtures::{schemaless_table, table_with_ts_index};
@@ -675,5 +720,81 @@ mod tests {
         // A row must not omit a column that is `NOT NULL`.
         table.columns.push(added("d", true));
         assert!(put(&table, &times, &before, None, Format::Summed, 0, false).is_err());
+    }
+
+    /// Returns a row for [`table_with_ts_index`] that is usually valid.
+    fn random_row(rng: &mut StdRng) -> pb::Row {
+        let text = ["a", "a", "b|c", "-"][rng.random_range(0..4_usize)];
+        let values = [Value::Varchar(text.into()), Value::BigInt(rng.random_range(-1..20))];
+        let mut value = row::encode(&table_with_ts_index().columns, &values).unwrap();
+        if rng.random_bool(0.05) {
+            value.truncate(rng.random_range(0..value.len()));
+        }
+
+        let mut dimensions = Vec::new();
+        for (index, probability) in [(1, 0.03), (0, 0.9), (1, 0.5), (1 << 16, 0.03)] {
+            if rng.random_bool(probability) {
+                let key = if rng.random_bool(0.03) { "" } else { text };
+                dimensions.push(dimension(index, key.as_bytes()));
+            }
+        }
+        pb::Row { time: rng.random(), dimensions, value: value.into() }
+    }
+
+    fn random_table(rng: &mut StdRng) -> Table {
+        let mut table =
+            if rng.random_bool(0.8) { table_with_ts_index() } else { schemaless_table() };
+        table.partition_num = rng.random_range(1..3);
+        if rng.random_bool(0.3) {
+            table.options.replace = Replace::Time;
+        }
+        for index in &mut table.indexes {
+            index.deleted = rng.random_bool(0.15);
+            index.escaped = rng.random();
+        }
+        table
+    }
+
+    #[test]
+    fn packed_rows_are_accepted_rejected_and_stored_like_messages() {
+        let mut outcomes = BTreeSet::new();
+        for seed in 0..3000 {
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let table = random_table(rng);
+            let expected = rng.random_bool(0.2).then_some(Expected::Row { ts: 10, hash: 1 });
+            let format = if rng.random_bool(0.1) { Format::Plain } else { Format::Summed };
+            let encode = |request: &pb::PutRequest| {
+                put(&table, &[None, Some(1)], request, expected.as_ref(), format, 9, true)
+            };
+
+            let row_count = rng.random_range(0..4_usize);
+            let merge = pb::Merge { expected: vec![1, 2], ..Default::default() };
+            let messages = pb::PutRequest {
+                rows: (0..row_count).map(|_| random_row(rng)).collect(),
+                if_absent: rng.random(),
+                escapes: rng.random(),
+                merge: rng.random_bool(0.2).then(|| Box::new(merge)),
+                ..Default::default()
+            };
+            let outcome = encode(&messages);
+
+            // Any suffix of the rows may be packed.
+            for first_packed in 0..row_count {
+                let mut packed = messages.clone();
+                let suffix = packed.rows.split_off(first_packed);
+                packed.packed_rows = Rows::new(&suffix, &[]).pack();
+                assert_eq!(unpack(&packed.packed_rows), suffix, "seed {seed}");
+                assert_eq!(encode(&packed), outcome, "seed {seed}");
+                assert_eq!(Rows::of(&packed).packed_bytes(), Rows::of(&messages).packed_bytes());
+
+                let length = packed.packed_rows.len() - rng.random_range(1..16_usize);
+                packed.packed_rows.truncate(length);
+                assert_eq!(encode(&packed), Err(Malformed("packed_rows").into()), "seed {seed}");
+            }
+            outcomes.insert(outcome.map(|body| body[0]).map_err(|refusal| refusal.code as i32));
+        }
+
+        // The cases cover six kinds of entries and five error codes.
+        assert_eq!(outcomes.len(), 11, "{outcomes:?}");
     }
 }

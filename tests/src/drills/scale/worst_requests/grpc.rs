@@ -5,6 +5,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{Kind, MessageDescriptor, MethodDescriptor};
 use stela_proto::tablet as pb;
+use stela_types::put_rows::Rows;
 use stela_types::schema::limits;
 
 use super::Case;
@@ -17,6 +18,8 @@ const MAX_MESSAGE_BYTES: usize = 20 << 20;
 const MAX_ADMIN_MESSAGE_BYTES: usize = 4 << 20;
 /// The space for the fields around the elements of a message.
 const MARGIN_BYTES: usize = 100;
+/// The packed size of a row with a key of one byte and no value.
+const PACKED_ROW_BYTES: usize = 25;
 /// The column of strings in the tables `large` and `many`.
 const TEXT_COLUMN: u32 = 2;
 /// A field number that no message has.
@@ -201,11 +204,14 @@ fn most_rows(tables: &Tables) -> Vec<Call> {
     let row = pb::Row { time: FIRST_TIME, dimensions, value: Bytes::new() };
     let put =
         pb::PutRequest { target, rows: vec![row; limits::REQUEST / 17], ..Default::default() };
+    let packed_count = (MAX_MESSAGE_BYTES - MARGIN_BYTES) / PACKED_ROW_BYTES;
+    let packed_rows = Rows::new(&put.rows[..packed_count], &[]).pack();
 
     let deleted = |n| pb::DeletedRow { key: format!("{n:06}").into(), ..Default::default() };
     let rows = (0..limits::REQUEST / 23).map(deleted).collect();
     vec![
         tablet_call("Put", &put),
+        tablet_call("Put", &pb::PutRequest { target, packed_rows, ..Default::default() }),
         tablet_call("Delete", &pb::DeleteRequest { target, rows, ..Default::default() }),
     ]
 }
