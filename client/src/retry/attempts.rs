@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use stela_proto::tablet::{Target, answer, call};
 use stela_types::code::{Code, Refusal};
 use tokio::sync::watch;
@@ -177,12 +178,12 @@ impl<'a> Attempts<'a> {
     }
 
     /// Makes one attempt. It ends early if the tablet falls silent and the nameservers replace it.
-    pub(crate) async fn attempt(
-        &mut self,
-        connection: &Arc<TabletConnection>,
+    pub(crate) fn attempt<'call>(
+        &'call self,
+        connection: &'call Arc<TabletConnection>,
         mut kind: call::Kind,
         size: usize,
-    ) -> Result<answer::Kind, CallFailure> {
+    ) -> impl Future<Output = Result<answer::Kind, CallFailure>> + Send {
         let driver = &self.shared.driver;
         // The table has another ID in each cluster.
         if let Some((_, tid)) = self.route.as_ref().and_then(|route| route.location.as_ref())
@@ -193,12 +194,14 @@ impl<'a> Attempts<'a> {
 
         let expiry = (Instant::now() + self.attempt_timeout).min(self.deadline);
         let deadline = Deadline { expiry, limit: self.deadline };
-        let until_replaced = || Box::pin(self.wait_until_replaced(connection.endpoint())) as _;
+        let until_replaced = move || -> BoxFuture<'call, ()> {
+            Box::pin(self.wait_until_replaced(connection.endpoint()))
+        };
         let call = OutgoingCall { kind, size, max_reply_bytes: self.max_reply_bytes };
 
         let is_large_read = self.max_reply_bytes > MAX_SMALL_REPLY_BYTES;
-        let connection = if is_large_read { &connection.large_reads() } else { connection };
-        connection.call(driver.handle(), call, deadline, until_replaced).await
+        let connection = if is_large_read { connection.large_reads() } else { connection };
+        connection.call(driver.handle(), call, deadline, until_replaced)
     }
 
     /// Polls the route until the replica at `endpoint` has left the in-sync set, or has lost the leadership that it

@@ -8,8 +8,6 @@
 //! * A number belongs to one request, whose retries are identical. A session is abandoned if its first request was not
 //!   acknowledged or if the partition has forgotten it.
 
-use std::collections::BTreeSet;
-
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -17,6 +15,7 @@ use crate::transport::connection_pin::ConnectionPin;
 
 /// How many numbers of one session a partition remembers.
 pub(crate) const DEDUP_RANGE: u64 = 64;
+const _: () = assert!(DEDUP_RANGE <= u64::BITS as u64, "each number in use needs a bit");
 
 /// The request ids of one client in one partition.
 pub(crate) struct Session {
@@ -30,18 +29,14 @@ struct State {
     next: u64,
     /// Whether the partition has acknowledged a request, and therefore knows the session.
     established: bool,
-    in_flight: BTreeSet<u64>,
+    /// The numbers in use. Bit `n` stands for the number `next - 1 - n`.
+    in_flight: u64,
 }
 
 impl State {
     fn new() -> Self {
         // 0 is "no request id" on the wire.
-        Self {
-            id: rand::random_range(1..=u64::MAX),
-            next: 1,
-            established: false,
-            in_flight: BTreeSet::new(),
-        }
+        Self { id: rand::random_range(1..=u64::MAX), next: 1, established: false, in_flight: 0 }
     }
 
     /// Returns how many more requests may be sent now.
@@ -51,10 +46,8 @@ impl State {
             return u64::from(self.next == 1);
         }
 
-        match self.in_flight.first() {
-            Some(lowest) => (lowest + DEDUP_RANGE).saturating_sub(self.next),
-            None => DEDUP_RANGE,
-        }
+        let span = u64::BITS - self.in_flight.leading_zeros();
+        DEDUP_RANGE - u64::from(span)
     }
 }
 
@@ -103,7 +96,7 @@ impl Session {
 
         let seq = state.next;
         state.next += 1;
-        state.in_flight.insert(seq);
+        state.in_flight = (state.in_flight << 1) | 1;
         Some(Slot { owner: self, session: state.id, seq, acknowledged: false })
     }
 }
@@ -131,7 +124,8 @@ impl Drop for Slot<'_> {
         let mut state = self.owner.state.lock();
         let before = state.available_slots();
         if state.id == self.session {
-            state.in_flight.remove(&self.seq);
+            let bit = state.next - 1 - self.seq;
+            state.in_flight &= !(1 << bit);
             if self.acknowledged {
                 state.established = true;
             } else if !state.established {

@@ -13,7 +13,7 @@
 //! * A gateway cancels the reads for which nobody waits any longer, because its session outlives its callers.
 //! * No call is sent to a tablet whose cluster has another name or ID.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use futures::Stream;
 use futures::future::{self, BoxFuture, Either};
 use parking_lot::Mutex;
@@ -152,9 +153,9 @@ impl TabletConnection {
     }
 
     /// Returns the connection for reads whose replies are known to be large, which would delay the replies behind them.
-    pub(crate) fn large_reads(&self) -> Arc<Self> {
+    pub(crate) fn large_reads(&self) -> &Arc<Self> {
         let create = || Arc::new(Self { is_for_large_reads: true, ..self.sibling() });
-        self.large_reads.get_or_init(create).clone()
+        self.large_reads.get_or_init(create)
     }
 
     fn sibling(&self) -> Self {
@@ -178,28 +179,32 @@ impl TabletConnection {
         self.avoided_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
-    /// Sends a call and waits for the response. The caller must check that the response is of the right kind.
+    /// Queues a call immediately, so that the future of its response does not have to hold it. The caller must check
+    /// that the response is of the right kind.
     ///
-    /// If the tablet falls silent, `until_replaced` is called. The call is abandoned once the returned future
-    /// completes.
-    pub(crate) async fn call<'a>(
+    /// If the tablet falls silent, `until_replaced` is called. The call is abandoned once the future of that
+    /// function completes.
+    pub(crate) fn call<'a>(
         self: &Arc<Self>,
         runtime: &Handle,
         call: OutgoingCall,
         deadline: impl Into<Deadline>,
-        until_replaced: impl FnOnce() -> BoxFuture<'a, ()>,
-    ) -> Reply {
+        until_replaced: impl FnOnce() -> BoxFuture<'a, ()> + Send,
+    ) -> impl Future<Output = Reply> + Send {
         let (id, event) = self.enqueue(runtime, call, deadline.into());
         let mut cancel_guard = CancelGuard(Some((self, id)));
-        let reply = match event.await {
-            Ok(CallEvent::Completed(reply)) => reply,
-            Ok(CallEvent::Stalled(event)) => {
-                Box::pin(self.wait_or_abandon(id, event, until_replaced())).await
-            }
-            Err(_) => Err(closed_client_error()),
-        };
-        cancel_guard.0 = None;
-        reply
+
+        async move {
+            let reply = match event.await {
+                Ok(CallEvent::Completed(reply)) => reply,
+                Ok(CallEvent::Stalled(event)) => {
+                    Box::pin(self.wait_or_abandon(id, event, until_replaced())).await
+                }
+                Err(_) => Err(closed_client_error()),
+            };
+            cancel_guard.disarm();
+            reply
+        }
     }
 
     /// Waits for the reply to a stalled call, and fails the call once `replaced` completes.
@@ -530,6 +535,12 @@ fn closed_client_error() -> CallFailure {
 
 /// Removes the call when its caller stops waiting.
 struct CancelGuard<'a>(Option<(&'a TabletConnection, u64)>);
+
+impl CancelGuard<'_> {
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
