@@ -367,13 +367,13 @@ impl Client {
         if let Some(handle) =
             tables.get(&table.tid.0).filter(|handle| handle.is_reusable_for(&table))
         {
+            handle.routes.record_level(level);
             handle.routes.update(&site, table.tid.0, &row.partitions);
-            handle.routes.raise_level(level);
             return Ok(handle.clone());
         }
 
         let routes = Routes::new(&site, row, &table);
-        routes.raise_level(level);
+        routes.record_level(level);
         let handle = Arc::new(TableHandle::new(self.0.clone(), table, routes));
         tables.insert(handle.tid(), handle.clone());
         Ok(handle)

@@ -10,7 +10,7 @@ use stela_types::quota::retry_after;
 
 use super::{Point, PointWrite};
 use crate::backoff::backoff;
-use crate::write::{PartitionWrite, PendingWrite, PutMode};
+use crate::write::{PartRows, PartitionWrite, PendingWrite, PutMode};
 
 /// The size of a row in a request, besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 24;
@@ -105,7 +105,7 @@ impl PointWrite<'_> {
             .map(|row| row.value.len() + row.dimensions[0].key.len() + ROW_OVERHEAD_BYTES)
             .sum();
         let part = PartitionWrite::Rows {
-            rows,
+            rows: PartRows::Messages(rows),
             ack: pb::AckLevel::Table,
             mode: PutMode::IfAbsent,
             version: self.table.routes.definition().version(),

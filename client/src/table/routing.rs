@@ -6,7 +6,7 @@
 //!   for their own backoff, never for a nameserver.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use stela_proto::{common, nameserver as pb};
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::locality::Zone;
+use stela_types::put_rows::PACKED_ROWS_LEVEL;
 use stela_types::schema::Table;
 use tokio::sync::watch;
 
@@ -110,6 +111,8 @@ pub(crate) struct Routes {
     refresh_error: Mutex<Option<Refusal>>,
     /// A lower bound on the cluster's format level.
     level: Mutex<Level>,
+    /// The level that was reported last. It is below `level` after a move to an older cluster.
+    reported_level: AtomicU32,
     refreshing: AtomicBool,
     changed: watch::Sender<u64>,
 }
@@ -128,6 +131,7 @@ impl Routes {
             refresh_error: Mutex::new(None),
             // Tables have a creation time from format level 3 on.
             level: Mutex::new(if table.created > 0 { Level(3) } else { Level::FIRST }),
+            reported_level: AtomicU32::new(Level::FIRST.0),
             refreshing: AtomicBool::new(false),
             changed: watch::Sender::new(0),
         };
@@ -141,9 +145,24 @@ impl Routes {
     }
 
     /// Records a format level that a nameserver has reported.
-    pub(crate) fn raise_level(&self, reported: Level) {
+    pub(crate) fn record_level(&self, reported: Level) {
         let mut level = self.level.lock();
         *level = reported.max(*level);
+        self.reported_level.store(reported.0, Ordering::Relaxed);
+    }
+
+    /// Returns the format level that the cluster in use has reported last.
+    pub(crate) fn reported_level(&self) -> Level {
+        Level(self.reported_level.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn accepts_packed_rows(&self) -> bool {
+        self.reported_level() >= PACKED_ROWS_LEVEL
+    }
+
+    /// Returns the version of the newest known table definition.
+    pub(crate) fn version(&self) -> u32 {
+        self.definition.lock().version()
     }
 
     pub(crate) fn route(&self, pid: u32) -> Arc<Route> {
@@ -316,7 +335,7 @@ impl Routes {
         if site.is_abandoned() || !site.identity.learn_id(&reply.cluster_id) {
             return Err(Refusal::new(Code::RpcFailed, "the client has moved to another cluster"));
         }
-        self.raise_level(Level(reply.level));
+        self.record_level(Level(reply.level));
 
         // The name may belong to a new table by now. Ours has the same ID, or in another cluster the same stream.
         let route = self.route(0);

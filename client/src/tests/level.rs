@@ -1,5 +1,7 @@
 //! Tests requests to a nameserver at format level 3, which knows neither zones nor quotas.
 
+use stela_types::put_rows::{PACKED_ROWS_LEVEL, unpack};
+
 use super::*;
 
 #[tokio::test]
@@ -45,4 +47,34 @@ async fn every_option_above_the_level_of_the_cluster_is_rejected_by_name() {
         assert_eq!(error.code, Code::LevelTooLow, "{error}");
         assert!(error.text.contains(option.name), "{error}");
     }
+}
+
+#[tokio::test]
+async fn small_rows_are_packed_only_for_a_cluster_that_reads_them() {
+    let tablet = Tablet::start(steps(vec![stored(1), stored(2), reject(Code::NotServing, "", 1)]));
+    let endpoints = [tablet.endpoint.as_str()];
+    let (client, table, _nameserver) =
+        client(table_row(&endpoints, &endpoints), TEST_TIMEOUT).await;
+    let small_rows = || vec![table.plain("a", "v", 1), table.plain("b", "w", 2)];
+    let sent = |position: usize| match tablet.calls.lock()[position].kind.clone() {
+        Some(pb::call::Kind::Put(put)) => put,
+        other => panic!("{other:?} is not a put"),
+    };
+
+    client.put(&table, small_rows()).await.unwrap();
+    let messages = sent(0).rows;
+    assert_eq!((messages.len(), sent(0).packed_rows.len()), (2, 0));
+
+    table.routes.record_level(PACKED_ROWS_LEVEL);
+    client.put(&table, vec![table.plain("a", vec![0_u8; 1 << 16], 1)]).await.unwrap();
+    assert_eq!((sent(1).rows.len(), sent(1).packed_rows.len()), (1, 0));
+
+    // The client learns of a lower level between two attempts.
+    let mut put = Box::pin(client.put(&table, small_rows()));
+    assert!(futures::poll!(&mut put).is_pending());
+    table.refresh().await.unwrap();
+    put.await.unwrap();
+    assert!(sent(2).rows.is_empty());
+    assert_eq!(unpack(&sent(2).packed_rows), messages);
+    assert_eq!((sent(3).rows, sent(3).packed_rows.len()), (messages, 0));
 }

@@ -1,11 +1,15 @@
 //! Writes. Each partition gets one request with one id, which is retried unchanged until its outcome is known (R32,
 //! R33).
 //!
-//! A put is checked against the [`limits`] and [`split`] into parts. [`send`] sends the parts of puts and deletes, and
-//! [`partition`] retries each of them.
+//! A put is checked against the [`limits`] and [`split`] into parts, each with its [`rows`]. [`send`] sends the parts
+//! of puts and deletes, and [`partition`] retries each of them.
+//!
+//! A future is as large as the largest one that it awaits, and each put allocates and copies one. The futures of rare
+//! cases are therefore boxed.
 
 mod limits;
 mod partition;
+mod rows;
 mod send;
 mod split;
 
@@ -24,6 +28,7 @@ use crate::table::added_since;
 use crate::{Client, Row, TableHandle, WriteError};
 
 pub(crate) use self::limits::check_row_limits;
+pub(crate) use self::rows::PartRows;
 
 /// Identifies an acknowledged write in one partition. A read [`After`](crate::ReadFrom::After) it sees the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,7 +85,7 @@ impl PutOutcome {
 /// The part of a write that goes to one partition.
 pub(crate) enum PartitionWrite {
     Rows {
-        rows: Vec<pb::Row>,
+        rows: PartRows,
         ack: pb::AckLevel,
         mode: PutMode,
         /// The schema version for whose indexes the rows have keys.
@@ -98,7 +103,7 @@ impl PartitionWrite {
     /// Returns whether any row has a key in the given index.
     fn has_index(&self, index: Option<u32>) -> bool {
         let Self::Rows { rows, .. } = self else { return false };
-        rows.iter().flat_map(|row| &row.dimensions).any(|dimension| Some(dimension.index) == index)
+        rows.iter().flat_map(|row| row.dimensions).any(|dimension| Some(dimension.index) == index)
     }
 
     /// Makes the write conditional on `row` being the newest row of its first key.
@@ -194,8 +199,8 @@ impl Client {
         options: PutOptions,
     ) -> Result<PutOutcome, WriteError> {
         let mode = options.mode;
-        let once = options.once.clone().map(IdempotentIds::new);
-        let once = once.as_ref();
+        let once = options.once.map(|id| Box::new(IdempotentIds::new(id)));
+        let once = once.as_deref();
         let ack = match options.ack {
             None => pb::AckLevel::Table,
             Some(Ack::All) => pb::AckLevel::All,
@@ -223,10 +228,7 @@ impl Client {
 
         let mut outcome = PutOutcome::default();
         if let Some(newest) = options.newest {
-            // Write the part with the first key first, because its comparison decides whether the others are written.
-            let decides = |(_, part): &(u32, PartitionWrite)| part.has_index(first_index);
-            let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
-            let deciding = vec![(pid, part.if_newest(newest))];
+            let deciding = vec![take_deciding_part(&mut parts, first_index, newest)];
             outcome = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
                 .await?;
             // For a compare-and-put, `existed` means that the comparison has failed.
@@ -251,9 +253,11 @@ impl Client {
             };
         }
 
-        let tokens =
-            self.write_to_added_indexes(table, definition, &values, ack, size, once).await?;
-        outcome.parts.extend(tokens);
+        if table.routes.version() > definition.version() {
+            let write =
+                Box::pin(self.write_to_added_indexes(table, definition, &values, ack, size, once));
+            outcome.parts.extend(write.await?);
+        }
         Ok(outcome)
     }
 
@@ -342,6 +346,18 @@ fn add_missing_keys(
     table
         .add_new_index_keys(definition, rows)
         .map_err(|error| WriteError::Refused(Refusal::new(Code::PutFailed, error.to_string())))
+}
+
+/// Removes the part of a compare-and-put that has its first key, and adds the comparison to it. That part is written
+/// first, because it decides whether the others are written.
+fn take_deciding_part(
+    parts: &mut Vec<(u32, PartitionWrite)>,
+    first_index: Option<u32>,
+    newest: Option<pb::ScanRow>,
+) -> (u32, PartitionWrite) {
+    let position = parts.iter().position(|(_, part)| part.has_index(first_index));
+    let (pid, part) = parts.swap_remove(position.unwrap_or(0));
+    (pid, part.if_newest(newest))
 }
 
 /// Returns the outcome of a compare-and-put whose deciding part is stored, given the result of its other parts.

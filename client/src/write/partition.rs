@@ -34,11 +34,13 @@ fn build_request(
 
     match part {
         PartitionWrite::Rows { rows, ack, mode, version, newest, merge } => {
+            let (rows, packed_rows) = rows.to_wire(table.routes.accepts_packed_rows());
             let put = pb::PutRequest {
                 target,
                 session,
                 seq,
-                rows: rows.clone(),
+                rows,
+                packed_rows,
                 again,
                 ack: (*ack).into(),
                 if_absent: *mode != PutMode::Always,
@@ -125,13 +127,13 @@ pub(super) async fn write_part(
         let is_replicated = table.schema().stream.is_some();
         if is_replicated && let Some(refusal) = finder.standby_refusal() {
             finder.suspect_primary();
-            should_retry = attempts.on_rejection(refusal, "", 0).await;
+            should_retry = Box::pin(attempts.on_rejection(refusal, "", 0)).await;
             continue;
         }
         finder.check_unambiguous().map_err(|refusal| write.error(refusal))?;
 
         let Some((connection, epoch)) = attempts.target() else {
-            should_retry = attempts.on_no_target().await;
+            should_retry = Box::pin(attempts.on_no_target()).await;
             continue;
         };
         let connection = if pinned.is_bulk { connection.bulk() } else { connection };
@@ -146,7 +148,7 @@ pub(super) async fn write_part(
             }
             Err(failure) => {
                 write.maybe_applied |= failure.sent;
-                should_retry = attempts.on_no_response(&failure).await;
+                should_retry = Box::pin(attempts.on_no_response(&failure)).await;
                 continue;
             }
         };
@@ -156,7 +158,7 @@ pub(super) async fn write_part(
             *skipped_rows = reply.skipped_rows;
             return Ok(acknowledgement);
         };
-        should_retry = write.on_rejection(&mut attempts, part, refusal, &reply).await?;
+        should_retry = Box::pin(write.on_rejection(&mut attempts, part, refusal, &reply)).await?;
     }
     Err(write.error(attempts.into_error()))
 }
@@ -298,9 +300,7 @@ async fn acquire_request_id<'a>(
 ) -> Result<Slot<'a>, WriteError> {
     match session.try_acquire_slot() {
         Some(slot) => Ok(slot),
-        None => shared
-            .driver
-            .timeout_at(deadline, session.acquire_slot())
+        None => Box::pin(shared.driver.timeout_at(deadline, session.acquire_slot()))
             .await
             .ok_or_else(|| WriteError::Refused(Code::Busy.into())),
     }

@@ -124,7 +124,9 @@ impl Client {
         if results.is_empty() && !pending.is_empty() {
             return Err(WriteError::Refused(Code::Busy.into()));
         }
-        results.splice(..0, stored);
+        if !stored.is_empty() {
+            results.splice(..0, stored);
+        }
         merge_outcomes(results)
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::schema::Table;
 
+use super::rows::{PartRowsBuilder, should_pack};
 use super::{PartitionWrite, PutMode};
 use crate::{Row, TableHandle};
 
@@ -36,38 +37,44 @@ pub(super) fn split_by_partition(
             separate_index: is_separate.then_some(*index),
         }
     };
-    let to_wire = |(index, key)| pb::Dimension { index, key };
-
-    let mut parts: BTreeMap<(u32, PutMode), Vec<pb::Row>> = BTreeMap::new();
-    for Row { time, dimensions, value } in rows {
-        if let [only] = &dimensions[..] {
-            // This row needs no copy, and its list of dimensions is converted in place.
-            let DimensionGroup { pid, mode, .. } = group_of(only);
-            let dimensions = dimensions.into_iter().map(to_wire).collect();
-            parts.entry((pid, mode)).or_default().push(pb::Row { time, dimensions, value });
-            continue;
-        }
-
-        let mut groups: Vec<(DimensionGroup, Vec<pb::Dimension>)> = Vec::new();
-        for dimension in dimensions {
-            let group = group_of(&dimension);
-            match groups.iter_mut().find(|(other, _)| *other == group) {
-                Some((_, members)) => members.push(to_wire(dimension)),
-                None => groups.push((group, vec![to_wire(dimension)])),
-            }
-        }
-
-        for (DimensionGroup { pid, mode, .. }, dimensions) in groups {
-            let row = pb::Row { time, dimensions, value: value.clone() };
-            parts.entry((pid, mode)).or_default().push(row);
-        }
-    }
-
     let version = definition.version();
-    let part = |((pid, mode), rows)| {
+    let to_part = |pid: u32, mode: PutMode, builder: PartRowsBuilder| {
+        let rows = builder.finish();
         (pid, PartitionWrite::Rows { rows, ack, mode, version, newest: None, merge: None })
     };
-    parts.into_iter().map(part).collect()
+    let is_packed = table.routes.accepts_packed_rows() && should_pack(&rows);
+
+    // The most common put needs no grouping.
+    if let [row] = &rows[..]
+        && let [only] = &row.dimensions[..]
+    {
+        let DimensionGroup { pid, mode, .. } = group_of(only);
+        let mut builder = PartRowsBuilder::new(is_packed);
+        builder.push(row, row.dimensions.iter());
+        return vec![to_part(pid, mode, builder)];
+    }
+
+    let mut parts: BTreeMap<(u32, PutMode), PartRowsBuilder> = BTreeMap::new();
+    let mut groups: Vec<DimensionGroup> = Vec::new();
+    for row in rows {
+        groups.clear();
+        for dimension in &row.dimensions {
+            groups.push(group_of(dimension));
+        }
+
+        // The first dimension of each group adds the row with all dimensions of that group.
+        for (position, group) in groups.iter().enumerate() {
+            if groups[..position].contains(group) {
+                continue;
+            }
+            let members = row.dimensions.iter().zip(&groups).filter(|(_, other)| *other == group);
+            let builder = parts
+                .entry((group.pid, group.mode))
+                .or_insert_with(|| PartRowsBuilder::new(is_packed));
+            builder.push(&row, members.map(|(dimension, _)| dimension));
+        }
+    }
+    parts.into_iter().map(|((pid, mode), builder)| to_part(pid, mode, builder)).collect()
 }
 
 /// Returns whether an index was added after the table was created.
