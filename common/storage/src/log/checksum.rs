@@ -14,17 +14,48 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 /// Extends the checksum `previous_crc` with `bytes`.
 #[inline]
 pub(super) fn append(previous_crc: u32, bytes: &[u8]) -> u32 {
-    // The `crc32c` crate is faster for long inputs, which it processes in three parallel lanes.
+    // The bits in which a checksum differs from 0 are the checksum itself.
+    mismatched_bits(previous_crc, std::iter::once((bytes, 0)))
+}
+
+/// Returns whether each value has the checksum that it is paired with. For short values, this is faster than a call of
+/// [`checksum`] for each.
+#[inline]
+#[must_use]
+pub fn checksums_match<'a>(values: impl Iterator<Item = (&'a [u8], u32)>) -> bool {
+    mismatched_bits(0, values) == 0
+}
+
+/// Extends `seed` with each value separately, and returns the bits in which any result differs from the expected one.
+#[inline]
+fn mismatched_bits<'a>(seed: u32, values: impl Iterator<Item = (&'a [u8], u32)>) -> u32 {
     #[cfg(target_arch = "x86_64")]
-    if bytes.len() < 768 && std::arch::is_x86_feature_detected!("sse4.2") {
+    if std::arch::is_x86_feature_detected!("sse4.2") {
         // SAFETY: the CPU supports SSE 4.2, as checked above.
-        return unsafe { append_short(previous_crc, bytes) };
+        return unsafe { mismatched_bits_sse(seed, values) };
     }
-    crc32c::crc32c_append(previous_crc, bytes)
+    values.fold(0, |bits, (value, expected)| bits | (crc32c::crc32c_append(seed, value) ^ expected))
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
+fn mismatched_bits_sse<'a>(seed: u32, values: impl Iterator<Item = (&'a [u8], u32)>) -> u32 {
+    let mut bits = 0;
+    for (value, expected) in values {
+        // The `crc32c` crate is faster for long inputs, which it processes in three parallel lanes.
+        let crc = if value.len() < 768 {
+            append_short(seed, value)
+        } else {
+            crc32c::crc32c_append(seed, value)
+        };
+        bits |= crc ^ expected;
+    }
+    bits
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+#[inline]
 fn append_short(previous_crc: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u16, _mm_crc32_u32, _mm_crc32_u64};
 
@@ -50,6 +81,15 @@ fn append_short(previous_crc: u32, bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn equal_errors_in_a_batch_do_not_cancel_out() {
+        let good = (&b"123456789"[..], 0xe306_9283);
+        let bad = (&b"123456780"[..], 0xe306_9283);
+
+        assert!(checksums_match([good, good].into_iter()));
+        assert!(!checksums_match([bad, bad, good].into_iter()));
+    }
 
     #[test]
     fn matches_crc32c_crate_at_every_length_and_alignment() {

@@ -192,17 +192,28 @@ impl std::fmt::Debug for Map {
 #[inline]
 pub fn prefetch(bytes: &[u8]) {
     const CACHE_LINE_BYTES: usize = 64;
-    // The last byte may be in a cache line of its own.
-    for byte in bytes.iter().step_by(CACHE_LINE_BYTES).chain(bytes.last()) {
-        #[cfg(target_arch = "x86_64")]
-        {
-            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-            // SAFETY: a prefetch has no observable effect, and the address comes from a valid reference.
-            unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
-        }
-        #[cfg(not(target_arch = "x86_64"))]
-        std::hint::black_box(*byte);
+
+    // A chain of iterators would not be unrolled for a constant length.
+    for line in 0..bytes.len().div_ceil(CACHE_LINE_BYTES) {
+        prefetch_line(&bytes[line * CACHE_LINE_BYTES]);
     }
+
+    // The last byte may be in a cache line of its own.
+    if let Some(last) = bytes.last() {
+        prefetch_line(last);
+    }
+}
+
+#[inline(always)]
+fn prefetch_line(byte: &u8) {
+    #[cfg(target_arch = "x86_64")]
+    {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        // SAFETY: a prefetch has no observable effect, and the address comes from a valid reference.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    std::hint::black_box(*byte);
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ mod verify;
 mod walk;
 
 pub use append::{Appended, BatchRecord};
-pub use checksum::checksum;
+pub use checksum::{checksum, checksums_match};
 pub use ends::End;
 pub use error::{AppendError, Fatal, OpenError, ReadError};
 pub use handle::{Log, LogSize};

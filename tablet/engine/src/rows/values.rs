@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use stela_storage::log::{Log, Map, Position, SegmentRef, checksum, prefetch};
+use stela_storage::log::{Log, Map, Position, SegmentRef, checksum, checksums_match, prefetch};
 use stela_types::schema::limits;
 
 use super::key_rows::is_in_run;
@@ -263,6 +263,16 @@ impl<'a> Span<'a> {
         let offset = usize::try_from(position.wrapping_sub(self.first)).ok()?;
         self.bytes.get(offset..).filter(|rest| !rest.is_empty())
     }
+
+    /// Returns `BYTES` bytes at `position` and the bytes after them, or `None` if they are outside the span.
+    #[inline(always)]
+    fn split_at<const BYTES: usize>(self, position: u64) -> Option<(&'a [u8; BYTES], &'a [u8])> {
+        let offset = usize::try_from(position.wrapping_sub(self.first)).ok()?;
+        if offset > self.bytes.len().checked_sub(BYTES)? {
+            return None;
+        }
+        self.bytes[offset..].split_first_chunk()
+    }
 }
 
 /// Reads values sequentially. It caches the file of the last value, which usually contains the next one too.
@@ -345,34 +355,98 @@ impl<'a> ValueReader<'a> {
         max_rows: usize,
         visit: impl FnOnce(&[(u64, &[u8])]) -> R,
     ) -> Result<R, CorruptValue> {
-        let mut rows = [(0, &[][..]); MAX_BATCH_ROWS];
-        let mut count = 0;
-        let mut bytes = 0;
-
-        // A local copy of the reader can stay in registers.
-        let mut reader =
-            ValueReader { values: self.values, last: self.last, snapshot_read_to: None };
+        let mut batch = Batch {
+            rows: [(0, &[][..]); MAX_BATCH_ROWS],
+            checksums: [0; MAX_BATCH_ROWS],
+            count: 0,
+            bytes: 0,
+        };
+        let max_rows = MAX_BATCH_ROWS.min(max_rows).min(pointers.len());
+        let mut lacks_checksums = false;
         self.read_ahead(pointers.first().map_or(0, |first| first.position));
 
-        while count < MAX_BATCH_ROWS.min(max_rows).min(pointers.len()) && bytes < MAX_BATCH_BYTES {
-            if let Some(upcoming) = pointers.get(count + PREFETCH_DISTANCE_ROWS) {
-                reader.prefetch::<BATCH_PREFETCH_BYTES>(upcoming.position);
+        loop {
+            batch.extend_within(self.last, pointers, max_rows);
+            if batch.count == max_rows || batch.bytes >= MAX_BATCH_BYTES {
+                break;
             }
 
-            let RowPointer { ts, position } = pointers[count];
-            let value = verified_value(reader.bytes_from(position), position)?;
-            rows[count] = (ts, value);
-            count += 1;
-            bytes += value.len();
+            // The general path takes one row, and switches to its file.
+            if let Some(upcoming) = pointers.get(batch.count + PREFETCH_DISTANCE_ROWS) {
+                self.prefetch::<BATCH_PREFETCH_BYTES>(upcoming.position);
+            }
+            let RowPointer { ts, position } = pointers[batch.count];
+            let (value, stored_checksum) = split_value(self.bytes_from(position), position)?;
+            lacks_checksums |= stored_checksum.is_none();
+            batch.rows[batch.count] = (ts, value);
+            batch.checksums[batch.count] = stored_checksum.unwrap_or(0);
+            batch.count += 1;
+            batch.bytes += value.len();
         }
-        self.last = reader.last;
+
+        let rows = &batch.rows[..batch.count];
+        let values = rows.iter().zip(&batch.checksums).map(|((_, value), crc)| (*value, *crc));
+        if !lacks_checksums && checksums_match(values) {
+            return Ok(visit(rows));
+        }
+
+        for pointer in &pointers[..rows.len()] {
+            verified_value(self.bytes_from(pointer.position), pointer.position)?;
+        }
 
         // A disk error in a value without a checksum shows only after the value has been accessed.
-        let result = visit(&rows[..count]);
-        for (pointer, (_, value)) in pointers.iter().zip(&rows[..count]) {
+        let result = visit(rows);
+        for (pointer, (_, value)) in pointers.iter().zip(rows) {
             self.values.check_readable(pointer.position, value)?;
         }
         Ok(result)
+    }
+}
+
+/// Rows whose values have been located, but not verified.
+struct Batch<'a> {
+    rows: [(u64, &'a [u8]); MAX_BATCH_ROWS],
+    checksums: [u32; MAX_BATCH_ROWS],
+    count: usize,
+    /// The total size of the values.
+    bytes: usize,
+}
+
+impl<'a> Batch<'a> {
+    /// Adds the next of `pointers` for as long as their values, and those that are prefetched, are in `span` and have
+    /// checksums. The loop makes no calls, so that its state stays in registers.
+    #[inline(never)]
+    fn extend_within(&mut self, span: Span<'a>, pointers: &[RowPointer], max_rows: usize) {
+        if span.first & NO_CHECKSUM != 0 {
+            return;
+        }
+
+        let max_rows = max_rows.min(MAX_BATCH_ROWS).min(pointers.len());
+        let mut count = self.count;
+        let mut bytes = self.bytes;
+        while count < max_rows && bytes < MAX_BATCH_BYTES {
+            if let Some(upcoming) = pointers.get(count + PREFETCH_DISTANCE_ROWS) {
+                let Some((head, _)) = span.split_at::<BATCH_PREFETCH_BYTES>(upcoming.position)
+                else {
+                    break;
+                };
+                prefetch(head);
+            }
+
+            // The header has the length in its lower half, and the checksum in its upper half.
+            let RowPointer { ts, position } = pointers[count];
+            let Some((header, rest)) = span.split_at::<MAX_HEADER_BYTES>(position) else { break };
+            let header = u64::from_le_bytes(*header);
+            let Some(value) = rest.get(..header as u32 as usize) else { break };
+
+            self.rows[count] = (ts, value);
+            self.checksums[count] = (header >> 32) as u32;
+            count += 1;
+            bytes += value.len();
+        }
+
+        self.count = count;
+        self.bytes = bytes;
     }
 }
 
@@ -397,20 +471,26 @@ fn corrupt_value(position: u64, reason: &'static str) -> CorruptValue {
 /// Returns the value at the start of `bytes`, after verifying its checksum if it has one.
 #[inline(always)]
 pub fn verified_value(bytes: Option<&[u8]>, position: u64) -> Result<&[u8], CorruptValue> {
-    let missing = || corrupt_value(position, "is missing or truncated");
-    let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(missing)?;
-    let len = u32::from_le_bytes(*len) as usize;
-    if position & NO_CHECKSUM != 0 {
-        return rest.get(..len).ok_or_else(missing);
-    }
-
-    let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
-    let value = rest.get(..len).ok_or_else(missing)?;
-    if checksum(value) == u32::from_le_bytes(*crc) {
+    let (value, stored_checksum) = split_value(bytes, position)?;
+    if stored_checksum.is_none_or(|stored| checksum(value) == stored) {
         Ok(value)
     } else {
         Err(corrupt_value(position, "has a checksum mismatch"))
     }
+}
+
+/// Returns the unverified value at the start of `bytes`, and its checksum if it has one.
+#[inline(always)]
+fn split_value(bytes: Option<&[u8]>, position: u64) -> Result<(&[u8], Option<u32>), CorruptValue> {
+    let missing = || corrupt_value(position, "is missing or truncated");
+    let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(missing)?;
+    let len = u32::from_le_bytes(*len) as usize;
+    if position & NO_CHECKSUM != 0 {
+        return Ok((rest.get(..len).ok_or_else(missing)?, None));
+    }
+
+    let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
+    Ok((rest.get(..len).ok_or_else(missing)?, Some(u32::from_le_bytes(*crc))))
 }
 
 #[cfg(test)]
