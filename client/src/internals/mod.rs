@@ -6,7 +6,6 @@ pub(crate) mod row_builder;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{self, Value};
@@ -23,7 +22,7 @@ use crate::transport::call::OutgoingCall;
 use crate::write::PutMode;
 use crate::{
     AggregateRows, Client, GivenKey, Key as _, Page, PutOutcome, PutRows, Row, ScanRows,
-    TableHandle, WriteError, fields,
+    TableHandle, WriteError,
 };
 
 impl TableHandle {
@@ -65,18 +64,6 @@ impl ResultRows {
     /// Removes the rows, each with its time.
     pub fn take(&mut self) -> Vec<(u64, Vec<Value>)> {
         std::mem::take(&mut self.rows)
-    }
-
-    /// Converts one of the rows.
-    ///
-    /// # Errors
-    /// Fails if the row cannot be converted to `T`.
-    pub fn convert<T: DeserializeOwned>(
-        &self,
-        time: u64,
-        values: Vec<Value>,
-    ) -> Result<T, Refusal> {
-        Ok(fields::deserialize_values(&self.table, time, values)?)
     }
 }
 

@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::ser::{Error as _, Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 use serde_json::{Value, json};
+use stela_types::row;
 use stela_types::schema::{Column, ColumnType, Table};
 
 const BASE64: &str = "base64";
@@ -184,25 +185,67 @@ impl<'de> Deserialize<'de> for OutputRow {
 /// A result row, which serializes as an object with the names in `fields`.
 pub(crate) struct NamedValues<'a> {
     pub(crate) fields: &'a [&'a str],
-    pub(crate) values: Vec<StoredValue>,
+    pub(crate) values: &'a [row::Value],
+    /// The time, which follows the values if there is a field for it.
+    pub(crate) time: Option<u64>,
+    /// Whether 64-bit integers become strings.
+    pub(crate) numbers_as_text: bool,
 }
 
 impl Serialize for NamedValues<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer
-            .collect_map(self.fields.iter().zip(self.values.iter().map(|StoredValue(value)| value)))
+        let mut map = serializer.serialize_map(None)?;
+        for (name, value) in self.fields.iter().zip(self.values) {
+            match value {
+                row::Value::BigInt(number) if self.numbers_as_text => {
+                    map.serialize_entry(name, &number.to_string())?
+                }
+                _ => map.serialize_entry(name, &ResultValue(value))?,
+            }
+        }
+
+        if let Some((name, time)) = self.fields.get(self.values.len()).zip(self.time) {
+            map.serialize_entry(name, &time)?;
+        }
+        map.end()
     }
 }
 
-/// Converts the 64-bit integers among the values of these columns to strings.
-pub(crate) fn convert_numbers_to_text(values: &mut [StoredValue], columns: &[Column]) {
-    for (StoredValue(value), column) in values.iter_mut().zip(columns) {
-        convert_bigint_to_text(value, column);
+/// A value of a result row. It has the same JSON form as a [`StoredValue`].
+struct ResultValue<'a>(&'a row::Value);
+
+impl Serialize for ResultValue<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let number = match self.0 {
+            row::Value::Null => return serializer.serialize_unit(),
+            row::Value::Bool(flag) => return flag.serialize(serializer),
+            row::Value::SmallInt(number) => return number.serialize(serializer),
+            row::Value::Int(number) => return number.serialize(serializer),
+            row::Value::BigInt(number) | row::Value::Timestamp(number) => {
+                return number.serialize(serializer);
+            }
+            row::Value::Varchar(text) => return text.serialize(serializer),
+            row::Value::Date(_) => return self.0.text().serialize(serializer),
+            // The decimal form keeps 21.1 from becoming 21.100000381469727.
+            row::Value::Float(number) => number.to_string().parse().unwrap_or(f64::from(*number)),
+            row::Value::Double(number) => *number,
+        };
+
+        match non_finite_name(number) {
+            Some(name) => serializer.serialize_str(name),
+            None => serializer.serialize_f64(number),
+        }
     }
+}
+
+/// Returns the string form of a number that JSON cannot represent.
+fn non_finite_name(number: f64) -> Option<&'static str> {
+    let is_same = |special: &f64| *special == number || special.is_nan() && number.is_nan();
+    NOT_FINITE.iter().find(|(_, special)| is_same(special)).map(|(name, _)| *name)
 }
 
 /// A stored column value, converted to JSON.
-pub(crate) struct StoredValue(Value);
+struct StoredValue(Value);
 
 impl<'de> Deserialize<'de> for StoredValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -224,11 +267,7 @@ impl<'de> Deserialize<'de> for StoredValue {
             visits!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_str(&str));
 
             fn visit_f64<E>(self, number: f64) -> Result<StoredValue, E> {
-                let is_same =
-                    |special: &f64| *special == number || special.is_nan() && number.is_nan();
-                let name =
-                    NOT_FINITE.iter().find(|(_, special)| is_same(special)).map(|(name, _)| *name);
-                Ok(StoredValue(name.map_or_else(|| json!(number), Value::from)))
+                Ok(StoredValue(non_finite_name(number).map_or_else(|| json!(number), Value::from)))
             }
 
             fn visit_unit<E>(self) -> Result<StoredValue, E> {

@@ -10,7 +10,7 @@ use stela_query::values_bytes;
 
 use super::csv;
 use super::format::Format;
-use super::json::{NamedValues, StoredValue, convert_numbers_to_text};
+use super::json::NamedValues;
 use super::reply::{Failure, Result, json_response};
 
 /// The header of a CSV response that has the token of the next page.
@@ -29,6 +29,8 @@ const ROW_EXPANSION: usize = 8;
 const FIELD_OVERHEAD_BYTES: usize = 160;
 /// The bytes around the name of a field in JSON, including those of a null.
 const FIELD_SYNTAX_BYTES: usize = 8;
+/// Memory is reserved this far ahead, so that most small rows need neither a reservation nor the clock.
+const RESERVATION_STEP_BYTES: usize = 2 << 10;
 
 /// A response under construction.
 pub(crate) struct RowWriter {
@@ -40,6 +42,7 @@ pub(crate) struct RowWriter {
     rows: usize,
     warnings: Vec<String>,
     reserved: Reserved,
+    reserved_bytes: usize,
     pacer: Pacer,
 }
 
@@ -65,6 +68,7 @@ impl RowWriter {
             rows: 0,
             warnings: Vec::new(),
             reserved,
+            reserved_bytes: 0,
             pacer: Pacer::default(),
         }
     }
@@ -88,9 +92,12 @@ impl RowWriter {
         stored_bytes: usize,
         convert: impl FnOnce() -> std::result::Result<R, Refusal>,
     ) -> Result<()> {
-        self.pacer.tick().await;
-        let row_bytes = self.row_overhead_bytes + ROW_EXPANSION * stored_bytes;
-        self.reserved.resize(self.body.len() + row_bytes).await?;
+        let needed_bytes = self.body.len() + self.row_overhead_bytes + ROW_EXPANSION * stored_bytes;
+        if !(needed_bytes..=needed_bytes + RESERVATION_STEP_BYTES).contains(&self.reserved_bytes) {
+            self.pacer.tick().await;
+            self.reserved.resize(needed_bytes + RESERVATION_STEP_BYTES).await?;
+            self.reserved_bytes = needed_bytes + RESERVATION_STEP_BYTES;
+        }
 
         let row = convert()?;
         match self.format {
@@ -161,16 +168,11 @@ pub(crate) async fn write_result(
     warnings: Vec<String>,
 ) -> Result {
     let mut writer = RowWriter { warnings, ..RowWriter::new(format, fields.iter().copied()) };
+    let has_time_field = result.table.column("time").is_none();
     for (time, values) in result.take() {
-        let stored_bytes = values_bytes(&values);
-        let convert = || {
-            let mut values: Vec<StoredValue> = result.convert(time, values)?;
-            if numbers_as_text {
-                convert_numbers_to_text(&mut values, &result.table.columns);
-            }
-            Ok(NamedValues { fields, values })
-        };
-        writer.push(stored_bytes, convert).await?;
+        let time = has_time_field.then_some(time);
+        let row = NamedValues { fields, values: &values, time, numbers_as_text };
+        writer.push(values_bytes(&values), || Ok(row)).await?;
     }
     Ok(writer.finish(None))
 }
@@ -203,6 +205,22 @@ mod tests {
         assert_eq!(
             text(Format::Json, &rows, Some("7.1")).await.trim_end(),
             r#"{"code":0,"msg":"ok","rows":[{"a":1,"b":null},{"a":2,"b":"x"}],"next":"7.1"}"#
+        );
+    }
+
+    #[test]
+    fn result_values_have_the_form_of_stored_ones() {
+        use stela_types::row::Value::{BigInt, Double, Float, Null, Timestamp};
+        let row = NamedValues {
+            fields: &["a", "b", "c", "d", "e", "time"],
+            values: &[Float(21.1), Double(f64::NEG_INFINITY), BigInt(7), Timestamp(8), Null],
+            time: Some(9),
+            numbers_as_text: true,
+        };
+
+        assert_eq!(
+            serde_json::to_string(&row).unwrap(),
+            r#"{"a":21.1,"b":"-Infinity","c":"7","d":8,"e":null,"time":9}"#
         );
     }
 
