@@ -372,7 +372,7 @@ impl FuzzHarness {
     /// Flushes a store to runs, whose IDs start at `first_id`.
     fn flush(&self, store: &Store, first_id: u64) -> Vec<IndexRuns> {
         let mut next_id = first_id;
-        let runs = store.flush(&self.log, 0, &mut |fill| {
+        let runs = store.flush(&self.log, Level::KNOWN, 0, &mut |fill| {
             let id = next_id;
             let path = files::run(&self.dir, id);
             next_id += 1;

@@ -30,7 +30,7 @@ impl Unsigned for u128 {
     }
 }
 
-/// Appends a number. Only a number of up to 70 bits can be read back.
+/// Appends a number. [`read`] accepts only numbers of up to 70 bits.
 #[inline]
 pub fn write<T: Unsigned>(out: &mut Vec<u8>, mut number: T) {
     while number >= T::from(CONTINUATION_BIT) {
@@ -61,6 +61,19 @@ pub fn read_at_most<T: Unsigned>(input: &mut &[u8], max_bytes: u32) -> Option<T>
         }
     }
     None
+}
+
+/// Appends a signed number as a zigzag-encoded varint.
+#[inline]
+pub fn write_signed(out: &mut Vec<u8>, number: i64) {
+    write(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
+}
+
+/// Consumes a zigzag-encoded varint.
+#[inline]
+pub fn read_signed(input: &mut &[u8]) -> Option<i64> {
+    let number = read::<u64>(input)?;
+    Some((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 use std::io::{self, Write};
 
 use stela_storage::log::Log;
+use stela_types::level::Level;
 
 use crate::memtable::table::Memtable;
 use crate::rows::run_writer::write_run;
@@ -29,13 +30,14 @@ impl Store {
     pub fn flush(
         &self,
         log: &Log,
+        level: Level,
         max_merged_bytes: u64,
         create_run: &mut CreateRun<'_>,
     ) -> io::Result<Vec<IndexRuns>> {
         let indexes = self.memtables.iter().zip(&self.runs);
         indexes
             .map(|(memtable, runs)| {
-                self.flush_index(log, memtable, runs, max_merged_bytes, create_run)
+                self.flush_index(log, level, memtable, runs, max_merged_bytes, create_run)
             })
             .collect()
     }
@@ -44,6 +46,7 @@ impl Store {
     fn flush_index(
         &self,
         log: &Log,
+        level: Level,
         memtable: &Memtable,
         runs: &IndexRuns,
         max_merged_bytes: u64,
@@ -64,7 +67,7 @@ impl Store {
         let values =
             ValueFiles::new(log, self.snapshot.as_ref(), pointers.map(|pointer| pointer.position));
         let file = create_run(&mut |sink| {
-            write_run(sink, &self.table, Some((memtable, &values)), &layers[..merged_runs])
+            write_run(sink, &self.table, level, Some((memtable, &values)), &layers[..merged_runs])
         })?;
 
         layers.splice(..merged_runs, [Layer::new(file)]);

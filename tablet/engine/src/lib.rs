@@ -69,7 +69,7 @@
 //!
 //! // Flush: write a run, and then a manifest whose header describes the last entry.
 //! store.trim_memtable_keys(&|| false)?;
-//! let runs = store.flush(&log, 0, &mut |fill| {
+//! let runs = store.flush(&log, Level::KNOWN, 0, &mut |fill| {
 //!     let id = new_run_id();
 //!     RunFile::write(&disk, &files::run(dir, id), id, &|_| Ok(()), fill)
 //! })?;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use stela_runs::{DeadRows, DiskAccess};
 use stela_storage::fs::Disk;
+use stela_types::level::Level;
 use stela_types::schema::Table;
 
 use crate::rows::error::ReadError;
@@ -19,12 +20,17 @@ use crate::rows::key_rows::{KeyWalk, Span};
 use crate::rows::run_writer::write_run;
 use crate::snapshot::{IndexRuns, Layer, RunFile, files};
 
-/// Writes the live rows of neighboring runs as one run.
+/// Writes the live rows of neighboring runs as one run, in the format of `level`.
 ///
 /// # Errors
 /// Fails on an I/O error, or if rows cannot be [read](ReadError::is_cause_of).
-pub fn merge_runs(sink: &mut dyn Write, table: &Table, layers: &[Layer]) -> io::Result<()> {
-    write_run(sink, table, None, layers)
+pub fn merge_runs(
+    sink: &mut dyn Write,
+    table: &Table,
+    level: Level,
+    layers: &[Layer],
+) -> io::Result<()> {
+    write_run(sink, table, level, None, layers)
 }
 
 /// The planned replacement of a merge's inputs with its output.

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use stela_types::level::Level;
 use stela_types::schema::ColumnType;
 
 use crate::{DeadRows, DecodedColumn, DiskAccess, RowBuffer, Run, RunError, RunWriter, key_hash};
@@ -56,11 +57,16 @@ pub fn run(input: &[u8]) {
 
 /// Sorts rows into run order, and writes them.
 pub(crate) fn write(types: Vec<ColumnType>, rows: &mut [Row]) -> Vec<u8> {
+    write_at(Level::KNOWN, types, rows)
+}
+
+/// Like [`write()`], in the format of a level.
+pub(crate) fn write_at(level: Level, types: Vec<ColumnType>, rows: &mut [Row]) -> Vec<u8> {
     rows.sort_by_cached_key(|(key, time, _)| {
         (key_hash(key), key.clone(), std::cmp::Reverse(*time))
     });
 
-    let mut writer = RunWriter::new(Vec::new(), types).expect("a compressor can be created");
+    let mut writer = RunWriter::new(Vec::new(), types, level).expect("a compressor can be created");
     for key_rows in rows.chunk_by(|a, b| a.0 == b.0) {
         writer.start_key(&key_rows[0].0).expect("the keys are sorted");
         for (_, time, value) in key_rows {
@@ -91,6 +97,8 @@ pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
                 // The range is inclusive in order to also read a column that the run does not have.
                 for index in 0..=run.column_types().len().min(MAX_COLUMN_INDEX) {
                     reader.read_column(start, index, &mut column)?;
+                    let kind = run.column_types().get(index).copied().unwrap_or(ColumnType::Bool);
+                    _ = reader.summary(index, kind);
                 }
             }
             let end = reader.read_rows(start..entry.rows.end, &mut values)?;

@@ -2,6 +2,9 @@
 
 use std::ops::Range;
 
+use stela_types::schema::ColumnType;
+use stela_types::summary::ColumnSummary;
+
 use crate::block::{Block, DecodedColumn, RowBuffer};
 use crate::codec::packed::PADDING_BYTES;
 use crate::dictionary::Dictionaries;
@@ -303,8 +306,16 @@ impl<'a> RunReader<'a> {
         // A column that the run does not know is null, whatever its type.
         let kind = self.footer.types.get(column).copied();
         let block = self.block_of(row)?;
-        let kind = kind.unwrap_or(stela_types::schema::ColumnType::Bool);
+        let kind = kind.unwrap_or(ColumnType::Bool);
         out.decode(block, column, kind, 0..block.times().len()).ok_or_else(|| block.corrupt())
+    }
+
+    /// Returns the summary of a column of the block that was read last, including its dead rows. Returns `None` if the
+    /// block is opaque, or stores the column with another type.
+    #[must_use]
+    pub fn summary(&self, column: usize, kind: ColumnType) -> Option<ColumnSummary<'a>> {
+        let has_type = self.footer.types.get(column).is_none_or(|stored| *stored == kind);
+        if self.current.is_some() && has_type { self.block.summary(column, kind) } else { None }
     }
 
     /// Returns a string of a column of the block that was read last.

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use stela_golden::{assert_golden_round_trip, since_level};
+use stela_types::level::Level;
 use stela_types::route::murmur64;
 use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType};
 
 use crate::block::encodings::encodings_of;
 use crate::footer::SECTION_BLOCKS;
-use crate::fuzz::{Row, read_all, write};
+use crate::fuzz::{Row, read_all, write_at};
 use crate::{DeadRows, DiskAccess, Run, RunError};
 
 const FILE: &str = "runs.txt";
@@ -34,7 +35,7 @@ impl PartialEq for Sample {
 impl Sample {
     fn new(types: &[ColumnType], rows: impl IntoIterator<Item = Row>) -> Self {
         let mut rows: Vec<Row> = rows.into_iter().collect();
-        let bytes = write(types.to_vec(), &mut rows);
+        let bytes = write_at(Level(4), types.to_vec(), &mut rows);
         Self { types: types.to_vec(), rows, bytes }
     }
 
@@ -75,9 +76,9 @@ fn encode_row(types: &[ColumnType], values: &[Value]) -> Vec<u8> {
 }
 
 /// Returns integers of every type: constant, narrow, in even steps, and 64 bits wide.
-fn integers() -> Sample {
+fn integers(rows: u64) -> Sample {
     use ColumnType::{BigInt, Bool, Date, Int, SmallInt, Timestamp};
-    Sample::with_columns(&[Bool, SmallInt, Int, Date, BigInt, Timestamp], 40, |n| {
+    Sample::with_columns(&[Bool, SmallInt, Int, Date, BigInt, Timestamp], rows, |n| {
         vec![
             Value::Bool(noise(n) & 1 == 1),
             Value::SmallInt((noise(n) % 200) as i16 - 100),
@@ -90,9 +91,9 @@ fn integers() -> Sample {
 }
 
 /// Returns decimals of both precisions, decimals with exceptions, and numbers that are not decimals.
-fn floats() -> Sample {
+fn floats(rows: u64) -> Sample {
     use ColumnType::{Double, Float};
-    Sample::with_columns(&[Double, Float, Double, Double, Float], 40, |n| {
+    Sample::with_columns(&[Double, Float, Double, Double, Float], rows, |n| {
         let decimal = ((noise(n) % 2000) as f64 - 500.0) / 100.0;
         let exceptional = match n {
             7 => f64::NAN,
@@ -131,9 +132,9 @@ fn unique_strings() -> Sample {
 }
 
 /// Returns columns with some nulls, a column with only nulls, and a column that was added after the first rows.
-fn nulls() -> Sample {
+fn nulls(rows: u64) -> Sample {
     use ColumnType::{BigInt, Double, Int, Varchar};
-    Sample::with_columns(&[Int, Double, Varchar, BigInt, Int], 40, |n| {
+    Sample::with_columns(&[Int, Double, Varchar, BigInt, Int], rows, |n| {
         let sometimes = |value| if n % 5 == 0 { Value::Null } else { value };
         let mut values = vec![
             sometimes(Value::Int(n as i32)),
@@ -160,11 +161,11 @@ fn sections() -> Sample {
 fn uncompressed_samples() -> Vec<(String, Sample)> {
     let opaque = || (0..6).map(|n| (key(n).into_bytes(), NOW, vec![0xff; n as usize]));
     let samples = [
-        ("integers", integers()),
-        ("floats", floats()),
+        ("integers", integers(40)),
+        ("floats", floats(40)),
         ("frequent_strings", frequent_strings()),
         ("unique_strings", unique_strings()),
-        ("nulls", nulls()),
+        ("nulls", nulls(40)),
         ("sections", sections()),
         ("no_schema", Sample::new(&[], opaque())),
         ("malformed_rows", Sample::new(&[ColumnType::Int], opaque())),
@@ -186,6 +187,17 @@ fn runs_match_the_released_format() {
     let samples = since_level(4, |_| uncompressed_samples());
     let rewrite = |sample: &Sample| Sample::new(&sample.types, sample.rows.clone()).bytes;
     assert_golden_round_trip(FILE, "Run", samples, rewrite, Sample::read);
+}
+
+#[test]
+fn runs_with_summaries_match_the_released_format() {
+    let samples = since_level(5, |_| {
+        let samples = [("integers", integers(130)), ("floats", floats(130)), ("nulls", nulls(130))];
+        samples.map(|(name, sample)| (name.to_owned(), sample)).to_vec()
+    });
+    let rewrite =
+        |sample: &Sample| write_at(Level(5), sample.types.clone(), &mut sample.rows.clone());
+    assert_golden_round_trip(FILE, "SummarizedRun", samples, rewrite, Sample::read);
 }
 
 /// These runs are only read, because another zstd version may compress differently. The writer decodes every block that

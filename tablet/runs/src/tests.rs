@@ -1,5 +1,7 @@
 //! Tests of entire runs.
 
+mod summaries;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng as _};
+use stela_types::level::Level;
 use stela_types::row::{Value, encode};
 use stela_types::schema::{Column, ColumnType};
 
@@ -213,7 +216,7 @@ fn keys_with_equal_hashes_stay_apart() {
 
 #[test]
 fn rows_out_of_order_are_rejected() {
-    let mut writer = RunWriter::new(Vec::new(), Vec::new()).unwrap();
+    let mut writer = RunWriter::new(Vec::new(), Vec::new(), Level::KNOWN).unwrap();
     writer.start_key(b"a").unwrap();
     writer.push(5, b"").unwrap();
     assert!(writer.push(6, b"").is_err());

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use stela_types::level::Level;
 use stela_types::schema::ColumnType;
 
 use crate::block::{Block, BlockEncoder, MAX_BLOCK_ROWS, RowBuffer, StagedRows};
@@ -19,6 +20,8 @@ const MAX_BLOCK_BYTES: usize = 64 << 10;
 const COMPRESSED_STRINGS_BYTES: usize = 4 << 10;
 const UNCOMPRESSED_STRINGS_BYTES: usize = 8 << 10;
 const TIME_BYTES: usize = 8;
+/// The format level from which blocks store summaries.
+const SUMMARIES_LEVEL: Level = Level(5);
 
 /// Writes a run to `W`. Its memory is bounded, however many rows the run has.
 ///
@@ -53,15 +56,15 @@ fn invalid(text: &str) -> io::Error {
 }
 
 impl<W: Write> RunWriter<W> {
-    /// Starts a run for a table with these column types, which are empty if the table has no schema.
+    /// Starts a run in the format of `level`. The column types are empty if the table has no schema.
     ///
     /// # Errors
     /// Fails if the compressor cannot be created.
-    pub fn new(sink: W, types: Vec<ColumnType>) -> io::Result<Self> {
+    pub fn new(sink: W, types: Vec<ColumnType>, level: Level) -> io::Result<Self> {
         Ok(Self {
             sink,
             written: 0,
-            encoder: BlockEncoder::new(types.clone())?,
+            encoder: BlockEncoder::new(types.clone(), level >= SUMMARIES_LEVEL)?,
             block_limit: if types.is_empty() { COMPRESSED_STRINGS_BYTES } else { MAX_BLOCK_BYTES },
             footer: Footer { types, oldest: u64::MAX, ..Footer::default() },
             staged: StagedRows::default(),

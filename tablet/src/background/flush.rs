@@ -54,7 +54,7 @@ impl Maintenance {
             check()
         };
 
-        store.flush(&self.node.log, max_merged_bytes, &mut |fill| {
+        store.flush(&self.node.log, self.node.level(), max_merged_bytes, &mut |fill| {
             let id = new_run_id();
             let path = files::run(dir, id);
             created.push(path.clone());

@@ -297,7 +297,9 @@ impl Maintenance {
         };
 
         check()?;
-        let mut fill = |sink: &mut dyn io::Write| merge_runs(sink, &plan.table, &plan.inputs);
+        let level = self.node.level();
+        let mut fill =
+            |sink: &mut dyn io::Write| merge_runs(sink, &plan.table, level, &plan.inputs);
         Ok(self.write_run(path, id, &on_write, &mut fill)?.file().bytes())
     }
 

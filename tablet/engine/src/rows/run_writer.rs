@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::ops::Range;
 
 use stela_runs::{DiskAccess, RunWriter};
+use stela_types::level::Level;
 use stela_types::schema::Table;
 
 use super::error::ReadError;
@@ -23,11 +24,12 @@ const PREFETCHED_ROWS: usize = 4096;
 pub(crate) fn write_run(
     sink: &mut dyn Write,
     table: &Table,
+    level: Level,
     memtable: Option<(&Memtable, &ValueFiles)>,
     layers: &[Layer],
 ) -> io::Result<()> {
     let mut writer =
-        RunWriter::new(sink, table.columns.iter().map(|column| column.kind).collect())?;
+        RunWriter::new(sink, table.columns.iter().map(|column| column.kind).collect(), level)?;
     let keys = || memtable.into_iter().flat_map(|(memtable, _)| memtable.iter_from(b""));
     let mut walk = KeyWalk::new(keys(), layers, (0, &[]), DiskAccess::Wait)?;
 

@@ -47,7 +47,7 @@ impl Prices {
         let rows = (0..PRODUCTS).map(|product| prices.row(product, 0)).collect();
         prices.put(rows, false);
         if is_flushed {
-            let runs = prices.store.flush(&prices.fixture.log, 0, &mut |fill| {
+            let runs = prices.store.flush(&prices.fixture.log, Level::KNOWN, 0, &mut |fill| {
                 create_run(&run_path, rand::random(), fill)
             });
             prices.store.adopt_flushed_runs(runs.unwrap());

@@ -1,6 +1,6 @@
 //! Decodes the keys and times of a block.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use super::staged::range_of;
 use crate::RunError;
@@ -31,7 +31,7 @@ pub struct Block<'a> {
     pub(super) column_counts: Packed<'a>,
     /// For each column, the offset in `body` at which it ends. An opaque block does not use it.
     pub(super) column_ends: Packed<'a>,
-    /// The columns or the opaque values, followed by padding.
+    /// The columns and their summaries, or the opaque values, followed by the checksum and padding.
     pub(super) body: &'a [u8],
 }
 
@@ -80,6 +80,26 @@ impl<'a> Block<'a> {
     #[must_use]
     pub fn times(&self) -> &[u64] {
         &self.times
+    }
+
+    /// Returns whether all rows have the same key, so that their times descend.
+    #[inline]
+    #[must_use]
+    pub fn has_one_key(&self) -> bool {
+        self.key_count() == 1
+    }
+
+    /// Returns the times of the oldest and the newest row.
+    #[must_use]
+    pub fn time_range(&self) -> RangeInclusive<u64> {
+        let mut oldest = u64::MAX;
+        let mut newest = 0;
+        for key in 0..self.key_count() {
+            let rows = self.rows_of_key(key);
+            oldest = oldest.min(self.times[rows.end - 1]);
+            newest = newest.max(self.times[rows.start]);
+        }
+        oldest..=newest
     }
 
     /// Returns whether the rows are split into columns, as opposed to being opaque values.

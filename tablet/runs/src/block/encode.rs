@@ -5,6 +5,7 @@ use std::io;
 use stela_types::schema::ColumnType;
 
 use super::staged::range_of;
+use super::summary::{ColumnHeader, MIN_SUMMARIZED_ROWS};
 use super::{
     ALL_NULL, DECIMALS, DICTIONARY, HAS_NULLS, INTEGERS, KEY, MAX_BLOCK_ROWS, ROW_FORMAT, STRINGS,
     StagedRows, TIME, field_width, is_set, precision,
@@ -27,6 +28,7 @@ struct SplitColumn {
 /// Encodes the blocks of one run, and collects its dictionaries.
 pub(crate) struct BlockEncoder {
     types: Vec<ColumnType>,
+    writes_summaries: bool,
     pub(crate) dictionaries: DictionaryBuilder,
     columns: Vec<SplitColumn>,
     column_counts: Vec<u64>,
@@ -42,11 +44,12 @@ fn put_ends(out: &mut Vec<u8>, ends: &[usize]) {
 }
 
 impl BlockEncoder {
-    pub(crate) fn new(types: Vec<ColumnType>) -> io::Result<Self> {
+    pub(crate) fn new(types: Vec<ColumnType>, writes_summaries: bool) -> io::Result<Self> {
         Ok(Self {
             dictionaries: DictionaryBuilder::new(types.len()),
             columns: types.iter().map(|_| SplitColumn::default()).collect(),
             types,
+            writes_summaries,
             column_counts: Vec::new(),
             integers: IntegerEncoder::default(),
             decimals: DecimalEncoder::default(),
@@ -90,7 +93,28 @@ impl BlockEncoder {
 
         put_ends(out, &ends);
         out.extend_from_slice(&self.body);
+        if self.writes_summaries && rows.rows() >= MIN_SUMMARIZED_ROWS {
+            self.put_summaries(out, &ends, rows.rows());
+        }
         Ok(total)
+    }
+
+    /// Appends the summaries of the columns in `body`, unless none of them has one.
+    fn put_summaries(&self, out: &mut Vec<u8>, column_ends: &[usize], rows: usize) {
+        let mut summaries = Vec::new();
+        let mut summary_ends = Vec::with_capacity(column_ends.len());
+        for (index, column) in self.columns[..column_ends.len()].iter().enumerate() {
+            let encoded = &self.body[range_of(column_ends, index)];
+            if let Some(header) = ColumnHeader::parse(encoded, self.types[index], rows) {
+                header.put_summary(&mut summaries, &column.values);
+            }
+            summary_ends.push(summaries.len());
+        }
+
+        if !summaries.is_empty() {
+            put_ends(out, &summary_ends);
+            out.extend_from_slice(&summaries);
+        }
     }
 
     /// Splits the rows into columns. Returns the highest column count of any row, or `None` if the block is opaque.

@@ -5,6 +5,7 @@
 //!           | times (integers) | columns (varint) | body | checksum
 //! body:     if `columns` is 0: the values (strings)
 //!           otherwise: packed column count of each row | packed end byte of each column | each column
+//!           | optional summaries
 //! column:   encoding u8, plus 128 if a null bitmap follows | the values that are not null
 //! ```
 //!
@@ -24,8 +25,7 @@
 //! | 5 | Integers that are codes in the column's dictionary |
 //! | 6 | Strings |
 //!
-//! Blocks store no sums. A sum of decimals would round differently than a sum of the rows, so a result would depend on
-//! where its rows are stored.
+//! From level 5 on, a block with many rows stores a [`summary`] of each numeric column.
 
 mod column;
 mod decode;
@@ -34,6 +34,7 @@ mod encode;
 pub(crate) mod encodings;
 mod rows;
 mod staged;
+mod summary;
 
 use stela_types::schema::ColumnType;
 

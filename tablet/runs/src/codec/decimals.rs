@@ -14,7 +14,7 @@ use super::input::{Input, put_varint};
 use super::integers::{IntegerEncoder, read_integers};
 use super::packed::{Packed, put_packed};
 
-const POWERS_OF_TEN: [f64; 16] =
+pub(crate) const POWERS_OF_TEN: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
 /// Adding and subtracting this number rounds to the nearest integer, without a call to the math library.
 const ROUNDING_OFFSET: f64 = (3u64 << 51) as f64;

@@ -2,14 +2,19 @@
 
 use stela_types::varint;
 
-/// Appends a varint. Those of a run have at most 64 bits.
+/// Appends a varint of up to 64 bits.
 pub(crate) fn put_varint(out: &mut Vec<u8>, number: u64) {
     varint::write(out, number);
 }
 
 /// Appends a signed number as a zigzag-encoded varint.
 pub(crate) fn put_signed(out: &mut Vec<u8>, number: i64) {
-    put_varint(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
+    varint::write_signed(out, number);
+}
+
+/// Like [`put_signed`], for a number of up to 128 bits.
+pub(crate) fn put_wide(out: &mut Vec<u8>, number: i128) {
+    varint::write(out, ((number << 1) ^ (number >> 127)).cast_unsigned());
 }
 
 /// The bytes that remain to be decoded.
@@ -36,6 +41,19 @@ impl<'a> Input<'a> {
         varint::read(&mut self.0)
     }
 
+    /// Reads a number that [`put_wide`] has written.
+    pub(crate) fn wide(&mut self) -> Option<i128> {
+        let mut number = 0u128;
+        for shift in (0..u128::BITS).step_by(7) {
+            let byte = self.byte()?;
+            number |= u128::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some((number >> 1).cast_signed() ^ -(number & 1).cast_signed());
+            }
+        }
+        None
+    }
+
     /// Reads a varint that is a length, a count or an offset.
     #[inline]
     pub(crate) fn size(&mut self) -> Option<usize> {
@@ -44,7 +62,6 @@ impl<'a> Input<'a> {
 
     #[inline]
     pub(crate) fn signed(&mut self) -> Option<i64> {
-        let number = self.varint()?;
-        Some((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+        varint::read_signed(&mut self.0)
     }
 }

@@ -32,7 +32,7 @@ fn rows() -> Rows {
 
 fn write_run(path: &Path, rows: &Rows) {
     let sink = RunSink::create(&Disk::real(), path, &|_| Ok(())).unwrap();
-    let mut writer = RunWriter::new(sink, Vec::new()).unwrap();
+    let mut writer = RunWriter::new(sink, Vec::new(), stela_engine::format::RUNS_LEVEL).unwrap();
     writer.start_key(KEY).unwrap();
     for (time, value) in rows {
         writer.push(*time, value).unwrap();

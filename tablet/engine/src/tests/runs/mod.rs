@@ -153,7 +153,7 @@ impl<'a> History<'a> {
         let mut create = |fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>| {
             create_run(dir, self.rng.random(), fill)
         };
-        let runs = self.subject.flush(log, max_merged_bytes, &mut create).unwrap();
+        let runs = self.subject.flush(log, Level::KNOWN, max_merged_bytes, &mut create).unwrap();
 
         for (index, (runs, memtable)) in runs.iter().zip(&self.oracle.memtables).enumerate() {
             if self.is_trimmed(index) {
@@ -169,12 +169,14 @@ impl<'a> History<'a> {
         self.reload();
     }
 
-    /// Flushes a slice: the subject continues with the new runs, which no manifest lists.
+    /// Flushes a slice: the subject continues with the new runs, which no manifest lists. They have no summaries.
     fn flush_slice(&mut self) {
         self.subject.trim_memtable_keys(&|| false).unwrap();
         let dir = self.run_dir.path();
         let log = &self.fixture.log;
-        let runs = self.subject.flush(log, 0, &mut |fill| create_run(dir, self.rng.random(), fill));
+        let runs = self
+            .subject
+            .flush(log, RUNS_LEVEL, 0, &mut |fill| create_run(dir, self.rng.random(), fill));
         self.subject.adopt_flushed_runs(runs.unwrap());
     }
 
@@ -202,7 +204,9 @@ impl<'a> History<'a> {
         let inputs: Vec<Layer> =
             layers.iter().skip(start).take(self.rng.random_range(1..5)).cloned().collect();
         if inputs.iter().any(|layer| layer.live_rows() > 0) {
-            let mut fill = |sink: &mut dyn Write| merge_runs(sink, self.subject.table(), &inputs);
+            let mut fill = |sink: &mut dyn Write| {
+                merge_runs(sink, self.subject.table(), Level::KNOWN, &inputs)
+            };
             let output = create_run(self.run_dir.path(), self.rng.random(), &mut fill).unwrap();
             self.merge = Some(PendingMerge { index, inputs, output });
         }
