@@ -18,6 +18,7 @@ use stela_engine::snapshot::{
 };
 use stela_engine::store::Store;
 use stela_proto::tablet as pb;
+use stela_query::QueryText;
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -210,10 +211,24 @@ impl FuzzHarness {
         store
     }
 
+    /// Reads the input as the packed buckets of an aggregate query.
+    fn unpack_buckets(input: &[u8]) {
+        let column = |(name, kind): (&str, _)| Column { name: name.into(), kind, not_null: false };
+        let columns = [("s", ColumnType::Varchar), ("n", ColumnType::Int)].map(column);
+
+        let mut text = QueryText::default();
+        for (name, value) in [("by", "s"), ("count", "true"), ("min", "n"), ("sum", "n")] {
+            text.set(name, value).expect("a valid parameter");
+        }
+        let query = text.to_query(&columns, None).expect("a valid query");
+        _ = query.unpack_partials(input, &columns);
+    }
+
     /// Pages through rows, starting from an arbitrary client cursor.
     pub fn cursor(&self, input: &[u8]) {
         let Some((flags, cursor)) = input.split_first() else { return };
         let store = self.sample_store();
+        Self::unpack_buckets(cursor);
 
         let mut cursor = cursor.to_vec();
         let mut rows = 0;

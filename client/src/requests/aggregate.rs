@@ -33,6 +33,8 @@ selector_methods!(AggregateRows<T>, conditions);
 const MAX_CONCURRENT_SOURCES: usize = 4;
 /// The memory of a bucket's entry in a map, and of a result row's vector, in addition to their values.
 const ROW_OVERHEAD_BYTES: usize = 96;
+/// The memory of result rows that are quick to compute is reserved this far ahead.
+const RESERVATION_STEP_BYTES: usize = 4 << 10;
 
 /// An aggregate query: see [`TableHandle::aggregate`](crate::TableHandle::aggregate).
 #[must_use = "the query does not run until it is awaited"]
@@ -322,6 +324,7 @@ impl<'a, T> AggregateRows<'a, T> {
             end,
             question: Some(Box::new((&query).into())),
             columns: u32::try_from(schema.columns.len()).unwrap_or(u32::MAX),
+            accepts_packed: true,
             ..read::aggregate_request(replicas)
         };
 
@@ -334,8 +337,16 @@ impl<'a, T> AggregateRows<'a, T> {
                 .send_read_with_wait(&partition, replicas, Duration::ZERO, call)
                 .await?;
 
-            // The reply's allowance also covers its decoded copy, which the merge moves into the answer.
-            pass.merge(&mut answer, query.decode_partials(&reply.buckets, &schema.columns)?)?;
+            // The reply's allowance also covers its decoded copy, unless the buckets are packed.
+            let packed = &reply.packed_buckets;
+            let partials = if packed.is_empty() {
+                query.decode_partials(&reply.buckets, &schema.columns)?
+            } else {
+                reserved.add(query.max_unpacked_bytes(packed)).await?;
+                query.unpack_partials(packed, &schema.columns)?
+            };
+
+            pass.merge(&mut answer, partials)?;
             reserved.resize(answer.bytes()).await?;
             if reply.cursor.is_empty() {
                 return Ok((answer.into_partial_result(), reserved));
@@ -472,15 +483,23 @@ impl<'a, T> AggregateRows<'a, T> {
         let state_bytes = answer.bytes() * if self.text.window.is_some() { 2 } else { 1 };
         let mut rows = Vec::new();
         let mut row_bytes = 0;
+
+        // For a plain sum, reserving memory and reading the clock would cost more than the row itself.
+        let is_quick = self.text.window.is_none() && query.has_scalar_partials();
+        let step_bytes = if is_quick { RESERVATION_STEP_BYTES } else { 0 };
+        let mut reserved_row_bytes = 0;
         let mut pacer = Pacer::default();
 
         reserved.resize(state_bytes).await?;
         for bucket in answer.rows() {
             let (time, values) = bucket?;
             row_bytes += ROW_OVERHEAD_BYTES + values_bytes(&values);
-            reserved.resize(state_bytes + row_bytes).await?;
+            if row_bytes > reserved_row_bytes {
+                reserved_row_bytes = row_bytes + step_bytes;
+                reserved.resize(state_bytes + reserved_row_bytes).await?;
+                pacer.tick().await;
+            }
             rows.push((if self.text.every.is_some() { time } else { fixed_time }, values));
-            pacer.tick().await;
         }
 
         if let Some(gap_fill) = self.text.gap_fill(query)? {

@@ -15,11 +15,14 @@ use super::partial_result::{BucketId, PartialResult};
 pub(crate) struct BucketTable<'a> {
     query: &'a Query,
     columns: &'a [Column],
-    /// The number of each bucket, by its encoded start time and group.
+    /// The number of each bucket, by its encoded start time and group. Without grouping, it omits the first buckets for
+    /// as long as their times descend, as those of one key do.
     numbers: HashMap<Box<[u8]>, usize>,
     ids: Vec<BucketId>,
     /// The partial aggregates of all buckets, one after the other.
     partials: Vec<PartialAggregate>,
+    /// The partial aggregates with which a bucket starts.
+    empty_partials: Vec<PartialAggregate>,
     /// The start of the current time bucket in ms, and its time range in the unit of the index.
     start: u64,
     times: RangeInclusive<u64>,
@@ -38,6 +41,7 @@ pub(crate) struct BucketTable<'a> {
 
 impl<'a> BucketTable<'a> {
     pub(crate) fn new(query: &'a Query, columns: &'a [Column]) -> Self {
+        let empty_partials = query.empty_partials();
         Self {
             query,
             columns,
@@ -51,7 +55,8 @@ impl<'a> BucketTable<'a> {
             last_number: 0,
             encoded: Vec::new(),
             bytes: 0,
-            may_grow: query.empty_partials().iter().any(PartialAggregate::may_grow),
+            may_grow: empty_partials.iter().any(PartialAggregate::may_grow),
+            empty_partials,
             updated: None,
         }
     }
@@ -97,26 +102,45 @@ impl<'a> BucketTable<'a> {
 
         // Consecutive rows of one bucket skip the hash table.
         if self.encoded != self.last_encoded {
-            let number = self.numbers.get(&self.encoded[..]).copied();
-            self.last_number = number.unwrap_or_else(|| self.create(fields));
+            self.last_number = self.find_or_create(fields);
             std::mem::swap(&mut self.last_encoded, &mut self.encoded);
         }
         self.last_number
     }
 
-    /// Creates the bucket whose key is in `encoded`, and returns its number.
+    /// Returns the number of the bucket whose key is in `encoded`.
+    fn find_or_create(&mut self, fields: &[Field<'_>]) -> usize {
+        if self.query.group_by.is_empty() {
+            let descending = &self.ids[..self.ids.len() - self.numbers.len()];
+            if self.numbers.is_empty()
+                && descending.last().is_none_or(|(_, last)| self.start < *last)
+            {
+                return self.create(fields);
+            }
+            if let Ok(number) = descending.binary_search_by(|(_, start)| self.start.cmp(start)) {
+                return number;
+            }
+        }
+
+        if let Some(number) = self.numbers.get(&self.encoded[..]) {
+            return *number;
+        }
+        let number = self.create(fields);
+        self.numbers.insert(self.encoded[..].into(), number);
+        number
+    }
+
+    /// Creates the bucket of a row's group at the current time, and returns its number.
     fn create(&mut self, fields: &[Field<'_>]) -> usize {
         let value = |column: &usize| {
             fields[*column].value(self.columns[*column].kind).unwrap_or(Value::Null)
         };
         let group = GroupKey(self.query.group_by.iter().map(value).collect());
         let number = self.ids.len();
-        let partials = self.query.empty_partials();
 
-        self.bytes += values_bytes(&group.0) + partial::total_bytes(&partials);
-        self.numbers.insert(self.encoded[..].into(), number);
+        self.bytes += values_bytes(&group.0) + partial::total_bytes(&self.empty_partials);
         self.ids.push((group, self.start));
-        self.partials.extend(partials);
+        self.partials.extend_from_slice(&self.empty_partials);
         number
     }
 
@@ -157,6 +181,11 @@ impl<'a> BucketTable<'a> {
         let Some((bucket, counted)) = self.updated else { return self.bytes };
         let width = self.query.aggregates.len();
         self.bytes + partial::total_bytes(&self.partials[bucket * width..][..width]) - counted
+    }
+
+    /// Returns the buckets in the order of their creation.
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&BucketId, &[PartialAggregate])> {
+        self.ids.iter().zip(self.partials.chunks(self.query.aggregates.len()))
     }
 
     /// Sorts the buckets by group and time.

@@ -69,6 +69,12 @@ impl BatchColumn {
         self.string_ends.len()
     }
 
+    /// Returns the total length of the strings.
+    #[must_use]
+    pub fn string_bytes(&self) -> usize {
+        self.text.len()
+    }
+
     /// Stores a string that rows can refer to, and returns its number.
     pub fn add_string(&mut self, string: &str) -> u64 {
         self.text.push_str(string);
@@ -78,7 +84,7 @@ impl BatchColumn {
     }
 
     #[inline]
-    fn field(&self, row: usize, kind: ColumnType) -> Field<'_> {
+    pub(crate) fn field(&self, row: usize, kind: ColumnType) -> Field<'_> {
         let value = self.values.get(row).filter(|_| self.nulls.get(row) != Some(&true));
         let Some(&value) = value else { return Field::Null };
 
@@ -105,6 +111,8 @@ impl BatchColumn {
 pub struct ColumnBatch {
     /// The time of each row.
     pub times: Vec<u64>,
+    /// Whether the times are known to descend, as those of one key do.
+    pub is_newest_first: bool,
     /// One entry for each element of the query's [`column_mask`](super::Query::column_mask).
     pub columns: Vec<BatchColumn>,
     /// A buffer for the number of each row's bucket.
@@ -115,6 +123,7 @@ impl ColumnBatch {
     /// Removes the rows, and gives the batch `columns` columns of nulls. The strings stay, for the next rows.
     pub fn reset(&mut self, columns: usize) {
         self.times.clear();
+        self.is_newest_first = false;
         self.columns.resize_with(columns, BatchColumn::default);
         for column in &mut self.columns {
             column.values.clear();
@@ -170,7 +179,12 @@ impl Aggregator<'_> {
             return rows.clone();
         }
         let later = &batch.times[rows.start + 1..rows.end];
-        rows.start..rows.start + 1 + later.iter().take_while(|time| times.contains(time)).count()
+        let following = if batch.is_newest_first {
+            later.partition_point(|time| time >= times.start())
+        } else {
+            later.iter().take_while(|time| times.contains(time)).count()
+        };
+        rows.start..rows.start + 1 + following
     }
 
     fn add_by_time(&mut self, batch: &ColumnBatch, mut rows: Range<usize>) {
@@ -262,10 +276,7 @@ impl Aggregator<'_> {
                 (PartialAggregate::Count(count), _) if column.is_none() || dense.is_some() => {
                     *count += rows.len() as u64;
                 }
-                (
-                    PartialAggregate::Sum(sum),
-                    Some((values, ColumnType::Float | ColumnType::Double)),
-                ) => sum.add_floats(values.iter().map(|bits| f64::from_bits(*bits))),
+                (PartialAggregate::Sum(sum), Some((values, kind))) => sum.add_all(values, kind),
                 (part, _) => {
                     for row in rows.clone() {
                         let (field, kind) = field_of(column, row);

@@ -85,7 +85,7 @@ impl ColumnPredicate {
         Self::In(is_in, values)
     }
 
-    fn is_satisfied_by(&self, field: Field<'_>) -> bool {
+    pub(crate) fn is_satisfied_by(&self, field: Field<'_>) -> bool {
         match self {
             Self::Null(is_null) => (field == Field::Null) == *is_null,
             Self::Is(comparison, value) => {
@@ -125,7 +125,7 @@ impl Comparison {
         }
     }
 
-    fn holds(self, ordering: Ordering) -> bool {
+    pub(crate) fn holds(self, ordering: Ordering) -> bool {
         match self {
             Self::Equal => ordering.is_eq(),
             Self::Unequal => ordering.is_ne(),

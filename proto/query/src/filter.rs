@@ -44,6 +44,18 @@ impl RowFilter {
         Ok(Self { condition, table, column_mask })
     }
 
+    /// Returns the predicate.
+    #[must_use]
+    pub fn condition(&self) -> &Condition {
+        &self.condition
+    }
+
+    /// Returns the columns to which the predicate's indexes refer.
+    #[must_use]
+    pub fn table_columns(&self) -> &[Column] {
+        &self.table.columns
+    }
+
     /// Returns whether a row matches. A malformed row matches, so that its reader reports the error.
     #[must_use]
     pub fn passes(&self, row: &[u8]) -> bool {

@@ -26,6 +26,7 @@ mod group;
 mod lookback;
 mod memory;
 mod moments;
+mod packed;
 mod parse;
 mod partial;
 mod partial_result;
@@ -35,6 +36,7 @@ mod ranking;
 mod released;
 mod result;
 mod series;
+mod summaries;
 #[cfg(test)]
 mod tests;
 mod text;

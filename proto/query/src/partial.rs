@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 
 use stela_types::code::Refusal;
+use stela_types::float_sum::FloatSum;
 use stela_types::row::{Field, Locator, RowError, Value};
 use stela_types::schema::{Column, ColumnType, TimeUnit};
 use stela_types::wire::Malformed;
@@ -17,6 +18,10 @@ use super::moments::Moments;
 use super::ranking::{Order, Ranking};
 use super::series::{Sample, Series};
 use super::{Aggregate, Function, MAX_EXACT_VALUES, invalid_parameter};
+
+/// The limits on the number of rows whose values a sum extracts in order to add them together.
+const MIN_EXTRACTED_ROWS: usize = 4;
+const MAX_EXTRACTED_ROWS: usize = 128;
 
 /// A row's time and encoded bytes.
 pub type TimedRow<'a> = (u64, &'a [u8]);
@@ -38,92 +43,69 @@ pub(crate) enum PartialAggregate {
     Frequencies(Frequencies),
 }
 
-/// A sum that is exact for integers, and uses Neumaier's compensated summation for floating-point numbers.
+/// A sum that is exact for integers, and compensated for floating-point numbers.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Sum {
     pub(crate) count: u64,
     pub(crate) integer: i128,
-    pub(crate) float: f64,
-    /// The accumulated rounding error of `float`, which is added back at the end.
-    pub(crate) compensation: f64,
+    pub(crate) float: FloatSum,
 }
 
 impl Sum {
-    #[inline]
-    fn add(&mut self, number: f64) {
-        let sum = self.float + number;
-        // A sum that is not finite stays so, and its compensation is then ignored.
-        let is_larger = self.float.abs() >= number.abs();
-        let (large, small) = if is_larger { (self.float, number) } else { (number, self.float) };
-        self.compensation += (large - sum) + small;
-        self.float = sum;
-    }
-
     /// Adds and counts a floating-point number.
     #[inline]
     pub(crate) fn add_float(&mut self, number: f64) {
-        self.add(number);
+        self.float.add(number);
         self.count += 1;
     }
 
-    /// Adds and counts floating-point numbers.
+    /// Adds and counts the values of a numeric column, each of which is an `i64` or the bits of an `f64`.
     #[inline]
-    pub(crate) fn add_floats(&mut self, numbers: impl IntoIterator<Item = f64>) {
-        // A local copy can stay in registers.
-        let mut sum = *self;
-        for number in numbers {
-            sum.add_float(number);
-        }
-
-        self.count = sum.count;
-        self.float = sum.float;
-        self.compensation = sum.compensation;
-    }
-
-    /// The fast path for a numeric column. Adds rows up to the first that needs full decoding, and returns how many it
-    /// added.
-    fn add_column(&mut self, column: &Locator<'_>, rows: &[TimedRow<'_>]) -> usize {
-        let add_float = |sum: &mut Self, number| sum.add(number);
-        let add_integer = |sum: &mut Self, number: i64| sum.integer += i128::from(number);
-
-        match column.kind() {
-            ColumnType::Double => {
-                self.add_each(column, rows, |sum, bytes| add_float(sum, f64::from_le_bytes(bytes)))
-            }
-            ColumnType::Float => self.add_each(column, rows, |sum, bytes| {
-                add_float(sum, f32::from_le_bytes(bytes).into())
-            }),
-            ColumnType::BigInt => self
-                .add_each(column, rows, |sum, bytes| add_integer(sum, i64::from_le_bytes(bytes))),
-            ColumnType::Int => self.add_each(column, rows, |sum, bytes| {
-                add_integer(sum, i32::from_le_bytes(bytes).into())
-            }),
-            _ => 0,
+    pub(crate) fn add_all(&mut self, values: &[u64], kind: ColumnType) {
+        self.count += values.len() as u64;
+        if is_floating_point(kind) {
+            self.float.add_all(values);
+        } else {
+            self.integer +=
+                values.iter().map(|value| i128::from(value.cast_signed())).sum::<i128>();
         }
     }
 
-    /// Monomorphized for each type, so that the sum stays in registers.
+    /// Adds a column of encoded rows. `widen` converts the bytes of a value for [`add_all`](Self::add_all).
     #[inline(never)]
-    fn add_each<const BYTES: usize>(
+    fn add_column<const BYTES: usize>(
         &mut self,
         column: &Locator<'_>,
         rows: &[TimedRow<'_>],
-        add: impl Fn(&mut Self, [u8; BYTES]),
-    ) -> usize {
-        let mut sum = *self;
-        let mut added = 0;
-        for (_, row) in rows {
-            let Some(number) = column.bytes(row).and_then(<[u8]>::first_chunk) else { break };
-            add(&mut sum, *number);
-            added += 1;
+        widen: impl Fn([u8; BYTES]) -> u64,
+    ) -> Result<(), RowError> {
+        let mut values = [0; MAX_EXTRACTED_ROWS];
+        for rows in rows.chunks(MAX_EXTRACTED_ROWS) {
+            // The rows that start like the first one need no search for the column.
+            let mut count = 0;
+            if let Some(offset) = column.known_offset(rows[0].1) {
+                for (value, (_, row)) in values.iter_mut().zip(rows) {
+                    let Some(bytes) = offset.value::<BYTES>(row) else { break };
+                    *value = widen(bytes);
+                    count += 1;
+                }
+            }
+
+            let other_rows = &rows[count..];
+            for (_, row) in other_rows {
+                values[count] = match column.bytes(row).and_then(<[u8]>::first_chunk::<BYTES>) {
+                    Some(bytes) => widen(*bytes),
+                    None => match column.field(row)? {
+                        Field::Whole(number) => number.cast_unsigned(),
+                        Field::Real(number) => number.to_bits(),
+                        _ => continue,
+                    },
+                };
+                count += 1;
+            }
+            self.add_all(&values[..count], column.kind());
         }
-
-        *self = Self { count: sum.count + added as u64, ..sum };
-        added
-    }
-
-    fn total(&self) -> f64 {
-        if self.float.is_finite() { self.float + self.compensation } else { self.float }
+        Ok(())
     }
 }
 
@@ -225,23 +207,31 @@ impl PartialAggregate {
     pub(crate) fn add_column(
         &mut self,
         column: Option<&Locator<'_>>,
-        mut rows: &[TimedRow<'_>],
+        rows: &[TimedRow<'_>],
     ) -> Result<(), RowError> {
-        loop {
-            if let Self::Sum(sum) = self
-                && let Some(column) = column
-            {
-                rows = &rows[sum.add_column(column, rows)..];
+        if let Self::Sum(sum) = self
+            && let Some(column) = column
+            && rows.len() >= MIN_EXTRACTED_ROWS
+        {
+            let widen_float = |bytes: [u8; 4]| f64::from(f32::from_le_bytes(bytes)).to_bits();
+            let widen_int = |bytes: [u8; 4]| i64::from(i32::from_le_bytes(bytes)).cast_unsigned();
+            match column.kind() {
+                ColumnType::Double | ColumnType::BigInt => {
+                    return sum.add_column(column, rows, u64::from_le_bytes);
+                }
+                ColumnType::Float => return sum.add_column(column, rows, widen_float),
+                ColumnType::Int => return sum.add_column(column, rows, widen_int),
+                _ => {}
             }
+        }
 
-            // The general path takes one row, after which a sum returns to its fast path.
-            let Some(((time, row), rest)) = rows.split_first() else { return Ok(()) };
+        for (time, row) in rows {
             match column {
                 Some(column) => self.add(*time, column.field(row)?, column.kind()),
                 None => self.add(*time, Field::Bool(true), ColumnType::Bool),
             }
-            rows = rest;
         }
+        Ok(())
     }
 
     /// Merges the state of other rows. Among rows with the same time, those in `self` count as newer inserts.
@@ -251,8 +241,7 @@ impl PartialAggregate {
             (Self::Sum(sum), Self::Sum(other)) => {
                 sum.count += other.count;
                 sum.integer += other.integer;
-                sum.add(other.float);
-                sum.compensation += other.compensation;
+                sum.float.merge(other.float);
             }
             (Self::Selected(selection, selected), Self::Selected(_, Some((time, value))))
                 if selected
@@ -331,10 +320,10 @@ impl PartialAggregate {
             Self::Sum(sum) if sum.count == 0 => Value::Null,
             #[allow(clippy::cast_precision_loss)]
             Self::Sum(sum) if aggregate.function.definition().accumulator == Accumulator::Mean => {
-                let total = if is_float { sum.total() } else { sum.integer as f64 };
+                let total = if is_float { sum.float.rounded } else { sum.integer as f64 };
                 Value::Double(total / sum.count as f64)
             }
-            Self::Sum(sum) if is_float => Value::Double(sum.total()),
+            Self::Sum(sum) if is_float => Value::Double(sum.float.rounded),
             Self::Sum(sum) => Value::BigInt(i64::try_from(sum.integer).map_err(|_| {
                 let name = column.map_or("", |column| &column.name);
                 invalid_parameter(format!(
@@ -376,7 +365,7 @@ fn replaces(
     }
 }
 
-fn is_floating_point(kind: ColumnType) -> bool {
+pub(crate) fn is_floating_point(kind: ColumnType) -> bool {
     matches!(kind, ColumnType::Float | ColumnType::Double)
 }
 

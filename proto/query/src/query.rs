@@ -143,6 +143,23 @@ impl Query {
         &self.column_mask
     }
 
+    /// Returns the filter, if the query has one.
+    #[must_use]
+    pub fn condition(&self) -> Option<&Condition> {
+        self.condition.as_ref()
+    }
+
+    /// Returns whether each partial aggregate is a count, a sum or a single value.
+    #[must_use]
+    pub fn has_scalar_partials(&self) -> bool {
+        self.aggregates.iter().all(|aggregate| {
+            matches!(
+                aggregate.function.definition().accumulator,
+                Accumulator::Count | Accumulator::Sum | Accumulator::Mean | Accumulator::Select(_)
+            )
+        })
+    }
+
     /// Returns the cost per row as the number of result columns and comparisons, which is at least 1.
     #[must_use]
     pub fn steps_per_row(&self) -> usize {

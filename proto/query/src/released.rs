@@ -72,3 +72,27 @@ fn partial_aggregates_match_the_released_encoding() {
     let read = |bytes: &[u8]| pb::Bucket::decode(bytes);
     assert_golden_round_trip(FILE, "Bucket", buckets, pb::Bucket::encode_to_vec, read);
 }
+
+#[test]
+fn packed_buckets_match_the_released_encoding() {
+    let mut columns = columns();
+    columns.push(Column { name: "x".into(), kind: ColumnType::Double, not_null: false });
+    let mut text = QueryText::default();
+    let parameters = "count=true&sum=n&avg=x&min=n&max=x&by=room&every=1s";
+    for (parameter, value) in parameters.split('&').filter_map(|pair| pair.split_once('=')) {
+        text.set(parameter, value).unwrap();
+    }
+    let query = text.to_query(&columns, None).unwrap();
+
+    let full = [Value::Int(-6), Value::Varchar("hall".into()), Value::Double(0.1)];
+    let [full, nulls] =
+        [full, [const { Value::Null }; 3]].map(|row| encode(&columns, &row).unwrap());
+    let mut aggregator = Aggregator::new(&query, &columns);
+    aggregator.add(&[(NOW, &full[..]); 3]).unwrap();
+    aggregator.add(&[(NOW - 1000, &nulls[..])]).unwrap();
+    let packed = aggregator.finish_packed().unwrap();
+
+    let samples = since_level(5, |_| vec![("scalars".to_owned(), packed.clone())]);
+    let read = |bytes: &[u8]| query.unpack_partials(bytes, &columns).map(|_| bytes.to_vec());
+    assert_golden_round_trip(FILE, "PackedBuckets", samples, Vec::clone, read);
+}

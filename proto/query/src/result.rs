@@ -137,6 +137,7 @@ impl<'a> QueryResult<'a> {
             }
 
             let GroupKey(mut values) = group;
+            values.reserve_exact(query.result_columns.len() - values.len());
             for (part, aggregate) in parts.into_iter().zip(&query.aggregates) {
                 let column = aggregate.column.and_then(|index| columns.get(index));
                 part.finalize(*aggregate, column, query.unit, &mut values)?;

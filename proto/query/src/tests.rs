@@ -462,6 +462,7 @@ proptest! {
             by_row.add(&timed).unwrap();
 
             let mut batch = to_batch(&rows, query.column_mask().len());
+            batch.is_newest_first = step % 2 == 0;
             for start in (0..rows.len()).step_by(step) {
                 by_column.add_columns(&mut batch, start..rows.len().min(start + step));
             }
@@ -510,6 +511,47 @@ proptest! {
                 aggregator.add(rows).unwrap();
                 prop_assert!(aggregator.bytes() <= bound, "{}", words);
             }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::with_cases(64)
+    })]
+    #[test]
+    fn packed_buckets_equal_the_messages_and_corruption_causes_no_panic(
+        rows in rows().prop_shuffle(),
+        position: prop::sample::Index,
+        byte: u8,
+    ) {
+        let columns = columns();
+        let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
+        let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+
+        for grouping in ["", "every=3s", "by=room&by=n&every=10s"] {
+            let words = format!("count=true&avg=x&sum=n&max=x&first=room&last=n&{grouping}");
+            let query = text(&words).to_query(&columns, None).unwrap();
+            let aggregator = || {
+                let mut aggregator = Aggregator::new(&query, &columns);
+                aggregator.add(&timed).unwrap();
+                aggregator
+            };
+
+            let mut packed = aggregator().finish_packed().unwrap();
+            let unpacked = query.unpack_partials(&packed, &columns).unwrap();
+            prop_assert!(unpacked.bytes <= query.max_unpacked_bytes(&packed));
+
+            let messages = Query::encode_partials(aggregator().finish().unwrap()).unwrap();
+            let counted_rows: u64 = messages.iter().map(|bucket| bucket.parts[0].count).sum();
+            prop_assert_eq!(counted_rows, rows.len() as u64);
+            prop_assert_eq!(Query::encode_partials(unpacked).unwrap(), messages);
+
+            let position = position.index(packed.len());
+            prop_assert!(query.unpack_partials(&packed[..position], &columns).is_err());
+            packed[position] = byte;
+            _ = query.unpack_partials(&packed, &columns);
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
+use stela_types::float_sum::FloatSum;
 use stela_types::row::{Field, Value};
 use stela_types::schema::{Column, ColumnType, Table};
 use stela_types::wire::Malformed;
@@ -297,7 +298,8 @@ fn encode_partial(part: PartialAggregate) -> Result<pb::Part, Malformed> {
     let empty = pb::Part::default();
     Ok(match part {
         PartialAggregate::Count(count) => pb::Part { count, ..empty },
-        PartialAggregate::Sum(Sum { count, integer: whole, float: real, compensation: lost }) => {
+        PartialAggregate::Sum(Sum { count, integer: whole, float }) => {
+            let FloatSum { rounded: real, remainder: lost } = float;
             pb::Part { count, high: (whole >> 64) as i64, low: whole as u64, real, lost, ..empty }
         }
         PartialAggregate::Selected(_, None) | PartialAggregate::Series(None) => empty,
@@ -362,8 +364,7 @@ fn decode_partial(
         PartialAggregate::Sum(_) => PartialAggregate::Sum(Sum {
             count: part.count,
             integer: i128::from(part.high) << 64 | i128::from(part.low),
-            float: part.real,
-            compensation: part.lost,
+            float: FloatSum::new(part.real, part.lost),
         }),
         PartialAggregate::Distinct(_) => PartialAggregate::Distinct(Distinct::from_wire(part)?),
         PartialAggregate::Distribution(_) => {

@@ -220,11 +220,11 @@ impl Read for pb::ScanRequest {
         let mut last_examined = None::<pb::Examined>;
         let ScanRemainder { finished, left } = match filter {
             None => candidates.visit_while(|ts, value| push(ts, value).is_some())?,
-            Some((filter, limit)) => candidates.visit_while(|ts, value| {
+            Some((filter, limit)) => candidates.visit_matching(Some(&filter), |ts, value| {
                 let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
                 last_examined = Some(pb::Examined { ts, same: before + 1 });
                 let wants_more = |passed: usize| limit == 0 || passed < limit as usize;
-                !filter.passes(value) || push(ts, value).is_some_and(wants_more)
+                value.is_none_or(|value| push(ts, value).is_some_and(wants_more))
             })?,
         };
         reserved?;
@@ -358,10 +358,7 @@ impl Read for pb::TraverseRequest {
         memory: &impl ReadMemory,
     ) -> Result<(pb::TraverseReply, usize), ReadFailure> {
         memory.ensure(MAX_TRAVERSE_BYTES)?;
-        let mut page = view.find(log)?.read()?;
-        if let Some(filter) = filter {
-            page.rows.retain(|row| filter.passes(&row.value));
-        }
+        let page = view.find(log)?.read_matching(filter.as_ref())?;
 
         let row = |PageRow { key, ts, value }| pb::TraverseRow { key, ts, value };
         let reply = pb::TraverseReply {
@@ -440,7 +437,7 @@ impl Read for pb::AggregateRequest {
         };
 
         let view = replica.store.view_query(self.index, query, range, node.time.now())?;
-        Ok((view, range.concurrent_writes && range.key.is_none()))
+        Ok((view.packed_if(self.accepts_packed), range.concurrent_writes && range.key.is_none()))
     }
 
     fn read(

@@ -298,6 +298,27 @@ pub struct Locator<'a> {
     bytes_before_column: usize,
 }
 
+/// The offset of a column in all rows that start with the same bytes, as the rows of one key usually do.
+#[derive(Clone, Copy, Debug)]
+pub struct KnownOffset {
+    /// The bits of a row's first 16 bytes that determine the offset, and their values.
+    mask: u128,
+    prefix: u128,
+    offset: usize,
+}
+
+impl KnownOffset {
+    /// Returns the column's value, or `None` if the row starts differently.
+    #[inline(always)]
+    #[must_use]
+    pub fn value<const BYTES: usize>(&self, row: &[u8]) -> Option<[u8; BYTES]> {
+        if u128::from_le_bytes(*row.first_chunk()?) & self.mask != self.prefix {
+            return None;
+        }
+        row.get(self.offset..)?.first_chunk().copied()
+    }
+}
+
 /// Returns the encoded size of a value, or `None` for a string.
 pub(crate) fn fixed_size(kind: ColumnType) -> Option<u8> {
     match kind {
@@ -354,6 +375,24 @@ impl<'a> Locator<'a> {
             rest = text.get(u32::from_le_bytes(*len) as usize..)?;
         }
         rest.get(self.bytes_before_column..)
+    }
+
+    /// Returns the offset of the column in this row, if the row's first 16 bytes determine it.
+    #[must_use]
+    pub fn known_offset(&self, row: &[u8]) -> Option<KnownOffset> {
+        let offset = row.len() - self.bytes(row)?.len();
+
+        // The offset depends on everything up to the length of the last string before the column.
+        let (_, _, mut rest) = split(row)?;
+        let mut prefix_bytes = row.len() - rest.len();
+        for before in &self.bytes_before_strings {
+            rest = rest.get(*before..)?;
+            prefix_bytes = row.len() - rest.len() + size_of::<u32>();
+            take_string(&mut rest).ok()?;
+        }
+
+        let mask = u128::MAX >> (8 * size_of::<u128>().checked_sub(prefix_bytes)?);
+        Some(KnownOffset { mask, prefix: u128::from_le_bytes(*row.first_chunk()?) & mask, offset })
     }
 
     /// Returns the value of the column, with the same result as [`first`].

@@ -95,6 +95,15 @@ impl List {
         newest.into_iter().chain(self.older.descend(self.older.len().saturating_sub(skip)))
     }
 
+    /// Appends the rows at these positions, which must exist, to `out`.
+    pub(crate) fn copy_to(&self, positions: Range<usize>, out: &mut Vec<RowPointer>) {
+        out.reserve(positions.len());
+        if positions.contains(&0) {
+            out.push(self.newest);
+        }
+        self.older.copy_to(self.len() - positions.end..self.len() - positions.start.max(1), out);
+    }
+
     /// Returns a list that has at least the `count` newest rows, and the number of pointers that were copied for it.
     #[must_use]
     pub(crate) fn copy_newest(&self, count: usize) -> (Self, usize) {

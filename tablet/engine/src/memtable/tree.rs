@@ -222,6 +222,16 @@ impl Tree {
         DescendingIter { tree: self, leaf: [].iter(), remaining: count.min(self.len()) }
     }
 
+    /// Appends the pointers with these ranks to `out`, newest first and a leaf at a time.
+    pub(crate) fn copy_to(&self, mut ranks: Range<usize>, out: &mut Vec<RowPointer>) {
+        while !ranks.is_empty() {
+            let (leaf, last) = self.find_leaf(ranks.end - 1);
+            let count = ranks.len().min(last + 1);
+            out.extend(leaf[last + 1 - count..=last].iter().rev());
+            ranks.end -= count;
+        }
+    }
+
     /// Removes the newest pointer.
     pub(crate) fn pop(&mut self) -> Option<RowPointer> {
         let last = self.descend(self.len()).next();

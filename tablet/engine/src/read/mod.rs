@@ -8,6 +8,7 @@
 //! * [`aggregate`] computes partial aggregates over one key or all keys.
 
 pub mod aggregate;
+mod block_filter;
 pub mod query;
 pub mod traverse;
 pub mod view;

@@ -3,9 +3,11 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use stela_query::RowFilter;
 use stela_storage::log::Log;
 use stela_types::code::{Code, Refusal};
 
+use super::block_filter::BlockFilter;
 use super::view::{KeyView, RowFiles};
 use crate::memtable::list::{List, RowPointer};
 use crate::memtable::table::Key;
@@ -158,9 +160,25 @@ impl FoundRows {
         self,
         mut row: impl FnMut(u64, &[u8]) -> bool,
     ) -> Result<ScanRemainder, ReadError> {
+        self.visit_matching(None, |ts, value| value.is_none_or(|value| row(ts, value)))
+    }
+
+    /// Like [`visit_while`](Self::visit_while), but passes no value for a row that does not match the filter. Blocks
+    /// whose summaries exclude a match are not decoded.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt.
+    #[inline]
+    pub fn visit_matching(
+        self,
+        filter: Option<&RowFilter>,
+        mut row: impl FnMut(u64, Option<&[u8]>) -> bool,
+    ) -> Result<ScanRemainder, ReadError> {
+        let passes = |value: &[u8]| filter.is_none_or(|filter| filter.passes(value));
         let mut bytes = 0;
         let mut last_ts = None;
         let mut wants_more = true;
+        let mut blocks = filter.map(BlockFilter::of);
         let mut values = self.files.reader();
 
         for (i, pointer) in self.pointers.iter().enumerate() {
@@ -171,6 +189,14 @@ impl FoundRows {
                 return Ok(self.remainder_from(i, last_ts));
             }
 
+            last_ts = Some(pointer.ts);
+            if let Some(blocks) = &mut blocks
+                && blocks.excludes(&mut values.runs, pointer.position)?
+            {
+                wants_more = row(pointer.ts, None);
+                continue;
+            }
+
             if let Some(upcoming) = self.pointers.get(i + PREFETCHED_ROWS)
                 && !is_in_run(upcoming.position)
             {
@@ -178,11 +204,10 @@ impl FoundRows {
             }
 
             let value_len = values.with_value(&self.pointers[i..], |value| {
-                wants_more = row(pointer.ts, value);
+                wants_more = row(pointer.ts, passes(value).then_some(value));
                 value.len()
             })?;
             bytes += ROW_OVERHEAD_BYTES + value_len;
-            last_ts = Some(pointer.ts);
         }
         Ok(self.rest)
     }

@@ -11,10 +11,12 @@
 //! validated.
 
 use bytes::Bytes;
+use stela_query::RowFilter;
 use stela_storage::log::Log;
 use stela_types::code::Refusal;
 use stela_types::wire::Malformed;
 
+use super::block_filter::BlockFilter;
 use super::view::{
     IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableExcerpt, RowFiles,
 };
@@ -299,7 +301,17 @@ impl FoundPage {
     /// # Errors
     /// Fails if a value is corrupt.
     pub fn read(self) -> Result<Page, ReadError> {
+        self.read_matching(None)
+    }
+
+    /// Like [`read`](Self::read), but omits the rows that do not match the filter. Blocks whose summaries exclude a
+    /// match are not decoded.
+    ///
+    /// # Errors
+    /// Fails if a value is corrupt.
+    pub fn read_matching(self, filter: Option<&RowFilter>) -> Result<Page, ReadError> {
         let Self { keys, pointers, mut next, files } = self;
+        let mut blocks = filter.map(BlockFilter::of);
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut values = files.reader();
@@ -316,9 +328,19 @@ impl FoundPage {
                 break;
             }
 
-            let value = values.with_value(&pointers[i..], Bytes::copy_from_slice)?;
-            bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
-            rows.push(PageRow { key: key.clone(), ts: pointer.ts, value });
+            if let Some(blocks) = &mut blocks
+                && blocks.excludes(&mut values.runs, pointer.position)?
+            {
+                continue;
+            }
+
+            values.with_value(&pointers[i..], |value| {
+                bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
+                if filter.is_none_or(|filter| filter.passes(value)) {
+                    let value = Bytes::copy_from_slice(value);
+                    rows.push(PageRow { key: key.clone(), ts: pointer.ts, value });
+                }
+            })?;
         }
         Ok(Page { rows, next: next.as_ref().map(Cursor::encode) })
     }

@@ -116,6 +116,16 @@ fn sum_all_deltas(
     segment_ends: &[usize],
     out: &mut [u64],
 ) {
+    // The times of a regular series advance in equal steps, which need no unpacking.
+    if let ([_], Some(step)) = (segment_ends, deltas.constant()) {
+        let mut next = firsts.get(0);
+        for number in out {
+            *number = next;
+            next = next.wrapping_add(step);
+        }
+        return;
+    }
+
     deltas.unpack(0, &mut out[segment_ends.len()..]);
     let cells = Cell::from_mut(out).as_slice_of_cells();
     let mut start = 0;

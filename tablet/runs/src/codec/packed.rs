@@ -95,6 +95,12 @@ impl<'a> Packed<'a> {
         self.base.wrapping_add(word.map_or(0, u64::from_le_bytes) >> (bit % 8) & self.mask)
     }
 
+    /// Returns the number that all numbers equal, if there is one.
+    #[inline]
+    pub(crate) fn constant(&self) -> Option<u64> {
+        (self.width == 0).then_some(self.base)
+    }
+
     /// Fills `out` with the numbers from the index `first` on.
     #[inline]
     pub(crate) fn unpack(&self, first: usize, out: &mut [u64]) {

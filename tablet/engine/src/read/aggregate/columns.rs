@@ -1,51 +1,89 @@
-//! Feeds the rows of runs to an aggregator, decoding only the columns that the query reads.
+//! Reads the blocks of runs by column. Only the selected columns are decoded, and none if the summaries suffice.
 
 use std::ops::Range;
 
-use stela_query::{Aggregator, BatchColumn, ColumnBatch, Query};
+use stela_query::{Aggregator, BatchColumn, ColumnBatch, Condition};
 use stela_runs::{DecodedColumn, DiskAccess};
 use stela_types::schema::{Column, ColumnType};
 
 use super::strings::StringCodes;
 use super::{Added, STATE_COPIES};
+use crate::read::block_filter::BlockFilter;
 use crate::rows::error::{ReadError, ReadFailure, ReadMemory};
 use crate::rows::key_rows::KeyRows;
 use crate::snapshot::Layer;
 
+#[cfg(test)]
+thread_local! {
+    /// The number of blocks whose columns this thread has decoded.
+    pub(crate) static DECODED_BLOCKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// The block of a run that was decoded last.
 #[derive(Default)]
-struct DecodedBlock {
-    rows: Range<u64>,
+pub(crate) struct DecodedBlock {
+    pub(crate) rows: Range<u64>,
     /// Whether `batch` has the columns. Otherwise it has only the times, and the rows must be decoded as a whole.
-    has_columns: bool,
-    batch: ColumnBatch,
+    pub(crate) has_columns: bool,
+    pub(crate) batch: ColumnBatch,
     /// One entry for each column of `batch`.
     codes: Vec<StringCodes>,
 }
 
-/// Reads the runs of an index for one page of a query.
-pub(super) struct RunFeed<'a> {
+/// Reads the runs of an index for one page.
+pub(crate) struct RunColumns<'a> {
     layers: &'a [Layer],
-    query: &'a Query,
+    /// Whether each column is decoded, up to the last one that is.
+    mask: &'a [bool],
     columns: &'a [Column],
-    runs: KeyRows<'a>,
+    filter: Option<BlockFilter<'a>>,
+    pub(crate) runs: KeyRows<'a>,
     blocks: Vec<DecodedBlock>,
     decoded: DecodedColumn<'a>,
-    /// The stored bytes that have been decoded but not reported yet.
-    bytes: usize,
+    /// The bytes of blocks and of their strings that have been read, but not reported yet.
+    pub(crate) bytes: usize,
 }
 
-impl<'a> RunFeed<'a> {
-    pub(super) fn new(layers: &'a [Layer], query: &'a Query, columns: &'a [Column]) -> Self {
-        let runs = KeyRows::new(&[], None, layers, DiskAccess::Wait);
-        let blocks = layers.iter().map(|_| DecodedBlock::default()).collect();
-        Self { layers, query, columns, runs, blocks, decoded: DecodedColumn::default(), bytes: 0 }
+impl<'a> RunColumns<'a> {
+    pub(crate) fn new(
+        layers: &'a [Layer],
+        mask: &'a [bool],
+        columns: &'a [Column],
+        condition: Option<&'a Condition>,
+    ) -> Self {
+        Self {
+            layers,
+            mask,
+            columns,
+            filter: condition.map(|condition| BlockFilter::new(condition, columns)),
+            runs: KeyRows::new(&[], None, layers, DiskAccess::Wait),
+            blocks: layers.iter().map(|_| DecodedBlock::default()).collect(),
+            decoded: DecodedColumn::default(),
+            bytes: 0,
+        }
     }
 
+    /// Returns the time of a row, without decoding any column.
     #[inline]
-    pub(super) fn time_of(&mut self, run: usize, row: u64) -> Result<u64, ReadError> {
-        let block = self.block_of(run, row)?;
-        Ok(block.batch.times[(row - block.rows.start) as usize])
+    pub(crate) fn time_of(&mut self, run: usize, row: u64) -> Result<u64, ReadError> {
+        self.runs.read_run(run, |reader| reader.time_of(row))
+    }
+
+    /// Skips the leading rows of a non-empty range that are in one block, if the filter excludes that block. Returns
+    /// the first row that was not skipped.
+    #[inline]
+    pub(crate) fn skip_excluded(&mut self, run: usize, rows: Range<u64>) -> Result<u64, ReadError> {
+        let Some(filter) = &mut self.filter else { return Ok(rows.start) };
+        if !filter.excludes_block(&mut self.runs, run, rows.start)? {
+            return Ok(rows.start);
+        }
+
+        self.runs.read_run(run, |reader| {
+            let block = reader.block_of(rows.start)?;
+            let end = rows.end.min(block.rows().end);
+            self.bytes += block.stored_bytes() * (end - rows.start) as usize / block.times().len();
+            Ok(end)
+        })
     }
 
     /// Adds the leading rows of a non-empty range that are in one block.
@@ -57,6 +95,17 @@ impl<'a> RunFeed<'a> {
         rows: Range<u64>,
         memory: &dyn ReadMemory,
     ) -> Result<Added, ReadFailure> {
+        if !self.blocks[run].rows.contains(&rows.start) {
+            let mut end = self.skip_excluded(run, rows.clone())?;
+            if end == rows.start {
+                end = self.add_summaries(aggregator, run, rows.clone(), memory)?;
+            }
+            if end > rows.start {
+                let last_ts = self.time_of(run, end - 1)?;
+                return Ok(self.report((end - rows.start) as usize, last_ts));
+            }
+        }
+
         let block = self.block_of(run, rows.start)?;
         if !block.has_columns {
             let rows: Vec<_> = self.runs.read_run_rows(run, rows)?.collect();
@@ -70,11 +119,54 @@ impl<'a> RunFeed<'a> {
 
         memory.ensure(STATE_COPIES * aggregator.max_bytes_after_columns(&block.batch, count))?;
         aggregator.add_columns(&mut block.batch, rows);
-        Ok(Added { rows: count, bytes: std::mem::take(&mut self.bytes), last_ts, outcome: Ok(()) })
+        Ok(self.report(count, last_ts))
     }
 
+    fn report(&mut self, rows: usize, last_ts: u64) -> Added {
+        Added { rows, bytes: std::mem::take(&mut self.bytes), last_ts, outcome: Ok(()) }
+    }
+
+    /// Adds the first block of a range by its summaries, if possible. Returns the first row that was not added.
+    fn add_summaries(
+        &mut self,
+        aggregator: &mut Aggregator<'_>,
+        run: usize,
+        rows: Range<u64>,
+        memory: &dyn ReadMemory,
+    ) -> Result<u64, ReadFailure> {
+        // A range has no dead or expired rows, so the summaries apply if it covers the entire block.
+        let (block_rows, key) = self.runs.read_run(run, |reader| {
+            reader.block_of(rows.start).map(|block| (block.rows(), block.key_of_row(0)))
+        })?;
+        if block_rows.start < rows.start || block_rows.end > rows.end {
+            return Ok(rows.start);
+        }
+
+        // The key is the only string that a summary can have.
+        memory.ensure(STATE_COPIES * aggregator.max_bytes_after_summaries(key.len()))?;
+        let end = self.runs.read_run(run, |reader| {
+            let block = reader.block_of(rows.start)?;
+            let count = block.times().len();
+            let times = block.time_range();
+            let stored_bytes = block.stored_bytes();
+
+            let summary_of = |column: usize| reader.summary(column, self.columns.get(column)?.kind);
+            if !aggregator.add_summaries(count, &times, &summary_of) {
+                return Ok(rows.start);
+            }
+            self.bytes += stored_bytes;
+            Ok(block_rows.end)
+        })?;
+        Ok(end)
+    }
+
+    /// Returns the decoded block of a run that contains `row`.
     #[inline]
-    fn block_of(&mut self, run: usize, row: u64) -> Result<&mut DecodedBlock, ReadError> {
+    pub(crate) fn block_of(
+        &mut self,
+        run: usize,
+        row: u64,
+    ) -> Result<&mut DecodedBlock, ReadError> {
         if !self.blocks[run].rows.contains(&row) {
             self.decode(run, row)?;
         }
@@ -83,9 +175,11 @@ impl<'a> RunFeed<'a> {
 
     /// Decodes the block of a run that contains `row`.
     fn decode(&mut self, run: usize, row: u64) -> Result<(), ReadError> {
-        let Self { layers, query, columns, runs, blocks, decoded, bytes } = self;
+        #[cfg(test)]
+        DECODED_BLOCKS.set(DECODED_BLOCKS.get() + 1);
+
+        let Self { layers, mask, columns, runs, blocks, decoded, bytes, .. } = self;
         let target = &mut blocks[run];
-        let mask = query.column_mask();
         let types = layers[run].run().column_types();
         target.batch.reset(mask.len());
         target.codes.resize_with(mask.len(), StringCodes::default);
@@ -93,6 +187,7 @@ impl<'a> RunFeed<'a> {
         runs.read_run(run, |reader| {
             let block = reader.block_of(row)?;
             target.batch.times.extend_from_slice(block.times());
+            target.batch.is_newest_first = block.has_one_key();
             target.rows = block.rows();
             target.has_columns = block.has_columns() || mask.is_empty();
             *bytes += block.stored_bytes();
@@ -107,6 +202,10 @@ impl<'a> RunFeed<'a> {
                     copy_nulls(decoded, column);
                     if kind == ColumnType::Varchar {
                         target.has_columns = target.codes[i].translate(reader, decoded, column)?;
+                        // Compressed strings can be far longer than their block.
+                        if !decoded.uses_dictionary() {
+                            *bytes += column.string_bytes();
+                        }
                     } else {
                         copy_numbers(decoded, kind, column);
                     }

@@ -4,28 +4,24 @@
 //! [`page`] locates the rows of a page, and [`columns`] feeds the blocks of runs to the aggregator, with their
 //! [`strings`]. Rows are added in the order of the index, wherever they are stored.
 
-mod columns;
-mod page;
+pub(crate) mod columns;
+pub(crate) mod page;
 mod strings;
 
 use std::sync::Arc;
 
 use stela_proto::tablet as pb;
 use stela_query::{Aggregator, Query, RowFilter};
-use stela_runs::DiskAccess;
 use stela_storage::log::Log;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::RowError;
 use stela_types::schema::Table;
 
-use self::columns::RunFeed;
-use self::page::{LocatedPage, Stretch};
+use self::columns::RunColumns;
+use self::page::{LocatedPage, RangeView, Stretch, UnitCheck};
 use super::traverse::Cursor;
-use super::view::{IndexView, MemtableExcerpt};
-use crate::memtable::list::{List, RowPointer};
-use crate::memtable::table::Key;
+use crate::memtable::list::RowPointer;
 use crate::rows::error::{ReadFailure, ReadMemory};
-use crate::rows::key_rows::KeyRows;
 use crate::rows::values::ValueReader;
 use crate::store::Store;
 
@@ -56,27 +52,14 @@ pub struct QueryRange<'a> {
     pub concurrent_writes: bool,
 }
 
-/// The keys that a query covers, with their rows in the memtable.
-#[derive(Debug)]
-enum QueryKeys {
-    One(Key, Option<List>),
-    All(MemtableExcerpt),
-}
-
 /// The [view](super::view) from which one page of a query is computed.
 #[derive(Debug)]
 pub struct QueryView {
     query: Query,
     table: Arc<Table>,
-    /// The number of the index, if its timestamps must be checked to be in milliseconds.
-    index_with_unknown_unit: Option<usize>,
-    keys: QueryKeys,
-    index: IndexView,
-    start: u64,
-    end: Option<u64>,
-    cursor: Cursor,
-    /// The limit on the page's rows in the memtable.
-    max_rows: usize,
+    range: RangeView,
+    /// Whether the reply has packed buckets.
+    is_packed: bool,
 }
 
 impl Store {
@@ -109,7 +92,7 @@ impl Store {
         range: QueryRange<'_>,
         now: u64,
     ) -> Result<QueryView, Refusal> {
-        let (memtable, view) = self.view_index(index, now)?;
+        self.check_index(index)?;
         let table = self.table.clone();
         let number = index as usize;
         let unit = table.indexes[number].retention().unit;
@@ -117,39 +100,17 @@ impl Store {
         if range.key.is_none() {
             query.check_several_keys(&table.indexes[number].columns)?;
         }
-        let has_unknown_unit =
-            query.needs_time_unit() && table.has_unknown_unit(&table.indexes[number]);
 
-        let cursor = Cursor::parse(range.cursor)?;
-        let QueryRange { start, end, .. } = range;
         let steps = if range.concurrent_writes { MAX_STEPS_DURING_WRITES } else { MAX_STEPS };
         let max_rows = (steps / query.steps_per_row()).max(1);
+        let mut range = self.view_range(index, range, max_rows, now)?;
 
-        // The copy of a list starts at its newest row, but only the rows within the range count towards the page.
-        let select = |_: &[u8], list: &List| {
-            let needed = list.not_older_than(start);
-            let too_new = end.map_or(0, |end| list.not_older_than(end));
-            (needed, needed.saturating_sub(too_new))
-        };
-        let keys = match range.key {
-            Some(key) => QueryKeys::One(Key::from_slice(key), memtable.get(key).cloned()),
-            None => {
-                QueryKeys::All(MemtableExcerpt::copy(memtable, cursor.start(), max_rows, select))
-            }
-        };
-
-        let index_with_unknown_unit = has_unknown_unit.then_some(number);
-        Ok(QueryView {
-            query,
-            table,
-            index_with_unknown_unit,
-            keys,
-            index: view,
-            start,
-            end,
-            cursor,
-            max_rows,
-        })
+        if query.needs_time_unit() && table.has_unknown_unit(&table.indexes[number]) {
+            let purpose =
+                if query.has_buckets() { "a query with 'every'" } else { "a function of a series" };
+            range.unit_check = Some(UnitCheck { table: table.clone(), index: number, purpose });
+        }
+        Ok(QueryView { query, table, range, is_packed: false })
     }
 }
 
@@ -164,6 +125,12 @@ struct Added {
 }
 
 impl QueryView {
+    /// Packs the buckets of the reply, if the caller accepts that and the query allows it.
+    #[must_use]
+    pub fn packed_if(self, is_accepted: bool) -> Self {
+        Self { is_packed: is_accepted && self.query.has_scalar_partials(), ..self }
+    }
+
     /// Computes the partial aggregates of a page. Returns the reply and the number of rows that were examined.
     ///
     /// # Errors
@@ -173,14 +140,20 @@ impl QueryView {
         log: &Log,
         memory: &dyn ReadMemory,
     ) -> Result<(pb::AggregateReply, usize), ReadFailure> {
-        let page = self.locate()?;
+        let page = self.range.locate()?;
         let mut aggregator = Aggregator::new(&self.query, &self.table.columns);
         let added = self.add_page(log, &page, &mut aggregator, memory)?;
 
-        let next = if added < page.rows { self.cursor_at(&page, added)? } else { page.next };
-        let buckets = Query::encode_partials(aggregator.finish()?)?;
+        let next = if added < page.rows { self.range.cursor_at(&page, added)? } else { page.next };
         let cursor = next.as_ref().map(Cursor::encode).unwrap_or_default();
-        Ok((pb::AggregateReply { buckets, cursor, ..Default::default() }, added))
+
+        let mut reply = pb::AggregateReply { cursor, ..Default::default() };
+        if self.is_packed {
+            reply.packed_buckets = aggregator.finish_packed()?.into();
+        } else {
+            reply.buckets = Query::encode_partials(aggregator.finish()?)?;
+        }
+        Ok((reply, added))
     }
 
     /// Adds the rows of a page, or as many as fit into one reply. Returns their number.
@@ -191,10 +164,13 @@ impl QueryView {
         aggregator: &mut Aggregator<'_>,
         memory: &dyn ReadMemory,
     ) -> Result<usize, ReadFailure> {
+        let Self { query, table, range, .. } = self;
         let files =
-            self.index.pin(log, if self.query.needs_only_times() { &[] } else { &page.pointers });
+            range.index.pin(log, if query.needs_only_times() { &[] } else { &page.pointers });
         let mut values = files.values.reader().with_read_ahead();
-        let mut runs = RunFeed::new(self.index.runs.layers(), &self.query, &self.table.columns);
+        let layers = range.index.runs.layers();
+        let mut runs =
+            RunColumns::new(layers, query.column_mask(), &table.columns, query.condition());
 
         // `pointers` holds the memtable rows that are still to be added. The other variables describe the rows added so
         // far: their number, the bytes read for them, and the timestamp of the last one.
@@ -271,15 +247,6 @@ impl QueryView {
         }
 
         values.with_batch(pointers, limit, |rows| Added::by_adding(aggregator, rows, memory))?
-    }
-
-    /// Returns the rows of one of the query's keys.
-    fn rows_of<'a>(&'a self, key: &'a [u8]) -> KeyRows<'a> {
-        let memtable = match &self.keys {
-            QueryKeys::One(_, list) => list.as_ref(),
-            QueryKeys::All(excerpt) => excerpt.get(key),
-        };
-        KeyRows::new(key, memtable, self.index.runs.layers(), DiskAccess::Wait)
     }
 }
 

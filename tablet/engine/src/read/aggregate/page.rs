@@ -1,16 +1,23 @@
-//! Locates the rows of one page of a query.
+//! Locates the rows of one page of an aggregate query or a columnar scan.
 //!
 //! A page describes its rows twice. Its *stretches* tell where they are stored, for reading them. Its *owners* tell
-//! which keys they belong to, for computing a cursor if the reply is full before all rows have been aggregated.
+//! which keys they belong to, for computing a cursor if the reply is full before all rows have been read.
 
 use std::ops::Range;
+use std::sync::Arc;
 
-use super::{QueryKeys, QueryView};
-use crate::memtable::list::RowPointer;
+use stela_runs::DiskAccess;
+use stela_types::code::Refusal;
+use stela_types::schema::Table;
+
+use super::QueryRange;
+use crate::memtable::list::{List, RowPointer};
+use crate::memtable::table::Key;
 use crate::read::traverse::Cursor;
-use crate::read::view::{MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE};
+use crate::read::view::{IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableExcerpt};
 use crate::rows::error::{ReadError, ReadFailure};
 use crate::rows::key_rows::{KeyRows, Span, SpanLimit};
+use crate::store::Store;
 
 /// A page has this many times as many rows from runs as from the memtable, because they are cheaper to read.
 const RUN_ROWS_FACTOR: usize = 8;
@@ -19,7 +26,7 @@ const RUN_ROWS_FACTOR: usize = 8;
 const MAX_EXTRA_ROWS: usize = 65_536;
 
 /// Consecutive rows of a page that are stored together. They may belong to several keys.
-pub(super) enum Stretch {
+pub(crate) enum Stretch {
     /// This many of the page's pointers.
     Memtable(usize),
     /// The number of a run, and rows of it.
@@ -28,7 +35,7 @@ pub(super) enum Stretch {
 
 impl Stretch {
     #[inline]
-    pub(super) fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         match self {
             Self::Memtable(count) => *count,
             Self::Run(_, rows) => (rows.end - rows.start) as usize,
@@ -46,18 +53,31 @@ enum Owner {
 
 /// The rows of a page, whose values have not been read.
 #[derive(Default)]
-pub(super) struct LocatedPage {
-    pub(super) stretches: Vec<Stretch>,
+pub(crate) struct LocatedPage {
+    pub(crate) stretches: Vec<Stretch>,
     /// The rows that are in the memtable.
-    pub(super) pointers: Vec<RowPointer>,
-    pub(super) rows: usize,
-    pub(super) next: Option<Cursor>,
+    pub(crate) pointers: Vec<RowPointer>,
+    pub(crate) rows: usize,
+    pub(crate) next: Option<Cursor>,
     /// Each owner, with the number of the page's rows before its first one.
     owners: Vec<(usize, Owner)>,
     key_bytes: Vec<u8>,
 }
 
 impl LocatedPage {
+    /// Returns the last owner that starts at or before a row of the page, with the number of its first row.
+    fn owner_of(&self, row: usize) -> &(usize, Owner) {
+        &self.owners[self.owners.partition_point(|(first_row, _)| *first_row <= row) - 1]
+    }
+
+    /// Returns the key of a row of the page, which must be in the memtable.
+    pub(crate) fn key_at(&self, row: usize) -> &[u8] {
+        match self.owner_of(row) {
+            (_, Owner::Key(key, _)) => &self.key_bytes[key.clone()],
+            (_, Owner::SkippedKeys(..)) => &[],
+        }
+    }
+
     /// Records that the next rows are those of `key`, from `position` on.
     #[inline]
     fn begin_key(&mut self, key: &[u8], position: usize) {
@@ -78,7 +98,7 @@ impl LocatedPage {
     fn push(&mut self, span: Span<'_>) {
         self.rows += span.rows();
         if let Span::Memtable(list, positions) = &span {
-            self.pointers.extend(list.iter_from(positions.start).take(positions.len()));
+            list.copy_to(positions.clone(), &mut self.pointers);
         }
 
         // A span that continues the last stretch extends it.
@@ -107,9 +127,76 @@ impl LocatedPage {
     }
 }
 
-impl QueryView {
+/// The keys that a query covers, with their rows in the memtable.
+#[derive(Debug)]
+enum QueryKeys {
+    One(Key, Option<List>),
+    All(MemtableExcerpt),
+}
+
+/// An index whose timestamps must be checked to be in milliseconds.
+#[derive(Debug)]
+pub(super) struct UnitCheck {
+    pub(super) table: Arc<Table>,
+    pub(super) index: usize,
+    /// The feature that needs the unit, for the error message.
+    pub(super) purpose: &'static str,
+}
+
+/// The [view](crate::read::view) in which one page of a range is located.
+#[derive(Debug)]
+pub(crate) struct RangeView {
+    pub(crate) index: IndexView,
+    pub(super) unit_check: Option<UnitCheck>,
+    keys: QueryKeys,
+    start: u64,
+    end: Option<u64>,
+    cursor: Cursor,
+    /// The limit on the page's rows in the memtable.
+    max_rows: usize,
+}
+
+impl Store {
+    /// Captures the next page of a range, with about `max_rows` rows from the memtable.
+    pub(crate) fn view_range(
+        &self,
+        index: u32,
+        range: QueryRange<'_>,
+        max_rows: usize,
+        now: u64,
+    ) -> Result<RangeView, Refusal> {
+        let (memtable, index) = self.view_index(index, now)?;
+        let cursor = Cursor::parse(range.cursor)?;
+        let QueryRange { start, end, .. } = range;
+
+        // The copy of a list starts at its newest row, but only the rows within the range count towards the page.
+        let select = |_: &[u8], list: &List| {
+            let needed = list.not_older_than(start);
+            let too_new = end.map_or(0, |end| list.not_older_than(end));
+            (needed, needed.saturating_sub(too_new))
+        };
+        let keys = match range.key {
+            Some(key) => QueryKeys::One(Key::from_slice(key), memtable.get(key).cloned()),
+            None => {
+                QueryKeys::All(MemtableExcerpt::copy(memtable, cursor.start(), max_rows, select))
+            }
+        };
+        Ok(RangeView { index, unit_check: None, keys, start, end, cursor, max_rows })
+    }
+}
+
+impl RangeView {
+    /// Returns the rows of one of the range's keys.
+    fn rows_of<'a>(&'a self, key: &'a [u8]) -> KeyRows<'a> {
+        let memtable = match &self.keys {
+            QueryKeys::One(_, list) => list.as_ref(),
+            QueryKeys::All(excerpt) => excerpt.get(key),
+        };
+        KeyRows::new(key, memtable, self.index.runs.layers(), DiskAccess::Wait)
+    }
+
     /// Finds the rows of the page, and the cursor of the next one.
-    pub(super) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
+    pub(crate) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
         let mut page = LocatedPage::default();
         let excerpt = match &self.keys {
             QueryKeys::One(key, _) => {
@@ -123,7 +210,7 @@ impl QueryView {
 
         // Without a time range, a check of the time unit or expiry, rows can be taken regardless of their timestamps.
         let takes_whole_keys = (self.start, self.end) == (0, None)
-            && self.index_with_unknown_unit.is_none()
+            && self.unit_check.is_none()
             && self.index.expiry.is_empty();
 
         for visited in 0.. {
@@ -175,15 +262,10 @@ impl QueryView {
         rows: &mut KeyRows<'_>,
         page: &mut LocatedPage,
     ) -> Result<(), ReadFailure> {
-        if let Some(index) = self.index_with_unknown_unit
+        if let Some(UnitCheck { table, index, purpose }) = &self.unit_check
             && let Some(newest) = rows.next_row()?
         {
-            let purpose = if self.query.has_buckets() {
-                "a query with 'every'"
-            } else {
-                "a function of a series"
-            };
-            self.table.check_millis(&self.table.indexes[index], newest.ts, purpose)?;
+            table.check_millis(&table.indexes[*index], newest.ts, purpose)?;
         }
 
         // The time range, the cursor and the TTL each narrow the positions to read.
@@ -219,14 +301,12 @@ impl QueryView {
     }
 
     /// Returns the cursor that continues after the first `added` rows of a page.
-    pub(super) fn cursor_at(
+    pub(crate) fn cursor_at(
         &self,
         page: &LocatedPage,
         added: usize,
     ) -> Result<Option<Cursor>, ReadError> {
-        // The first row that was not added belongs to the last owner that starts at or before it.
-        let number = page.owners.partition_point(|(first_row, _)| *first_row <= added) - 1;
-        let (first_row, owner) = &page.owners[number];
+        let (first_row, owner) = page.owner_of(added);
         let (key, position) = match owner {
             Owner::Key(key, position) => {
                 (&page.key_bytes[key.clone()], position + added - first_row)

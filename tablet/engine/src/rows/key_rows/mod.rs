@@ -40,7 +40,7 @@ pub(crate) fn is_in_run(position: u64) -> bool {
 
 /// Returns the number of the run and of the row that a position refers to.
 #[inline]
-fn run_and_row(position: u64) -> (usize, u64) {
+pub(crate) fn run_and_row(position: u64) -> (usize, u64) {
     (((position - IN_RUN) / MAX_ROWS) as usize, position % MAX_ROWS)
 }
 

@@ -7,6 +7,7 @@
 mod many_keys;
 mod reads;
 mod rules;
+mod summaries;
 mod writes;
 
 use std::io::{self, Write};
