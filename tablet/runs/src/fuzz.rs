@@ -106,6 +106,11 @@ pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
                 let value = values.get(row).expect("the row was decoded").to_vec();
                 rows.push((entry.key.to_vec(), reader.time_of(row)?, value));
             }
+
+            // A single row is decoded by other code than several.
+            reader.read_rows(end - 1..end, &mut values)?;
+            let expected = rows.last().map(|row: &Row| row.2.as_slice());
+            assert!(accepts_any_checksum() || values.get(end - 1) == expected, "a row differs");
             start = end;
         }
 

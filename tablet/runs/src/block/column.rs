@@ -26,6 +26,14 @@ pub struct DecodedColumn<'a> {
     strings: Strings<'a>,
 }
 
+/// Counts the rows before `row` that are not null.
+fn values_before(nulls: &[u8], row: usize) -> usize {
+    let in_full_bytes: u32 = nulls.iter().take(row / 8).map(|byte| byte.count_ones()).sum();
+    let mask = (1u8 << (row % 8)) - 1;
+    let in_last_byte = nulls.get(row / 8).map_or(0, |byte| (*byte & mask).count_ones());
+    row - (in_full_bytes + in_last_byte) as usize
+}
+
 impl<'a> DecodedColumn<'a> {
     /// Decodes at least the rows in `row_range` of the column with this index and type.
     pub(crate) fn decode(
@@ -60,16 +68,18 @@ impl<'a> DecodedColumn<'a> {
 
         // Nulls are not stored, and the other values form a single segment.
         self.nulls = input.take(rows.div_ceil(8))?;
-        let mut count = (0..rows).filter(|row| !is_set(self.nulls, *row)).count();
+        let count = values_before(self.nulls, rows);
         if count == 0 || matches!(self.encoding, TIME | KEY) {
             return None;
         }
-        self.decode_values(&mut input, block, kind, &[count], 0..count)?;
+        let stored =
+            values_before(self.nulls, row_range.start)..values_before(self.nulls, row_range.end);
+        self.decode_values(&mut input, block, kind, &[count], stored.clone())?;
 
         // Moving the values to their rows from the back overwrites none that is still needed.
-        for row in (0..rows).rev().filter(|row| !is_set(self.nulls, *row)) {
-            count -= 1;
-            self.values[row] = self.values[count];
+        let rows_with_values = row_range.rev().filter(|row| !is_set(self.nulls, *row));
+        for (row, position) in rows_with_values.zip(stored.rev()) {
+            self.values[row] = self.values[position];
         }
         Some(())
     }
@@ -93,7 +103,9 @@ impl<'a> DecodedColumn<'a> {
             }
             (TIME, false) => out[row_range.clone()].copy_from_slice(&block.times()[row_range]),
             (KEY, true) => {
-                for key in 0..block.key_count() {
+                let first = block.row_ends.partition_point(|end| *end <= row_range.start);
+                let keys = first..block.key_count();
+                for key in keys.take_while(|key| block.rows_of_key(*key).start < row_range.end) {
                     out[block.rows_of_key(key)].fill(key as u64);
                 }
             }

@@ -13,6 +13,10 @@ use crate::dictionary::Dictionaries;
 
 /// An upper bound on the rows of a block, which keeps a malformed block from exhausting the memory.
 const MAX_DECODED_BYTES: usize = 2 * limits::REQUEST;
+/// The format byte and the column count precede the null bitmap of a row.
+const ROW_HEADER_BYTES: usize = 3;
+/// The capacity that is reserved for each field of a single row.
+const ESTIMATED_FIELD_BYTES: usize = 16;
 
 /// The values of consecutive rows of one block. It keeps its buffers when it is reused.
 #[derive(Default)]
@@ -46,15 +50,24 @@ impl<'a> RowBuffer<'a> {
         }
 
         let types = types.get(..block.columns).ok_or_else(|| block.corrupt())?;
-        self.columns.resize_with(types.len(), DecodedColumn::default);
-        for (index, (column, kind)) in self.columns.iter_mut().zip(types).enumerate() {
-            column.decode(block, index, *kind, row_range.clone()).ok_or_else(|| block.corrupt())?;
+        let is_single_row = row_range.len() == 1;
+        if !is_single_row {
+            self.columns.resize_with(types.len(), DecodedColumn::default);
+            for (index, (column, kind)) in self.columns.iter_mut().zip(types).enumerate() {
+                column
+                    .decode(block, index, *kind, row_range.clone())
+                    .ok_or_else(|| block.corrupt())?;
+            }
         }
 
         self.bytes.clear();
         self.ends.clear();
         for row in row_range.clone() {
-            self.push_row(block, types, dictionaries, row)?;
+            if is_single_row {
+                self.push_row::<true>(block, types, dictionaries, row)?;
+            } else {
+                self.push_row::<false>(block, types, dictionaries, row)?;
+            }
             if self.bytes.len() > MAX_DECODED_BYTES {
                 return Err(block.corrupt());
             }
@@ -67,8 +80,11 @@ impl<'a> RowBuffer<'a> {
     }
 
     /// Appends a row in the format in which it was written.
+    ///
+    /// The columns must have been decoded, unless the row `IS_SINGLE`. Its fields are then decoded one at a time into
+    /// the same buffer, so that a wide row needs no allocation for each column.
     #[inline]
-    fn push_row(
+    fn push_row<const IS_SINGLE: bool>(
         &mut self,
         block: &Block<'a>,
         types: &[ColumnType],
@@ -76,7 +92,13 @@ impl<'a> RowBuffer<'a> {
         row: usize,
     ) -> Result<(), RunError> {
         let count = block.column_counts.get(row) as usize;
-        let columns = self.columns.get(..count).ok_or_else(|| block.corrupt())?;
+        let types = types.get(..count).ok_or_else(|| block.corrupt())?;
+        if IS_SINGLE {
+            self.bytes.reserve(ROW_HEADER_BYTES + count * ESTIMATED_FIELD_BYTES);
+            if self.columns.is_empty() {
+                self.columns.push(DecodedColumn::default());
+            }
+        }
 
         // The null bitmap starts empty, and its bits are set as the fields are appended.
         let bytes = &mut self.bytes;
@@ -85,7 +107,11 @@ impl<'a> RowBuffer<'a> {
         let nulls_start = bytes.len();
         bytes.extend(std::iter::repeat_n(0, count.div_ceil(8)));
 
-        for (index, (column, kind)) in columns.iter().zip(types).enumerate() {
+        for (index, kind) in types.iter().enumerate() {
+            let column = &mut self.columns[if IS_SINGLE { 0 } else { index }];
+            if IS_SINGLE {
+                column.decode(block, index, *kind, row..row + 1).ok_or_else(|| block.corrupt())?;
+            }
             if column.is_null(row) {
                 bytes[nulls_start + index / 8] |= 1 << (index % 8);
                 continue;
