@@ -100,10 +100,7 @@ impl IndexRuns {
     /// Returns the heap usage in bytes.
     #[must_use]
     pub(crate) fn heap_bytes(&self) -> usize {
-        let heap_bytes = |layer: &Layer| {
-            let copied_file = layer.file.file().map().heap_bytes();
-            layer.run().heap_bytes() + layer.dead.heap_bytes() + copied_file
-        };
+        let heap_bytes = |layer: &Layer| layer.file.heap_bytes() + layer.dead.heap_bytes();
         self.layers().iter().map(heap_bytes).sum()
     }
 

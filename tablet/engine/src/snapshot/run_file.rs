@@ -6,6 +6,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use stela_runs::{DiskAccess, RowBuffer, Run, RunBytes, RunError};
 use stela_storage::fs::Disk;
@@ -13,6 +14,7 @@ use stela_types::route::murmur64;
 
 use super::checksummed_file::{self, FileCorruption, PREAMBLE_BYTES};
 use super::mapped_file::{FileKind, MappedFile};
+use super::residency::Residency;
 
 const KIND: FileKind =
     FileKind { magic: *b"STELARUN", version: 1, problem: "is not an intact run" };
@@ -72,6 +74,13 @@ fn share(sample: &[(u64, u64)], is_selected: impl Fn(u64, u64) -> bool) -> f64 {
 struct Body {
     file: Arc<MappedFile>,
     end: usize,
+    residency: Arc<Residency>,
+}
+
+impl Body {
+    fn new(file: Arc<MappedFile>, end: usize) -> Self {
+        Self { file, end, residency: Arc::new(Residency::new(end, Instant::now())) }
+    }
 }
 
 /// Translates a byte range of the run into one of its file.
@@ -89,7 +98,8 @@ impl RunBytes for Body {
         if crate::tests::simulates_page_fault() {
             return false;
         }
-        self.file.map().is_resident(in_file(range))
+        let ask_kernel = |range| self.file.map().is_resident(in_file(range));
+        self.residency.contains(range, Instant::now(), ask_kernel)
     }
 
     fn read_ahead(&self, range: Range<usize>) {
@@ -134,7 +144,7 @@ impl RunFile {
         let is_small = file.bytes() <= MAX_VERIFIED_ON_OPEN_BYTES;
         let verified = if is_small { file.check()? } else { file.check_frame()? };
         let end = verified.header_at;
-        Self::from_body(id, Body { file, end })
+        Self::from_body(id, Body::new(file, end))
     }
 
     /// Maps a run without verifying its blocks, so that the intact ones can still be read.
@@ -144,7 +154,7 @@ impl RunFile {
     pub fn open_corrupt(disk: &Disk, path: &Path, id: u64) -> io::Result<Self> {
         let file = Arc::new(MappedFile::open(disk, path, &KIND)?);
         let end = file.check_frame()?.header_at;
-        Self::from_body(id, Body { file, end })
+        Self::from_body(id, Body::new(file, end))
     }
 
     fn from_body(id: u64, body: Body) -> io::Result<Self> {
@@ -169,6 +179,11 @@ impl RunFile {
     #[must_use]
     pub fn file(&self) -> &Arc<MappedFile> {
         &self.body.file
+    }
+
+    /// Returns the heap usage in bytes, which includes the file if it was copied instead of mapped.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.run.heap_bytes() + self.body.residency.heap_bytes() + self.body.file.map().heap_bytes()
     }
 
     /// Returns the sample of timestamps, if it has been [taken](Self::sample_times).
