@@ -88,6 +88,7 @@ pub(crate) fn read_all(run: &Run) -> Result<Vec<Row>, RunError> {
         let lookup = reader.find(entry.hash, entry.key)?;
         assert!(accepts_any_checksum() || lookup.as_ref() == Some(&entry), "a key is not found");
         reader.first_row_up_to(&entry, entry.newest / 2)?;
+        reader.rows_at(entry.hash, entry.key, entry.newest / 2)?;
         reader.key_of(entry.rows.end - 1)?;
         reader.skip_keys(&entry, u64::MAX, entry.rows.end.saturating_add(MAX_SKIPPED_ROWS))?;
 

@@ -78,20 +78,83 @@ impl<'a> RunReader<'a> {
 
     /// Looks up a key. Most absent keys are excluded by a filter, without reading a block.
     pub fn find(&mut self, hash: u64, key: &[u8]) -> Result<Option<KeyEntry<'a>>, RunError> {
+        if !self.may_contain(hash)? {
+            return Ok(None);
+        }
+        Ok(self.seek(hash, key)?.filter(|entry| entry.key == key))
+    }
+
+    /// Returns whether a key with this hash passes the filter.
+    fn may_contain(&self, hash: u64) -> Result<bool, RunError> {
         let sections = &self.footer.sections;
         let next = sections.partition_point(|section| section.first.hash < hash);
+        if sections.get(next).is_some_and(|section| section.first.hash == hash) {
+            return Ok(true);
+        }
 
-        // Unless a section starts with this hash, the key can only start in the preceding one, whose filter decides.
-        if sections.get(next).is_none_or(|section| section.first.hash != hash) {
-            let Some(number) = next.checked_sub(1) else { return Ok(None) };
-            let blocks = SECTION_BLOCKS.min(self.footer.blocks - number * SECTION_BLOCKS);
-            let offset = sections[number].fences + blocks * FENCE_BYTES;
-            if !filter::may_contain(&self.source, offset, sections[number].filter_lines, hash)? {
-                return Ok(None);
+        // No section starts with this hash, so the key can only start in the preceding one, whose filter decides.
+        let Some(number) = next.checked_sub(1) else { return Ok(false) };
+        let blocks = SECTION_BLOCKS.min(self.footer.blocks - number * SECTION_BLOCKS);
+        let offset = sections[number].fences + blocks * FENCE_BYTES;
+        filter::may_contain(&self.source, offset, sections[number].filter_lines, hash)
+    }
+
+    /// Returns the rows with this key and time. This usually reads one block, or none if the rows are in the block that
+    /// was read last.
+    pub fn rows_at(&mut self, hash: u64, key: &[u8], time: u64) -> Result<Range<u64>, RunError> {
+        if !self.may_contain(hash)? {
+            return Ok(0..0);
+        }
+        if let Some(rows) = self.rows_in_current_block(hash, key, time)? {
+            return Ok(rows);
+        }
+
+        let starts_in_time = |fence: &Fence| fence.time >= time || fence.key_row == fence.row;
+        let is_before =
+            |fence: &Fence| fence.hash < hash || (fence.hash == hash && starts_in_time(fence));
+        if let Some(number) = self.partition_point(0..self.footer.blocks, is_before)?.checked_sub(1)
+        {
+            self.open(number)?;
+            if let Some(rows) = self.rows_in_current_block(hash, key, time)? {
+                return Ok(rows);
             }
         }
 
-        Ok(self.seek(hash, key)?.filter(|entry| entry.key == key))
+        // The rows touch the edge of a block, the key is absent, or another key has the same hash.
+        let Some(entry) = self.find(hash, key)? else { return Ok(0..0) };
+        let start = self.first_row_up_to(&entry, time)?;
+        match time.checked_sub(1) {
+            Some(before) => Ok(start..self.first_row_up_to(&entry, before)?),
+            None => Ok(start..entry.rows.end),
+        }
+    }
+
+    /// Returns the rows with this key and time, if the current block has the key and no other block can have such rows.
+    fn rows_in_current_block(
+        &self,
+        hash: u64,
+        key: &[u8],
+        time: u64,
+    ) -> Result<Option<Range<u64>>, RunError> {
+        let Some(current) = self.current else { return Ok(None) };
+        let block = &self.block;
+        let is_before = |other: &[u8]| (key_hash(other), other) < (hash, key);
+        let index = bisect(0..block.key_count() - 1, |index| Ok(is_before(block.key(index))))?;
+        if block.key(index) != key {
+            return Ok(None);
+        }
+
+        let key_rows = block.rows_of_key(index);
+        let times = &block.times()[key_rows.clone()];
+        let start = key_rows.start + times.partition_point(|row_time| *row_time > time);
+        let end = key_rows.start + times.partition_point(|row_time| *row_time >= time);
+
+        let may_start_earlier = start == 0 && self.fence(current)?.key_row < block.first_row;
+        let may_end_later = end == key_rows.end && self.is_continued;
+        if may_start_earlier || may_end_later {
+            return Ok(None);
+        }
+        Ok(Some(block.first_row + start as u64..block.first_row + end as u64))
     }
 
     /// Returns the first key that is not before this hash and key.

@@ -105,11 +105,17 @@ fn check_searches(run: &Run, rows: &[Row]) {
         for time in probes.chain([0, u64::MAX]) {
             let newer = of_key.partition_point(|row| row.1 > time) as u64;
             assert_eq!(reader.first_row_up_to(&entry, time), Ok(first + newer), "time {time}");
+
+            let not_older = of_key.partition_point(|row| row.1 >= time) as u64;
+            let at_time = Ok(first + newer..first + not_older);
+            assert_eq!(reader.rows_at(entry.hash, key, time), at_time);
+            assert_eq!(run.reader(DiskAccess::Wait).rows_at(entry.hash, key, time), at_time);
         }
         assert_eq!(reader.key_of(entry.rows.end - 1).as_ref(), Ok(&entry));
 
         let absent = [&key[..], b"?"].concat();
         assert_eq!(reader.find(key_hash(&absent), &absent), Ok(None));
+        assert_eq!(reader.rows_at(entry.hash, &absent, entry.newest), Ok(0..0));
         let successor = reader.seek(entry.hash, &absent).unwrap();
         assert_eq!(successor, reader.next_key(&entry).unwrap());
 

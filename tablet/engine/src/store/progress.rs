@@ -26,6 +26,8 @@ pub(crate) struct EntryProgress {
     pub(crate) indexes: Option<usize>,
     /// The TTLs that a deletion records for other indexes, once they have been read.
     pub(crate) recorded_ttls: Option<Vec<(usize, Retention)>>,
+    /// The value that `items` has after the last step of a put, unless that step was interrupted.
+    pub(crate) step_end: usize,
     /// The rows of a put-if-absent that existed already.
     pub(crate) skipped_rows: Vec<Range<u32>>,
     /// Whether one of them was skipped because its point has another version.

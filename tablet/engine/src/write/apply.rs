@@ -10,6 +10,7 @@ use stela_runs::DiskAccess;
 use stela_shard::replica::{Applied, ApplyError};
 use stela_storage::log::{Log, Position, RECORD_HEADER};
 
+use super::duplicates::DuplicateInRuns;
 use crate::entry::{Content, Entry, PutCondition, Row, Rows};
 use crate::memtable::list::RowPointer;
 use crate::rows::error::{PendingRead, ReadError};
@@ -247,9 +248,19 @@ impl Store {
         let needs_lookups = replaces || (is_if_absent && self.has_runs());
         let limit = if needs_lookups { LOOKUP_ROWS_PER_STEP } else { ROWS_PER_STEP };
 
-        let mut values_read = 0;
+        // A step that follows an interrupted one does not search the runs in advance. That would take quadratic time,
+        // and its first row must finish any group of same-time rows that it has partly read.
         let mut remaining = rows.resume(progress.next_item);
-        for step_rows in 0.. {
+        let mut duplicates = Vec::new();
+        let searches_runs = is_if_absent && merge.is_none() && self.has_runs();
+        if searches_runs && progress.items >= progress.step_end {
+            let upcoming = rows.resume(progress.next_item).take(limit);
+            duplicates = self.find_duplicates_in_runs(upcoming, step.access);
+        }
+        progress.step_end = progress.items + limit;
+
+        let mut values_read = 0;
+        for step_rows in 0usize.. {
             progress.next_item = Some(remaining.bookmark());
             let Some(row) = remaining.next() else { break };
             if step_rows == limit {
@@ -261,7 +272,9 @@ impl Store {
                     self.prepare_point(step, terms, &row, progress.items, &mut values_read)?
                 }
                 None => {
-                    self.prepare_row(step, rows, &row, &mut values_read)?.map(RowOutcome::stored_if)
+                    let in_runs = duplicates.get(step_rows).copied().unwrap_or_default();
+                    self.prepare_row(step, rows, &row, in_runs, &mut values_read)?
+                        .map(RowOutcome::stored_if)
                 }
             };
             let Some(outcome) = outcome else {
@@ -303,6 +316,7 @@ impl Store {
         step: Step<'_>,
         put: Rows<'_>,
         row: &Row<'_>,
+        in_runs: DuplicateInRuns,
         values_read: &mut usize,
     ) -> Result<Option<bool>, ReadError> {
         // A put-if-absent skips the row if its first key has an unexpired row with the same timestamp and value.
@@ -312,11 +326,15 @@ impl Store {
         {
             self.old_row_use[first.index].note_search_from(first.ts);
             self.expire_key(step, first.index, first.key, &ttl, now)?;
-            let copy = ValueMatch::Equal(row.value);
-            let Some(copies) = self.find_same_time(step, &first, copy, 1, values_read)? else {
-                return Ok(None);
-            };
-            if !copies.is_empty() {
+
+            let mut exists = self.has_duplicate(&first, in_runs);
+            if exists.is_none() {
+                let copy = ValueMatch::Equal(row.value);
+                let copies = self.find_same_time(step, &first, copy, 1, values_read)?;
+                exists = copies.map(|copies| !copies.is_empty());
+            }
+            let Some(exists) = exists else { return Ok(None) };
+            if exists {
                 return Ok(Some(false));
             }
         }

@@ -74,7 +74,10 @@ impl Store {
         Some(KeyView { key: Key::from_slice(dimension.key), memtable, index })
     }
 
-    fn memtable_rows_at(&self, dimension: &Dimension<'_>) -> impl Iterator<Item = RowPointer> {
+    pub(super) fn memtable_rows_at(
+        &self,
+        dimension: &Dimension<'_>,
+    ) -> impl Iterator<Item = RowPointer> {
         let list =
             self.memtables.get(dimension.index).and_then(|memtable| memtable.get(dimension.key));
         let ts = dimension.ts;

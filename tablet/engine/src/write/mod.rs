@@ -5,6 +5,7 @@
 //!
 //! * Puts: [`condition`] evaluates their conditions, and [`replace`] and [`points`] remove the rows that they replace.
 //!   [`same_time`] finds a row by value among many with the same timestamp.
+//!   [`duplicates`] searches the runs for all rows of a step together.
 //! * Deletions: [`delete`] removes rows from one index, and [`secondary_entries`] from the others.
 //! * Expiry: [`apply_rules`] sets the rules, and [`trim`] frees the rows that they select. [`expire`] works key by key.
 
@@ -13,6 +14,7 @@ mod apply_rules;
 pub(crate) mod bulk;
 mod condition;
 mod delete;
+mod duplicates;
 mod encode;
 pub mod expire;
 mod points;

@@ -12,7 +12,7 @@ use crate::store::Store;
 use crate::store::same_time_rows::{MAX_INDEXED_ROWS, SameTimeRows, VALUES_PER_STEP, ValueMatch};
 
 /// Up to this many rows with one key and timestamp are compared directly.
-const MAX_COMPARED_ROWS: usize = 8;
+pub(super) const MAX_COMPARED_ROWS: usize = 8;
 
 impl Store {
     /// Returns up to `limit` of the newest rows with this key and timestamp whose values match, or `None` if that takes
