@@ -77,7 +77,7 @@ pub struct Snapshots {
     pub check_interval: Duration,
 }
 
-/// When memtables are flushed and how runs are merged, from format level 4.
+/// When memtables are flushed and how runs are merged and cached, from format level 4.
 #[derive(Clone, Copy, Debug)]
 pub struct Runs {
     /// The total size of the memtables, in bytes, above which the largest are flushed.
@@ -90,6 +90,8 @@ pub struct Runs {
     pub flush_merge_bytes: u64,
     /// The size in bytes of the slices in which a flush rebuilds and writes a large memtable.
     pub flush_slice_bytes: u64,
+    /// The size in bytes of the cache of rows that gets have decoded; 0 disables it.
+    pub row_cache_bytes: u64,
 }
 
 impl Config {
@@ -97,6 +99,15 @@ impl Config {
     #[must_use]
     pub fn listen(&self) -> &str {
         self.listen.as_deref().unwrap_or(&self.endpoint)
+    }
+
+    /// Returns the capacity of the row cache in bytes, which is at most a quarter of the memory limit.
+    pub(crate) fn row_cache_capacity(&self) -> usize {
+        let bytes = match self.max_memory {
+            0 => self.runs.row_cache_bytes,
+            limit => self.runs.row_cache_bytes.min(limit / 4),
+        };
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Creates a configuration from the required settings, with defaults for the rest.
@@ -132,6 +143,7 @@ impl Config {
                 max_runs: 24,
                 flush_merge_bytes: 256 << 10,
                 flush_slice_bytes: 24 << 20,
+                row_cache_bytes: 32 << 20,
             },
             log_keep: 1 << 30,
             standby_log_keep: 8 << 30,

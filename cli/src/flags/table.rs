@@ -310,6 +310,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "MiB per second that merges of sorted runs may write, in total; 0 means unlimited",
     ),
     flag(
+        "row_cache_mb",
+        Kind::Number,
+        "32",
+        &[Role::Tablet],
+        "MiB of memory for rows that gets have decoded from sorted runs; 0 disables the cache",
+    ),
+    flag(
         "snapshot_every",
         Kind::Number,
         "0",

@@ -207,6 +207,7 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     config.snapshots.entry_threshold = flags.number("snapshot_every");
     config.runs.memtable_bytes = bytes("memtable_mb")?;
     config.runs.merge_bytes_s = flags.number("merge_mb_s").saturating_mul(1 << 20);
+    config.runs.row_cache_bytes = flags.number("row_cache_mb").saturating_mul(1 << 20);
 
     config.log_keep = bytes("log_keep_mb")?;
     config.standby_log_keep = flags.number("standby_log_keep_mb").saturating_mul(1 << 20);

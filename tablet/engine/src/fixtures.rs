@@ -8,7 +8,9 @@ use stela_types::schema::{self, Column, ColumnType, Table};
 
 use crate::entry::ExpiryRange;
 use crate::read::query::{CountFilter, FoundRows, Get, Match, Range, Scanned};
+use crate::read::row_cache::RowCache;
 use crate::read::traverse::{Page, PageRequest};
+use crate::rows::error::ReadFailure;
 use crate::store::Store;
 use crate::write::expire::{ExpiryCursor, ExpiryStep};
 
@@ -36,7 +38,7 @@ pub fn table_with_ts_index() -> Table {
 
 /// Test helpers that find the rows and then read their values, as the service does.
 impl Store {
-    /// Locates the row that a get selects.
+    /// Reads the row that a get selects, without a cache.
     pub fn find(
         &self,
         log: &Log,
@@ -44,8 +46,12 @@ impl Store {
         key: &[u8],
         get: &Get,
         now: u64,
-    ) -> Result<FoundRows, Refusal> {
-        Ok(self.view_for_get(index, key, get, now)?.find(log, get)?)
+    ) -> Result<(u64, Bytes), Refusal> {
+        match self.view_for_get(index, key, get, now)?.get(log, get, &RowCache::new(0), |_| Ok(()))
+        {
+            Err(ReadFailure::Unreadable(error)) => panic!("the row is unreadable: {error}"),
+            outcome => outcome.map_err(Refusal::from),
+        }
     }
 
     /// Locates the rows of a key in a time range.
@@ -109,8 +115,7 @@ impl Store {
         ts: u64,
         now: u64,
     ) -> Result<(u64, Bytes), Refusal> {
-        let rows = self.find(log, index, key, &Get::at(ts), now)?;
-        Ok(rows.read().expect("the rows are readable").rows.remove(0))
+        self.find(log, index, key, &Get::at(ts), now)
     }
 
     /// Reads at most `limit` rows of an index, from a cursor on.

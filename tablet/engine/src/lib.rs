@@ -35,7 +35,7 @@
 //! # use stela_types::ids::{Epoch, Offset, PartitionKey};
 //! # use stela_types::{code::Refusal, level::Level, schema::Table};
 //! use stela_engine::snapshot::{Header, RunFile, Snapshot, files, manifest, new_run_id};
-//! use stela_engine::{Store, format::Format, read::query::Get};
+//! use stela_engine::{Store, format::Format, read::query::Get, read::row_cache::RowCache};
 //!
 //! # let log_dir = tempfile::tempdir()?;
 //! # let snapshot_dir = tempfile::tempdir()?;
@@ -61,11 +61,12 @@
 //! let entry = store.encode_put(&request, None, Format::Summed, now, Level::FIRST)?;
 //! store.apply(&log, append_to_log(&entry)?, &entry)?;
 //!
-//! // Read: capture a view of the key, find the row, and read its value.
+//! // Read: capture a view of the key, and get the row from it.
+//! let cache = RowCache::new(1 << 20);
 //! let get = |store: &Store| -> Result<_, Refusal> {
-//!     Ok(store.view_key(0, b"oslo", now)?.find(&log, &Get::at(100))?)
+//!     Ok(store.view_key(0, b"oslo", now)?.get(&log, &Get::at(100), &cache, |_| Ok(()))?)
 //! };
-//! assert_eq!(get(&store)?.read()?.rows, [(100, "21.5".into())]);
+//! assert_eq!(get(&store)?, (100, "21.5".into()));
 //!
 //! // Flush: write a run, and then a manifest whose header describes the last entry.
 //! store.trim_memtable_keys(&|| false)?;
@@ -83,7 +84,7 @@
 //!
 //! // Reopen: the row now comes from the run.
 //! let reopened = Store::load(table, Arc::new(Snapshot::open(&disk, &path)?))?;
-//! assert_eq!(get(&reopened)?.read()?.rows, [(100, "21.5".into())]);
+//! assert_eq!(get(&reopened)?, (100, "21.5".into()));
 //! # log.close()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

@@ -45,6 +45,7 @@ use stela_common::clock::Millis;
 use stela_common::fs;
 use stela_common::log::Log;
 use stela_engine::format::{Format, RUNS_LEVEL};
+use stela_engine::read::row_cache::RowCache;
 use stela_engine::rows::error::PendingRead;
 use stela_replica::message::{Identity, Write};
 use stela_shard::batch::PendingWork;
@@ -95,6 +96,8 @@ pub(crate) struct Node {
     pub(crate) lease: Lease,
     /// Whether memory and disk space suffice.
     pub(crate) resources: ResourceState,
+    /// The rows that gets have decoded from runs.
+    pub(crate) row_cache: Arc<RowCache>,
     /// Wakes the tasks that send what critical sections have decided.
     pub(crate) signals: Signals,
     /// Snapshots that are sent to and received from other tablets.
@@ -125,6 +128,7 @@ impl Node {
             |_| ShardSlot { state: Mutex::new(Shard::new(now)), deferred_work: Notify::new() };
         let shards = (0..config.threads.max(1)).map(new_shard).collect();
         let transfers = Transfers::new(config.transfer_bytes_s);
+        let row_cache = Arc::new(RowCache::new(config.row_cache_capacity()));
 
         Self {
             config,
@@ -135,6 +139,7 @@ impl Node {
             cluster,
             lease: Lease::default(),
             resources: ResourceState::default(),
+            row_cache,
             signals: Signals::default(),
             transfers,
             shards,

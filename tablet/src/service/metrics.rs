@@ -229,6 +229,11 @@ impl Service {
                 "The share of the time for which writes pause because flushes, merges or indexing are behind.",
                 self.admission.backpressure.share(),
             ),
+            (
+                "row_cache_bytes",
+                "The memory that the row cache uses.",
+                self.node.row_cache.stats().bytes as f64,
+            ),
             ("log_bytes", "The files of the log.", self.node.log.size().bytes as f64),
             ("disk_free_bytes", "The free space of the disk.", free as f64),
             ("disk_bytes", "The size of the disk.", size as f64),
@@ -264,6 +269,12 @@ impl Service {
             "The size of the runs that merges have written.",
             merged,
         );
+
+        let row_cache = self.node.row_cache.stats();
+        let help = "Newest rows of runs that gets found in the row cache.";
+        text.counter("stela_tablet_row_cache_hits_total", help, row_cache.hits as f64);
+        let help = "Newest rows of runs that gets had to decode.";
+        text.counter("stela_tablet_row_cache_misses_total", help, row_cache.misses as f64);
 
         let rejections = self.admission.quotas.lock().rejections;
         let help = "Puts rejected because their database has reached its storage quota.";

@@ -1,13 +1,14 @@
 //! Implements each kind of read: locating rows, reading values and building the reply. [`read`](super::read) decides
 //! which replica may answer, and when.
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use prost::Message as _;
 use stela_common::log::Log;
 use stela_engine::read::aggregate::{QueryRange, QueryView};
 use stela_engine::read::query::{CountFilter, Get, Match, Range, ScanRemainder};
+use stela_engine::read::row_cache::RowCache;
 use stela_engine::read::traverse::{PageRequest, PageRow, PageView};
 use stela_engine::read::view::KeyView;
 use stela_engine::rows::error::{ReadFailure, ReadMemory};
@@ -42,7 +43,7 @@ impl Read for pb::GetRequest {
     const KIND: ReadKind = ReadKind::Get;
     const REPLY_BYTES: usize = 1 << 20;
     type Reply = pb::GetReply;
-    type Found = (KeyView, Get);
+    type Found = (KeyView, Get, Arc<RowCache>);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -66,7 +67,8 @@ impl Read for pb::GetRequest {
             oldest_kind: decode_time_match(self.et_type, Match::Ge)?,
         };
 
-        Ok((replica.store.view_for_get(self.index, &self.key, &get, node.time.now())?, get))
+        let view = replica.store.view_for_get(self.index, &self.key, &get, node.time.now())?;
+        Ok((view, get, node.row_cache.clone()))
     }
 
     fn returned_bytes(reply: &pb::GetReply) -> usize {
@@ -74,20 +76,13 @@ impl Read for pb::GetRequest {
     }
 
     fn read(
-        (view, get): Self::Found,
+        (view, get, cache): Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(pb::GetReply, usize), ReadFailure> {
-        let mut reply = pb::GetReply::default();
-        let mut reserved = Ok(());
-        view.find(log, &get)?.visit(|ts, value| {
-            reserved = memory.ensure(REPLY_COPIES * value.len());
-            if reserved.is_ok() {
-                reply.ts = ts;
-                reply.value = Bytes::copy_from_slice(value);
-            }
-        })?;
-        reserved.map(|()| (reply, 0))
+        let (ts, value) =
+            view.get(log, &get, &cache, |bytes| memory.ensure(REPLY_COPIES * bytes))?;
+        Ok((pb::GetReply { ts, value, ..Default::default() }, 0))
     }
 
     fn reply(outcome: Result<pb::GetReply, Refusal>, metadata: ReplyMetadata) -> pb::GetReply {
@@ -132,7 +127,8 @@ impl Read for pb::ScanRequest {
     const KIND: ReadKind = ReadKind::Scan;
     type Reply = EncodedScanReply;
     /// The key's rows, the range, and an optional filter with the maximum number of matches (0 for no limit).
-    type Found = (KeyView, Range, Option<(RowFilter, u32)>);
+    /// A scan of only the newest row also has the cache.
+    type Found = (KeyView, Range, Option<(RowFilter, u32)>, Option<Arc<RowCache>>);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -177,7 +173,8 @@ impl Read for pb::ScanRequest {
         }
 
         let view = replica.store.view_key(self.index, &self.key, node.time.now())?;
-        Ok((view, range, filter.map(|filter| (filter, self.limit))))
+        let cache = range.is_newest_only().then(|| node.row_cache.clone());
+        Ok((view, range, filter.map(|filter| (filter, self.limit)), cache))
     }
 
     fn returned_bytes(reply: &EncodedScanReply) -> usize {
@@ -185,11 +182,16 @@ impl Read for pb::ScanRequest {
     }
 
     fn read(
-        (view, range, filter): Self::Found,
+        (view, range, filter, cache): Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(EncodedScanReply, usize), ReadFailure> {
-        let candidates = view.find_range(log, range)?;
+        let mut candidates = view.find_range(log, range)?;
+        if let Some(cache) = cache {
+            view.read_through_cache(&mut candidates, &cache, |bytes| {
+                memory.ensure(REPLY_COPIES * bytes)
+            })?;
+        }
         let examined = candidates.len();
         let oldest_first = candidates.oldest_first();
 

@@ -299,8 +299,7 @@ impl Scenario {
         };
         // The first that matches, if it is within the bound.
         let expected = rows.iter().find(|row| fits(time(row))).filter(|row| time(row) >= et);
-        let actual = store.find(log, at, key.as_bytes(), &get, 0);
-        let actual = actual.ok().map(|f| f.read().unwrap().rows.remove(0));
+        let actual = store.find(log, at, key.as_bytes(), &get, 0).ok();
         assert_eq!(actual, expected.map(|row| (time(row), row.value.clone())), "{key} {get:?}");
 
         let limit = if limit != 0 && at_least > limit { at_least } else { limit };

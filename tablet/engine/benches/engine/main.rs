@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use stela_engine::format::Format;
 use stela_engine::read::query::{Get, Range};
+use stela_engine::read::row_cache::RowCache;
 use stela_engine::recovery::loading::{self, PendingLoad};
 use stela_engine::recovery::log_scan::replay;
 use stela_engine::snapshot::files::FoundSnapshots;
@@ -51,12 +52,12 @@ fn bench_reads(log: &Log, stores: &[Store], shape: Shape) {
         &stores[pid.0 as usize]
     };
     let keys: Vec<String> = (0..count).map(key).collect();
+    let cache = RowCache::new(0);
 
     let start = Instant::now();
     for key in &keys {
         let view = store(key).view_for_get(0, key.as_bytes(), &Get::at(0), 0).unwrap();
-        let located = view.find(log, &Get::at(0)).unwrap();
-        std::hint::black_box(located.read().unwrap());
+        std::hint::black_box(view.get(log, &Get::at(0), &cache, |_| Ok(())).unwrap());
     }
     let get_time = start.elapsed();
 

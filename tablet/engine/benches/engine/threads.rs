@@ -7,6 +7,7 @@ use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use stela_engine::read::query::Get;
+use stela_engine::read::row_cache::RowCache;
 use stela_proto::tablet as pb;
 use stela_storage::log::Log;
 use stela_types::route::partition_of;
@@ -95,11 +96,11 @@ fn run_concurrently(work: &mut [Workload], task: impl Fn(&mut Workload) + Sync) 
 }
 
 fn read_keys(work: &Workload) {
+    let cache = RowCache::new(0);
     for key in &work.keys {
         let store = &work.partitions.stores[partition_of(key.as_bytes(), PARTITIONS).0 as usize];
         let view = store.view_for_get(0, key.as_bytes(), &Get::at(0), 0).unwrap();
-        let located = view.find(&work.log, &Get::at(0)).unwrap();
-        std::hint::black_box(located.read().unwrap());
+        std::hint::black_box(view.get(&work.log, &Get::at(0), &cache, |_| Ok(())).unwrap());
     }
 }
 

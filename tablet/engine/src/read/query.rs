@@ -84,6 +84,14 @@ pub struct Range {
     pub bytes: usize,
 }
 
+impl Range {
+    /// Returns whether the range asks for one row without an upper bound, which is normally the key's newest.
+    #[must_use]
+    pub fn is_newest_only(&self) -> bool {
+        self.limit == 1 && upper_bound(self.newest) == u64::MAX && !self.oldest_first
+    }
+}
+
 /// Selects the rows of a key to count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CountFilter {
@@ -120,7 +128,9 @@ pub struct ScanRemainder {
 /// Rows whose values must still be read.
 #[derive(Debug)]
 pub struct FoundRows {
-    pointers: Vec<RowPointer>,
+    pub(super) pointers: Vec<RowPointer>,
+    /// The value of the only row, if it has been [read through the cache](KeyView::read_through_cache).
+    pub(super) only_value: Option<Bytes>,
     /// The remainder of the range after `pointers`.
     rest: ScanRemainder,
     oldest_first: bool,
@@ -175,6 +185,11 @@ impl FoundRows {
         mut row: impl FnMut(u64, Option<&[u8]>) -> bool,
     ) -> Result<ScanRemainder, ReadError> {
         let passes = |value: &[u8]| filter.is_none_or(|filter| filter.passes(value));
+        if let (Some(value), [pointer]) = (&self.only_value, &self.pointers[..]) {
+            row(pointer.ts, passes(&value[..]).then_some(&value[..]));
+            return Ok(self.rest);
+        }
+
         let mut bytes = 0;
         let mut last_ts = None;
         let mut wants_more = true;
@@ -265,9 +280,6 @@ impl FoundRows {
     }
 }
 
-/// The remainder of a range that was returned completely.
-const NO_REMAINDER: ScanRemainder = ScanRemainder { finished: true, left: 0 };
-
 fn invalid(text: &str) -> Refusal {
     Refusal::new(Code::InvalidParameter, text)
 }
@@ -281,7 +293,7 @@ fn upper_bound(newest: u64) -> u64 {
 }
 
 impl Store {
-    /// Captures the rows of a key that [`KeyView::find`] needs for a lookup.
+    /// Captures the rows of a key that [`KeyView::get`] needs for a lookup.
     ///
     /// # Errors
     /// Fails if the index does not exist or is being backfilled.
@@ -315,8 +327,23 @@ impl Store {
 }
 
 impl Get {
+    /// Rejects bounds that are invalid or contradict each other.
+    pub(super) fn validate(&self) -> Result<(), Refusal> {
+        let Self { ts, kind, oldest, oldest_kind } = *self;
+        if matches!(oldest_kind, Match::Le | Match::Lt) {
+            return Err(invalid(INVALID_MATCH_KIND));
+        }
+
+        let is_exact = kind == Match::Eq && oldest_kind == Match::Eq;
+        let contradicts_bound = ts < oldest || (is_exact && ts != oldest);
+        if ts != 0 && contradicts_bound {
+            return Err(invalid(INVALID_ARGS));
+        }
+        Ok(())
+    }
+
     /// Returns the newest timestamp that the row can have.
-    fn newest_candidate(&self) -> u64 {
+    pub(super) fn newest_candidate(&self) -> u64 {
         match self.kind {
             _ if self.ts == 0 => u64::MAX,
             Match::Eq | Match::Le => self.ts,
@@ -325,7 +352,7 @@ impl Get {
         }
     }
 
-    fn matches(&self, row_ts: u64) -> bool {
+    pub(super) fn matches(&self, row_ts: u64) -> bool {
         let is_at_time = match self.kind {
             _ if self.ts == 0 => true,
             Match::Eq => row_ts == self.ts,
@@ -344,35 +371,12 @@ impl Get {
 }
 
 impl KeyView {
-    /// Finds one row.
-    ///
-    /// # Errors
-    /// Fails if the row does not exist, the request is invalid, or a run is corrupt.
-    pub fn find(&self, log: &Log, get: &Get) -> Result<FoundRows, ReadFailure> {
-        let Get { ts, kind, oldest, oldest_kind } = *get;
-        if matches!(oldest_kind, Match::Le | Match::Lt) {
-            return Err(invalid(INVALID_MATCH_KIND).into());
-        }
-        let is_exact = kind == Match::Eq && oldest_kind == Match::Eq;
-        let contradicts_bound = ts < oldest || (is_exact && ts != oldest);
-        if ts != 0 && contradicts_bound {
-            return Err(invalid(INVALID_ARGS).into());
-        }
-
-        let mut rows = self.rows();
-        let position = self.position_for_ttl(&mut rows, get.newest_candidate())?;
-        rows.seek(get.newest_candidate());
-        let is_live = |pointer: &RowPointer| !self.index.expiry.is_expired(pointer.ts, position);
-        match rows.next_row()? {
-            Some(pointer) if get.matches(pointer.ts) && is_live(&pointer) => {
-                Ok(self.found(log, vec![pointer], NO_REMAINDER, usize::MAX))
-            }
-            _ => Err(Code::KeyNotFound.into()),
-        }
-    }
-
     /// Returns the number of rows newer than `ts` if the TTL depends on it, and otherwise 0 without reading anything.
-    fn position_for_ttl(&self, rows: &mut KeyRows<'_>, ts: u64) -> Result<u64, ReadError> {
+    pub(super) fn position_for_ttl(
+        &self,
+        rows: &mut KeyRows<'_>,
+        ts: u64,
+    ) -> Result<u64, ReadError> {
         Ok(if self.index.expiry.depend_on_position() { rows.newer_than(ts)? as u64 } else { 0 })
     }
 
@@ -393,8 +397,15 @@ impl KeyView {
         } else {
             self.find_newest_first(&range)?
         };
-        let rows = self.found(log, pointers, rest, range.bytes);
-        Ok(FoundRows { oldest_first: range.oldest_first, ..rows })
+        let files = self.index.pin(log, &pointers);
+        Ok(FoundRows {
+            only_value: None,
+            pointers,
+            rest,
+            oldest_first: range.oldest_first,
+            bytes: range.bytes,
+            files,
+        })
     }
 
     /// Returns the oldest unexpired rows in `[oldest, newest]`, in ascending order.
@@ -504,18 +515,6 @@ impl KeyView {
         }
         let end = rows.end_of_time(*times.start(), &self.index.removed)?;
         Ok(end.saturating_sub(rows.newer_than(*times.end())?))
-    }
-
-    /// Pins the files of located rows. `bytes` is the approximate size limit of the result.
-    fn found(
-        &self,
-        log: &Log,
-        pointers: Vec<RowPointer>,
-        rest: ScanRemainder,
-        bytes: usize,
-    ) -> FoundRows {
-        let files = self.index.pin(log, &pointers);
-        FoundRows { pointers, rest, oldest_first: false, bytes, files }
     }
 
     /// Counts the rows. Without a filter, expired rows are included until the log removes them. With one, only matching

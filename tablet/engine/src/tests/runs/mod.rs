@@ -4,6 +4,7 @@
 //! and reloaded at random, and meets simulated page faults. `STELA_SEED` sets the first seed, and `STELA_HISTORIES` the
 //! number of histories per test.
 
+mod lookups;
 mod many_keys;
 mod reads;
 mod rules;
@@ -22,6 +23,7 @@ use super::*;
 use crate::expiry::ttl::ExpiryRules;
 use crate::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use crate::merge::{merge_runs, rows_removed_during_merge};
+use crate::read::row_cache::RowCache;
 use crate::snapshot::{IndexRuns, Layer, RunFile, RunSink, Snapshot, files, manifest};
 
 const MINUTE_MS: u64 = 60_000;
@@ -65,6 +67,8 @@ struct History<'a> {
     run_dir: tempfile::TempDir,
     oracle: Store,
     subject: Store,
+    /// The cache of the subject's gets, which outlives its flushes, merges and restarts.
+    row_cache: RowCache,
     /// The wall-clock time in milliseconds.
     now: u64,
     /// All rows that were put, including those that are gone.
@@ -102,6 +106,7 @@ impl<'a> History<'a> {
             oracle: Store::new(Arc::new(schema.clone())),
             subject: Store::new(Arc::new(schema.clone())),
             schema,
+            row_cache: RowCache::new(1 << 20),
             now: 20 * MINUTE_MS,
             rows: Vec::new(),
             manifest: None,

@@ -54,9 +54,12 @@ impl History<'_> {
         let kind = self.pick(&[Eq, Le, Lt, Gt, Ge]);
         let oldest_kind = self.pick(&[Eq, Gt, Ge, Ge]);
         let get = Get { ts: newest, kind, oldest, oldest_kind };
-        _ = self.compare((context, get), |store, log| {
-            store.find(log, index, &key, &get, now).map(|selection| selection.read().unwrap())
-        });
+        for get in [get, Get::at(0)] {
+            _ = self.compare((context, get), |store, log| {
+                let view = store.view_for_get(index, &key, &get, now)?;
+                view.get(log, &get, &self.row_cache, |_| Ok(())).map_err(Refusal::from)
+            });
+        }
 
         let range = Range {
             newest,
@@ -70,7 +73,9 @@ impl History<'_> {
             bytes: self.pick(&[200, 1 << 20, 1 << 20]),
         };
         let scanned = self.compare((context, range), |store, log| {
-            let selection = store.find_range(log, index, &key, range, now).ok()?;
+            let view = store.view_key(index, &key, now).ok()?;
+            let mut selection = view.find_range(log, range).ok()?;
+            view.read_through_cache(&mut selection, &self.row_cache, |_| Ok(())).unwrap();
             let mut rows = vec![];
             let rest = selection.visit(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))));
             Some((rows, rest.unwrap()))
