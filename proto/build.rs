@@ -23,6 +23,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".stela.tablet.AggregateRequest.question")
         .boxed(".stela.tablet.PutRequest.merge")
         .boxed(".stela.tablet.ScanRequest.filter")
+        .boxed(".stela.tablet.ScanColumnsRequest.projection")
         .boxed(".stela.tablet.TraverseRequest.filter")
         .boxed(".stela.tablet.ChangesRequest.filter")
         .extern_path(".stela.tablet.SessionFrame", "crate::session::SessionFrame")

@@ -35,6 +35,7 @@ mod ranking;
 #[cfg(test)]
 mod released;
 mod result;
+pub mod scan;
 mod series;
 mod summaries;
 #[cfg(test)]
