@@ -12,6 +12,7 @@ use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_engine::entry::{self, Content, Entry, Expected, PutCondition, ReplaceTerms, Writer};
 use stela_engine::format::Format;
 use stela_engine::read::traverse::{FoundPage, PageRequest};
+use stela_engine::rows::error::Unmetered;
 use stela_engine::snapshot::checksummed_file::{self, PREAMBLE_BYTES};
 use stela_engine::snapshot::{
     Header, IndexRuns, RunFile, RunSink, Snapshot, files, manifest, write,
@@ -19,6 +20,7 @@ use stela_engine::snapshot::{
 use stela_engine::store::Store;
 use stela_proto::tablet as pb;
 use stela_query::QueryText;
+use stela_query::scan::Projection;
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Applied;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -211,6 +213,35 @@ impl FuzzHarness {
         store
     }
 
+    /// Reads the input as a request of a columnar scan, and as a reply.
+    ///
+    /// # Panics
+    /// Panics if the client rejects a batch of the tablet, or accepts a batch whose rows it cannot read.
+    fn scan_columns(&self, store: &Store, input: &[u8]) {
+        let projection_of = |message: &pb::Projection| {
+            Projection::from_wire(message, self.table.clone()).expect("a valid projection")
+        };
+
+        if let Ok(request) = pb::ScanColumnsRequest::decode(input)
+            && let Ok(view) = store.view_scan(&request, false, 0)
+            && let Some(message) = request.projection.as_deref()
+        {
+            let (reply, _) = view.read(&self.log, &Unmetered).expect("the values are in the log");
+            projection_of(message)
+                .decode_columns(reply.columns, reply.rows)
+                .expect("a valid batch");
+        }
+
+        let keys = projection_of(&pb::Projection { outputs: vec![-1], ..Default::default() });
+        if let Ok(reply) = pb::ScanColumnsReply::decode(input)
+            && let Ok(columns) = keys.decode_columns(reply.columns, reply.rows)
+        {
+            let bytes: usize =
+                (0..reply.rows as usize).map(|row| columns[0].bytes(row).len()).sum();
+            assert_eq!(bytes, columns[0].values.len());
+        }
+    }
+
     /// Reads the input as the packed buckets of an aggregate query.
     fn unpack_buckets(input: &[u8]) {
         let column = |(name, kind): (&str, _)| Column { name: name.into(), kind, not_null: false };
@@ -228,6 +259,7 @@ impl FuzzHarness {
     pub fn cursor(&self, input: &[u8]) {
         let Some((flags, cursor)) = input.split_first() else { return };
         let store = self.sample_store();
+        self.scan_columns(&store, cursor);
         Self::unpack_buckets(cursor);
 
         let mut cursor = cursor.to_vec();

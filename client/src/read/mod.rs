@@ -97,7 +97,8 @@ answer!(
     Count(CountReply),
     Traverse(TraverseReply),
     Changes(ChangesReply),
-    Aggregate(AggregateReply)
+    Aggregate(AggregateReply),
+    ScanColumns(ScanColumnsReply)
 );
 
 impl Client {

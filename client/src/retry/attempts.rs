@@ -68,6 +68,7 @@ fn target_of(call: &mut call::Kind) -> Option<&mut Target> {
         call::Kind::Traverse(request) => request.target.as_mut(),
         call::Kind::Changes(request) => request.target.as_mut(),
         call::Kind::Aggregate(request) => request.target.as_mut(),
+        call::Kind::ScanColumns(request) => request.target.as_mut(),
     }
 }
 

@@ -123,9 +123,8 @@ fn tablet_requirement(method: &str) -> Option<RequiredAccess> {
     Some(match method {
         "Identity" => RequiredAccess::Login,
         // Each call within a session is authorized separately.
-        "Get" | "Scan" | "Count" | "Traverse" | "Changes" | "Aggregate" | "Session" => {
-            RequiredAccess::Table(Reader)
-        }
+        "Get" | "Scan" | "Count" | "Traverse" | "Changes" | "Aggregate" | "ScanColumns"
+        | "Session" => RequiredAccess::Table(Reader),
         "Put" | "Delete" | "PutIfNewest" => RequiredAccess::Table(Writer),
         "GetTableStatus" | "GetFollower" | "TableSchema" => RequiredAccess::Cluster(Reader),
         "MakeSnapshot" | "FillIndex" | "LostList" | "LostRead" | "LostRemove" | "LoadTable"

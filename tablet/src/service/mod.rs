@@ -24,6 +24,7 @@ mod read_scheduling;
 mod read_state;
 mod replica;
 mod requests;
+mod scan_columns;
 mod session;
 mod snapshot;
 mod status;
@@ -378,6 +379,13 @@ impl Tablet for Service {
         &self,
         request: Request<pb::AggregateRequest>,
     ) -> Result<Response<pb::AggregateReply>, Status> {
+        self.read(request).await
+    }
+
+    async fn scan_columns(
+        &self,
+        request: Request<pb::ScanColumnsRequest>,
+    ) -> Result<Response<pb::ScanColumnsReply>, Status> {
         self.read(request).await
     }
 

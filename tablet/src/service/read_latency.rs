@@ -14,12 +14,13 @@ pub enum ReadKind {
     Traverse,
     Changes,
     Aggregate,
+    ScanColumns,
 }
 
-pub(crate) const READ_KIND_COUNT: usize = 6;
+pub(crate) const READ_KIND_COUNT: usize = 7;
 
 pub(crate) const READ_KIND_NAMES: [&str; READ_KIND_COUNT] =
-    ["get", "scan", "count", "traverse", "changes", "aggregate"];
+    ["get", "scan", "count", "traverse", "changes", "aggregate", "scan_columns"];
 
 /// Read latency histograms. Each kind has its own lock, because reads are short and contention would matter.
 #[derive(Default)]

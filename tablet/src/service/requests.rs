@@ -35,7 +35,7 @@ pub(super) const REPLY_COPIES: usize = 2;
 const MAX_TRAVERSE_BYTES: usize = limits::VALUE + (3 << 20);
 
 /// Returns the client's minimum position as unclean elections and an offset, or `None` if only the leader may answer.
-fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
+pub(super) fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
     (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
 }
 

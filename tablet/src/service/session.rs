@@ -242,6 +242,7 @@ impl Session {
             Some(call::Kind::Count(request)) => return read.serve(request),
             Some(call::Kind::Traverse(request)) => return read.serve(request),
             Some(call::Kind::Aggregate(request)) => return read.serve(request),
+            Some(call::Kind::ScanColumns(request)) => return read.serve(request),
             Some(call::Kind::Changes(request)) => read.wait_for_rows(self.caller.clone(), request),
             None => caller().answer(&rejected_write_reply(&Code::Malformed.into(), "", Epoch(0))),
         }
@@ -281,6 +282,7 @@ fn authorize_call(
         Some(call::Kind::Traverse(request)) => (Role::Reader, request.target),
         Some(call::Kind::Changes(request)) => (Role::Reader, request.target),
         Some(call::Kind::Aggregate(request)) => (Role::Reader, request.target),
+        Some(call::Kind::ScanColumns(request)) => (Role::Reader, request.target),
         None => return Ok(()),
     };
 
@@ -301,6 +303,7 @@ fn reject_call(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
         Some(call::Kind::Traverse(_)) => read::<pb::TraverseRequest>(queue, id, refusal),
         Some(call::Kind::Changes(_)) => read::<pb::ChangesRequest>(queue, id, refusal),
         Some(call::Kind::Aggregate(_)) => read::<pb::AggregateRequest>(queue, id, refusal),
+        Some(call::Kind::ScanColumns(_)) => read::<pb::ScanColumnsRequest>(queue, id, refusal),
         Some(call::Kind::Put(_) | call::Kind::PutIfNewest(_) | call::Kind::Delete(_)) | None => {
             let reply = rejected_write_reply(&refusal, "", Epoch(0));
             Caller::Session(queue.clone(), id).answer(&reply);

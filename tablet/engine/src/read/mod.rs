@@ -6,11 +6,13 @@
 //! * [`query`] scans and counts the rows of one key, and [`get`] reads one of them through the [`row_cache`].
 //! * [`traverse`] pages through all rows of an index.
 //! * [`aggregate`] computes partial aggregates over one key or all keys.
+//! * [`scan`] returns selected columns of some or all keys as batches.
 
 pub mod aggregate;
 mod block_filter;
 mod get;
 pub mod query;
 pub mod row_cache;
+pub mod scan;
 pub mod traverse;
 pub mod view;

@@ -60,7 +60,10 @@ impl Model {
             }
             CallKind::Scan(request) => AnswerKind::Scan(self.scan(tid(request.target), &request)),
             CallKind::Traverse(request) => AnswerKind::Traverse(self.traverse(&request)),
-            CallKind::PutIfNewest(_) | CallKind::Changes(_) | CallKind::Aggregate(_) => {
+            CallKind::PutIfNewest(_)
+            | CallKind::Changes(_)
+            | CallKind::Aggregate(_)
+            | CallKind::ScanColumns(_) => {
                 unreachable!("no command sends it")
             }
             CallKind::Count(request) => {

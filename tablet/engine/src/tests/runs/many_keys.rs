@@ -1,5 +1,6 @@
 //! Queries over runs with so many keys that whole blocks are added to a page without visiting their keys.
 
+use stela_query::scan::Output;
 use stela_query::{Function, QueryText};
 
 use super::*;
@@ -50,4 +51,12 @@ fn skipped_keys_are_aggregated_exactly_once() {
     history.put_rows(6, 2 * KEYS);
     (0..6).for_each(|_| history.delete_rows());
     history.compare_table_queries("a few keys in a second run and the memtable, and dead rows");
+
+    let request = pb::ScanColumnsRequest { limit: 3000, ..Default::default() };
+    history.compare_scan(
+        request,
+        &[Output::Key, Output::Column(3)],
+        None,
+        "batches end among skipped keys",
+    );
 }

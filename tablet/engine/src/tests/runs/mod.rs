@@ -4,6 +4,7 @@
 //! and reloaded at random, and meets simulated page faults. `STELA_SEED` sets the first seed, and `STELA_HISTORIES` the
 //! number of histories per test.
 
+mod column_scans;
 mod lookups;
 mod many_keys;
 mod reads;
@@ -280,6 +281,7 @@ impl<'a> History<'a> {
             }
             if step.is_multiple_of(25) {
                 self.compare_traversals(&context);
+                self.compare_column_scan(&context);
             }
         }
     }

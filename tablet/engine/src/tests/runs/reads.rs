@@ -96,7 +96,12 @@ impl History<'_> {
     }
 
     /// Reads an index to its end, taking each page from the next of `stores`.
-    fn traverse(&self, stores: &[&Store], index: u32, first: PageRequest<'_>) -> Vec<PageRow> {
+    pub(super) fn traverse(
+        &self,
+        stores: &[&Store],
+        index: u32,
+        first: PageRequest<'_>,
+    ) -> Vec<PageRow> {
         let mut rows = Vec::new();
         let mut cursor = Bytes::copy_from_slice(first.cursor);
         for (number, store) in stores.iter().cycle().enumerate() {

@@ -216,7 +216,7 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
 }
 
 /// The methods that a reader of one database may call. Tablets additionally check access to the requested table.
-const READER_METHODS: [&str; 12] = [
+const READER_METHODS: [&str; 13] = [
     "Aggregate",
     "Changes",
     "Cluster",
@@ -224,6 +224,7 @@ const READER_METHODS: [&str; 12] = [
     "Get",
     "Identity",
     "Scan",
+    "ScanColumns",
     "Session",
     "ShowDb",
     "ShowQuotas",

@@ -25,7 +25,7 @@ pub(super) enum Permission {
 }
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-pub(super) const CALLS: [(&str, Permission, &str); 106] = [
+pub(super) const CALLS: [(&str, Permission, &str); 107] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -105,6 +105,7 @@ pub(super) const CALLS: [(&str, Permission, &str); 106] = [
     ("tablet.Tablet/Traverse", InDb(1), "target.tid"),
     ("tablet.Tablet/Changes", InDb(1), "target.tid"),
     ("tablet.Tablet/Aggregate", InDb(1), "target.tid"),
+    ("tablet.Tablet/ScanColumns", InDb(1), "target.tid"),
     ("tablet.Tablet/Put", InDb(2), "target.tid"),
     ("tablet.Tablet/Delete", InDb(2), "target.tid"),
     ("tablet.Tablet/PutIfNewest", InDb(2), "put.target.tid"),

@@ -55,11 +55,24 @@ fn scan(tables: &Tables, table: &str, key: &'static str) -> pb::ScanRequest {
     pb::ScanRequest { target: tables.target(table), key: key.into(), ..Default::default() }
 }
 
+/// Selects the key, the time and all columns up to the strings.
+fn scan_columns(
+    target: Option<pb::Target>,
+    keys: Vec<Bytes>,
+    filter: Option<pb::RowFilter>,
+) -> Call {
+    let outputs = (-2..=TEXT_COLUMN.cast_signed()).collect();
+    let projection = Some(Box::new(pb::Projection { outputs, filter, columns: 0 }));
+    let request = pb::ScanColumnsRequest { target, keys, projection, ..Default::default() };
+    tablet_call("ScanColumns", &request)
+}
+
 fn largest_rows(tables: &Tables) -> Vec<Call> {
     let target = tables.target("large");
     vec![
         tablet_call("Get", &pb::GetRequest { target, key: "huge".into(), ..Default::default() }),
         tablet_call("Scan", &scan(tables, "large", "huge")),
+        scan_columns(target, vec!["huge".into()], None),
         tablet_call("Traverse", &pb::TraverseRequest { target, ..Default::default() }),
     ]
 }
@@ -88,6 +101,7 @@ fn most_examined_rows(tables: &Tables) -> Vec<Call> {
     };
     vec![
         tablet_call("Count", &count),
+        scan_columns(target, vec!["a".into(); 64], longest_filter().map(|filter| *filter)),
         tablet_call(
             "Scan",
             &pb::ScanRequest { filter: longest_filter(), ..scan(tables, "many", "a") },
