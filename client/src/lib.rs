@@ -115,12 +115,14 @@ pub use self::nameservers::request_ids::{extend_idempotency_key, with_idempotenc
 pub use self::points::Throttling;
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
+pub use self::requests::{ColumnScan, ScanBatch, ScanColumn, ScanColumns, ScanField};
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};
 pub use stela_query::features::{
     FeatureDefinition, LookupDefinition, TrainingSet, WindowDefinition,
 };
+pub use stela_query::scan::{ColumnBuffers, FieldType};
 pub use stela_query::{Function, QueryText, bind};
 pub use stela_types::code::{Code, Refusal};
 pub use stela_types::defaults::TableDefaults;

@@ -6,6 +6,7 @@
 mod bad_input;
 mod check_indexes;
 mod clients;
+mod column_scans;
 mod credentials;
 mod defaults;
 mod degraded_tables;

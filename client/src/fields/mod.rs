@@ -23,11 +23,11 @@ use self::deserializer::{Cell, Content, RowDeserializer};
 use self::serializer::{FieldSerializer, RowFields, RowSerializer};
 
 /// The field that holds a row's time, unless a column has this name.
-const TIME: &str = "time";
+pub(super) const TIME: &str = "time";
 const EXPECTED_MILLIS: &str = "a time in ms since 1970";
 /// The fields of a schemaless table.
-const KEY: &str = "key";
-const VALUE: &str = "value";
+pub(super) const KEY: &str = "key";
+pub(super) const VALUE: &str = "value";
 const SCHEMALESS_FIELDS: [&str; 2] = [KEY, VALUE];
 
 /// An error converting between an application value and a row.
@@ -264,7 +264,7 @@ fn is_in_ms(table: &Table, index: &Index) -> bool {
     column.is_none_or(|position| table.columns[position].kind == ColumnType::Timestamp)
 }
 
-fn unknown_column_error(table: &Table, name: &str) -> ConversionError {
+pub(super) fn unknown_column_error(table: &Table, name: &str) -> ConversionError {
     let columns: Vec<&str> = if table.has_schema() {
         table.columns.iter().map(|column| column.name.as_str()).collect()
     } else {

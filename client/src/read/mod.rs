@@ -420,6 +420,12 @@ pub(super) fn aggregate_request(from: ReadFrom) -> pb::AggregateRequest {
     pb::AggregateRequest { from, at_least, at_least_uncleans, ..Default::default() }
 }
 
+/// Returns a request of a columnar scan in which only the replica selection is set.
+pub(super) fn scan_columns_request(from: ReadFrom) -> pb::ScanColumnsRequest {
+    let ReplicaFields { replicas: from, at_least, at_least_uncleans } = from.to_request_fields();
+    pb::ScanColumnsRequest { from, at_least, at_least_uncleans, ..Default::default() }
+}
+
 /// Returns a copy of the request with the route's epoch, for one attempt.
 pub(super) fn with_epoch<R: Clone>(
     request: &R,

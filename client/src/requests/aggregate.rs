@@ -2,7 +2,6 @@
 
 mod lookback;
 
-use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -281,25 +280,12 @@ impl<'a, T> AggregateRows<'a, T> {
             return Ok((0..table.schema().partition_num).map(all_keys).collect());
         };
 
-        // Keys with the same encoding share a source, whose filter accepts the rows of any of them.
-        let mut filters_by_key = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();
-        for key in keys {
-            let selector = RowSelector { key: key.clone(), ..self.selector.clone() };
-            let resolved = selector.resolve_cached()?;
-            let filter = selector.exact_key_filter(&resolved)?;
-            let filters = filters_by_key.entry(resolved.key).or_default();
-            if !filters.contains(&filter) {
-                filters.push(filter);
-            }
-        }
-
-        // If one of the keys needs no filter, it selects all rows with that encoding, so the source has none.
-        let source = |(key, filters): (Bytes, Vec<_>)| Source {
+        let source = |(key, filter): (Bytes, _)| Source {
             pid: table.partition_of(&key),
             key: Some(key),
-            filter: filters.into_iter().collect::<Option<_>>().map(Condition::Any),
+            filter,
         };
-        Ok(filters_by_key.into_iter().map(source).collect())
+        Ok(self.selector.resolve_keys(keys)?.into_iter().map(source).collect())
     }
 
     /// Fetches and merges the partial aggregates of one source, page by page.

@@ -10,7 +10,7 @@ use stela_types::schema::Table;
 use crate::TableHandle;
 
 /// The format level that introduced filters. An older tablet would ignore a filter and return all rows.
-const FILTER_LEVEL: Level = Level(3);
+pub(super) const FILTER_LEVEL: Level = Level(3);
 
 impl TableHandle {
     /// Checks that the format level is active which these features need.
@@ -33,6 +33,14 @@ impl TableHandle {
         compile: impl Fn(Arc<Table>) -> Result<T, Refusal>,
     ) -> Result<T, Refusal> {
         self.require_level(FILTER_LEVEL, "aggregates and conditions").await?;
+        self.compile(compile).await
+    }
+
+    /// Builds something from the cached schema or, if that fails, from a refreshed one.
+    pub(super) async fn compile<T>(
+        &self,
+        compile: impl Fn(Arc<Table>) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
         if let Ok(compiled) = compile(self.routes.definition()) {
             return Ok(compiled);
         }

@@ -3,6 +3,7 @@
 //! Each request is a builder that is sent when it is awaited.
 
 mod aggregate;
+mod columns;
 pub(super) mod compare_and_put;
 mod filters;
 mod newest;
@@ -32,6 +33,7 @@ use crate::write::PutMode;
 use crate::{Deletion, GivenKey, Key, TableHandle, WriteError, fields};
 
 pub use self::aggregate::AggregateRows;
+pub use self::columns::{ColumnScan, ScanBatch, ScanColumn, ScanColumns, ScanField};
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 #[cfg(feature = "internals")]
 pub(super) use self::write::reject_empty_keys;

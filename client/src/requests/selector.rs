@@ -3,6 +3,8 @@
 //! An index without escaping may store different column values under the same encoded key. Only when that is possible
 //! does the client inspect row values, in which case finding the newest row or counting rows can take several requests.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use stela_query::{ColumnPredicate, Comparison, Condition};
 use stela_types::code::{Code, Refusal};
@@ -65,6 +67,30 @@ impl RowSelector<'_> {
 
         let (key, matcher) = self.key.normalized(&table, id)?.encode_for_index(&table, id);
         Ok(ResolvedKey { index: id, key, matcher })
+    }
+
+    /// Resolves `keys` instead of the selector's own key. Returns each distinct encoding, with a filter if it also
+    /// stands for other keys.
+    pub(super) fn resolve_keys(
+        &self,
+        keys: &[GivenKey],
+    ) -> Result<Vec<(Bytes, Option<Condition>)>, Refusal> {
+        let mut filters_by_key = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();
+        for key in keys {
+            let selector = RowSelector { key: key.clone(), ..self.clone() };
+            let resolved = selector.resolve_cached()?;
+            let filter = selector.exact_key_filter(&resolved)?;
+            let filters = filters_by_key.entry(resolved.key).or_default();
+            if !filters.contains(&filter) {
+                filters.push(filter);
+            }
+        }
+
+        // A key that needs no filter selects all rows with its encoding, whatever the filters of the other keys are.
+        let combine = |(key, filters): (Bytes, Vec<Option<Condition>>)| {
+            (key, filters.into_iter().collect::<Option<_>>().map(Condition::Any))
+        };
+        Ok(filters_by_key.into_iter().map(combine).collect())
     }
 
     /// Returns a filter that excludes the rows of colliding keys, or `None` if the encoded key is unambiguous.

@@ -157,6 +157,16 @@ impl TableHandle {
         *last_failure = (max_columns > known_columns()).then(Instant::now);
     }
 
+    /// Looks for added columns, unless a refresh has failed recently. After a failure, only the known columns are read.
+    pub(super) async fn try_refresh(&self) {
+        let last_failure = *self.last_failed_refresh.lock().await;
+        let may_retry =
+            last_failure.is_none_or(|time| time.elapsed() >= SCHEMA_REFRESH_RETRY_DELAY);
+        if may_retry && self.refresh().await.is_err() {
+            *self.last_failed_refresh.lock().await = Some(Instant::now());
+        }
+    }
+
     /// Returns the name of the table.
     #[must_use]
     pub fn name(&self) -> &str {

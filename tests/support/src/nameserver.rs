@@ -15,6 +15,8 @@ use crate::{CLUSTER, Server};
 pub struct Metadata {
     /// The name of the cluster.
     pub cluster: String,
+    /// The ID of the cluster, which a client needs in order to use real tablets.
+    pub cluster_id: String,
     /// The endpoint of the leading nameserver, or an empty string if there is no leader.
     pub leader: String,
     /// The tables, all of which are returned for every `ShowTable` request.
@@ -31,6 +33,7 @@ impl Default for Metadata {
     fn default() -> Self {
         Self {
             cluster: CLUSTER.into(),
+            cluster_id: String::new(),
             leader: String::new(),
             tables: Vec::new(),
             show_table_calls: 0,
@@ -105,6 +108,7 @@ impl Service for Scripted {
             tables,
             index: 1,
             level: 3,
+            cluster_id: metadata.cluster_id.clone(),
             ..Default::default()
         };
         Ok(Response::new(reply))

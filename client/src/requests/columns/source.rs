@@ -1,0 +1,161 @@
+//! Reads the batches of one partition. The position is kept here, so a request can be retried on any replica.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use prost::Message as _;
+use stela_proto::tablet as pb;
+use stela_query::Condition;
+use stela_query::scan::{FULL_BATCH_BYTES, MAX_KEYS_PER_REQUEST, Projection};
+use stela_types::code::{Code, Refusal};
+use stela_types::wire::Malformed;
+
+use super::plan::Plan;
+use super::{ScanBatch, ScanColumns};
+use crate::read::{ReadTarget, scan_columns_request, with_epoch};
+use crate::requests::ScanRows;
+
+/// The position of a scan in one partition.
+#[derive(Default)]
+pub(super) struct Source<'a> {
+    pub(super) pid: u32,
+    /// The unfinished keys, each with the filter that excludes colliding keys. It is empty in a scan of all keys.
+    pub(super) keys: VecDeque<(Bytes, Option<Condition>)>,
+    pub(super) cursor: Bytes,
+    /// The rest of the first key, if the [fallback](super::fallback) has begun it.
+    pub(super) key_scan: Option<ScanRows<'a, ()>>,
+    pub(super) is_finished: bool,
+    /// A limit that keeps the tablet from locating many more rows than fit into a batch.
+    max_rows: Option<usize>,
+}
+
+/// The result of one request.
+#[derive(Default)]
+pub(super) struct SourcePage {
+    pub(super) batches: Vec<ScanBatch>,
+    /// A lower bound on the table's number of columns.
+    pub(super) table_columns: usize,
+}
+
+impl SourcePage {
+    /// Adds the batch of a reply, unless it is empty.
+    pub(super) fn push(
+        &mut self,
+        partition: u32,
+        projection: &Projection,
+        reply: pb::ScanColumnsReply,
+    ) -> Result<(), Refusal> {
+        self.table_columns = reply.table_columns as usize;
+        if reply.rows > 0 {
+            let columns = projection.decode_columns(reply.columns, reply.rows)?;
+            self.batches.push(ScanBatch { partition, rows: reply.rows as usize, columns });
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Source<'a> {
+    /// Returns a source for each partition that may have rows of a scan, in the order of their ids.
+    pub(super) fn all_of(request: &ScanColumns<'a>) -> Result<VecDeque<Self>, Refusal> {
+        let table = request.selector.table;
+        let count = table.schema().partition_num;
+        if let Some(pid) = request.partitions.iter().flatten().find(|pid| **pid >= count) {
+            let text = format!(
+                "table {} has no partition {pid}: the id must be below {count}",
+                table.name()
+            );
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+
+        let is_empty = request.end.is_some_and(|end| end <= request.start);
+        let is_selected = |pid: &u32| {
+            !is_empty && request.partitions.as_ref().is_none_or(|ids| ids.contains(pid))
+        };
+        let source = |pid| Self { pid, ..Self::default() };
+        let Some(keys) = &request.keys else {
+            return Ok((0..count).filter(is_selected).map(source).collect());
+        };
+
+        let mut sources = BTreeMap::<u32, Self>::new();
+        for (key, filter) in request.selector.resolve_keys(keys)? {
+            let pid = table.partition_of(&key);
+            if is_selected(&pid) {
+                sources.entry(pid).or_insert_with(|| source(pid)).keys.push_back((key, filter));
+            }
+        }
+        Ok(sources.into_values().collect())
+    }
+
+    /// Reads the next page, with at most `limit` rows, which must be positive.
+    pub(super) async fn read(
+        &mut self,
+        plan: &Plan<'a>,
+        limit: usize,
+    ) -> Result<SourcePage, Refusal> {
+        let projection = match self.keys.front() {
+            Some((_, Some(filter))) => Cow::Owned(plan.projection.restricted_to(filter.clone())?),
+            _ => Cow::Borrowed(&plan.projection),
+        };
+
+        if plan.is_columnar {
+            self.read_batch(plan, &projection, limit).await
+        } else {
+            Box::pin(self.read_rows(plan, &projection, limit)).await
+        }
+    }
+
+    async fn read_batch(
+        &mut self,
+        plan: &Plan<'a>,
+        projection: &Projection,
+        limit: usize,
+    ) -> Result<SourcePage, Refusal> {
+        let table = plan.selector.table;
+        let replicas = plan.selector.replicas;
+        let mut request = pb::ScanColumnsRequest {
+            index: plan.index,
+            keys: self.next_keys(),
+            start: plan.start,
+            end: plan.end,
+            projection: Some(projection.to_wire()),
+            limit: u32::try_from(limit.min(self.max_rows.unwrap_or(limit))).unwrap_or(u32::MAX),
+            cursor: self.cursor.clone(),
+            ..scan_columns_request(replicas)
+        };
+        let partition = ReadTarget {
+            table,
+            pid: self.pid,
+            index: plan.index,
+            key: &[],
+            size: request.encoded_len(),
+        };
+        request.target = Some(partition.target());
+
+        let call = |epoch| {
+            pb::call::Kind::ScanColumns(with_epoch(&request, epoch, |copy| &mut copy.target))
+        };
+        let reply: pb::ScanColumnsReply =
+            table.client.send_read(&partition, replicas, call).await?;
+        if reply.rows > request.limit {
+            return Err(Malformed("rows").into());
+        }
+
+        self.keys.drain(..request.keys.len().min(reply.finished_keys as usize));
+        self.cursor = Bytes::copy_from_slice(&reply.cursor);
+        self.is_finished = self.keys.is_empty() && self.cursor.is_empty();
+        let row_bytes = reply.encoded_len().checked_div(reply.rows as usize);
+        self.max_rows = row_bytes.map(|row_bytes| 1 + FULL_BATCH_BYTES / row_bytes.max(1));
+
+        let mut page = SourcePage::default();
+        page.push(self.pid, projection, reply)?;
+        Ok(page)
+    }
+
+    /// Returns the keys of the next request. A key with a filter of its own is sent alone.
+    fn next_keys(&self) -> Vec<Bytes> {
+        let candidates = self.keys.iter().take(MAX_KEYS_PER_REQUEST);
+        let count = candidates.take_while(|(_, filter)| filter.is_none()).count();
+        self.keys.iter().take(count.max(1)).map(|(key, _)| key.clone()).collect()
+    }
+}
