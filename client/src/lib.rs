@@ -48,6 +48,8 @@
 //! The client does no disk I/O and holds no lock across an `await`.
 
 mod admin;
+#[cfg(feature = "arrow")]
+pub mod arrow;
 mod backoff;
 mod change;
 mod clock;
