@@ -1,4 +1,4 @@
-//! The fields of a table's rows, and the conversion of rows to dicts and columns.
+//! The fields of a table's rows, and the conversion of rows to dicts.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -98,22 +98,4 @@ pub(crate) fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResu
         list.append(dict(py, fields, row)?)?;
     }
     Ok(list.into_any().unbind())
-}
-
-/// Returns a dict with one list per field, with times in ms and dates as strings, from which Arrow builds its columns.
-pub(crate) fn columns(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
-    let columns: Vec<_> = fields.iter().map(|_| PyList::empty(py)).collect();
-    for row in rows {
-        for ((list, (_, kind)), value) in columns.iter().zip(fields.iter()).zip(values(fields, row))
-        {
-            let kind = if *kind == FieldKind::Bytes { FieldKind::Bytes } else { FieldKind::Plain };
-            list.append(value.map(|value| value.to_python(py, kind)).transpose()?)?;
-        }
-    }
-
-    let lists = PyDict::new(py);
-    for ((name, _), list) in fields.iter().zip(columns) {
-        lists.set_item(name, list)?;
-    }
-    Ok(lists.into_any().unbind())
 }

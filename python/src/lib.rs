@@ -6,7 +6,9 @@ mod features;
 mod fields;
 mod rows;
 mod run;
+mod scan;
 mod selection;
+mod stream;
 mod table;
 mod threads;
 mod time;
@@ -151,6 +153,8 @@ impl Connection {
     }
 }
 
+const FORKED_MESSAGE: &str = "this connection belongs to another process: connect after the fork";
+
 /// The process that created a client, and whether the client has been closed. The client's tables share this state.
 struct ConnectionState {
     owner_pid: u32,
@@ -158,16 +162,20 @@ struct ConnectionState {
 }
 
 impl ConnectionState {
-    /// Fails if the client is closed or is used after a fork, which its threads do not survive.
+    /// Fails if the client is closed or is used after a fork.
     fn check_usable(&self) -> PyResult<()> {
-        let text = if self.is_closed.load(Ordering::Relaxed) {
-            "this connection is closed: connect again"
-        } else if std::process::id() != self.owner_pid {
-            "this connection belongs to another process: connect after the fork"
-        } else {
-            return Ok(());
-        };
-        Err(PyRuntimeError::new_err(text))
+        if self.is_closed.load(Ordering::Relaxed) {
+            return Err(PyRuntimeError::new_err("this connection is closed: connect again"));
+        }
+        self.check_process()
+    }
+
+    /// Fails if the client is used after a fork, which its threads do not survive.
+    fn check_process(&self) -> PyResult<()> {
+        if std::process::id() != self.owner_pid {
+            return Err(PyRuntimeError::new_err(FORKED_MESSAGE));
+        }
+        Ok(())
     }
 }
 

@@ -11,7 +11,7 @@ use stela_client::{Refusal, Watch};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-use super::fields::{FieldCache, columns, dict};
+use super::fields::{FieldCache, dict};
 use super::run::run;
 use super::value::ReadRow;
 use super::{object, request_error};
@@ -107,16 +107,11 @@ impl BatchReceiver {
 pub(crate) struct Rows {
     receiver: Arc<BatchReceiver>,
     field_cache: Arc<FieldCache>,
-    as_columns: bool,
 }
 
 impl Rows {
-    pub(crate) fn new(
-        batches: mpsc::Receiver<Batch>,
-        field_cache: Arc<FieldCache>,
-        as_columns: bool,
-    ) -> Self {
-        Self { receiver: BatchReceiver::new(batches), field_cache, as_columns }
+    pub(crate) fn new(batches: mpsc::Receiver<Batch>, field_cache: Arc<FieldCache>) -> Self {
+        Self { receiver: BatchReceiver::new(batches), field_cache }
     }
 }
 
@@ -128,17 +123,10 @@ impl Rows {
         run(py, blocking, async move { Ok(receiver.wait().await) }, object)
     }
 
-    /// Returns the rows that `wait` received: a list of `(row, token)` pairs, or a dict of columns.
+    /// Returns the rows that `wait` received: a list of `(row, token)` pairs.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let batch = self.receiver.next().take().unwrap_or_default();
         let fields = self.field_cache.current(py);
-        if self.as_columns {
-            let rows = batch
-                .into_iter()
-                .filter_map(|row| row.map(|(row, _)| row).transpose())
-                .collect::<Result<Vec<_>, _>>();
-            return columns(py, &fields, &rows.map_err(request_error)?);
-        }
 
         let list = PyList::empty(py);
         for row in batch {

@@ -21,7 +21,7 @@ use tokio::task::AbortHandle;
 use crate::threads::process_runtime;
 
 /// How often a blocked caller checks for signals such as Ctrl-C.
-const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the result of `work` if `blocking` is set, and otherwise an awaitable. `convert` turns the result into a
 /// Python object.

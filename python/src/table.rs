@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyString};
@@ -12,9 +13,10 @@ use stela_client::{
 };
 use tokio::sync::mpsc;
 
-use super::fields::{FieldCache, columns, dict, dicts, result_fields, type_name};
+use super::fields::{FieldCache, dict, dicts, result_fields, type_name};
 use super::rows::{MAX_BUFFERED_BATCHES, Rows, forward_rows, forward_watch};
 use super::run::run;
+use super::scan::{Scan, ScanSource};
 use super::selection::{Selection, SelectionArgs, Time, restrict};
 use super::threads::process_runtime;
 use super::time::{Rounding, parse_unit};
@@ -197,14 +199,13 @@ impl Table {
         })
     }
 
-    /// Returns the rows of a key as a list of dicts, or with `as_columns` as a dict of lists.
+    /// Returns the rows of a key as a list of dicts.
     fn scan<'py>(
         &self,
         py: Python<'py>,
         which: SelectionArgs<'py>,
         limit: Option<usize>,
         oldest_first: bool,
-        as_columns: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let selection = which.selection()?;
@@ -217,10 +218,37 @@ impl Table {
             selection.scan(&table, replicas, limit, oldest_first).await.map_err(request_error)
         };
 
-        run(py, blocking, scan, move |py, rows| {
-            let fields = field_cache.current(py);
-            if as_columns { columns(py, &fields, &rows) } else { dicts(py, &fields, &rows) }
-        })
+        run(py, blocking, scan, move |py, rows| dicts(py, &field_cache.current(py), &rows))
+    }
+
+    /// Returns a columnar scan of the given keys, or of the whole table.
+    fn scan_columns<'py>(
+        &self,
+        py: Python<'py>,
+        which: SelectionArgs<'py>,
+        keys: Option<Vec<Bound<'py, PyAny>>>,
+        columns: Option<Vec<String>>,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let source = self.scan_source(which, keys)?;
+        let state = self.state.clone();
+        let prepare = async move {
+            Scan::prepare(source.await?, columns, state).await.map_err(request_error)
+        };
+        run(py, blocking, prepare, object)
+    }
+
+    /// Returns a frame with the rows of the given keys, or of the whole table.
+    fn read_frame<'py>(
+        &self,
+        py: Python<'py>,
+        which: SelectionArgs<'py>,
+        keys: Option<Vec<Bound<'py, PyAny>>>,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let source = self.scan_source(which, keys)?;
+        let read = async move { source.await?.read_all().await.map_err(request_error) };
+        run(py, blocking, read, object)
     }
 
     /// Aggregates the rows of the given keys, or of the whole table. Returns the result rows and the types of their
@@ -366,8 +394,7 @@ impl Table {
                 Err(refusal) => forward_rows(stream::iter([Err(refusal)]).boxed(), sender).await,
             }
         });
-        let as_columns = false;
-        Ok(Rows::new(receiver, self.field_cache.clone(), as_columns))
+        Ok(Rows::new(receiver, self.field_cache.clone()))
     }
 
     fn add_column<'py>(
@@ -438,13 +465,7 @@ impl Table {
     }
 
     /// Returns an iterator over all rows, or over the newest row of each key.
-    fn rows(
-        &self,
-        py: Python<'_>,
-        newest: bool,
-        condition: Option<String>,
-        as_columns: bool,
-    ) -> PyResult<Rows> {
+    fn rows(&self, py: Python<'_>, newest: bool, condition: Option<String>) -> PyResult<Rows> {
         let table = self.checked_handle()?;
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
 
@@ -457,7 +478,7 @@ impl Table {
             };
             forward_rows(rows, sender).await;
         });
-        Ok(Rows::new(receiver, self.field_cache.clone(), as_columns))
+        Ok(Rows::new(receiver, self.field_cache.clone()))
     }
 
     /// Returns an iterator over new rows.
@@ -516,14 +537,32 @@ impl Table {
             started.await.unwrap_or_else(closed).map_err(request_error)
         };
         run(py, blocking, started, move |py, token| {
-            let as_columns = false;
-            let rows = Rows::new(receiver, field_cache, as_columns);
+            let rows = Rows::new(receiver, field_cache);
             Ok((rows, token).into_pyobject(py)?.into_any().unbind())
         })
     }
 }
 
 impl Table {
+    /// Converts the arguments of a columnar scan. The returned future looks up the unit of the bounds.
+    fn scan_source(
+        &self,
+        which: SelectionArgs<'_>,
+        keys: Option<Vec<Bound<'_, PyAny>>>,
+    ) -> PyResult<BoxFuture<'static, PyResult<ScanSource>>> {
+        let selection = which.selection()?;
+        let table = self.checked_handle()?;
+        let keys =
+            keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
+        let replicas = self.replicas;
+
+        Ok(Box::pin(async move {
+            let unit = selection.unit(&table, keys.as_deref().unwrap_or_default()).await;
+            let selection = selection.in_unit(unit.map_err(request_error)?);
+            Ok(ScanSource { table, keys, selection, replicas })
+        }))
+    }
+
     fn put_rows<'py>(
         &self,
         py: Python<'py>,

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from . import _aggregates, _features, _frames
 from ._aggregates import Aggregates, Columns
+from ._batches import Batches
 from ._execution import BlockingExecution
 from ._features import Features
 from ._stela import (
@@ -41,10 +42,12 @@ if TYPE_CHECKING:
     from ._stela import Connection as _Connection
     from ._stela import Features as _Features
     from ._stela import Rows as _Rows
+    from ._stela import Scan as _Scan
     from ._stela import Table as _Table
 
 __all__ = [
     "Aggregates",
+    "Batches",
     "Client",
     "Error",
     "Features",
@@ -397,7 +400,7 @@ class Table(BlockingExecution):
         is a filter, such as ``celsius > 20 and room in ('hall', 'attic')``. ``limit`` applies after the filter.
         """
         selection = _selection(key, index, start, end, after, until, where=where)
-        return self._table.scan(selection, limit, oldest_first, False, self._blocking)
+        return self._table.scan(selection, limit, oldest_first, self._blocking)
 
     def scan_all(
         self,
@@ -542,11 +545,11 @@ class Table(BlockingExecution):
 
     def rows(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
         """Iterate over all rows, or those that match the filter ``where``, in no particular order."""
-        return self._iterate(self._table.rows(False, where, False))
+        return self._iterate(self._table.rows(False, where))
 
     def newest(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
         """Iterate over the newest row of each key, in no particular order. ``where`` filters these newest rows."""
-        return self._iterate(self._table.rows(True, where, False))
+        return self._iterate(self._table.rows(True, where))
 
     def watch(self, *keys: Key, after: str | None = None, index: str | None = None, where: str | None = None) -> Watch:
         """Watch for new rows of these keys, or of the whole table.
@@ -561,6 +564,35 @@ class Table(BlockingExecution):
     def _wrap_watch(self, rows: _Rows, token: str) -> Watch:
         return Watch(rows, token)
 
+    def batches(
+        self,
+        key: Key = _aggregates.ALL_KEYS,
+        *,
+        keys: Iterable[Key] | None = None,
+        columns: Columns | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        index: str | None = None,
+    ) -> Batches:
+        """Prepare a columnar scan of one key, several ``keys`` or the whole table, which need not fit in memory.
+
+        ``columns`` selects fields, and defaults to all that the table has now. ``start``, ``end`` and ``where`` select
+        rows as in :meth:`scan`. The rows of a key arrive newest first, and the keys in no particular order.
+        """
+        if isinstance(columns, str):
+            columns = [columns]
+        names = None if columns is None else list(columns)
+        if names == []:
+            raise ValueError("columns must not be empty: name a field, or omit columns to read all fields")
+
+        selection = _selection("", index, start, end, where=where)
+        scan = self._table.scan_columns(selection, _aggregates.selected_keys(key, keys), names, self._blocking)
+        return self._then(scan, self._wrap_scan)
+
+    def _wrap_scan(self, scan: _Scan) -> Batches:
+        return Batches(scan)
+
     def to_arrow(
         self,
         key: Key = None,
@@ -573,13 +605,11 @@ class Table(BlockingExecution):
         until: Time | None = None,
     ) -> pyarrow.Table:
         """Read the rows of a key, or of the whole table, as an Arrow table."""
-        if key is None:
-            if (start, end, index, after, until) != (None, None, None, None, None):
-                raise ValueError("start, end, after, until and index need a key: pass one, or omit them")
-            rows = self._table.rows(False, where, True)
-            return _frames.to_arrow(self._table, (rows.take() for _ in iter(lambda: rows.wait(True), False)))
-        selection = _selection(key, index, start, end, after, until, where=where)
-        return _frames.to_arrow(self._table, [self._table.scan(selection, None, False, True, True)])
+        if key is None and (start, end, index, after, until) != (None, None, None, None, None):
+            raise ValueError("start, end, after, until and index need a key: pass one, omit them, or use batches()")
+        selection = _selection("", index, start, end, after, until, where=where)
+        frame = self._table.read_frame(selection, None if key is None else [key], self._blocking)
+        return self._then(frame, _frames.from_stream)
 
     def to_pandas(
         self,

@@ -28,7 +28,7 @@ class Aggregates(list[dict[str, Any]]):
 
     def to_arrow(self) -> pyarrow.Table:
         """Convert the rows to an Arrow table."""
-        return _frames.to_arrow(self, [{name: [row[name] for row in self] for name in self.fields}])
+        return _frames.from_rows(self.fields, self)
 
     def to_pandas(self) -> pandas.DataFrame:
         """Convert the rows to a pandas DataFrame."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -12,9 +12,6 @@ from ._stela import NotStoredError, UnknownOutcomeError
 if TYPE_CHECKING:
     import pandas
     import pyarrow
-
-    from ._aggregates import Aggregates
-    from ._stela import Table as _Table
 
 
 #: The rows per batch. This must never change: a retry with the same idempotency key must produce the same batches.
@@ -213,19 +210,21 @@ def from_buffers(field_types: dict[str, str], rows: int, columns: list[list[byte
     return pa.table(arrays, names=list(field_types))
 
 
-def to_arrow(source: _Table | Aggregates, chunks: Iterable[dict[str, list[Any]]]) -> pyarrow.Table:
-    """Build an Arrow table from chunks of column lists. A column added during the read is null in earlier chunks."""
+def from_stream(frame: object) -> pyarrow.Table:
+    """Build an Arrow table that shares the buffers of a frame of the extension module."""
+    return _import_pyarrow().table(frame)
+
+
+def from_rows(field_types: dict[str, str], rows: list[dict[str, Any]]) -> pyarrow.Table:
+    """Build an Arrow table from dicts. Without rows, the columns still have their types."""
     pa = _import_pyarrow()
 
-    def column(name: str, values: list[Any]) -> Any:
-        kind = dict(source.fields)[name]
+    def column(name: str, kind: str) -> Any:
+        values = [row[name] for row in rows]
         if kind == "timestamp":
             return pa.array(values, pa.timestamp("ms", tz="UTC"))
         if kind == "date":
             return pa.array(values).cast(pa.date32())
         return pa.array(values, getattr(pa, _ARROW_TYPES[kind])())
 
-    tables = [pa.table({name: column(name, values) for name, values in chunk.items()}) for chunk in chunks]
-    # Without rows, the columns still have their types.
-    empty = pa.table({name: column(name, []) for name in dict(source.fields)})
-    return pa.concat_tables([empty, *tables], promote_options="default")
+    return pa.table({name: column(name, kind) for name, kind in field_types.items()})

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from . import Batches as _BlockingBatches
 from . import Client as _BlockingClient
 from . import Features as _BlockingFeatures
 from . import NewRow, _frames, _split_addresses, _WatchBuffer
@@ -23,9 +24,10 @@ if TYPE_CHECKING:
     from ._stela import Connection as _Connection
     from ._stela import Features as _Features
     from ._stela import Rows as _Rows
+    from ._stela import Scan as _Scan
     from ._stela import Table as _Table
 
-__all__ = ["Client", "Features", "Table", "Watch", "connect"]
+__all__ = ["Batches", "Client", "Features", "Table", "Watch", "connect"]
 
 
 async def connect(
@@ -57,6 +59,20 @@ class Watch(_WatchBuffer, AsyncIterator[NewRow]):
         return row
 
 
+class Batches(_BlockingBatches):
+    """A columnar scan for ``async for``: see :class:`stela.Batches`.
+
+    A library that reads it as an Arrow stream blocks, so call the library through ``asyncio.to_thread``.
+    """
+
+    async def __aiter__(self) -> AsyncIterator[pyarrow.RecordBatch]:
+        """Iterate over the record batches. Raises :class:`stela.Error` if the scan fails."""
+        cursor = self._scan.cursor()
+        while (frame := await cursor.fetch(False)) is not None:
+            for batch in _frames.from_stream(frame).to_batches():
+                yield batch
+
+
 class Table(AsyncExecution):
     """An open table: see :class:`stela.Table`."""
 
@@ -83,6 +99,8 @@ class Table(AsyncExecution):
     drop_index = async_method(_BlockingTable.drop_index)
     set_ttl = async_method(_BlockingTable.set_ttl)
     staleness = async_method(_BlockingTable.staleness)
+    to_arrow = async_method(_BlockingTable.to_arrow)
+    batches = async_method(_BlockingTable.batches, returns=Batches)
     watch = async_method(_BlockingTable.watch, returns=Watch)
     stream = async_iterator_method(_BlockingTable.stream)
     rows = async_iterator_method(_BlockingTable.rows)
@@ -90,6 +108,9 @@ class Table(AsyncExecution):
 
     def _wrap_watch(self, rows: _Rows, token: str) -> Watch:
         return Watch(rows, token)
+
+    def _wrap_scan(self, scan: _Scan) -> Batches:
+        return Batches(scan)
 
     async def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> int:
         """Store rows: see :meth:`stela.Table.put_all`."""
@@ -100,13 +121,6 @@ class Table(AsyncExecution):
             with _frames.after_stored_rows(stored):
                 stored += await self._table.put_columns(names, columns, if_absent, request_id, False)
         return stored
-
-    async def to_arrow(self, *, where: str | None = None) -> pyarrow.Table:
-        """Read the whole table, or the rows that match the filter ``where``, as an Arrow table."""
-        rows, batches = self._table.rows(False, where, True), []
-        while await rows.wait(False):
-            batches.append(rows.take())
-        return _frames.to_arrow(self._table, batches)
 
 
 class Features(AsyncExecution):
