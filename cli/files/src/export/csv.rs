@@ -43,11 +43,9 @@ impl<W: Write> Csv<W> {
         let out = BufWriter::with_capacity(1 << 16, out);
         let mut csv = Self { out, keys, for_spreadsheet, null: None };
 
-        let header = columns
-            .iter()
-            .map(|column| Some(csv.escape(column.name.as_bytes().to_vec())))
-            .collect();
-        csv.write_line(header)?;
+        let header: Vec<_> =
+            columns.iter().map(|column| Field::Bytes(column.name.as_bytes())).collect();
+        csv.write_row(&header)?;
         Ok(csv)
     }
 
@@ -55,23 +53,31 @@ impl<W: Write> Csv<W> {
         Self { null: null.map(Into::into), ..self }
     }
 
-    fn escape(&self, text: Vec<u8>) -> Vec<u8> {
-        if self.for_spreadsheet { spreadsheet::escape_formulas(&text) } else { text }
+    fn write_field(&mut self, column: usize, field: &Field<'_>) -> io::Result<()> {
+        let text = match field {
+            Field::Value(Value::Null) => return self.write_null(column),
+            Field::Value(Value::Varchar(text)) => return self.write_string(text.as_bytes()),
+            Field::Bytes(bytes) => return self.write_string(bytes),
+            Field::Value(Value::Timestamp(ms)) => format_exact(*ms),
+            Field::Value(value @ (Value::Float(_) | Value::Double(_))) => {
+                with_decimal_point(value.text())
+            }
+            Field::Value(value) => value.text(),
+        };
+        self.write_text(text.as_bytes())
     }
 
-    /// Writes one line, with `None` for null fields.
-    fn write_line(&mut self, fields: Vec<Option<Vec<u8>>>) -> io::Result<()> {
-        for (i, field) in fields.into_iter().enumerate() {
-            if i > 0 {
-                self.out.write_all(b",")?;
-            }
-            match &field {
-                None => self.write_null(i)?,
-                Some(field) if self.needs_quotes(field) => self.write_quoted(field)?,
-                Some(field) => self.out.write_all(field)?,
-            }
+    /// Writes a string, which unlike a number may contain a formula.
+    fn write_string(&mut self, text: &[u8]) -> io::Result<()> {
+        if self.for_spreadsheet {
+            self.write_text(&spreadsheet::escape_formulas(text))
+        } else {
+            self.write_text(text)
         }
-        self.out.write_all(b"\n")
+    }
+
+    fn write_text(&mut self, text: &[u8]) -> io::Result<()> {
+        if self.needs_quotes(text) { self.write_quoted(text) } else { self.out.write_all(text) }
     }
 
     /// Writes the null marker of a column, if it has one.
@@ -115,19 +121,14 @@ impl<W: Write> Csv<W> {
 }
 
 impl<W: Write> RowWriter for Csv<W> {
-    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
-        let fields = row.into_iter().map(|field| match field {
-            Field::Value(Value::Null) => None,
-            Field::Value(Value::Varchar(text)) => Some(self.escape(text.into())),
-            Field::Value(Value::Timestamp(ms)) => Some(format_exact(ms).into_bytes()),
-            Field::Value(value @ (Value::Float(_) | Value::Double(_))) => {
-                Some(with_decimal_point(value.text()).into_bytes())
+    fn write_row(&mut self, row: &[Field<'_>]) -> io::Result<()> {
+        for (column, field) in row.iter().enumerate() {
+            if column > 0 {
+                self.out.write_all(b",")?;
             }
-            Field::Value(value) => Some(value.text().into_bytes()),
-            Field::Bytes(bytes) => Some(self.escape(bytes.to_vec())),
-        });
-        let fields = fields.collect();
-        self.write_line(fields)
+            self.write_field(column, field)?;
+        }
+        self.out.write_all(b"\n")
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
@@ -139,7 +140,7 @@ impl<W: Write> RowWriter for Csv<W> {
 pub(super) struct GzipCsv<W: Write>(pub(super) Csv<GzEncoder<W>>);
 
 impl<W: Write> RowWriter for GzipCsv<W> {
-    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
+    fn write_row(&mut self, row: &[Field<'_>]) -> io::Result<()> {
         self.0.write_row(row)
     }
 
@@ -193,10 +194,10 @@ mod tests {
         let mut csv =
             Csv::new(&mut out, &[column("a"), column("b,c")], vec![true, false], false).unwrap();
         let text = |text: &str| Field::Value(Value::Varchar(text.into()));
-        csv.write_row(vec![text("x y"), text("say \"no\"")]).unwrap();
-        csv.write_row(vec![Field::Value(Value::Null), text("")]).unwrap();
-        csv.write_row(vec![Field::Value(Value::Double(0.5)), text(" two\nlines")]).unwrap();
-        csv.write_row(vec![text("#1"), text(r"\N")]).unwrap();
+        csv.write_row(&[text("x y"), text("say \"no\"")]).unwrap();
+        csv.write_row(&[Field::Value(Value::Null), text("")]).unwrap();
+        csv.write_row(&[Field::Value(Value::Double(0.5)), text(" two\nlines")]).unwrap();
+        csv.write_row(&[text("#1"), text(r"\N")]).unwrap();
         Box::new(csv).finish().unwrap();
         let expected =
             "a,\"b,c\"\nx y,\"say \"\"no\"\"\"\n\\N,\"\"\n0.5,\" two\nlines\"\n\"#1\",\"\\N\"\n";
@@ -208,8 +209,8 @@ mod tests {
         let mut out = Vec::new();
         let column = Column { name: "=a".into(), kind: ColumnKind::Bytes };
         let mut csv = Csv::new(&mut out, &[column], vec![false], true).unwrap();
-        csv.write_row(vec![Field::Bytes("x;=1".into())]).unwrap();
-        csv.write_row(vec![Field::Value(Value::Varchar("x\t=1".into()))]).unwrap();
+        csv.write_row(&[Field::Bytes(b"x;=1")]).unwrap();
+        csv.write_row(&[Field::Value(Value::Varchar("x\t=1".into()))]).unwrap();
         drop(csv);
         assert_eq!(out, b"'=a\n\"x;'=1\"\n\"x\t'=1\"\n");
     }
@@ -225,7 +226,8 @@ mod tests {
     fn a_chosen_null_differs_from_the_same_string() {
         let mut out = Vec::new();
         let mut csv = Csv::new(&mut out, &[], vec![], false).unwrap().with_null(Some("null"));
-        csv.write_line(vec![None, Some(b"null".into()), Some(vec![])]).unwrap();
+        csv.write_row(&[Field::Value(Value::Null), Field::Bytes(b"null"), Field::Bytes(b"")])
+            .unwrap();
         drop(csv);
         assert_eq!(out, b"\nnull,\"null\",\"\"\n");
     }

@@ -4,25 +4,25 @@
 //! `stela import` reads the same rows back: null differs from the empty string, each row keeps its timestamp, and rows
 //! with the same key and timestamp keep their write order.
 //!
-//! The file appears under its final name only when it is complete. Memory is bounded by one row group, plus the rows
-//! that share a key and timestamp.
+//! The file appears under its final name only when it is complete. Memory is bounded by one row group, plus the
+//! batches with the rows that share a key and timestamp.
 
 mod csv;
 mod parquet;
+mod scan;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use flate2::write::GzEncoder;
-use stela_client::{Client, TableHandle};
+use stela_client::Client;
 use stela_common::fs;
 use stela_types::code::Code;
 use stela_types::row::{self, Value};
-use stela_types::schema::{ColumnType, Table};
+use stela_types::schema::{ColumnType, Index, Table};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::csv::{Csv, GzipCsv};
@@ -31,10 +31,6 @@ use crate::import::time::{column_name, format_exact};
 use stela_terminal::print::Cell;
 use stela_terminal::signals::CaughtSignal;
 use stela_terminal::table_args::TableSelector;
-
-/// The number of rows fetched per request.
-const PAGE_ROWS: u32 = 1000;
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The arguments of `stela export`.
 #[derive(clap::Args, Clone, Debug)]
@@ -98,14 +94,15 @@ enum ColumnKind {
 
 /// A field of a row.
 #[derive(Clone, PartialEq, Debug)]
-enum Field {
+enum Field<'a> {
     Value(Value),
-    Bytes(Bytes),
+    /// Arbitrary bytes, or a borrowed string.
+    Bytes(&'a [u8]),
 }
 
 /// Writes rows in one file format.
 trait RowWriter {
-    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()>;
+    fn write_row(&mut self, row: &[Field<'_>]) -> io::Result<()>;
 
     /// Completes the file.
     fn finish(self: Box<Self>) -> io::Result<()>;
@@ -133,30 +130,6 @@ fn columns(table: &Table, row_time: Option<&str>) -> Vec<Column> {
 fn extra_time_column(table: &Table) -> Option<String> {
     let has_time_column = table.first_index().is_some_and(|i| table.indexes[i].ts.is_some());
     (table.has_schema() && !has_time_column).then(|| column_name(table, false))
-}
-
-/// Decodes a row into fields. Returns `None` if its timestamp would be lost because its time column is null.
-fn decode_fields(
-    table: &Table,
-    times: TimeColumn,
-    (key, ts, value): (Bytes, u64, Bytes),
-) -> Result<Option<Vec<Field>>> {
-    let time = || Field::Value(Value::Timestamp(ts.cast_signed()));
-    if !table.has_schema() {
-        return Ok(Some(vec![Field::Bytes(key), time(), Field::Bytes(value)]));
-    }
-
-    // A row that is older than a column has no value for it.
-    let mut values = row::decode(&table.columns, &value)?;
-    values.resize(table.columns.len(), Value::Null);
-
-    let index = table.first_index().map(|i| &table.indexes[i]);
-    if times == TimeColumn::Own && index.is_some_and(|index| table.time(index, &values).is_none()) {
-        return Ok(None);
-    }
-
-    let row_time = (times == TimeColumn::Added).then(time);
-    Ok(Some(values.into_iter().map(Field::Value).chain(row_time).collect()))
 }
 
 /// Runs the command.
@@ -188,7 +161,7 @@ async fn export(args: &Args) -> Result<ExitCode> {
         listing.first().and_then(|row| row.table.as_ref()).context("the table was dropped")?;
     let table = Table::try_from(table)?;
 
-    let read_rows = async |sink: &mut RowSink<'_>| write_all(&client, &handle, sink).await;
+    let read_rows = async |sink: &mut RowSink<'_>| scan::write_all(&handle, sink).await;
     write_file(&args.output, &table, read_rows).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -237,7 +210,7 @@ async fn write_and_publish(
             None => TimeColumn::Own,
         };
 
-        let mut sink = RowSink { rows, table, times, written: 0, ambiguous_column: None };
+        let mut sink = RowSink::new(rows, table, times);
         match read_rows(&mut sink).await {
             Ok(()) => break (sink, file),
             // Start over with an extra timestamp column.
@@ -274,77 +247,90 @@ pub struct RowSink<'a> {
     rows: Box<dyn RowWriter>,
     table: &'a Table,
     times: TimeColumn,
+    /// The position of the first index's time column.
+    time_position: Option<usize>,
+    /// The positions of the index time columns without a declared unit.
+    unitless_positions: Vec<usize>,
     written: u64,
     /// The first index time column in which an ambiguous number was seen.
     ambiguous_column: Option<String>,
 }
 
-impl RowSink<'_> {
+impl<'a> RowSink<'a> {
+    fn new(rows: Box<dyn RowWriter>, table: &'a Table, times: TimeColumn) -> Self {
+        let position = |index: &Index| table.column(index.ts.as_ref()?);
+        let time_position = table.first_index().and_then(|id| position(&table.indexes[id]));
+        let unitless = table.live_indexes().filter(|(_, index)| index.time_unit.is_none());
+        let unitless_positions = unitless.filter_map(|(_, index)| position(index)).collect();
+        Self {
+            rows,
+            table,
+            times,
+            time_position,
+            unitless_positions,
+            written: 0,
+            ambiguous_column: None,
+        }
+    }
+
     /// Writes a row, given as its key and time in the first index and its stored bytes.
     ///
     /// # Errors
     /// Fails if the row cannot be decoded or written. The caller must return the error to [`write_file`].
-    pub fn write(&mut self, row: (Bytes, u64, Bytes)) -> Result<()> {
-        let fields = decode_fields(self.table, self.times, row)?.ok_or(MissingTime)?;
+    pub fn write(&mut self, (key, ts, value): (Bytes, u64, Bytes)) -> Result<()> {
+        let time = Value::Timestamp(ts.cast_signed());
+        if !self.table.has_schema() {
+            return self.write_values(&key, time, [Field::Bytes(&value)]);
+        }
+
+        // A row that is older than a column has no value for it.
+        let mut values = row::decode(&self.table.columns, &value)?;
+        values.resize(self.table.columns.len(), Value::Null);
+        self.write_values(&key, time, values.into_iter().map(Field::Value))
+    }
+
+    /// Writes a row that has a value for each column, or a single value if the table has no schema.
+    fn write_values<'r>(
+        &mut self,
+        key: &'r [u8],
+        time: Value,
+        values: impl IntoIterator<Item = Field<'r>>,
+    ) -> Result<()> {
+        let time = Field::Value(time);
+        let fields: Vec<Field<'r>> = if self.table.has_schema() {
+            values.into_iter().chain((self.times == TimeColumn::Added).then_some(time)).collect()
+        } else {
+            [Field::Bytes(key), time].into_iter().chain(values).collect()
+        };
+
+        if self.loses_time(&fields) {
+            return Err(MissingTime.into());
+        }
         if self.ambiguous_column.is_none() {
-            self.ambiguous_column = find_ambiguous_time(self.table, &fields);
+            self.ambiguous_column = self.find_ambiguous_time(&fields);
         }
+
         self.written += 1;
-        Ok(self.rows.write_row(fields)?)
+        Ok(self.rows.write_row(&fields)?)
     }
-}
 
-/// Returns the first index time column whose number in `row` would not be imported as milliseconds.
-fn find_ambiguous_time(table: &Table, row: &[Field]) -> Option<String> {
-    let undeclared = table.live_indexes().filter(|(_, index)| index.time_unit.is_none());
-    let mut times = undeclared.filter_map(|(_, index)| index.ts.as_ref());
-    let is_ambiguous = |name: &&String| match table.column(name).and_then(|i| row.get(i)) {
-        Some(Field::Value(Value::BigInt(ms))) => format_exact(*ms) != ms.to_string(),
-        _ => false,
-    };
-    times.find(is_ambiguous).cloned()
-}
-
-/// Writes the rows of all partitions.
-async fn write_all(client: &Client, handle: &TableHandle, sink: &mut RowSink<'_>) -> Result<()> {
-    let table = sink.table;
-    let mut last_progress = Instant::now();
-    for pid in 0..table.partition_num {
-        let mut cursor = Bytes::new();
-        // Rows with the same key and timestamp, newest first.
-        let mut duplicates: Vec<(Bytes, u64, Bytes)> = Vec::new();
-        loop {
-            let page = client.traverse(handle, pid, handle.first_index(), PAGE_ROWS, cursor).await;
-            let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
-
-            // Duplicates are written oldest first, so that an import restores their order. They may span pages.
-            for row in page.rows {
-                if duplicates.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
-                    for duplicate in duplicates.drain(..).rev() {
-                        sink.write(duplicate)?;
-                    }
-                }
-                duplicates.push(row);
-            }
-
-            if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                last_progress = Instant::now();
-                stela_terminal::eprint_status(&format!(
-                    "{} rows, {pid} of {} partitions",
-                    sink.written, table.partition_num
-                ));
-            }
-            match page.next {
-                Some(next) => cursor = next,
-                None => break,
-            }
-        }
-
-        for duplicate in duplicates.into_iter().rev() {
-            sink.write(duplicate)?;
-        }
+    /// Returns whether the row's timestamp would be lost, because its time column is null or negative.
+    fn loses_time(&self, row: &[Field<'_>]) -> bool {
+        let Some(position) = self.time_position else { return false };
+        let has_time =
+            matches!(row[position], Field::Value(Value::BigInt(0..) | Value::Timestamp(0..)));
+        self.times == TimeColumn::Own && !has_time
     }
-    Ok(())
+
+    /// Returns the first index time column whose number in `row` would not be imported as milliseconds.
+    fn find_ambiguous_time(&self, row: &[Field<'_>]) -> Option<String> {
+        let is_ambiguous = |position: &usize| match row[*position] {
+            Field::Value(Value::BigInt(ms)) => format_exact(ms) != ms.to_string(),
+            _ => false,
+        };
+        let position = self.unitless_positions.iter().copied().find(is_ambiguous)?;
+        Some(self.table.columns[position].name.clone())
+    }
 }
 
 /// The output. A file is written under a temporary name and renamed when complete.
@@ -444,7 +430,7 @@ impl Drop for Target {
 
 #[cfg(test)]
 mod tests {
-    use stela_types::schema::{Column as SchemaColumn, Index};
+    use stela_types::schema::Column as SchemaColumn;
 
     use super::*;
 
@@ -460,6 +446,18 @@ mod tests {
         Table { columns, indexes: vec![index], ..Table::new("t", 1, 1) }
     }
 
+    /// Exports the row `x,at` with the timestamp 1709212455000. Returns its line, and the ambiguous column.
+    fn export_row(table: &Table, times: TimeColumn, at: Value) -> Result<(String, Option<String>)> {
+        let (reader, writer) = io::pipe()?;
+        let csv = Csv::new(writer, &[], Vec::new(), false)?;
+        let mut sink = RowSink::new(Box::new(csv), table, times);
+
+        let stored = row::encode(&table.columns, &[Value::Varchar("x".into()), at])?;
+        sink.write(("x".into(), 1_709_212_455_000, stored.into()))?;
+        sink.rows.finish()?;
+        Ok((io::read_to_string(reader)?.trim().to_owned(), sink.ambiguous_column))
+    }
+
     #[test]
     fn row_timestamp_is_always_exported_in_a_column() {
         let names = |table: &Table| {
@@ -473,20 +471,10 @@ mod tests {
         let taken = [("a", ColumnType::Varchar), ("Time", ColumnType::Varchar)];
         assert_eq!(names(&table(&taken, None)), ["a", "Time", "row_time"]);
 
-        let values = [Value::Varchar("x".into()), Value::Null];
-        let bytes = Bytes::from(row::encode(&table(&timed, None).columns, &values).unwrap());
-        let row = || ("x".into(), 7, bytes.clone());
-        let [first, second] = values.map(Field::Value);
-        let time = Field::Value(Value::Timestamp(7));
-        let with_time = decode_fields(&table(&timed, None), TimeColumn::Added, row()).unwrap();
-        assert_eq!(with_time, Some(vec![first, second, time]));
-        assert_eq!(
-            decode_fields(&table(&timed, Some("at")), TimeColumn::Own, row()).unwrap(),
-            None
-        );
-
-        let without_time = decode_fields(&table(&timed, None), TimeColumn::Omitted, row()).unwrap();
-        assert_eq!(without_time.map(|fields| fields.len()), Some(timed.len()));
+        let line = |times| export_row(&table(&timed, Some("at")), times, Value::Null);
+        assert_eq!(line(TimeColumn::Added).unwrap().0, "x,,1709212455000");
+        assert_eq!(line(TimeColumn::Omitted).unwrap().0, "x,");
+        assert!(line(TimeColumn::Own).unwrap_err().is::<MissingTime>());
     }
 
     #[test]
@@ -522,10 +510,7 @@ mod tests {
     #[test]
     fn ambiguous_time_number_is_reported() {
         let table = table(&[("a", ColumnType::Varchar), ("at", ColumnType::BigInt)], Some("at"));
-        let reported = |ms| {
-            let row = [Value::Varchar("x".into()), Value::BigInt(ms)].map(Field::Value);
-            find_ambiguous_time(&table, &row)
-        };
+        let reported = |ms| export_row(&table, TimeColumn::Own, Value::BigInt(ms)).unwrap().1;
         assert_eq!(reported(1_709_212_455), Some("at".into()), "it may be seconds");
         assert_eq!(reported(1_709_212_455_000), None);
     }

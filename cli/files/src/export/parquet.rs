@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::mem::take;
 use std::sync::Arc;
 
 use parquet::basic::{Compression, ConvertedType, Repetition, Type as Physical, ZstdLevel};
@@ -9,7 +10,7 @@ use parquet::data_type::{
     BoolType, ByteArray, ByteArrayType, DataType, DoubleType, FloatType, Int32Type, Int64Type,
 };
 use parquet::file::properties::WriterProperties;
-use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
+use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::Type;
 use stela_types::row::Value;
 use stela_types::schema::ColumnType;
@@ -23,8 +24,9 @@ const MAX_GROUP_BYTES: usize = 64 << 20;
 
 pub(super) struct Parquet {
     writer: SerializedFileWriter<File>,
-    kinds: Vec<ColumnKind>,
-    rows: Vec<Vec<Field>>,
+    /// The columns of the next row group.
+    chunks: Vec<ColumnChunk>,
+    rows: usize,
     bytes: usize,
 }
 
@@ -62,28 +64,29 @@ impl Parquet {
         let properties = Arc::new(WriterProperties::builder().set_compression(compression).build());
         let writer =
             SerializedFileWriter::new(file, schema, properties).map_err(io::Error::other)?;
-        let kinds = columns.iter().map(|column| column.kind).collect();
-        Ok(Self { writer, kinds, rows: Vec::new(), bytes: 0 })
+        let chunks = columns.iter().map(|column| ColumnChunk::new(column.kind)).collect();
+        Ok(Self { writer, chunks, rows: 0, bytes: 0 })
     }
 
     fn flush_row_group(&mut self) -> io::Result<()> {
-        let rows = std::mem::take(&mut self.rows);
-        self.bytes = 0;
-        if rows.is_empty() {
+        if self.rows == 0 {
             return Ok(());
         }
+        self.rows = 0;
+        self.bytes = 0;
 
         let mut group = self.writer.next_row_group().map_err(io::Error::other)?;
-        for (i, kind) in self.kinds.iter().enumerate() {
-            let fields = rows.iter().map(|row| row.get(i));
-            write_column(&mut group, *kind, fields).map_err(io::Error::other)?;
+        for chunk in &mut self.chunks {
+            if let Some(column) = group.next_column().map_err(io::Error::other)? {
+                chunk.flush(column).map_err(io::Error::other)?;
+            }
         }
         group.close().map(drop).map_err(io::Error::other)
     }
 }
 
 impl RowWriter for Parquet {
-    fn write_row(&mut self, row: Vec<Field>) -> io::Result<()> {
+    fn write_row(&mut self, row: &[Field<'_>]) -> io::Result<()> {
         self.bytes += row
             .iter()
             .map(|field| match field {
@@ -92,9 +95,12 @@ impl RowWriter for Parquet {
                 Field::Value(_) => 8,
             })
             .sum::<usize>();
-        self.rows.push(row);
+        self.rows += 1;
+        for (chunk, field) in self.chunks.iter_mut().zip(row) {
+            chunk.push(field);
+        }
 
-        if self.rows.len() >= MAX_GROUP_ROWS || self.bytes >= MAX_GROUP_BYTES {
+        if self.rows >= MAX_GROUP_ROWS || self.bytes >= MAX_GROUP_BYTES {
             self.flush_row_group()
         } else {
             Ok(())
@@ -109,59 +115,86 @@ impl RowWriter for Parquet {
 
 type WriteResult = parquet::errors::Result<()>;
 
-/// Writes one column of a row group. A field whose type differs from its column's is written as null.
-fn write_column<'a>(
-    group: &mut SerializedRowGroupWriter<'_, File>,
-    kind: ColumnKind,
-    fields: impl Iterator<Item = Option<&'a Field>>,
-) -> WriteResult {
-    // The macro writes the column as `$type`, converting the fields that match one of the patterns.
-    macro_rules! typed {
-        ($type:ty, $($pattern:pat => $value:expr),+) => {
-            write::<$type>(group, fields.map(|field| match field {
-                $(Some($pattern) => Some($value),)+
-                _ => None,
-            }))
+/// One column of a row group. Parquet stores only the values that are present, and marks the nulls with level 0.
+struct ColumnChunk {
+    values: Values,
+    definition_levels: Vec<i16>,
+}
+
+/// The values of a column in their physical type.
+enum Values {
+    Bool(Vec<bool>),
+    Int32(Vec<i32>),
+    Int64(Vec<i64>),
+    Float(Vec<f32>),
+    Double(Vec<f64>),
+    Strings(Vec<ByteArray>),
+}
+
+impl ColumnChunk {
+    fn new(kind: ColumnKind) -> Self {
+        let values = match parquet_type(kind).0 {
+            Physical::BOOLEAN => Values::Bool(Vec::new()),
+            Physical::INT32 => Values::Int32(Vec::new()),
+            Physical::INT64 => Values::Int64(Vec::new()),
+            Physical::FLOAT => Values::Float(Vec::new()),
+            Physical::DOUBLE => Values::Double(Vec::new()),
+            _ => Values::Strings(Vec::new()),
         };
+        Self { values, definition_levels: Vec::new() }
     }
 
-    use Field::Value as V;
-    match parquet_type(kind).0 {
-        Physical::BOOLEAN => typed!(BoolType, V(Value::Bool(value)) => *value),
-        Physical::INT32 => typed!(
-            Int32Type,
-            V(Value::SmallInt(value)) => i32::from(*value),
-            V(Value::Int(value) | Value::Date(value)) => *value
-        ),
-        Physical::INT64 => {
-            typed!(Int64Type, V(Value::BigInt(value) | Value::Timestamp(value)) => *value)
+    /// Appends a field. A field whose type differs from the column's becomes null.
+    fn push(&mut self, field: &Field<'_>) {
+        use Field::Value as V;
+        let mut is_present = true;
+        match (&mut self.values, field) {
+            (Values::Bool(values), V(Value::Bool(value))) => values.push(*value),
+            (Values::Int32(values), V(Value::SmallInt(value))) => values.push(i32::from(*value)),
+            (Values::Int32(values), V(Value::Int(value) | Value::Date(value))) => {
+                values.push(*value)
+            }
+            (Values::Int64(values), V(Value::BigInt(value) | Value::Timestamp(value))) => {
+                values.push(*value)
+            }
+            (Values::Float(values), V(Value::Float(value))) => values.push(*value),
+            (Values::Double(values), V(Value::Double(value))) => values.push(*value),
+            (Values::Strings(values), V(Value::Varchar(text))) => {
+                push_string(values, text.as_bytes())
+            }
+            (Values::Strings(values), Field::Bytes(bytes)) => push_string(values, bytes),
+            _ => is_present = false,
         }
-        Physical::FLOAT => typed!(FloatType, V(Value::Float(value)) => *value),
-        Physical::DOUBLE => typed!(DoubleType, V(Value::Double(value)) => *value),
-        _ => typed!(
-            ByteArrayType,
-            V(Value::Varchar(value)) => ByteArray::from(value.as_str()),
-            Field::Bytes(value) => ByteArray::from(value.clone())
-        ),
+        self.definition_levels.push(i16::from(is_present));
+    }
+
+    /// Writes the chunk, and empties it.
+    fn flush(&mut self, column: SerializedColumnWriter<'_>) -> WriteResult {
+        let levels = take(&mut self.definition_levels);
+        match &mut self.values {
+            Values::Bool(values) => write::<BoolType>(column, &take(values), &levels),
+            Values::Int32(values) => write::<Int32Type>(column, &take(values), &levels),
+            Values::Int64(values) => write::<Int64Type>(column, &take(values), &levels),
+            Values::Float(values) => write::<FloatType>(column, &take(values), &levels),
+            Values::Double(values) => write::<DoubleType>(column, &take(values), &levels),
+            Values::Strings(values) => write::<ByteArrayType>(column, &take(values), &levels),
+        }
     }
 }
 
-/// Writes the next column of a row group, with `None` for null.
-fn write<T: DataType>(
-    group: &mut SerializedRowGroupWriter<'_, File>,
-    fields: impl Iterator<Item = Option<T::T>>,
-) -> WriteResult {
-    // Parquet stores only the values that are present. The definition levels mark the nulls.
-    let fields: Vec<Option<T::T>> = fields.collect();
-    let definition_levels: Vec<i16> =
-        fields.iter().map(|field| i16::from(field.is_some())).collect();
-    let values: Vec<T::T> = fields.into_iter().flatten().collect();
+/// Appends a string. The rows of a key are adjacent, so a string can often share the memory of the previous one.
+fn push_string(values: &mut Vec<ByteArray>, string: &[u8]) {
+    let repeated = values.last().filter(|last| last.data() == string).cloned();
+    values.push(repeated.unwrap_or_else(|| string.to_vec().into()));
+}
 
-    if let Some(mut column) = group.next_column()? {
-        column.typed::<T>().write_batch(&values, Some(&definition_levels), None)?;
-        column.close()?;
-    }
-    Ok(())
+fn write<T: DataType>(
+    mut column: SerializedColumnWriter<'_>,
+    values: &[T::T],
+    definition_levels: &[i16],
+) -> WriteResult {
+    column.typed::<T>().write_batch(values, Some(definition_levels), None)?;
+    column.close()
 }
 
 #[cfg(test)]
@@ -189,8 +222,8 @@ mod tests {
 
         let file = tempfile::tempfile().unwrap();
         let mut writer = Box::new(Parquet::new(file.try_clone().unwrap(), &columns).unwrap());
-        writer.write_row(values.iter().map(|v| Field::Value(v.1.clone())).collect()).unwrap();
-        writer.write_row(values.iter().map(|_| Field::Value(Value::Null)).collect()).unwrap();
+        writer.write_row(&values.each_ref().map(|v| Field::Value(v.1.clone()))).unwrap();
+        writer.write_row(&values.each_ref().map(|_| Field::Value(Value::Null))).unwrap();
         writer.finish().unwrap();
 
         let reader = SerializedFileReader::new(file).unwrap();
