@@ -1,12 +1,10 @@
 """The systems that the storage benchmark measures: Stela with one tablet, VictoriaMetrics and embedded ClickHouse."""
 
 import base64
-import ctypes
 import http.client
 import importlib
 import io
 import json
-import os
 import pathlib
 import sys
 import tempfile
@@ -21,7 +19,7 @@ from typing import Any
 import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.csv  # type: ignore[import-untyped]
 import pyarrow.parquet as pq  # type: ignore[import-untyped]
-from cluster import run
+from cluster import cpu_seconds, run
 from data_sets import START_MS, TIMESTAMP, Files
 from harness import Processes, free_port, wait_until
 
@@ -97,11 +95,8 @@ class Server:
         return sum(values) if values else None
 
     def cpu_seconds(self) -> float:
-        """Returns the CPU time of all threads. The CPU clock is more precise than the ticks in /proc/PID/stat."""
-        clock = ctypes.c_int()
-        if error := ctypes.CDLL(None).clock_getcpuclockid(self.process.pid, ctypes.byref(clock)):
-            raise OSError(error, os.strerror(error))
-        return time.clock_gettime(clock.value)
+        """Returns the CPU time of all threads."""
+        return cpu_seconds([self.process.pid])
 
     def proc_field(self, file: str, name: str) -> int:
         """Returns a number from a file in /proc/PID, or 0 if the process has exited and the field is gone."""
