@@ -41,6 +41,33 @@ instruction_budget() {
     tests/bench/cost --check
 }
 
+# build_optimized COMMIT BINARY: builds a commit with its release profile. The upgrade drills cache only debug builds.
+build_optimized() {
+    local dir=$PWD/target/versions/optimized
+    need_program git git
+    git cat-file -e "$1^{commit}" || fail "this clone lacks the commit $1: run git fetch --unshallow"
+
+    rm -rf "$dir/source"
+    mkdir -p "$dir/source"
+    # With the commit's timestamps, Cargo would consider the artifacts of another commit fresh.
+    git archive "$1" | tar -x -m -C "$dir/source"
+    (cd "$dir/source" && cargo build --release --locked -p stela --bin stela --target-dir "$dir/build")
+    mv "$dir/build/release/stela" "$2"
+}
+
+# Compares the CPU time of each kind of request with the previous release.
+cpu_regression() {
+    local commit previous
+    commit=$(awk '/^[0-9]/ { commit = $3 } END { print commit }' tests/released/releases.txt)
+    # A change of the compiler must not count as a change of the code.
+    previous=target/versions/optimized/stela-$commit-$(rustc --version | cut -d ' ' -f 2)
+
+    need_program python3 python3
+    [ -x "$previous" ] || build_optimized "$commit" "$previous"
+    build_release
+    in_memory tests/bench/regression --before "$previous"
+}
+
 long_package_test() {
     need_package_tools
     build_debug
@@ -83,7 +110,7 @@ workflow_lint() {
 
 parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
-    package_build long_storage_tests fuzzing placement_simulation planning_time long_drills
+    package_build long_storage_tests fuzzing placement_simulation planning_time cpu_regression long_drills
 )
 for name; do
     [[ $name != *' '* && " ${parts[*]} " = *" $name "* ]] || fail "'$name' is not a part. The parts are: ${parts[*]}"
