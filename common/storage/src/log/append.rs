@@ -218,7 +218,7 @@ impl Shared {
         self.append_lock_nanos.fetch_add(lock_nanos, Ordering::Relaxed);
         drop(appender);
 
-        self.syncing.wake(max_sync_delay);
+        self.syncing.wake(records.len(), max_sync_delay);
         let positions =
             builder.starts.iter().map(|start| Position(position.0 + *start as u64)).collect();
         Ok(Appended { positions, end: Position(position.0 + builder.len()) })
@@ -376,7 +376,7 @@ impl Shared {
         builder.push_internal_record(CLEAN, Offset(0), &appender.ends.encode())?;
         self.write_batch(&mut appender, &mut builder)?;
         drop(appender);
-        self.syncing.wake(Duration::ZERO);
+        self.syncing.sync_now();
         Ok(())
     }
 }

@@ -111,7 +111,7 @@ impl Log {
 
     /// Starts the sync of all appended records, including those whose sync may be delayed.
     pub fn request_sync(&self) {
-        self.shared().syncing.wake(Duration::ZERO);
+        self.shared().syncing.sync_now();
     }
 
     /// Returns the total time for which appends have held the append lock since the log was opened.

@@ -40,6 +40,7 @@ mod error;
 mod files;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod gather;
 mod handle;
 mod id;
 mod inspect;

@@ -1,4 +1,5 @@
-//! Group commit. One thread runs one sync at a time, and each sync covers all appends since the previous one.
+//! Group commit. One thread runs one sync at a time, and each sync covers all appends since the previous one. Under
+//! concurrent load, a sync first [gathers](super::gather) records.
 //!
 //! **Invariants**
 //! * A position is reported only if everything before it was synced. Before a position in a new segment is reported,
@@ -19,6 +20,7 @@ use parking_lot::{Condvar, Mutex};
 #[cfg(any(test, feature = "tokio"))]
 use tokio::sync::watch;
 
+use super::gather::Gathering;
 use super::segment::Segment;
 use super::shared::Shared;
 use super::{Fatal, Position};
@@ -63,6 +65,8 @@ struct State {
     rolled: Vec<Arc<Segment>>,
     /// The time until which the next sync may be delayed.
     deadline: Option<Instant>,
+    /// The records that allow no such delay.
+    gathering: Gathering,
     fatal: Option<Fatal>,
     stop: bool,
 }
@@ -88,6 +92,7 @@ impl Syncer {
             active,
             rolled: Vec::new(),
             deadline: None,
+            gathering: Gathering::default(),
             fatal: None,
             stop: false,
         });
@@ -130,25 +135,32 @@ impl Syncer {
         self.durations.lock().clone()
     }
 
-    /// Requests a sync of the appended records within `max_delay`.
+    /// Requests a sync within `max_delay`, after an append of `records` records.
     #[inline]
-    pub(super) fn wake(&self, max_delay: Duration) {
+    pub(super) fn wake(&self, records: usize, max_delay: Duration) {
         let deadline = Instant::now() + max_delay;
 
         // While we hold the lock, the thread has either not read the end yet or is already waiting, so no wakeup is
         // lost.
-        let sooner = {
-            let mut state = self.state.lock();
-            let sooner = state.deadline.is_none_or(|current| deadline < current);
-            if sooner {
-                state.deadline = Some(deadline);
-            }
-            sooner
-        };
+        let mut state = self.state.lock();
+        let is_sooner = state.deadline.is_none_or(|current| deadline < current);
+        if is_sooner {
+            state.deadline = Some(deadline);
+        }
+        let ends_wait = max_delay.is_zero() && state.gathering.add(records);
+        drop(state);
 
-        if sooner {
+        if is_sooner || ends_wait {
             self.work.notify_one();
         }
+    }
+
+    /// Requests a sync that is neither delayed nor waits for more records.
+    pub(super) fn sync_now(&self) {
+        let mut state = self.state.lock();
+        state.deadline = Some(Instant::now());
+        state.gathering.cancel_wait();
+        self.work.notify_one();
     }
 
     /// Notes that the log has rolled to `next`. Must be called before the end of the log advances into it.
@@ -185,6 +197,7 @@ impl Syncer {
         let mut state = self.state.lock();
         // Cancel any delay and sync immediately.
         state.deadline = None;
+        state.gathering.cancel_wait();
         self.work.notify_one();
 
         while self.synced() < to {
@@ -214,13 +227,15 @@ impl Syncer {
         while !state.stop && state.fatal.is_none() {
             let end = log.end();
             if end > self.synced() {
-                if let Some(deadline) = state.deadline.filter(|deadline| *deadline > Instant::now())
-                {
+                let now = Instant::now();
+                let delayed_until = state.deadline.filter(|deadline| *deadline > now);
+                if let Some(deadline) = delayed_until.or_else(|| state.gathering.wait_until(now)) {
                     self.work.wait_until(&mut state, deadline);
                     continue;
                 }
 
                 state.deadline = None;
+                let covered = state.gathering.take();
                 // Take the list after reading the end, so that it includes all segments completed before that end.
                 let rolled = std::mem::take(&mut state.rolled);
                 let active = state.active.clone();
@@ -228,7 +243,11 @@ impl Syncer {
                 // Appends need the lock to request the next sync, so it is released during this one.
                 drop(state);
                 match self.timed_sync(&rolled, &active) {
-                    Ok(()) => self.report(end, report),
+                    Ok(duration) => {
+                        // This precedes the report, after which the same writers append their next records.
+                        self.state.lock().gathering.on_synced(covered, duration);
+                        self.report(end, report);
+                    }
                     Err(error) => self.fail(error),
                 }
                 drop((rolled, active));
@@ -238,6 +257,7 @@ impl Syncer {
 
             // A late wakeup for records that are already synced must not set a deadline for the next sync.
             state.deadline = None;
+            state.gathering.take();
             if !self.mark_idle || marked == end {
                 self.work.wait(&mut state);
             } else if self.work.wait_for(&mut state, IDLE_MARK_DELAY).timed_out() {
@@ -248,14 +268,15 @@ impl Syncer {
         }
     }
 
-    /// Runs a sync, and records its start and its duration.
-    fn timed_sync(&self, rolled: &[Arc<Segment>], active: &Segment) -> io::Result<()> {
+    /// Runs a sync, and records its start and its duration. Returns the duration.
+    fn timed_sync(&self, rolled: &[Arc<Segment>], active: &Segment) -> io::Result<Duration> {
         self.sync_started_ms.store(Millis::now().0, Ordering::Release);
         let started = Instant::now();
         let result = self.sync(rolled, active);
-        self.durations.lock().add(started.elapsed());
+        let duration = started.elapsed();
+        self.durations.lock().add(duration);
         self.sync_started_ms.store(0, Ordering::Release);
-        result
+        result.map(|()| duration)
     }
 
     fn sync(&self, rolled: &[Arc<Segment>], active: &Segment) -> io::Result<()> {

@@ -183,6 +183,6 @@ fn late_wakeup_does_not_suppress_next_sync() {
     for offset in 1..=20 {
         put(&log, 1, offset, b"x");
         until_synced(&log);
-        log.shared().syncing.wake(Duration::ZERO);
+        log.shared().syncing.wake(1, Duration::ZERO);
     }
 }
