@@ -15,6 +15,7 @@ KEYS = 1000
 ROWS_PER_KEY = 100
 KEYS_PER_GET = 8
 BATCH_ROWS = 100
+LOAD_BATCH_VALUES = 40_000
 WIDE_COLUMNS = 400
 REPEATED_WIDE_KEYS = 64
 # The rounds and their warm-up together read each of these keys once.
@@ -100,6 +101,13 @@ def put(rows: list[Row], *, if_absent: bool = False, existed: bool = False) -> R
         return response["stored"] == len(rows) and response.get("existed", False) == existed
 
     return Request("POST", "rows?if_absent=true" if if_absent else "rows", json.dumps(rows).encode(), is_correct)
+
+
+def initial_puts(table: Table) -> Iterator[Request]:
+    """Returns the puts that load a table."""
+    rows = table.rows()
+    while batch := list(itertools.islice(rows, LOAD_BATCH_VALUES // (len(table.columns) + 2))):
+        yield put(batch)
 
 
 def _stored_batch(number: int) -> list[Row]:
