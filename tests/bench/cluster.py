@@ -22,6 +22,7 @@ from harness import Processes, ignore_configured_cluster, wait_until
 NAMESERVERS = 3
 SERVERS = 6
 RUNS_LEVEL = 4
+SEGMENT_BYTES = 64 << 20
 METRICS_TIMEOUT_SECONDS = 60
 PASSWORD = secrets.token_hex(16)
 
@@ -38,7 +39,7 @@ class Leader(NamedTuple):
 
 
 class RunningCluster(NamedTuple):
-    """The client flags for connecting to a cluster, the process ids of its servers, their binary and their first port.
+    """The client flags for connecting to a cluster, the process ids of its servers, and where and what they run.
 
     The methods that read metrics or flush do not support a secured cluster.
     """
@@ -48,6 +49,7 @@ class RunningCluster(NamedTuple):
     nameservers: list[int]
     binary: str
     base_port: int
+    directory: pathlib.Path
 
     def command(self, *arguments: str) -> str:
         """Runs a command of the cluster's binary against the cluster, and returns its output."""
@@ -60,6 +62,16 @@ class RunningCluster(NamedTuple):
     def tablet_metric(self, series: str) -> float:
         """Returns the sum of a series over the tablets that have it."""
         return sum(_metrics(port).get(series, 0) for port in self.tablet_ports())
+
+    def wait_for_spare_segments(self) -> None:
+        """Waits until the new tablets have zero-filled their logs, which would otherwise delay the measured syncs."""
+
+        def has_spare(number: int) -> bool:
+            spares = [path.stat() for path in (self.directory / str(number)).rglob("*.spare")]
+            return any(spare.st_blocks * 512 >= spare.st_size >= SEGMENT_BYTES for spare in spares)
+
+        description = "each tablet has a spare segment (TMPDIR must not compress files)"
+        wait_until(description, lambda: all(map(has_spare, range(NAMESERVERS, SERVERS))))
 
     def run_count(self) -> float:
         """Returns the number of runs in all tablets."""
@@ -75,18 +87,18 @@ class RunningCluster(NamedTuple):
         label = re.search(r'stela_build_info.*level="(\d+)"', "\n".join(_metrics(self.base_port)))
         return int(label[1]) if label else 2
 
-    def leaders(self, table_prefix: str) -> list[Leader]:
+    def leaders(self, table_prefix: str, db: str = "") -> list[Leader]:
         """Returns the leaders of the tables whose names have this prefix."""
         processes = {f"127.0.0.1:{port}": pid for port, pid in zip(self.tablet_ports(), self.tablets, strict=True)}
-        listing = self.command("ns-client", "--cmd=showtable")
+        listing = self.command("ns-client", "--cmd=showtable", *([f"--database={db}"] if db else []))
         replicas = re.findall(rf"^ *{table_prefix}\w* +(\d+) +(\d+) +(\S+) +leader ", listing, re.MULTILINE)
         if not replicas:
             sys.exit(f"showtable lists no leader of a table named {table_prefix}*:\n{listing}")
         return [Leader(table, partition, endpoint, processes[endpoint]) for table, partition, endpoint in replicas]
 
-    def flush(self, table_prefix: str, deadline: float = math.inf) -> bool:
+    def flush(self, table_prefix: str, deadline: float = math.inf, db: str = "") -> bool:
         """Flushes the leaders of these tables. Returns whether that ended before a time on the monotonic clock."""
-        for leader in self.leaders(table_prefix):
+        for leader in self.leaders(table_prefix, db):
             flags = [f"--endpoint={leader.endpoint}", f"--cmd=makesnapshot {leader.table_id} {leader.partition}"]
             result = subprocess.run([self.binary, "client", *flags], capture_output=True, text=True, check=False)
             if time.monotonic() > deadline:
@@ -198,4 +210,4 @@ def cluster(
 
         tablet_pids = [pids[tablet] for tablet in tablets]
         nameserver_pids = [pids[nameserver] for nameserver in nameservers]
-        yield RunningCluster(client, tablet_pids, nameserver_pids, stela, base)
+        yield RunningCluster(client, tablet_pids, nameserver_pids, stela, base, processes.directory)
