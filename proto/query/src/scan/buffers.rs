@@ -117,16 +117,50 @@ impl ColumnBuffers {
         rows: u32,
     ) -> Result<Self, Malformed> {
         let pb::ColumnBuffers { validity, offsets, values } = message;
-        let column = Self { kind, validity, offsets, values };
+        let mut column = Self { kind, validity, offsets, values };
         let rows = rows as usize;
 
-        let has_validity = column.validity.is_empty() || column.validity.len() == rows.div_ceil(8);
+        let non_null_rows = match column.validity.len() {
+            0 => rows,
+            bytes if bytes == rows.div_ceil(8) => set_bits(&column.validity, rows).count(),
+            _ => return Err(Malformed("columns")),
+        };
         let has_values = match kind.layout() {
             Layout::Bitmap => column.values.len() == rows.div_ceil(8),
-            Layout::Fixed(width) => column.values.len() == rows.saturating_mul(width),
-            Layout::Variable => column.has_valid_offsets(rows),
+            Layout::Fixed(width) => column.values.len() == non_null_rows.saturating_mul(width),
+            Layout::Variable => column.has_valid_offsets(non_null_rows),
         };
-        if has_validity && has_values { Ok(column) } else { Err(Malformed("columns")) }
+        if !has_values {
+            return Err(Malformed("columns"));
+        }
+
+        if non_null_rows < rows {
+            column.insert_nulls(rows);
+        }
+        Ok(column)
+    }
+
+    /// Inserts the slots that Arrow requires for nulls. A message omits them, because a column may be mostly null.
+    fn insert_nulls(&mut self, rows: usize) {
+        match self.kind.layout() {
+            Layout::Bitmap => {}
+            Layout::Fixed(width) => {
+                let mut values = vec![0; rows * width];
+                for (row, value) in set_bits(&self.validity, rows).zip(self.values.chunks(width)) {
+                    values[row * width..][..width].copy_from_slice(value);
+                }
+                self.values = values.into();
+            }
+            Layout::Variable => {
+                let mut offsets = vec![[0; OFFSET_BYTES]; rows + 1];
+                let mut non_null_rows = 0;
+                for (row, end) in offsets[1..].iter_mut().enumerate() {
+                    non_null_rows += usize::from(is_set(&self.validity, row));
+                    *end = element(&self.offsets, non_null_rows);
+                }
+                self.offsets = offsets.into_flattened().into();
+            }
+        }
     }
 
     /// Returns whether the offsets divide all of `values` into this many rows, which for strings must be valid UTF-8.
@@ -148,6 +182,11 @@ impl ColumnBuffers {
 #[inline]
 fn is_set(bitmap: &[u8], row: usize) -> bool {
     (bitmap[row / 8] >> (row % 8)) & 1 == 1
+}
+
+/// Returns the rows whose bits are set.
+fn set_bits(bitmap: &[u8], rows: usize) -> impl Iterator<Item = usize> {
+    (0..rows).filter(move |row| is_set(bitmap, *row))
 }
 
 #[inline]

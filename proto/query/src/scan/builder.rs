@@ -58,7 +58,7 @@ impl<'a> BatchBuilder<'a> {
         }
     }
 
-    /// Returns the approximate size of the buffers.
+    /// Returns the approximate size of the buffers once the client has inserted the nulls.
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -181,7 +181,8 @@ impl<'a> BatchBuilder<'a> {
     }
 }
 
-/// The growing buffers of one column. The methods that add values return the size of the strings among them.
+/// The growing buffers of one column, which omit nulls as the message does. The methods that add values return the size
+/// of the strings among them.
 struct ColumnBuilder {
     kind: FieldType,
     rows: usize,
@@ -228,6 +229,10 @@ impl ColumnBuilder {
             Field::Null => {
                 self.validity.resize(self.rows / 8 + 1, u8::MAX);
                 self.validity[self.rows / 8] &= !(1 << (self.rows % 8));
+                if self.kind.layout() != Layout::Bitmap {
+                    self.rows += 1;
+                    return 0;
+                }
                 0
             }
         };

@@ -63,6 +63,19 @@ fn buffers_have_the_layout_of_arrow() {
 }
 
 #[test]
+fn a_null_takes_one_bit_in_a_message() {
+    let projection = projection_of((1..9).collect()).unwrap();
+    let encoded = row::encode(&projection.table.columns, &values_of(None)).unwrap();
+    let mut builder = BatchBuilder::new(&projection, usize::MAX);
+    assert_eq!(builder.add_rows(&[(1, &encoded[..]); 800], &[]), Ok(800));
+
+    for column in builder.finish().columns {
+        assert_eq!(column.validity.len(), 100);
+        assert!(column.values.is_empty() && column.offsets.len() <= size_of::<u32>());
+    }
+}
+
+#[test]
 fn unknown_and_repeated_outputs_are_rejected() {
     assert!(projection_of(vec![8, -1, -2, 0]).is_ok());
     for outputs in [vec![9], vec![-3], vec![-4], vec![2, 0, 2], vec![i32::MAX]] {
