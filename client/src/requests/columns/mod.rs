@@ -165,7 +165,7 @@ impl ScanColumns<'_> {
         Self { limit: Some(rows), ..self }
     }
 
-    /// Sets how many partitions are read at a time. The default is 4. With 1, the partitions are returned in order.
+    /// Limits how many partitions are read at a time. The default is 4. With 1, the partitions are returned in order.
     pub fn concurrency(self, partitions: usize) -> Self {
         Self { concurrency: partitions.max(1), ..self }
     }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
@@ -15,6 +16,9 @@ use stela_types::code::Refusal;
 use super::plan::Plan;
 use super::source::Source;
 use super::{ScanBatch, ScanColumns, ScanField};
+
+/// A round should take at most the timeout divided by this number.
+const ROUNDS_PER_TIMEOUT: u32 = 4;
 
 /// The batches of a [columnar scan](crate::TableHandle::scan_columns). The stream ends after an error.
 #[must_use = "a stream does nothing unless it is polled"]
@@ -69,7 +73,9 @@ struct Rounds<'a> {
     plan: Plan<'a>,
     /// The unfinished sources. A round reads the leading ones.
     sources: VecDeque<Source<'a>>,
+    /// The number of sources that the next round reads. It starts at 1, because the bandwidth is still unknown.
     concurrency: usize,
+    max_concurrency: usize,
     /// The number of rows that the limit still allows.
     remaining_rows: usize,
     /// The batches that have been read but not returned.
@@ -85,7 +91,8 @@ impl<'a> Rounds<'a> {
         Ok(Self {
             plan,
             sources: Source::all_of(request)?,
-            concurrency: if is_sequential { 1 } else { request.concurrency },
+            concurrency: 1,
+            max_concurrency: if is_sequential { 1 } else { request.concurrency },
             remaining_rows: request.limit.unwrap_or(usize::MAX),
             ready: VecDeque::new(),
         })
@@ -106,8 +113,14 @@ impl<'a> Rounds<'a> {
             reads.push(source.read(&self.plan, self.remaining_rows / count));
         }
 
+        let started = Instant::now();
+        let pages = try_join_all(reads).await?;
+        let timeout = self.plan.selector.table.client.0.timeout;
+        self.concurrency =
+            pages_per_round(count, started.elapsed(), timeout).min(self.max_concurrency);
+
         let mut reported_columns = 0;
-        for page in try_join_all(reads).await? {
+        for page in pages {
             reported_columns = page.table_columns.max(reported_columns);
             self.remaining_rows -= page.batches.iter().map(|batch| batch.rows).sum::<usize>();
             self.ready.extend(page.batches);
@@ -128,5 +141,25 @@ impl<'a> Rounds<'a> {
             Ok::<_, Refusal>(batch.map(|batch| (batch, rounds)))
         });
         batches.boxed()
+    }
+}
+
+/// Returns how many pages may share the network without timing out, if `pages` of them have taken `elapsed`.
+fn pages_per_round(pages: usize, elapsed: Duration, timeout: Duration) -> usize {
+    let headroom = (timeout / ROUNDS_PER_TIMEOUT).div_duration_f64(elapsed);
+    ((pages as f64 * headroom) as usize).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_network_gets_fewer_concurrent_pages() {
+        let timeout = Duration::from_secs(20);
+        assert_eq!(pages_per_round(1, Duration::from_secs(1), timeout), 5);
+        assert_eq!(pages_per_round(4, Duration::from_secs(10), timeout), 2);
+        assert_eq!(pages_per_round(1, Duration::from_secs(7), timeout), 1);
+        assert_eq!(pages_per_round(0, Duration::ZERO, timeout), 1);
     }
 }
