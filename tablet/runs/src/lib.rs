@@ -52,7 +52,7 @@ pub use policy::{
 pub use reader::{KeyEntry, RunReader};
 pub use run::Run;
 pub use source::{DiskAccess, RunBytes};
-pub use writer::RunWriter;
+pub use writer::{RunWriter, SUMMARIES_LEVEL};
 
 /// The hash seed, which is part of the formats of runs, snapshots and cursors. It differs from the partitioning seed,
 /// which would leave parts of the hash range unused in each partition.

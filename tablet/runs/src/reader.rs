@@ -381,6 +381,20 @@ impl<'a> RunReader<'a> {
         if self.current.is_some() && has_type { self.block.summary(column, kind) } else { None }
     }
 
+    /// Returns whether the run would gain summaries from being rewritten. This may read all of its blocks.
+    pub fn lacks_summaries(&mut self) -> Result<bool, RunError> {
+        if self.footer.types.is_empty() {
+            return Ok(false);
+        }
+
+        for number in 0..self.footer.blocks {
+            if let Some(has_summaries) = self.open(number)?.has_summaries() {
+                return Ok(!has_summaries);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns a string of a column of the block that was read last.
     #[inline]
     pub fn string<'s>(

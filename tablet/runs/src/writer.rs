@@ -21,7 +21,7 @@ const COMPRESSED_STRINGS_BYTES: usize = 4 << 10;
 const UNCOMPRESSED_STRINGS_BYTES: usize = 8 << 10;
 const TIME_BYTES: usize = 8;
 /// The format level from which blocks store summaries.
-const SUMMARIES_LEVEL: Level = Level(5);
+pub const SUMMARIES_LEVEL: Level = Level(5);
 
 /// Writes a run to `W`. Its memory is bounded, however many rows the run has.
 ///

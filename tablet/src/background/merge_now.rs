@@ -2,14 +2,14 @@
 //! worthwhile.
 //!
 //! Flushes mark all expired rows as dead. The runs that exist afterwards are each merged once, so the work ends even
-//! while writes add further runs.
+//! while writes add further runs. A lone run is rewritten only if it has dead rows or lacks summaries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use stela_engine::snapshot::Layer;
-use stela_runs::{RunStats, choose_requested_merge};
+use stela_runs::{DiskAccess, RunStats, SUMMARIES_LEVEL, choose_requested_merge};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
 use tokio::time::Instant;
@@ -71,8 +71,9 @@ impl Maintenance {
 
         let ids = |replica: &LocalReplica| saved_runs(replica).map(|run| run.file.id()).collect();
         let mut pending: BTreeSet<u64> = self.read_replica(key, ids)?;
+        let outdated = self.runs_without_summaries(key).await?;
         loop {
-            let plan = match self.next_requested_merge(key, &pending)? {
+            let plan = match self.next_requested_merge(key, &pending, &outdated)? {
                 NextMerge::Ready(plan) => plan,
                 NextMerge::Blocked => {
                     self.check_not_stopping()?;
@@ -102,6 +103,24 @@ impl Maintenance {
         read: impl FnOnce(&LocalReplica) -> T,
     ) -> Result<T, Refusal> {
         self.node.shard(key).partitions.get(&key).map(read).ok_or(Code::TableNotFound.into())
+    }
+
+    /// Returns the IDs of the runs that a merge would give summaries.
+    async fn runs_without_summaries(&self, key: PartitionKey) -> Result<BTreeSet<u64>, Refusal> {
+        if self.node.level() < SUMMARIES_LEVEL {
+            return Ok(BTreeSet::new());
+        }
+
+        let layers: Vec<Layer> =
+            self.read_replica(key, |replica| saved_runs(replica).cloned().collect())?;
+        let search = move || {
+            // A corrupt run is included, so that its merge reports it and quarantines the replica.
+            let is_outdated = |layer: &&Layer| {
+                layer.run().reader(DiskAccess::Wait).lacks_summaries().unwrap_or(true)
+            };
+            layers.iter().filter(is_outdated).map(|layer| layer.file.id()).collect()
+        };
+        tokio::task::spawn_blocking(search).await.map_err(|_| Code::NotServing.into())
     }
 
     /// Returns whether any of these runs is no longer in the replica's active snapshot.
@@ -142,6 +161,7 @@ impl Maintenance {
         &self,
         key: PartitionKey,
         pending: &BTreeSet<u64>,
+        outdated: &BTreeSet<u64>,
     ) -> Result<NextMerge, Refusal> {
         if self.merges.is_merging(key) {
             return Ok(NextMerge::Blocked);
@@ -174,6 +194,29 @@ impl Maintenance {
                 "a run with removed rows is too large to rewrite: free more disk space first";
             return Err(Refusal::new(Code::DiskFull, text));
         }
-        Ok(NextMerge::Done)
+
+        self.next_rewrite(key, &(pending & outdated), spare_bytes)
+    }
+
+    /// Plans to rewrite one of the runs with these IDs, if it fits into `spare_bytes`.
+    fn next_rewrite(
+        &self,
+        key: PartitionKey,
+        ids: &BTreeSet<u64>,
+        spare_bytes: u64,
+    ) -> Result<NextMerge, Refusal> {
+        let is_candidate = |layer: &Layer| {
+            ids.contains(&layer.file.id()) && layer.file.file().bytes() <= spare_bytes
+        };
+        let chosen = self.read_replica(key, |replica| {
+            let mut indexes = replica.store.snapshot()?.runs().iter().enumerate();
+            indexes.find_map(|(index, runs)| {
+                Some((index, runs.layers().iter().position(is_candidate)?))
+            })
+        })?;
+
+        let Some((index, position)) = chosen else { return Ok(NextMerge::Done) };
+        let plan = self.plan_merge(key, index, position..position + 1);
+        Ok(plan.map_or(NextMerge::Blocked, NextMerge::Ready))
     }
 }

@@ -240,6 +240,20 @@ impl<'a> Block<'a> {
         Some(summary)
     }
 
+    /// Returns whether the block stores summaries, or `None` if it would have none at any format level.
+    pub(crate) fn has_summaries(&self) -> Option<bool> {
+        if self.times().len() < MIN_SUMMARIZED_ROWS {
+            return None;
+        }
+
+        let is_numeric = |index: &usize| {
+            let tag = self.body.get(self.column_ends.range(*index).start);
+            tag.is_some_and(|tag| matches!(tag & !HAS_NULLS, INTEGERS | DECIMALS))
+        };
+        let index = (0..self.columns).find(is_numeric)?;
+        Some(self.stored_summary(index).is_some())
+    }
+
     /// Returns the bytes of the summary of one of the block's columns, if the block stores summaries.
     fn stored_summary(&self, index: usize) -> Option<&'a [u8]> {
         let mut input = Input(self.body.get(self.column_ends.get(self.columns - 1) as usize..)?);

@@ -83,10 +83,17 @@ fn a_merge_adds_summaries_and_queries_then_skip_blocks() {
     history.flush_slice();
     assert_eq!(history.decoded_blocks("", 0), 4);
 
+    let lacks_summaries = |history: &History<'_>| {
+        let run = history.subject.runs()[0].layers()[0].run();
+        run.reader(stela_runs::DiskAccess::Wait).lacks_summaries().unwrap()
+    };
+    assert!(lacks_summaries(&history));
+
     let inputs = history.subject.runs()[0].layers().to_vec();
     let mut fill = |sink: &mut dyn Write| merge_runs(sink, &history.schema, Level(5), &inputs);
     let output = create_run(history.run_dir.path(), 1, &mut fill).unwrap();
     history.finish_merge(PendingMerge { index: 0, inputs, output });
+    assert!(!lacks_summaries(&history));
 
     for (options, blocks) in [
         ("", 0),
