@@ -268,7 +268,14 @@ impl<'a> Attempts<'a> {
             }
         } else {
             self.denied_since = None;
-            self.last_error = Some(Refusal::new(Code::RpcFailed, failure.text.clone()));
+
+            // An attempt that the deadline ends before it is sent says less than the failure before it.
+            let is_cut_short = !failure.sent && Instant::now() >= self.deadline;
+            let has_cause =
+                self.last_error.as_ref().is_some_and(|error| error.code == Code::RpcFailed);
+            if !(is_cut_short && has_cause) {
+                self.last_error = Some(Refusal::new(Code::RpcFailed, failure.text.clone()));
+            }
         }
 
         self.table.routes.refresh(self.shared);
