@@ -14,6 +14,8 @@ pub(super) struct WaitingReads(Arc<Mutex<HashMap<u64, AbortHandle>>>);
 impl WaitingReads {
     /// Runs a read in a task of its own.
     pub(super) fn spawn(&self, id: u64, read: impl Future<Output = ()> + Send + 'static) {
+        // Each future that wraps the read would otherwise hold and copy it twice: as an argument, and while it runs.
+        let read = Box::pin(read);
         let reads = self.clone();
         let task = movable(async move {
             read.await;

@@ -393,7 +393,11 @@ impl SessionRead for pb::TraverseRequest {
     }
 
     fn decoded_bytes(reply: &pb::TraverseReply) -> usize {
-        reply.encoded_len() + REPLY_COPIES * size_of_val(&reply.rows[..])
+        /// The most that the tags, the lengths and the time add to an encoded row.
+        const FRAMING_BYTES: usize = 26;
+
+        let row_overhead = FRAMING_BYTES + REPLY_COPIES * size_of::<pb::TraverseRow>();
+        Self::returned_bytes(reply) + reply.cursor.len() + reply.rows.len() * row_overhead
     }
 }
 

@@ -178,7 +178,7 @@ impl FoundRows {
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    #[inline]
+    #[inline(always)]
     pub fn visit_matching(
         self,
         filter: Option<&RowFilter>,

@@ -149,7 +149,7 @@ impl<'a> DecodedColumn<'a> {
         self.values.is_empty() || is_set(self.nulls, row)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn string<'s>(
         &'s self,
         block: &Block<'a>,
