@@ -34,7 +34,7 @@ fn a_tablet_hands_over_its_leaders_before_it_stops() {
     });
     cluster.tablets[1..].iter().for_each(Server::resume);
     let (status, log) = cluster.tablets.remove(0).wait();
-    assert!(status == 0 && !log.contains("leaders timed out"), "{status}: {log}");
+    assert!(status == 0 && !log.contains("timed out"), "{status}: {log}");
     assert_eq!(cluster.led_by(1, "t") + cluster.led_by(2, "t"), 6);
     assert_eq!(cluster.scan("t", "key"), ["value"]);
 }
