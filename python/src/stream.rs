@@ -1,6 +1,6 @@
 //! Hands record batches to other libraries through the Arrow C stream interface, without copying them.
 //!
-//! **Invariants**: a stream that lacks rows ends with an error. A library may read a stream on any thread, with or
+//! **Invariants**: an incomplete stream ends with an error. A library may read a stream on any thread, with or
 //! without the GIL, but only the thread that requested the stream attaches to Python. Any other thread could deadlock
 //! with one that holds the GIL and waits for it.
 

@@ -31,7 +31,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// This many consecutive successful waits reset the backoff.
 const SUCCESSES_TO_RESET: u32 = 16;
 
-/// What was appended between the starts of two syncs.
+/// The numbers of records and appends between the starts of two syncs.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Arrivals {
     records: usize,
