@@ -8,7 +8,7 @@ use prost::encoding::{
 };
 use prost::{DecodeError, Message};
 
-use crate::tablet::{Answer, Call, PutReply, ScanReply, ScanRow, answer};
+use crate::tablet::{Answer, Call, PutReply, ScanReply, ScanRow, TraverseReply, answer};
 
 /// Defines a frame: a message whose only field is a list of items. `$decode` decodes one item.
 macro_rules! frame {
@@ -98,7 +98,7 @@ frame! {
     SessionAnswer { answers: Answer }, answer
 }
 
-/// The pre-encoded rows of a scan reply.
+/// The pre-encoded rows of the reply to a scan or a traversal.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct EncodedRows(Vec<u8>);
 
@@ -106,6 +106,7 @@ pub struct EncodedRows(Vec<u8>);
 const ANSWER_ID: u32 = 1;
 const ANSWER_PUT: u32 = 2;
 const ANSWER_SCAN: u32 = 4;
+const ANSWER_TRAVERSE: u32 = 6;
 
 /// The space reserved for the timestamp, the field keys and the lengths of a row.
 const ROW_OVERHEAD_BYTES: usize = 20;
@@ -116,8 +117,8 @@ impl EncodedRows {
         Self(Vec::with_capacity(values + rows * ROW_OVERHEAD_BYTES))
     }
 
-    /// Adds a row.
-    #[inline]
+    /// Adds a row of a scan.
+    #[inline(always)]
     pub fn push(&mut self, ts: u64, value: &[u8]) {
         let buffer = &mut self.0;
         let len = value.len() as u64;
@@ -136,7 +137,22 @@ impl EncodedRows {
         }
     }
 
+    /// Adds a row of a traversal.
+    pub fn push_with_key(&mut self, key: &[u8], ts: u64, value: &[u8]) {
+        let buffer = &mut self.0;
+        let field_len = |bytes: &[u8]| 1 + encoded_len_varint(bytes.len() as u64) + bytes.len();
+        let row_len = field_len(key) + 1 + encoded_len_varint(ts) + field_len(value);
+        put_field(buffer, TRAVERSE_ROW_KEY, row_len as u64);
+
+        put_field(buffer, TRAVERSE_KEY_KEY, key.len() as u64);
+        buffer.extend_from_slice(key);
+        put_field(buffer, TRAVERSE_TS_KEY, ts);
+        put_field(buffer, TRAVERSE_VALUE_KEY, value.len() as u64);
+        buffer.extend_from_slice(value);
+    }
+
     /// Returns the encoded size in bytes.
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
@@ -146,6 +162,14 @@ impl EncodedRows {
     /// # Errors
     /// Never fails in practice, because this type encoded the rows itself.
     pub fn decode_into(self, reply: &mut ScanReply) -> Result<(), DecodeError> {
+        reply.merge(Bytes::from(self.0))
+    }
+
+    /// Decodes the rows of a traversal and appends them to `reply`.
+    ///
+    /// # Errors
+    /// Fails if the rows are those of a scan.
+    pub fn decode_with_keys_into(self, reply: &mut TraverseReply) -> Result<(), DecodeError> {
         reply.merge(Bytes::from(self.0))
     }
 }
@@ -189,6 +213,11 @@ impl SessionAnswer {
         self.push_reply(id, ANSWER_SCAN, reply, &rows.0);
     }
 
+    /// Adds the answer to a traversal, which consists of `reply` and the pre-encoded `rows`.
+    pub fn push_traverse(&mut self, id: u64, reply: &TraverseReply, rows: &EncodedRows) {
+        self.push_reply(id, ANSWER_TRAVERSE, reply, &rows.0);
+    }
+
     /// Adds an answer whose reply has the field number `kind`. `tail` holds further pre-encoded fields of the reply.
     fn push_reply(&mut self, id: u64, kind: u32, reply: &impl Message, tail: &[u8]) {
         let len = reply.encoded_len() + tail.len();
@@ -196,6 +225,7 @@ impl SessionAnswer {
         let answer_len = id_len + key_len(kind) + encoded_len_varint(len as u64) + len;
 
         let buffer = &mut self.encoded;
+        buffer.reserve(key_len(ITEM) + encoded_len_varint(answer_len as u64) + answer_len);
         encode_key(ITEM, WireType::LengthDelimited, buffer);
         encode_varint(answer_len as u64, buffer);
         if id != 0 {
@@ -275,6 +305,10 @@ const ANSWER_SCAN_KEY: u8 = (4 << 3) | 2;
 const SCAN_ROW_KEY: u8 = (2 << 3) | 2;
 const ROW_TS_KEY: u8 = 1 << 3;
 const ROW_VALUE_KEY: u8 = (2 << 3) | 2;
+const TRAVERSE_ROW_KEY: u8 = (2 << 3) | 2;
+const TRAVERSE_KEY_KEY: u8 = (1 << 3) | 2;
+const TRAVERSE_TS_KEY: u8 = 2 << 3;
+const TRAVERSE_VALUE_KEY: u8 = (3 << 3) | 2;
 
 /// The maximum number of rows to preallocate.
 const MAX_PREALLOCATED_ROWS: usize = 16_384;
@@ -317,6 +351,26 @@ mod tests {
     use crate::common::Status;
 
     /// Pre-encoded items decode exactly like items that were encoded normally.
+    #[test]
+    fn rows_of_a_traversal_are_ordinary_protobuf() {
+        let head = TraverseReply { cursor: "next".into(), epoch: 3, ..Default::default() };
+        let mut rows = EncodedRows::default();
+        let mut expected = head.clone();
+        for (len, ts) in [(0, 0), (1, 127), (127, 128), (128, 1 << 40), (70_000, u64::MAX)] {
+            let key = Bytes::from(vec![b'k'; len]);
+            let value = Bytes::from(vec![b'v'; 2 * len]);
+            rows.push_with_key(&key, ts, &value);
+            expected.rows.push(crate::tablet::TraverseRow { key, ts, value });
+        }
+
+        let mut sent = SessionAnswer::default();
+        sent.push_traverse(7, &head, &rows);
+        let received = SessionAnswer::decode(sent.into_bytes()).unwrap();
+
+        let kind = Some(answer::Kind::Traverse(expected));
+        assert_eq!(received.answers, [Answer { id: 7, kind }]);
+    }
+
     #[test]
     fn pre_encoded_frame_round_trips() {
         let status = Some(Status { code: 0, msg: "ok".into() });

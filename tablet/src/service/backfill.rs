@@ -105,7 +105,8 @@ async fn copy_rows<T, F: Future<Output = Result<T, WriteError>>>(
     let mut omitted = 0;
 
     loop {
-        let reply = serve_read(reads, &page, Millis::now(), &Account::default()).await;
+        let encoded = serve_read(reads, &page, Millis::now(), &Account::default()).await;
+        let reply = pb::TraverseReply::from(encoded);
         wire::outcome(reply.status.as_ref())?;
         rows.extend(reply.rows);
 

@@ -372,7 +372,7 @@ impl Tablet for Service {
         &self,
         request: Request<pb::TraverseRequest>,
     ) -> Result<Response<pb::TraverseReply>, Status> {
-        self.read(request).await
+        Ok(self.read(request).await?.map(Into::into))
     }
 
     async fn aggregate(

@@ -9,7 +9,7 @@ use stela_common::log::Log;
 use stela_engine::read::aggregate::{QueryRange, QueryView};
 use stela_engine::read::query::{CountFilter, Get, Match, Range, ScanRemainder};
 use stela_engine::read::row_cache::RowCache;
-use stela_engine::read::traverse::{PageRequest, PageRow, PageView};
+use stela_engine::read::traverse::{PageRequest, PageView};
 use stela_engine::read::view::KeyView;
 use stela_engine::rows::error::{ReadFailure, ReadMemory};
 use stela_proto::tablet::{self as pb, answer};
@@ -323,10 +323,26 @@ impl SessionRead for pb::CountRequest {
     }
 }
 
+/// A page of a traversal. Its rows are encoded from where they are stored.
+#[derive(Default)]
+pub(super) struct EncodedPage {
+    reply: pb::TraverseReply,
+    rows: pb::EncodedRows,
+    row_count: usize,
+}
+
+impl From<EncodedPage> for pb::TraverseReply {
+    fn from(EncodedPage { mut reply, rows, .. }: EncodedPage) -> Self {
+        let decoded = rows.decode_with_keys_into(&mut reply);
+        debug_assert!(decoded.is_ok(), "the rows were encoded here");
+        reply
+    }
+}
+
 impl Read for pb::TraverseRequest {
     const KIND: ReadKind = ReadKind::Traverse;
     const IS_LARGE: bool = true;
-    type Reply = pb::TraverseReply;
+    type Reply = EncodedPage;
     type Found = (PageView, Option<RowFilter>);
 
     fn target(&self) -> pb::Target {
@@ -350,54 +366,49 @@ impl Read for pb::TraverseRequest {
         Ok((replica.store.view_page(self.index, pages, node.time.now())?, filter))
     }
 
-    fn returned_bytes(reply: &pb::TraverseReply) -> usize {
-        reply.rows.iter().map(|row| row.key.len() + row.value.len()).sum()
+    fn returned_bytes(page: &EncodedPage) -> usize {
+        page.rows.bytes()
     }
 
     fn read(
         (view, filter): Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
-    ) -> Result<(pb::TraverseReply, usize), ReadFailure> {
+    ) -> Result<(EncodedPage, usize), ReadFailure> {
         memory.ensure(MAX_TRAVERSE_BYTES)?;
-        let page = view.find(log)?.read_matching(filter.as_ref())?;
 
-        let row = |PageRow { key, ts, value }| pb::TraverseRow { key, ts, value };
-        let reply = pb::TraverseReply {
-            rows: page.rows.into_iter().map(row).collect(),
-            finished: page.next.is_none(),
-            cursor: page.next.unwrap_or_default(),
-            ..Default::default()
-        };
-        Ok((reply, 0))
+        let mut page = EncodedPage::default();
+        let next = view.find(log)?.visit_matching(filter.as_ref(), |key, ts, value| {
+            page.rows.push_with_key(key, ts, value);
+            page.row_count += 1;
+        })?;
+
+        page.reply.finished = next.is_none();
+        page.reply.cursor = next.unwrap_or_default();
+        Ok((page, 0))
     }
 
-    fn reply(
-        outcome: Result<pb::TraverseReply, Refusal>,
-        metadata: ReplyMetadata,
-    ) -> pb::TraverseReply {
-        let (reply, status) = split_outcome(outcome);
-        pb::TraverseReply {
+    fn reply(outcome: Result<EncodedPage, Refusal>, metadata: ReplyMetadata) -> EncodedPage {
+        let (page, status) = split_outcome(outcome);
+        let reply = pb::TraverseReply {
             status,
             leader: metadata.leader,
             epoch: metadata.epoch.0,
             commit: metadata.commit.0,
-            ..reply
-        }
+            ..page.reply
+        };
+        EncodedPage { reply, ..page }
     }
 }
 
 impl SessionRead for pb::TraverseRequest {
-    fn answer(id: u64, reply: pb::TraverseReply, message: &mut pb::SessionAnswer) {
-        message.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
+    fn answer(id: u64, page: EncodedPage, message: &mut pb::SessionAnswer) {
+        message.push_traverse(id, &page.reply, &page.rows);
     }
 
-    fn decoded_bytes(reply: &pb::TraverseReply) -> usize {
-        /// The most that the tags, the lengths and the time add to an encoded row.
-        const FRAMING_BYTES: usize = 26;
-
-        let row_overhead = FRAMING_BYTES + REPLY_COPIES * size_of::<pb::TraverseRow>();
-        Self::returned_bytes(reply) + reply.cursor.len() + reply.rows.len() * row_overhead
+    fn decoded_bytes(page: &EncodedPage) -> usize {
+        let row_overhead = REPLY_COPIES * size_of::<pb::TraverseRow>();
+        page.rows.bytes() + page.reply.cursor.len() + page.row_count * row_overhead
     }
 }
 

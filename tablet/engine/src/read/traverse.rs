@@ -301,18 +301,25 @@ impl FoundPage {
     /// # Errors
     /// Fails if a value is corrupt.
     pub fn read(self) -> Result<Page, ReadError> {
-        self.read_matching(None)
+        let mut rows = Vec::new();
+        let next = self.visit_matching(None, |key, ts, value| {
+            rows.push(PageRow { key: key.clone(), ts, value: Bytes::copy_from_slice(value) });
+        })?;
+        Ok(Page { rows, next })
     }
 
-    /// Like [`read`](Self::read), but omits the rows that do not match the filter. Blocks whose summaries exclude a
-    /// match are not decoded.
+    /// Like [`read`](Self::read), but passes each row that matches the filter to `row` without copying it, and returns
+    /// the cursor of the next page. Blocks whose summaries exclude a match are not decoded.
     ///
     /// # Errors
     /// Fails if a value is corrupt.
-    pub fn read_matching(self, filter: Option<&RowFilter>) -> Result<Page, ReadError> {
+    pub fn visit_matching(
+        self,
+        filter: Option<&RowFilter>,
+        mut row: impl FnMut(&Bytes, u64, &[u8]),
+    ) -> Result<Option<Bytes>, ReadError> {
         let Self { keys, pointers, mut next, files } = self;
         let mut blocks = filter.map(BlockFilter::of);
-        let mut rows = Vec::new();
         let mut bytes = 0;
         let mut values = files.reader();
         values.values = files.values.reader().with_read_ahead();
@@ -337,12 +344,11 @@ impl FoundPage {
             values.with_value(&pointers[i..], |value| {
                 bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
                 if filter.is_none_or(|filter| filter.passes(value)) {
-                    let value = Bytes::copy_from_slice(value);
-                    rows.push(PageRow { key: key.clone(), ts: pointer.ts, value });
+                    row(key, pointer.ts, value);
                 }
             })?;
         }
-        Ok(Page { rows, next: next.as_ref().map(Cursor::encode) })
+        Ok(next.as_ref().map(Cursor::encode))
     }
 }
 

@@ -172,6 +172,8 @@ fn filtered_scans_and_traversals_skip_blocks_but_no_matching_rows() {
     assert_eq!(scanned, [256_000, 255_000]);
 
     let view = subject.view_page(0, PageRequest::default(), *now).unwrap();
-    let page = view.find(&fixture.log).unwrap().read_matching(Some(&filter)).unwrap();
-    assert_eq!(page.rows.iter().map(|row| row.ts).collect::<Vec<_>>(), scanned);
+    let page = view.find(&fixture.log).unwrap();
+    let mut traversed = Vec::new();
+    page.visit_matching(Some(&filter), |_, ts, _| traversed.push(ts)).unwrap();
+    assert_eq!(traversed, scanned);
 }
