@@ -39,11 +39,18 @@ pub(super) fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<
     (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
 }
 
+/// What a get reads.
+pub(super) struct LocatedGet {
+    view: KeyView,
+    get: Get,
+    cache: Arc<RowCache>,
+}
+
 impl Read for pb::GetRequest {
     const KIND: ReadKind = ReadKind::Get;
     const REPLY_BYTES: usize = 1 << 20;
     type Reply = pb::GetReply;
-    type Found = (KeyView, Get, Arc<RowCache>);
+    type Found = LocatedGet;
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -68,7 +75,7 @@ impl Read for pb::GetRequest {
         };
 
         let view = replica.store.view_for_get(self.index, &self.key, &get, node.time.now())?;
-        Ok((view, get, node.row_cache.clone()))
+        Ok(LocatedGet { view, get, cache: node.row_cache.clone() })
     }
 
     fn returned_bytes(reply: &pb::GetReply) -> usize {
@@ -76,7 +83,7 @@ impl Read for pb::GetRequest {
     }
 
     fn read(
-        (view, get, cache): Self::Found,
+        LocatedGet { view, get, cache }: Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(pb::GetReply, usize), ReadFailure> {
@@ -123,12 +130,21 @@ impl From<EncodedScanReply> for pb::ScanReply {
     }
 }
 
+/// What a scan reads.
+pub(super) struct LocatedScan {
+    view: KeyView,
+    range: Range,
+    filter: Option<RowFilter>,
+    /// The maximum number of rows that match the filter, or 0 for no limit.
+    limit: u32,
+    /// The cache, if the scan asks only for the newest row.
+    cache: Option<Arc<RowCache>>,
+}
+
 impl Read for pb::ScanRequest {
     const KIND: ReadKind = ReadKind::Scan;
     type Reply = EncodedScanReply;
-    /// The key's rows, the range, and an optional filter with the maximum number of matches (0 for no limit).
-    /// A scan of only the newest row also has the cache.
-    type Found = (KeyView, Range, Option<(RowFilter, u32)>, Option<Arc<RowCache>>);
+    type Found = LocatedScan;
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -174,7 +190,7 @@ impl Read for pb::ScanRequest {
 
         let view = replica.store.view_key(self.index, &self.key, node.time.now())?;
         let cache = range.is_newest_only().then(|| node.row_cache.clone());
-        Ok((view, range, filter.map(|filter| (filter, self.limit)), cache))
+        Ok(LocatedScan { view, range, filter, limit: self.limit, cache })
     }
 
     fn returned_bytes(reply: &EncodedScanReply) -> usize {
@@ -182,7 +198,7 @@ impl Read for pb::ScanRequest {
     }
 
     fn read(
-        (view, range, filter, cache): Self::Found,
+        LocatedScan { view, range, filter, limit, cache }: Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(EncodedScanReply, usize), ReadFailure> {
@@ -222,7 +238,7 @@ impl Read for pb::ScanRequest {
         let mut last_examined = None::<pb::Examined>;
         let ScanRemainder { finished, left } = match filter {
             None => candidates.visit_while(|ts, value| push(ts, value).is_some())?,
-            Some((filter, limit)) => candidates.visit_matching(Some(&filter), |ts, value| {
+            Some(filter) => candidates.visit_matching(Some(&filter), |ts, value| {
                 let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
                 last_examined = Some(pb::Examined { ts, same: before + 1 });
                 let wants_more = |passed: usize| limit == 0 || passed < limit as usize;
