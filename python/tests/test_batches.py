@@ -262,3 +262,13 @@ def test_a_blocked_stream_releases_the_gil_and_ends_on_ctrl_c(own_cluster: Clust
     command = [sys.executable, "-c", INTERRUPTED_APPLICATION, *arguments]
     result = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, timeout=60)
     assert result.returncode == -signal.SIGINT, result.stderr
+
+
+def test_a_time_in_another_unit_is_not_labeled_as_milliseconds(client: stela.Client) -> None:
+    indexes = [stela.Index("k", time="at", time_unit="s"), stela.Index("j", name="by_j")]
+    table = client.create_table("batches_in_seconds", {"k": "string", "j": "string", "at": "bigint"}, indexes)
+    table.put({"k": "a", "j": "b", "at": 1_700_000_000, "time": START})
+
+    assert table.to_arrow()["time"].to_pylist() == [1_700_000_000]
+    assert pyarrow.table(table.batches(index="by_j"))["time"].to_pylist() == [START]
+    client.drop_table(table.name)

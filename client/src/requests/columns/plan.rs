@@ -6,7 +6,7 @@ use stela_query::scan::{Output, Projection};
 use stela_query::{Condition, RowFilter};
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
-use stela_types::schema::Table;
+use stela_types::schema::{Table, TimeUnit};
 
 use super::{RowSelector, ScanColumn, ScanColumns};
 use crate::fields;
@@ -25,6 +25,8 @@ pub(super) struct Plan<'a> {
     pub(super) end: Option<u64>,
     /// Whether the tablets build the batches.
     pub(super) is_columnar: bool,
+    /// The position of the field `time`, if it is a `bigint` because the index does not count milliseconds.
+    pub(super) bigint_time: Option<usize>,
 }
 
 impl<'a> Plan<'a> {
@@ -41,8 +43,23 @@ impl<'a> Plan<'a> {
 
         let projection = selector.table.compile(|schema| project(request, schema)).await?;
         let is_columnar = selector.table.routes.reported_level() >= COLUMNAR_LEVEL;
-        Ok(Self { selector, index, projection, start, end, is_columnar })
+        let bigint_time = find_bigint_time(request, &projection, index);
+        Ok(Self { selector, index, projection, start, end, is_columnar, bigint_time })
     }
+}
+
+fn find_bigint_time(
+    request: &ScanColumns<'_>,
+    projection: &Projection,
+    index: u32,
+) -> Option<usize> {
+    let unit = projection.table().indexes.get(index as usize)?.retention().unit;
+    let is_named_field =
+        !request.columns.iter().flatten().any(|column| *column == ScanColumn::Time);
+    if unit == TimeUnit::Milliseconds || !is_named_field || !projection.selects(Output::Time) {
+        return None;
+    }
+    projection.fields().position(|(name, _)| name == fields::TIME)
 }
 
 fn project(request: &ScanColumns<'_>, schema: Arc<Table>) -> Result<Projection, Refusal> {

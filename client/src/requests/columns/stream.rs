@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
+use stela_query::scan::FieldType;
 use stela_types::code::Refusal;
+use stela_types::schema::ColumnType;
 
 use super::plan::Plan;
 use super::source::Source;
@@ -19,6 +21,7 @@ use super::{ScanBatch, ScanColumns, ScanField};
 
 /// A round should take at most the timeout divided by this number.
 const ROUNDS_PER_TIMEOUT: u32 = 4;
+const BIGINT: FieldType = FieldType::Column(ColumnType::BigInt);
 
 /// The batches of a [columnar scan](crate::TableHandle::scan_columns). The stream ends after an error.
 #[must_use = "a stream does nothing unless it is polled"]
@@ -48,8 +51,12 @@ impl<'a> ColumnScan<'a> {
         }
 
         let outputs = rounds.plan.projection.fields();
-        let fields =
+        let mut fields: Vec<_> =
             outputs.map(|(name, kind)| ScanField { name: name.to_owned(), kind }).collect();
+        if let Some(position) = rounds.plan.bigint_time {
+            fields[position].kind = BIGINT;
+        }
+
         Ok(Self { fields, batches: rounds.into_stream() })
     }
 
@@ -137,7 +144,11 @@ impl<'a> Rounds<'a> {
             while rounds.ready.is_empty() && !rounds.is_finished() {
                 rounds.read_round().await?;
             }
-            let batch = rounds.ready.pop_front();
+
+            let mut batch = rounds.ready.pop_front();
+            if let Some((batch, position)) = batch.as_mut().zip(rounds.plan.bigint_time) {
+                batch.columns[position].kind = BIGINT;
+            }
             Ok::<_, Refusal>(batch.map(|batch| (batch, rounds)))
         });
         batches.boxed()
