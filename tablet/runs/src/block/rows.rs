@@ -133,7 +133,7 @@ impl<'a> RowBuffer<'a> {
     }
 
     /// Returns the value of a row by its number in the run, or `None` if the buffer does not have it.
-    #[inline]
+    #[inline(always)]
     #[must_use]
     pub fn get(&self, row: u64) -> Option<&[u8]> {
         if !self.rows.contains(&row) {

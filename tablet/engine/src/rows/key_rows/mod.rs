@@ -323,27 +323,37 @@ impl<'a> KeyRows<'a> {
 
     /// Returns the value of the first of `pointers`, which must be [in a run](is_in_run). It may belong to any key. The
     /// other pointers tell which rows to decode along with it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn run_value(&mut self, pointers: &[RowPointer]) -> Result<&[u8], ReadError> {
         debug_assert!(is_in_run(pointers[0].position), "the row must be in a run");
 
         let (number, row) = run_and_row(pointers[0].position);
         let missing = || ReadError::Corrupt("a row refers to a run that does not exist".into());
-        let RunRows { layer, reader, values, .. } =
-            self.runs.get_mut(number).ok_or_else(missing)?;
+        let run = self.runs.get_mut(number).ok_or_else(missing)?;
 
-        if values.get(row).is_none() {
-            let to_read_error = |error| ReadError::in_run(&layer.file, error);
-            let block = reader.block_of(row).map_err(to_read_error)?.rows();
-            let in_block = run_position(number, block.start)..run_position(number, block.end);
-            let upcoming = pointers.iter().take(DECODE_AHEAD_ROWS).map(|pointer| pointer.position);
-            let upcoming = upcoming
-                .filter(|position| in_block.contains(position))
-                .map(|position| position % MAX_ROWS);
-            let (first, last) =
-                upcoming.fold((row, row), |(first, last), row| (first.min(row), last.max(row)));
-            reader.read_rows(first..last + 1, values).map_err(to_read_error)?;
+        if run.values.get(row).is_none() {
+            run.decode_ahead(pointers)?;
         }
-        values.get(row).ok_or_else(missing)
+        run.values.get(row).ok_or_else(missing)
+    }
+}
+
+impl RunRows<'_> {
+    /// Decodes the first of `pointers`, which must be in this run, and the next ones that are in its block.
+    fn decode_ahead(&mut self, pointers: &[RowPointer]) -> Result<(), ReadError> {
+        let Self { layer, reader, values, .. } = self;
+        let (number, row) = run_and_row(pointers[0].position);
+        let to_read_error = |error| ReadError::in_run(&layer.file, error);
+        let block = reader.block_of(row).map_err(to_read_error)?.rows();
+        let in_block = run_position(number, block.start)..run_position(number, block.end);
+
+        let upcoming = pointers.iter().take(DECODE_AHEAD_ROWS).map(|pointer| pointer.position);
+        let upcoming = upcoming
+            .filter(|position| in_block.contains(position))
+            .map(|position| position % MAX_ROWS);
+        let (first, last) =
+            upcoming.fold((row, row), |(first, last), row| (first.min(row), last.max(row)));
+        reader.read_rows(first..last + 1, values).map_err(to_read_error)?;
+        Ok(())
     }
 }
