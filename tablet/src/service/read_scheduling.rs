@@ -51,6 +51,8 @@ impl ReadMemory for DeferredMemory {
 
 /// Serves a read that arrived at `since`, waiting for a read permit if necessary. The reply is built only while the
 /// account has capacity, and the caller must charge it before its next `await`.
+///
+/// The waits are boxed, because few reads need them, and every read's task would otherwise allocate and copy them.
 pub(super) async fn serve_read<R: Read>(
     reads: &Arc<Reads>,
     request: &R,
@@ -78,13 +80,13 @@ pub(super) async fn serve_read<R: Read>(
         let reply_bytes = if is_long || is_large || request.is_long() { R::REPLY_BYTES } else { 0 };
         let has_capacity = || has_reserved || account.has_capacity(reply_bytes);
         if !has_capacity()
-            && let Err(busy) = account.reserve(reply_bytes).await
+            && let Err(busy) = Box::pin(account.reserve(reply_bytes)).await
         {
             return R::reply(Err(busy), ReplyMetadata::default());
         }
 
         // The capacity may be gone by the time that a worker is free.
-        let mut worker = if is_long { Some(WorkerPermit::acquire().await) } else { None };
+        let mut worker = if is_long { Some(Box::pin(WorkerPermit::acquire()).await) } else { None };
         if worker.is_some() && !has_capacity() {
             continue;
         }
@@ -118,7 +120,10 @@ pub(super) async fn serve_read<R: Read>(
         }
         drop(worker);
 
-        if let Some(reply) = reply_or_wait(step, &reservation, deadline).await {
+        if let ReadStep::Answer(reply) = step {
+            return reply;
+        }
+        if let Some(reply) = Box::pin(reply_or_wait(step, &reservation, deadline)).await {
             return reply;
         }
     }

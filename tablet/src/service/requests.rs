@@ -432,7 +432,7 @@ impl Read for pb::AggregateRequest {
     const KIND: ReadKind = ReadKind::Aggregate;
     type Reply = pb::AggregateReply;
     /// The rows found, and whether to pause afterwards, so that a full-table query does not keep every core busy.
-    type Found = (QueryView, bool);
+    type Found = (Box<QueryView>, bool);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
@@ -470,7 +470,8 @@ impl Read for pb::AggregateRequest {
         };
 
         let view = replica.store.view_query(self.index, query, range, node.time.now())?;
-        Ok((view.packed_if(self.accepts_packed), range.concurrent_writes && range.key.is_none()))
+        let view = Box::new(view.packed_if(self.accepts_packed));
+        Ok((view, range.concurrent_writes && range.key.is_none()))
     }
 
     fn read(
