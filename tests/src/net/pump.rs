@@ -16,8 +16,8 @@ use super::{Flow, Links, Party, Traffic, flow, reset};
 const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 /// The maximum size of a chunk.
 const MAX_CHUNK_BYTES: usize = 64 << 10;
-/// The average time by which a timer fires late.
-const TIMER_RESOLUTION: Duration = Duration::from_micros(500);
+/// The average time by which a thread oversleeps.
+const SLEEP_RESOLUTION: Duration = Duration::from_micros(80);
 
 /// One direction of a link.
 #[derive(Clone)]
@@ -89,6 +89,15 @@ pub(super) async fn forward_connection(
     );
 }
 
+/// Waits without Tokio's timer, which fires up to 2 ms late. That is longer than a copy's chunk occupies a link.
+async fn sleep_precisely_until(deadline: Instant) {
+    let remaining = move || deadline.saturating_duration_since(Instant::now() + SLEEP_RESOLUTION);
+    if !remaining().is_zero() {
+        // The task fails only if the network is stopping.
+        let _ = tokio::task::spawn_blocking(move || std::thread::sleep(remaining())).await;
+    }
+}
+
 /// Forwards one direction until its reader ends.
 async fn forward_direction(
     mut from: OwnedReadHalf,
@@ -123,9 +132,7 @@ async fn forward_direction(
             };
             let Some((departure, chunk)) = next else { break };
 
-            if departure.saturating_duration_since(Instant::now()) > TIMER_RESOLUTION {
-                tokio::time::sleep_until((departure - TIMER_RESOLUTION).into()).await;
-            }
+            sleep_precisely_until(departure).await;
             if let Flow::Late(delay) = direction.current_flow() {
                 tokio::time::sleep_until((departure + delay).into()).await;
             }
