@@ -8,11 +8,14 @@
 //! the chunk used another connection. Its grant acknowledges the chunk and measures the queueing delay. Followers of
 //! every version grant permits.
 //!
+//! A request can overtake a chunk that another thread is still writing to another connection. Such a chunk is therefore
+//! acknowledged by a second request, if the first one is granted quickly.
+//!
 //! [Exempt](stela_shard::backlog) entries bypass both limits, but have a bound of their own.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
@@ -35,6 +38,8 @@ pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The exempt bytes that may always be in flight. They take 20 ms at 100 Mbit/s. If twice the congestion limit is more,
 /// that is the bound instead.
 const MIN_EXEMPT_BYTES: usize = 256 << 10;
+/// A slower grant is not confirmed, because a second round trip would slow down the copy.
+const MAX_CONFIRMED_LATENCY: Duration = Duration::from_millis(3);
 
 /// The bytes of a copy, by the limits that apply to them.
 #[derive(Clone, Copy, Default)]
@@ -49,6 +54,7 @@ struct Chunk {
     requested_at: Millis,
     sent_at: Instant,
     bytes: CopiedBytes,
+    may_be_overtaken: bool,
 }
 
 struct ThrottleState {
@@ -71,6 +77,14 @@ impl Default for ThrottleState {
 }
 
 impl ThrottleState {
+    /// Requests a permit, and returns the time that its grant will carry, or `None` without a stream.
+    fn request_permit(&self) -> Option<Millis> {
+        let (_, queue) = self.stream.as_ref()?;
+        let requested_at = Millis::now();
+        queue.fill(|outbox| outbox.asked_at = requested_at.0);
+        Some(requested_at)
+    }
+
     fn available_bytes(&self) -> usize {
         match self.stream {
             Some(_) => self.congestion.limit().saturating_sub(self.bytes_in_flight.throttled),
@@ -122,19 +136,26 @@ impl CopyThrottle {
 
     /// Records a chunk, and requests the permit that acknowledges it.
     pub(crate) fn on_sent(&self, bytes: CopiedBytes) {
+        self.record_chunk(bytes, false);
+    }
+
+    /// Like [`on_sent`](Self::on_sent), for a chunk that does not travel on the replication stream.
+    pub(crate) fn on_sent_on_other_connection(&self, bytes: usize) {
+        self.record_chunk(CopiedBytes { throttled: bytes, exempt: 0 }, true);
+    }
+
+    fn record_chunk(&self, bytes: CopiedBytes, may_be_overtaken: bool) {
         if bytes.throttled + bytes.exempt == 0 {
             return;
         }
         self.limiter.charge(bytes.throttled);
 
         let mut state = self.state.lock();
-        let Some((_, queue)) = &state.stream else { return };
-        let requested_at = Millis::now();
         let sent_at = Instant::now();
-        queue.fill(|outbox| outbox.asked_at = requested_at.0);
+        let Some(requested_at) = state.request_permit() else { return };
 
         state.congestion.enter_period(requested_at.0 / PERIOD_MS, sent_at);
-        state.in_flight.push_back(Chunk { requested_at, sent_at, bytes });
+        state.in_flight.push_back(Chunk { requested_at, sent_at, bytes, may_be_overtaken });
         state.bytes_in_flight.throttled += bytes.throttled;
         state.bytes_in_flight.exempt += bytes.exempt;
 
@@ -145,12 +166,19 @@ impl CopyThrottle {
     }
 
     /// Acknowledges the chunks that were sent before the permit request of `requested_at`.
-    pub(crate) fn on_granted(&self, requested_at: Millis) {
+    pub(crate) fn on_granted(&self, requested_at: Millis, now: Instant) {
         let mut state = self.state.lock();
-        let now = Instant::now();
         while let Some(&chunk) = state.in_flight.front()
             && chunk.requested_at <= requested_at
         {
+            if chunk.may_be_overtaken
+                && now.duration_since(chunk.sent_at) < MAX_CONFIRMED_LATENCY
+                && let Some(requested_at) = state.request_permit()
+            {
+                state.in_flight[0] = Chunk { requested_at, may_be_overtaken: false, ..chunk };
+                break;
+            }
+
             state.in_flight.pop_front();
             state.bytes_in_flight.throttled -= chunk.bytes.throttled;
             state.bytes_in_flight.exempt -= chunk.bytes.exempt;
@@ -193,10 +221,29 @@ mod tests {
         let requested_at = queue.stream().next().now_or_never().flatten().unwrap().asked_at;
         let mut next = std::pin::pin!(throttle.next_chunk_size());
         assert_eq!(next.as_mut().now_or_never(), None);
-        throttle.on_granted(Millis(requested_at - 1));
+        throttle.on_granted(Millis(requested_at - 1), Instant::now());
         assert_eq!(next.as_mut().now_or_never(), None, "an earlier request acknowledges nothing");
-        throttle.on_granted(Millis(requested_at));
+        throttle.on_granted(Millis(requested_at), Instant::now());
         assert_eq!(next.now_or_never(), Some(MIN_CHUNK_BYTES));
+    }
+
+    #[test]
+    fn a_quick_grant_for_a_chunk_on_another_connection_is_confirmed() {
+        let (throttle, queue) = attached();
+        let mut requests = std::pin::pin!(queue.stream());
+        let mut grant_at = |now| {
+            let request = requests.next().now_or_never().flatten().unwrap();
+            throttle.on_granted(Millis(request.asked_at), now);
+            throttle.next_chunk_size().now_or_never()
+        };
+
+        let before_sending = Instant::now();
+        throttle.on_sent_on_other_connection(MIN_CHUNK_BYTES);
+        assert_eq!(grant_at(before_sending), None);
+        assert_eq!(grant_at(before_sending), Some(MIN_CHUNK_BYTES));
+
+        throttle.on_sent_on_other_connection(MIN_CHUNK_BYTES);
+        assert_eq!(grant_at(Instant::now() + MAX_CONFIRMED_LATENCY), Some(MIN_CHUNK_BYTES));
     }
 
     #[test]
@@ -216,7 +263,7 @@ mod tests {
         throttle.on_sent(CopiedBytes { throttled: 0, exempt: throttle.exempt_allowance() });
         assert_eq!(throttle.exempt_allowance(), 0);
         assert_eq!(throttle.next_chunk_size().now_or_never(), Some(MIN_CHUNK_BYTES));
-        throttle.on_granted(Millis::now());
+        throttle.on_granted(Millis::now(), Instant::now());
         assert_eq!(throttle.exempt_allowance(), MIN_EXEMPT_BYTES);
     }
 }

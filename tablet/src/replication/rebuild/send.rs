@@ -18,7 +18,7 @@ use super::fetch::FileRequest;
 use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
-use crate::node::transfer::{CopiedBytes, MAX_CONCURRENT_TRANSFERS, SnapshotSource};
+use crate::node::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 
 /// The limit on the snapshots that one request makes. The first one may be outdated by the time that it is pinned.
 const MAX_SNAPSHOT_ATTEMPTS: usize = 2;
@@ -52,11 +52,10 @@ pub async fn serve(
 /// Yields the chunks of a file as the follower's throttle allows.
 fn throttled_chunks(file: OutgoingFile) -> impl Stream<Item = Result<pb::FetchChunk, Status>> {
     futures::stream::try_unfold((file, 0), async |(mut file, previous_bytes)| {
-        // The connection writes the previous chunk first. If the permit request overtook it, the grant would
-        // acknowledge bytes that are still queued in the network.
+        // The connection should write the previous chunk before the permit request is sent.
         tokio::task::yield_now().await;
         let throttle = file.node.transfers.throttle(file.peer);
-        throttle.on_sent(CopiedBytes { throttled: previous_bytes, exempt: 0 });
+        throttle.on_sent_on_other_connection(previous_bytes);
         if file.is_finished() {
             return Ok(None);
         }

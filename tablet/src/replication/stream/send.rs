@@ -288,7 +288,7 @@ impl LeaderStream<'_> {
                     }
 
                     if reply.granted != 0 {
-                        throttle.on_granted(Millis(reply.granted));
+                        throttle.on_granted(Millis(reply.granted), std::time::Instant::now());
                     }
                     handle_follower_message(node, conn, reply)?;
                 }
