@@ -31,6 +31,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A query of at most this many rows neither queues behind long ones nor runs at their low priority.
 const SHORT_QUERY_ROWS: usize = 256;
+/// The memory that such a query is charged in advance. All waiting queries of a session fit into the default budget.
+const SHORT_QUERY_BYTES: usize = 1 << 20;
 
 /// The memory of a read on another thread: an estimate that is charged while it runs, and a reservation for the rest.
 struct DeferredMemory {
@@ -77,7 +79,10 @@ pub(super) async fn serve_read<R: Read>(
         // not wait for others while it holds that.
         let is_long = is_bulky || has_reserved || needs_worker(node, request);
         let account = if is_long || is_large { &large_account } else { account };
-        let reply_bytes = if is_long || is_large || request.is_long() { R::REPLY_BYTES } else { 0 };
+        let is_short_query = request.is_long() && !is_long && !is_large;
+        let estimate =
+            if is_short_query { R::REPLY_BYTES.min(SHORT_QUERY_BYTES) } else { R::REPLY_BYTES };
+        let reply_bytes = if is_long || is_large || is_short_query { estimate } else { 0 };
         let has_capacity = || has_reserved || account.has_capacity(reply_bytes);
         if !has_capacity()
             && let Err(busy) = Box::pin(account.reserve(reply_bytes)).await
@@ -102,10 +107,10 @@ pub(super) async fn serve_read<R: Read>(
             let is_deferred = is_long
                 || request.is_long()
                 || node.resources.exceeds_page_cache.load(Ordering::Relaxed);
-            let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
+            let _estimate = is_deferred.then(|| account.charge(estimate));
             let read = if is_deferred {
-                read_on_other_thread::<R>(node.clone(), view, worker.take(), reservation.clone())
-                    .await
+                let memory = DeferredMemory { estimate, reservation: reservation.clone() };
+                read_on_other_thread::<R>(node.clone(), view, worker.take(), memory).await
             } else if is_large {
                 R::read(view, &node.log, &Unmetered)
             } else {
@@ -134,9 +139,8 @@ async fn read_on_other_thread<R: Read>(
     node: Arc<Node>,
     view: R::Found,
     worker: Option<WorkerPermit>,
-    reservation: Arc<Reservation>,
+    memory: DeferredMemory,
 ) -> Result<(R::Reply, usize), ReadFailure> {
-    let memory = DeferredMemory { estimate: R::REPLY_BYTES, reservation };
     let work = move || R::read(view, &node.log, &memory);
 
     let task = match worker {
