@@ -104,7 +104,8 @@ impl<'a> Iterator for Rows<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Row<'a>> {
-        if let Some(message) = self.messages.split_off_first() {
+        if let [message, rest @ ..] = self.messages {
+            self.messages = rest;
             let dimensions = Dimensions { messages: &message.dimensions, packed: &[] };
             return Some(Row { time: message.time, dimensions, value: &message.value });
         }
@@ -132,12 +133,22 @@ pub struct Dimensions<'a> {
     packed: &'a [u8],
 }
 
+impl Dimensions<'_> {
+    /// Returns whether no keys remain.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.packed.is_empty()
+    }
+}
+
 impl<'a> Iterator for Dimensions<'a> {
     type Item = Dimension<'a>;
 
     #[inline]
     fn next(&mut self) -> Option<Dimension<'a>> {
-        if let Some(message) = self.messages.split_off_first() {
+        if let [message, rest @ ..] = self.messages {
+            self.messages = rest;
             return Some(message.into());
         }
 
@@ -189,15 +200,16 @@ fn dimension_bytes<'a>(dimensions: impl Iterator<Item = Dimension<'a>>) -> usize
 
 #[inline]
 fn split_dimension(input: &[u8]) -> Option<(Dimension<'_>, &[u8])> {
-    let (index, rest) = input.split_first_chunk::<4>()?;
+    let [a, b, c, d, ref rest @ ..] = *input else { return None };
     let (key, rest) = split_length_prefixed(rest)?;
-    Some((Dimension { index: u32::from_le_bytes(*index), key }, rest))
+    Some((Dimension { index: u32::from_le_bytes([a, b, c, d]), key }, rest))
 }
 
 #[inline]
 fn split_length_prefixed(input: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = input.split_first_chunk::<4>()?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+    let [a, b, c, d, ref rest @ ..] = *input else { return None };
+    let len = u32::from_le_bytes([a, b, c, d]) as usize;
+    if len <= rest.len() { Some((&rest[..len], &rest[len..])) } else { None }
 }
 
 #[cfg(test)]

@@ -67,12 +67,12 @@ fn append_short(previous_crc: u32, bytes: &[u8]) -> u32 {
 
     // At most seven bytes remain.
     let mut crc = wide as u32;
-    if let Some((four, tail)) = rest.split_first_chunk() {
-        crc = _mm_crc32_u32(crc, u32::from_le_bytes(*four));
+    if let [a, b, c, d, ref tail @ ..] = *rest {
+        crc = _mm_crc32_u32(crc, u32::from_le_bytes([a, b, c, d]));
         rest = tail;
     }
-    if let Some((two, tail)) = rest.split_first_chunk() {
-        crc = _mm_crc32_u16(crc, u16::from_le_bytes(*two));
+    if let [a, b, ref tail @ ..] = *rest {
+        crc = _mm_crc32_u16(crc, u16::from_le_bytes([a, b]));
         rest = tail;
     }
     !rest.first().map_or(crc, |byte| _mm_crc32_u8(crc, *byte))

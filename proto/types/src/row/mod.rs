@@ -86,7 +86,7 @@ pub fn encode_into(
 
     // The null bitmap starts empty, and its bits are set as the values are written.
     out.push(FORMAT);
-    out.extend(count.to_le_bytes());
+    out.extend_from_slice(&count.to_le_bytes());
     let bitmap_start = out.len();
     out.resize(bitmap_start + columns.len().div_ceil(8), 0);
 
@@ -98,13 +98,17 @@ pub fn encode_into(
             Value::Null if column.not_null => return Err(RowError::Null(column.name.clone())),
             Value::Null => out[bitmap_start + position / 8] |= 1 << (position % 8),
             Value::Bool(value) => out.push(u8::from(*value)),
-            Value::SmallInt(value) => out.extend(value.to_le_bytes()),
-            Value::Int(value) | Value::Date(value) => out.extend(value.to_le_bytes()),
-            Value::BigInt(value) | Value::Timestamp(value) => out.extend(value.to_le_bytes()),
-            Value::Float(value) => out.extend(value.to_le_bytes()),
-            Value::Double(value) => out.extend(value.to_le_bytes()),
+            Value::SmallInt(value) => out.extend_from_slice(&value.to_le_bytes()),
+            Value::Int(value) | Value::Date(value) => out.extend_from_slice(&value.to_le_bytes()),
+            Value::BigInt(value) | Value::Timestamp(value) => {
+                out.extend_from_slice(&value.to_le_bytes())
+            }
+            Value::Float(value) => out.extend_from_slice(&value.to_le_bytes()),
+            Value::Double(value) => out.extend_from_slice(&value.to_le_bytes()),
             Value::Varchar(value) => {
-                out.extend(u32::try_from(value.len()).map_err(|_| RowError::Bytes)?.to_le_bytes());
+                out.extend_from_slice(
+                    &u32::try_from(value.len()).map_err(|_| RowError::Bytes)?.to_le_bytes(),
+                );
                 out.extend(value.as_bytes());
             }
         }
@@ -424,14 +428,16 @@ fn take_string<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RowError> {
 
 #[inline]
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], RowError> {
-    let (head, tail) = rest.split_at_checked(len).ok_or(RowError::Bytes)?;
-    *rest = tail;
+    let Some(head) = rest.get(..len) else { return Err(RowError::Bytes) };
+    *rest = &rest[len..];
     Ok(head)
 }
 
 #[inline]
 fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RowError> {
-    take(rest, N)?.try_into().map_err(|_| RowError::Bytes)
+    let Some(head) = rest.first_chunk() else { return Err(RowError::Bytes) };
+    *rest = &rest[N..];
+    Ok(*head)
 }
 
 #[cfg(test)]

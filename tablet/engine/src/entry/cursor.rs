@@ -31,15 +31,20 @@ impl<'a> Cursor<'a> {
         Self { position, remaining, ..self }
     }
 
+    fn unread(&self) -> &'a [u8] {
+        if self.position <= self.body.len() { &self.body[self.position..] } else { &[] }
+    }
+
     pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let end = self.position.checked_add(len)?;
-        let bytes = self.body.get(self.position..end)?;
-        self.position = end;
+        let bytes = self.unread().get(..len)?;
+        self.position += len;
         Some(bytes)
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
+        let bytes = self.unread().first_chunk()?;
+        self.position += N;
+        Some(*bytes)
     }
 
     pub(super) fn u16(&mut self) -> Option<u16> {

@@ -30,7 +30,7 @@ impl Writer {
     #[must_use]
     pub fn put_at(session: u64, seq: u64, bytes: usize, now: u64) -> Self {
         let mut writer = Self::new(PUT_AT, session, seq, bytes + size_of::<u64>());
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
         writer
     }
 
@@ -44,7 +44,7 @@ impl Writer {
     #[must_use]
     pub fn put_if_absent(session: u64, seq: u64, bytes: usize, now: u64) -> Self {
         let mut writer = Self::new(PUT_IF_ABSENT, session, seq, bytes);
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
         writer
     }
 
@@ -59,15 +59,15 @@ impl Writer {
         expected: &Expected,
     ) -> Self {
         let mut writer = Self::new(PUT_IF_NEWEST, session, seq, bytes);
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
 
         let (has_row, ts, hash) = match expected {
             Expected::Nothing => (0, 0, 0),
             Expected::Row { ts, hash } => (1, *ts, *hash),
         };
         writer.bytes.push(has_row);
-        writer.bytes.extend(ts.to_le_bytes());
-        writer.bytes.extend(hash.to_le_bytes());
+        writer.bytes.extend_from_slice(&ts.to_le_bytes());
+        writer.bytes.extend_from_slice(&hash.to_le_bytes());
         writer
     }
 
@@ -75,7 +75,7 @@ impl Writer {
     #[must_use]
     pub fn delete(session: u64, seq: u64, now: u64, everywhere: bool) -> Self {
         let mut writer = Self::new(DELETE, session, seq, 0);
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
         writer.bytes.push(everywhere.into());
         writer
     }
@@ -84,7 +84,7 @@ impl Writer {
     #[must_use]
     pub fn delete_by_value(session: u64, seq: u64, now: u64) -> Self {
         let mut writer = Self::new(DELETE, session, seq, 0);
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
         writer.bytes.push(EVERYWHERE_BY_VALUE);
         writer
     }
@@ -99,7 +99,7 @@ impl Writer {
     #[must_use]
     pub fn expiry(now: u64) -> Self {
         let mut writer = Self::new(EXPIRY, 0, 0, 0);
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
         writer
     }
 
@@ -108,7 +108,7 @@ impl Writer {
     pub fn marker(now: u64, marker: &MarkerEntry) -> Self {
         let kind = if marker.marker.nonce.is_some() { UNIQUE_MARKER } else { MARKER };
         let mut writer = Self::new(kind, 0, 0, 0);
-        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.extend_from_slice(&now.to_le_bytes());
         marker.encode(&mut writer.bytes);
         writer
     }
@@ -118,9 +118,9 @@ impl Writer {
     pub(super) fn new(kind: u8, session: u64, seq: u64, capacity: usize) -> Self {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + capacity);
         bytes.push(kind);
-        bytes.extend(session.to_le_bytes());
-        bytes.extend(seq.to_le_bytes());
-        bytes.extend(0u32.to_le_bytes());
+        bytes.extend_from_slice(&session.to_le_bytes());
+        bytes.extend_from_slice(&seq.to_le_bytes());
+        bytes.extend_from_slice(&0u32.to_le_bytes());
         Self { bytes, count: 0, kind }
     }
 
@@ -131,13 +131,13 @@ impl Writer {
         if matches!(self.kind, PUT_IF_ABSENT | PUT_IF_NEWEST) {
             self.ttl(ttl);
         }
-        self.bytes.extend(dimensions.to_le_bytes());
+        self.bytes.extend_from_slice(&dimensions.to_le_bytes());
     }
 
     /// Adds a dimension. A key is at most [`limits::KEY`](stela_types::schema::limits::KEY) long.
     pub fn dimension(&mut self, index: u16, ts: u64, key: &[u8]) {
-        self.bytes.extend(index.to_le_bytes());
-        self.bytes.extend(ts.to_le_bytes());
+        self.bytes.extend_from_slice(&index.to_le_bytes());
+        self.bytes.extend_from_slice(&ts.to_le_bytes());
         self.length_prefixed(key);
     }
 
@@ -145,7 +145,7 @@ impl Writer {
     pub fn value(&mut self, value: &[u8]) {
         self.length(value);
         if self.kind != PLAIN_PUT {
-            self.bytes.extend(stela_storage::log::checksum(value).to_le_bytes());
+            self.bytes.extend_from_slice(&stela_storage::log::checksum(value).to_le_bytes());
         }
         self.bytes.extend_from_slice(value);
     }
@@ -170,15 +170,15 @@ impl Writer {
         };
 
         if self.kind == PLAIN_DELETE {
-            self.bytes.extend(index.to_le_bytes());
+            self.bytes.extend_from_slice(&index.to_le_bytes());
             return self.length_prefixed(key);
         }
 
         self.bytes.push(tag);
-        self.bytes.extend(index.to_le_bytes());
+        self.bytes.extend_from_slice(&index.to_le_bytes());
         self.length_prefixed(key);
-        self.bytes.extend(first_operand.to_le_bytes());
-        self.bytes.extend(second_operand.to_le_bytes());
+        self.bytes.extend_from_slice(&first_operand.to_le_bytes());
+        self.bytes.extend_from_slice(&second_operand.to_le_bytes());
         self.ttl(ttl);
     }
 
@@ -187,9 +187,9 @@ impl Writer {
         debug_assert_eq!(self.kind, EXPIRY, "the entry must be an expiry entry");
 
         self.count += 1;
-        self.bytes.extend(range.index.to_le_bytes());
-        self.bytes.extend(range.keys.start().to_le_bytes());
-        self.bytes.extend(range.keys.end().to_le_bytes());
+        self.bytes.extend_from_slice(&range.index.to_le_bytes());
+        self.bytes.extend_from_slice(&range.keys.start().to_le_bytes());
+        self.bytes.extend_from_slice(&range.keys.end().to_le_bytes());
         self.ttl(&range.ttl);
     }
 
@@ -211,8 +211,8 @@ impl Writer {
         };
 
         self.bytes.push(unit << 4 | kind);
-        self.bytes.extend(ttl.abs.to_le_bytes());
-        self.bytes.extend(ttl.lat.to_le_bytes());
+        self.bytes.extend_from_slice(&ttl.abs.to_le_bytes());
+        self.bytes.extend_from_slice(&ttl.lat.to_le_bytes());
     }
 
     pub(super) fn length_prefixed(&mut self, bytes: &[u8]) {
@@ -222,7 +222,7 @@ impl Writer {
 
     fn length(&mut self, bytes: &[u8]) {
         // Validation limits requests to far less than 4 GiB.
-        self.bytes.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
+        self.bytes.extend_from_slice(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
     }
 
     /// Returns the encoded body.

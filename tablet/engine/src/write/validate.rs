@@ -87,9 +87,9 @@ impl Put<'_> {
     ) -> Result<(), Refusal> {
         let table = self.table;
         self.check_value(row.value, integers)?;
-        let Some(first_sent) = row.dimensions.clone().next() else {
+        if row.dimensions.is_empty() {
             return Err(Code::InvalidDimension.into());
-        };
+        }
 
         // Only key escapes and `replace=time` need owned values, so they are decoded on first use.
         let values = LazyCell::new(|| row::decode(&table.columns, row.value).unwrap_or_default());
@@ -102,10 +102,11 @@ impl Put<'_> {
             .clone()
             .chain(missing.iter().map(Dimension::from))
             .filter(|dimension| !is_for_deleted_index(table, *dimension));
-        let Ok(count) = u16::try_from(dimensions.clone().count()) else {
+        let mut uncounted = dimensions.clone();
+        let Some(first) = uncounted.next() else { return Ok(()) };
+        let Ok(count) = u16::try_from(1 + uncounted.count()) else {
             return Err(Code::InvalidDimension.into());
         };
-        let Some(first) = dimensions.clone().next() else { return Ok(()) };
         if !self.request.escapes {
             check_omitted_keys(table, row, &values)?;
         }
@@ -128,7 +129,7 @@ impl Put<'_> {
             let ts = self.timestamp_in(index, row, integers)?;
             if let Some(Expected::Row { ts: newest, .. }) = expected
                 && ts < *newest
-                && dimension.index == first_sent.index
+                && row.dimensions.clone().next().is_some_and(|sent| sent.index == dimension.index)
             {
                 let text = "the row is older than the one that it should replace";
                 return Err(Refusal::new(Code::InvalidParameter, text));
