@@ -350,7 +350,6 @@ mod tests {
     use super::*;
     use crate::common::Status;
 
-    /// Pre-encoded items decode exactly like items that were encoded normally.
     #[test]
     fn rows_of_a_traversal_are_ordinary_protobuf() {
         let head = TraverseReply { cursor: "next".into(), epoch: 3, ..Default::default() };
@@ -371,6 +370,7 @@ mod tests {
         assert_eq!(received.answers, [Answer { id: 7, kind }]);
     }
 
+    /// Pre-encoded items decode exactly like items that were encoded normally.
     #[test]
     fn pre_encoded_frame_round_trips() {
         let status = Some(Status { code: 0, msg: "ok".into() });

@@ -39,7 +39,7 @@ pub(super) fn follower_bound(from: i32, at_least: u64, uncleans: u64) -> Option<
     (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
 }
 
-/// What a get reads.
+/// The view and the parameters of a get.
 pub(super) struct LocatedGet {
     view: KeyView,
     get: Get,
@@ -130,7 +130,7 @@ impl From<EncodedScanReply> for pb::ScanReply {
     }
 }
 
-/// What a scan reads.
+/// The view and the parameters of a scan.
 pub(super) struct LocatedScan {
     view: KeyView,
     range: Range,

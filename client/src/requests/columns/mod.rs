@@ -28,8 +28,8 @@ const DEFAULT_CONCURRENCY: usize = 4;
 /// A column that a scan can [select](ScanColumns::select).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScanColumn {
-    /// One of the table's [fields](TableHandle::fields). The added field `time` is a `bigint` if the scanned index has
-    /// another unit than milliseconds.
+    /// A [field](TableHandle::fields) of the table. The added field `time` is a `bigint` if the unit of the scanned
+    /// index is not milliseconds.
     Named(String),
     /// The row's encoded key in the scanned index, as the binary field `key`.
     Key,
