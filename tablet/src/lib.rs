@@ -19,6 +19,7 @@
 //! | [`backup`] | Saving and restoring partitions | |
 //! | [`replication`] | Streams and snapshot transfers between tablets | [`replication::stream::Streams`] |
 //! | [`standby`] | Replication between clusters | [`standby::Standby`] |
+//! | [`split`] | Preparing splits, and seeding their children | |
 //! | [`nameserver`] | Heartbeats, and the decisions that answer them | [`nameserver::Applier`] |
 //! | [`service`] | The gRPC and HTTP APIs, and the read path | [`service::Service`] |
 //! | [`start`] | Opening the directory and running the tasks | [`start::Parts`] |
@@ -35,6 +36,7 @@ mod node;
 mod replica;
 mod replication;
 mod service;
+mod split;
 mod standby;
 pub mod start;
 #[cfg(test)]

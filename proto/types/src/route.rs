@@ -58,6 +58,17 @@ pub fn check(key: &[u8], sent_to: u32, partitions: u32) -> Result<(), Refusal> {
     Err(Refusal::new(Code::WrongPartition, text))
 }
 
+/// Returns the error for a key that has never belonged to a partition of a table that has split. Clients that predate
+/// splits send such keys if they open a partly split table.
+#[must_use]
+pub fn foreign_key_error(sent_to: u32) -> Refusal {
+    let text = format!(
+        "the key does not belong to partition {sent_to}: open the table again once its split has finished, or upgrade \
+         the client to version 0.5 or later"
+    );
+    Refusal::new(Code::WrongPartition, text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

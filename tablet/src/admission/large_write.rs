@@ -7,6 +7,7 @@ use bytes::Bytes;
 use stela_engine::store::Store;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
+use stela_types::split::KeySpace;
 
 /// A larger write is encoded in advance. Its message is large enough to be handled on the bulk threads.
 pub(crate) const MAX_SMALL_WRITE_BYTES: usize = 2 << 20;
@@ -17,6 +18,10 @@ pub(crate) struct EncodedWrite {
     pub(crate) definition: Store,
     pub(crate) level: Level,
     pub(crate) body: Result<Bytes, Refusal>,
+    /// The last key space that had all keys of the write, if a split has moved any of them.
+    pub(crate) former_key_space: Option<KeySpace>,
+    /// Whether the effect depends on the partition's entire key space.
+    pub(crate) depends_on_key_space: bool,
 }
 
 impl EncodedWrite {

@@ -4,10 +4,11 @@ use stela_engine::entry::{Expected, hash};
 use stela_proto::tablet as pb;
 use stela_shard::replica::RequestId;
 use stela_types::code::Refusal;
-use stela_types::ids::PartitionKey;
+use stela_types::ids::{PartitionId, PartitionKey};
 use stela_types::put_rows::Rows;
 use stela_types::route;
 use stela_types::schema::{Ack, Table};
+use stela_types::split::KeySpace;
 
 /// The bytes that the size estimate of a deletion adds for each row and each dimension, besides keys and values.
 const ROW_OVERHEAD_BYTES: usize = 16;
@@ -87,10 +88,43 @@ impl Request {
         }
     }
 
-    /// Rejects keys that belong to other partitions.
-    pub(crate) fn check_keys(&self, table: &Table) -> Result<(), Refusal> {
+    /// Rejects keys that have never belonged to the partition. If a split has moved any key to a child, returns the
+    /// last key space of the partition that had all of them.
+    pub(crate) fn check_keys(&self, table: &Table) -> Result<Option<KeySpace>, Refusal> {
         let pid = self.target().pid;
-        let check = |key: &[u8]| route::check(key, pid, table.partition_num);
+        if table.split.is_none() {
+            self.try_for_each_key(|key| route::check(key, pid, table.partition_num))?;
+            return Ok(None);
+        }
+
+        let partitioning = table.partitioning();
+        let current = partitioning.key_space(PartitionId(pid));
+        let mut enclosing = current;
+        self.try_for_each_key(|key| {
+            while !enclosing.contains(key) {
+                if enclosing <= partitioning.first_key_space(current.pid) {
+                    return Err(route::foreign_key_error(pid));
+                }
+                enclosing.modulus /= 2;
+            }
+            Ok(())
+        })?;
+        Ok((enclosing != current).then_some(enclosing))
+    }
+
+    /// Returns whether the effect depends on the partition's entire key space (S10). A deletion may have no key, or
+    /// may also remove the rows from those other indexes whose keys are in the same partition.
+    pub(crate) fn depends_on_key_space(&self, table: &Table) -> bool {
+        let Self::Delete(delete) = self else { return false };
+        let affects_other_indexes = !delete.only_there && table.live_indexes().count() > 1;
+        delete.rows.is_empty() && (delete.dimensions.is_empty() || affects_other_indexes)
+    }
+
+    #[inline]
+    fn try_for_each_key(
+        &self,
+        mut check: impl FnMut(&[u8]) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
         match self {
             Self::Put(put) | Self::PutIfNewest(put, _) => Rows::of(put)
                 .flat_map(|row| row.dimensions)

@@ -27,7 +27,7 @@ use stela_types::schema::Table;
 use super::lost_found::PeerLog;
 use super::snapshot::SnapshotError;
 use crate::background::Maintenance;
-use crate::node::Node;
+use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
 
 /// The suspension lasts until the installation has ended.
@@ -196,7 +196,9 @@ impl Maintenance {
         let recorded =
             self.suspend(key, snapshot.header(), common, may_replace).and_then(|leader_log| {
                 self.save_replaced_data(key, &snapshot, leader_log, &moved)?;
-                self.append_installed_record(key, &snapshot)
+                self.append_installed_record(key, &snapshot, |shard| {
+                    shard.partitions.contains_key(&key)
+                })
             });
         let (record_start, record_end) = recorded.inspect_err(|_| {
             // Best effort, as above; it can still be installed later.
@@ -269,7 +271,10 @@ impl Maintenance {
                 if replica.core.leads() && !replica.health.is_suspended() {
                     return Err(Refusal::from(Code::TableIsLeader));
                 }
-                if !may_replace(replica) {
+                // The snapshot lacks the rows of a child that may still have to be seeded (S6).
+                let keeps_child_rows =
+                    !self.node.splits.may_replace(key, &replica.store, &new.splits);
+                if keeps_child_rows || !may_replace(replica) {
                     return Ok(None);
                 }
 
@@ -323,7 +328,8 @@ impl Maintenance {
                 "it needs format level 4, which is not active here",
             ));
         }
-        if !header.expiry.is_empty() && self.node.level() < EXPIRY_RULES_LEVEL {
+        let needs_level_5 = !header.expiry.is_empty() || !header.splits.is_empty();
+        if needs_level_5 && self.node.level() < EXPIRY_RULES_LEVEL {
             return Err(SnapshotError::Aborted(
                 "it needs format level 5, which is not active here",
             ));
@@ -338,11 +344,13 @@ impl Maintenance {
         Ok(table.clone())
     }
 
-    /// Appends the `Installed` record that activates the snapshot. Returns its start and end positions.
-    fn append_installed_record(
+    /// Appends the `Installed` record that activates the snapshot, if the replica is still assigned. Returns the
+    /// record's start and end positions.
+    pub(crate) fn append_installed_record(
         &self,
         key: PartitionKey,
         snapshot: &Snapshot,
+        is_assigned: impl FnOnce(&Shard) -> bool,
     ) -> Result<(Position, Position), SnapshotError> {
         let header = snapshot.header();
         let record = NewRecord {
@@ -356,7 +364,7 @@ impl Maintenance {
 
         // Every record of a partition is appended under its shard's lock.
         let shard = self.node.shard(key);
-        if !shard.partitions.contains_key(&key) {
+        if !is_assigned(&shard) {
             return Err(Refusal::from(Code::TableNotFound).into());
         }
         let appended = self.node.log.append(&[record]).map_err(|error| match error {

@@ -5,6 +5,7 @@
 //!   writes the runs, and [`prune`] deletes obsolete ones if a flush may not fit. [`retain`] then trims the log.
 //! * **Merges**: [`merge_scheduler`] starts each [`merge`] within the write [`budget`], and [`merge_now`] does so at an
 //!   operator's request. [`backlog`] slows writes while flushes or merges fall behind.
+//!   [`shared_runs`] chooses which of the runs that splits have shared is rewritten next.
 //! * **Entire replicas**: [`load`] builds their stores after a start. [`install`] replaces one with a snapshot, after
 //!   [`lost_found`] has saved the data that only this replica has.
 //! * **Scans**: [`expiry`] removes expired rows, [`scrub`] finds corruption, and [`size_sampling`] corrects estimates.
@@ -27,6 +28,7 @@ mod prune;
 pub(crate) mod resource_limits;
 pub(crate) mod retain;
 pub(crate) mod scrub;
+pub(crate) mod shared_runs;
 pub(crate) mod size_sampling;
 pub(crate) mod snapshot;
 mod snapshot_policy;

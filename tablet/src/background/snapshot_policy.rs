@@ -180,8 +180,11 @@ impl Maintenance {
                 candidates.grown_memtable_bytes += store.flushable_bytes();
             }
         } else if uses_runs {
-            let frees_space =
-                || self.flush_frees_space(key, replica) || self.needs_trimming(key, replica);
+            let frees_space = || {
+                store.has_unflushed_split()
+                    || self.flush_frees_space(key, replica)
+                    || self.needs_trimming(key, replica)
+            };
             if !is_postponed && (!is_converted || frees_space()) {
                 candidates.deferrable.push(key);
             }

@@ -28,10 +28,10 @@ use super::pacing::{PARTITIONS_PER_LOCK, Pacing};
 use super::{Applier, removal};
 use crate::directory::files::HostedTable;
 use crate::node::{
-    Address, DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, ShardContext, discard_replica,
+    Address, DROP_CONFIRM_HEARTBEATS, DeletionProof, Node, Shard, ShardContext, discard_replica,
 };
-use crate::standby;
 use crate::write::expiry_rules;
+use crate::{split, standby};
 
 /// Upper limit on how long a drain order can stop a leader from accepting writes.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,11 +41,14 @@ const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// Fails if a new replica cannot be persisted. None of the decisions takes effect then, and they must be requested
 /// again.
-pub fn apply(applier: &Arc<Applier>, update: NameserverUpdate) -> std::io::Result<()> {
+pub fn apply(applier: &Arc<Applier>, mut update: NameserverUpdate) -> std::io::Result<()> {
     let node = &applier.node;
 
     // Hold the lock until the written files take effect. Otherwise a concurrent table removal could delete them.
     let files = applier.table_files.lock();
+    for table in update.tables.iter_mut().chain(update.views.iter_mut().map(|(table, _)| table)) {
+        split::keep_partition_count(node, table);
+    }
     let mut pacing = Pacing::of(applier, &update);
     let views = filter_applicable_views(node, update.views);
     let changed_tables = tables_to_persist(node, &update.tables, &views);
@@ -75,6 +78,13 @@ pub fn apply(applier: &Arc<Applier>, update: NameserverUpdate) -> std::io::Resul
     for DrainOrder { key, epoch, timeout } in update.drains {
         let deadline = Millis::now().plus(timeout.min(MAX_DRAIN_TIMEOUT));
         node.with_shard(key, |context| step(context, key, Input::Drain { epoch, deadline }, &[]));
+    }
+
+    for (key, child) in update.split_preparations {
+        split::order_preparation(node, key, child);
+    }
+    if !update.is_partial {
+        split::on_update_complete(node);
     }
 
     drop(files);
@@ -236,6 +246,9 @@ fn tables_to_persist(
 
 /// Updates the table definition of all local replicas.
 fn update_table_definition(node: &Node, table: &Arc<Table>) {
+    // The unseeded children come first, because one of them may become a replica meanwhile.
+    node.splits.set_table(table);
+
     for shard_index in 0..node.shard_count() {
         let keys = node.shard_at(shard_index).keys_of_table(table.tid);
         for batch in keys.chunks(PARTITIONS_PER_LOCK) {
@@ -303,7 +316,15 @@ fn apply_partition_view(
             replica.reported.last = None;
             shard.mark_report_changed(key);
         }
+        if table.split.is_some() {
+            // The report of a child depends on the split point in its view (S8).
+            shard.mark_report_changed(key);
+        }
         update_replica_definition(context, key, &table);
+    } else if needs_seed(node, shard, &view) {
+        node.splits.hold_view(table, view);
+        node.signals.split.notify_one();
+        return false;
     } else if view.replicas.contains(&node.tablet()) {
         // The new replica adopts any entries that were recovered without a table.
         let loaded = shard.orphans.remove(&key).unwrap_or_default();
@@ -319,6 +340,14 @@ fn apply_partition_view(
 
     standby::on_view(context, &view);
     apply_view(context, view)
+}
+
+/// Returns whether a partition without a local replica is a child that must first be seeded from its parent (S5).
+fn needs_seed(node: &Node, shard: &Shard, view: &View) -> bool {
+    let key = view.key;
+    let is_assigned_child =
+        view.split_point(key.pid).is_some() && view.replicas.contains(&node.tablet());
+    (is_assigned_child && !shard.orphans.contains_key(&key)) || node.splits.awaits_seed(key)
 }
 
 /// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).
@@ -340,6 +369,11 @@ fn drop_table(applier: &Applier, tid: TableId, created: u64, pacing: &mut Pacing
     }
     if node.control().dropping.contains(&tid) {
         return;
+    }
+
+    // The unseeded children come first, because one of them may become a replica meanwhile.
+    for key in node.splits.unseeded_keys().into_iter().filter(|key| key.tid == tid) {
+        node.with_shard(key, |context| discard_replica(context, key, DeletionProof::Dropped));
     }
 
     for shard_index in 0..node.shard_count() {

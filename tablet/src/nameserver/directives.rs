@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_proto::{common, heartbeat as pb};
-use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
+use stela_types::ids::{Epoch, Incarnation, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::schema::Table;
 use stela_types::wire::{Malformed, View};
 
@@ -51,6 +51,10 @@ pub struct NameserverUpdate {
     pub addresses: Vec<(TabletId, Address)>,
     /// Partitions whose leader must surrender (R12).
     pub drains: Vec<DrainOrder>,
+    /// Partitions that must prepare for a split, each with its future child (S2).
+    pub split_preparations: Vec<(PartitionKey, PartitionId)>,
+    /// Whether further messages belong to the same update.
+    pub is_partial: bool,
 }
 
 /// The table definitions received on one stream.
@@ -66,7 +70,7 @@ impl TableDefinitionCache {
         &mut self,
         down: &pb::HeartbeatDown,
     ) -> Result<NameserverUpdate, Malformed> {
-        let mut update = NameserverUpdate::default();
+        let mut update = NameserverUpdate { is_partial: down.more, ..NameserverUpdate::default() };
         for table in &down.tables {
             let table = Arc::new(Table::try_from(table)?);
             self.0.insert(table.tid, table.clone());
@@ -117,6 +121,11 @@ impl TableDefinitionCache {
             epoch: Epoch(order.epoch),
             timeout: Duration::from_millis(u64::from(order.deadline_ms)),
         }));
+        for order in &down.split_preparations {
+            update
+                .split_preparations
+                .push((PartitionKey::new(order.tid, order.pid), PartitionId(order.child)));
+        }
         Ok(update)
     }
 }

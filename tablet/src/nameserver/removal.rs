@@ -44,6 +44,8 @@ enum RemovalError {
     StaleLeader { endpoint: String },
     #[error("the leader's answer is invalid")]
     InvalidReply,
+    #[error("it has the rows of a new partition whose replica has not been created yet")]
+    UnseededChild,
     #[error("{endpoint}: {}", status.message())]
     Rpc { endpoint: String, status: Status },
     #[error(transparent)]
@@ -76,8 +78,8 @@ pub fn handle_removal_order(node: &Node, removal: RemovalOrder) {
     // A replica without entries is deleted immediately. Any other is suspended until `run` has saved its data.
     let is_deferred = node.with_shard(key, |context| {
         match context.shard.last(key) {
-            None => return false,
-            Some(Offset(0)) => {
+            None if !node.splits.awaits_seed(key) => return false,
+            None | Some(Offset(0)) => {
                 discard_replica(context, key, DeletionProof::PreservedUpTo(Offset(0)));
                 return false;
             }
@@ -148,6 +150,9 @@ async fn save_and_delete(
     let node = &maintenance.node;
 
     let key = removal.key;
+    if node.keeps_rows_for_child(key) {
+        return Err(RemovalError::UnseededChild);
+    }
     let leader_log = fetch_leader_log(node, removal).await?;
 
     // The thread owns the lock, because it continues if this task is cancelled.

@@ -93,7 +93,12 @@ fn build_report(key: PartitionKey, replica: &LocalReplica) -> pb::ReplicaReport 
 
     // With `ack=leader`, more may be applied than is committed (R34).
     let committed = replica.applied.min(replica.core.commit()).max(replica.store.base());
-    let commit = if replica.health.is_intact() { committed } else { Offset(0) };
+    // A seed without the split point may end in entries that were never committed (S7).
+    let knows_commit = replica.health.is_intact() && !replica.may_lack_split_point(key.pid);
+    let commit = if knows_commit { committed } else { Offset(0) };
+
+    let has_modulus = replica.store.table().split.is_some() && replica.loading().is_none();
+    let prepared = replica.split_preparation.filter(|preparation| preparation.is_complete);
 
     let last = replica.last();
     pb::ReplicaReport {
@@ -119,5 +124,7 @@ fn build_report(key: PartitionKey, replica: &LocalReplica) -> pb::ReplicaReport 
         surrendered: replica.core.surrendered().unwrap_or_default().0,
         data_bytes: replica.store.data_bytes(),
         eligible_version: replica.core.eligible_version().unwrap_or_default().0,
+        modulus: if has_modulus { replica.store.key_space(key.pid).modulus } else { 0 },
+        prepared_child: prepared.map_or(0, |preparation| preparation.child.0),
     }
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use stela_common::clock::Millis;
+use stela_common::failpoint;
 use stela_common::log::{
     AppendError, Appended, BatchRecord, Kind, NewRecord, Position, RECORD_HEADER,
 };
@@ -136,6 +137,17 @@ impl ShardContext<'_> {
         }
     }
 
+    /// Notifies the reads and the nameserver, which may be waiting for a replica's new key space.
+    fn on_split_applied(&mut self, key: PartitionKey) {
+        let Some(replica) = self.shard.partitions.get(&key) else { return };
+        tracing::info!(%key, modulus = replica.store.key_space(key.pid).modulus, "replica has split");
+        failpoint::pass(|| Some("tablet.split.entry.applied".into()));
+
+        replica.parked.notify_waiters();
+        self.shard.mark_report_changed(key);
+        self.node.signals.report.notify_one();
+    }
+
     /// Saves the entries after `to` in `lost+found`. Returns the last saved offset, or `to` if there was nothing to
     /// save.
     fn save_entries_after(&self, key: PartitionKey, to: Offset) -> std::io::Result<Offset> {
@@ -260,9 +272,15 @@ impl Host for ShardContext<'_> {
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
         let until = self.shard.lock_deadline;
         let Some(replica) = self.shard.partitions.get_mut(&key) else { return Ok(()) };
-        let applied = replica.apply(&self.node.log, key, until);
+        let earlier_splits = replica.store.splits().len();
+        let applied = replica.apply(&self.node.log, &self.node.splits, key, until);
+        let has_split = replica.store.splits().len() != earlier_splits;
         let read = replica.disk_wait.take_request();
         self.shard.pending_reads.extend(read.map(|read| (key, read)));
+
+        if has_split {
+            self.on_split_applied(key);
+        }
         applied
     }
 
@@ -337,6 +355,9 @@ impl Host for ShardContext<'_> {
                 tracing::info!(%key, %epoch, %start, "serves as leader");
                 if let Some(replica) = shard.partitions.get(&key) {
                     replica.parked.notify_waiters();
+                    if replica.store.table().split.is_some() {
+                        node.signals.split.notify_one();
+                    }
                 }
             }
             Output::SteppedDown => {

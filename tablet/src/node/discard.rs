@@ -46,6 +46,7 @@ pub(crate) fn discard_replica(
     let shard = &mut *context.shard;
     proof.check(shard, key);
 
+    context.node.splits.remove(key);
     shard.leaving.remove(&key);
     shard.proposals.remove(&key);
     reaper::free(shard.orphans.remove(&key));
@@ -71,10 +72,19 @@ pub(crate) fn retry_pending_purges(context: &mut ShardContext<'_>) {
 }
 
 impl Node {
+    /// Returns whether a replica must be neither removed nor rewound, because a child may need its rows (S6).
+    pub(crate) fn keeps_rows_for_child(&self, key: PartitionKey) -> bool {
+        let shard = self.shard(key);
+        shard
+            .partitions
+            .get(&key)
+            .is_some_and(|replica| !self.splits.may_replace(key, &replica.store, &[]))
+    }
+
     /// Removes the files that the active snapshot has replaced, or all of them if the replica is gone. The snapshots of
     /// a corrupt replica are kept, because they may hold data that it lacks.
     ///
-    /// The caller holds the snapshot lock.
+    /// The caller holds the snapshot lock, unless the replica has yet to be seeded.
     ///
     /// # Errors
     /// Fails if a file cannot be removed.
@@ -82,6 +92,10 @@ impl Node {
         let shard = self.shard(key);
         if let Some(replica) = shard.partitions.get(&key) {
             if !replica.health.is_intact() || replica.loading().is_some() {
+                return Ok(());
+            }
+            // A seed may be linking the replaced runs. The flush after the split removes them.
+            if self.splits.is_seeding_from(key) {
                 return Ok(());
             }
             let active = replica.store.snapshot().cloned();

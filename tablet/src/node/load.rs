@@ -103,5 +103,6 @@ impl Node {
         });
 
         self.signals.report.notify_one();
+        self.signals.split.notify_one();
     }
 }

@@ -68,6 +68,7 @@ use crate::directory::files::Files;
 use crate::directory::level::RaiseError;
 use crate::replica::LocalReplica;
 use crate::replica::creation::creation_time;
+use crate::replica::split_assignments::SplitAssignments;
 
 pub(crate) use self::context::ShardContext;
 pub(crate) use self::control::{Address, Control, DROP_CONFIRM_HEARTBEATS, RemovalConfirmation};
@@ -102,6 +103,8 @@ pub(crate) struct Node {
     pub(crate) signals: Signals,
     /// Snapshots that are sent to and received from other tablets.
     pub(crate) transfers: Transfers,
+    /// The children of splits that have yet to be seeded.
+    pub(crate) splits: SplitAssignments,
     shards: Vec<ShardSlot>,
     control: Mutex<Control>,
 }
@@ -142,6 +145,7 @@ impl Node {
             row_cache,
             signals: Signals::default(),
             transfers,
+            splits: SplitAssignments::default(),
             shards,
             control: Mutex::new(control),
         }

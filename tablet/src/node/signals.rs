@@ -1,4 +1,4 @@
-//! The notifications by which critical sections wake the tasks that talk to other servers.
+//! The notifications by which critical sections wake the tasks that talk to other servers or split replicas.
 
 use tokio::sync::Notify;
 
@@ -13,4 +13,8 @@ pub(crate) struct Signals {
     pub(crate) report: Notify,
     /// Notified when views or addresses change, which may require new replication streams.
     pub(crate) peers: Notify,
+    /// Notified when a child may be seeded, or a split entry may be appended or applied.
+    pub(crate) split: Notify,
+    /// Notified when a replica has received a new order to prepare for a split.
+    pub(crate) prepare_split: Notify,
 }

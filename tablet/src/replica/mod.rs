@@ -5,6 +5,7 @@
 //!
 //! * [`snapshots`] tracks the running snapshot, and [`disk_wait`] the read that an entry waits for.
 //! * [`appended_rules`] caches the expiry rules at the end of a leader's log.
+//! * [`split`] has the keys that it serves, and [`split_assignments`] the children for which it keeps rows.
 //! * [`remote_state`] is the replica's state in replication between clusters.
 //! * [`partition_load`] counts the work done for clients, and [`creation`] bounds the time to create a table.
 //!
@@ -16,6 +17,8 @@ mod disk_wait;
 pub(crate) mod partition_load;
 pub(crate) mod remote_state;
 pub(crate) mod snapshots;
+pub(crate) mod split;
+pub(crate) mod split_assignments;
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -24,8 +27,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
+use stela_common::failpoint;
 use stela_common::log::{self, Log, Position};
-use stela_engine::entry::only_adds_rows;
+use stela_engine::entry::{SplitEntry, only_adds_rows};
 use stela_engine::recovery::loading::{LoadedStore, LoadingProgress, StoreRebuild};
 use stela_engine::recovery::log_scan::RecoveredReplica;
 use stela_engine::recovery::replica_log::{RecentEntry, ReplicaLog};
@@ -48,6 +52,8 @@ use self::disk_wait::DiskWait;
 use self::partition_load::WorkCounter;
 use self::remote_state::RemoteState;
 use self::snapshots::SnapshotState;
+use self::split::SplitPreparation;
+use self::split_assignments::SplitAssignments;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::waiters::Waiter;
 
@@ -84,6 +90,8 @@ pub struct LocalReplica {
     pub(crate) remote: RemoteState,
     /// The work done for clients since the load was last measured.
     pub(crate) work: WorkCounter,
+    /// The order to prepare for a split, while there is one.
+    pub(crate) split_preparation: Option<SplitPreparation>,
     loading: Option<Arc<LoadingProgress>>,
 }
 
@@ -188,6 +196,7 @@ impl LocalReplica {
             appended_rules: None,
             remote: RemoteState::default(),
             work: WorkCounter::default(),
+            split_preparation: None,
             loading: None,
         }
     }
@@ -257,13 +266,14 @@ impl LocalReplica {
     }
 
     /// Makes the committed entries readable. Stops soon after `until`, or when an entry must
-    /// [wait for the disk](DiskWait); see [`ReplicaState::apply`].
+    /// [wait for the disk](DiskWait) or for the seed of a child (S6); see [`ReplicaState::apply`].
     ///
     /// # Errors
     /// Fails if an entry cannot be read or applied. The replica cannot advance past it.
-    pub fn apply(
+    pub(crate) fn apply(
         &mut self,
         log: &Log,
+        splits: &SplitAssignments,
         key: PartitionKey,
         until: Instant,
     ) -> Result<(), ApplyError> {
@@ -291,8 +301,16 @@ impl LocalReplica {
                 .read(position)
                 .map_err(|error| ApplyError::LocalCorruption(error.to_string()))?;
 
+            let is_put = only_adds_rows(record.body());
+            if !is_put && let Some(entry) = SplitEntry::of_body(record.body()) {
+                failpoint::pass(|| Some("tablet.split.entry.appended".into()));
+                if !splits.may_apply(key, store.table(), &entry) {
+                    return Ok(Applied::AwaitsSeed);
+                }
+            }
+
             let applied = store.apply_step(log, position, record.body(), disk_wait.access());
-            let is_brief = matches!(applied, Ok(Applied::Done)) && only_adds_rows(record.body());
+            let is_brief = matches!(applied, Ok(Applied::Done)) && is_put;
             let cost = if is_brief { record.body().len() } else { UNTIMED_PUT_BYTES };
             untimed_bytes_left.set(untimed_bytes_left.get().saturating_sub(cost));
 
@@ -303,7 +321,7 @@ impl LocalReplica {
                     is_waiting.set(disk_wait.is_waiting());
                 }
                 // A checksum failure means local corruption, so other replicas still have the entry intact.
-                Ok(Applied::NotYet) | Err(_) => {
+                Ok(Applied::NotYet | Applied::AwaitsSeed) | Err(_) => {
                     if let Some(Err(error)) = log::parse(record.raw()).next() {
                         return Err(ApplyError::LocalCorruption(error.to_string()));
                     }

@@ -82,7 +82,12 @@ pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> R
     }
     let Some(index) = filling else { return Ok(()) };
 
-    let target = pb::Target { tid: request.tid, pid: request.pid, epoch: epoch.0 };
+    let target = pb::Target {
+        tid: request.tid,
+        pid: request.pid,
+        epoch: epoch.0,
+        partition_num: table.partition_num,
+    };
     copy_rows(reads, target, &table, index, |rows| client.fill(&handle, rows)).await
 }
 

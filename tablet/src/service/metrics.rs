@@ -44,6 +44,7 @@ impl ReplicaTotals {
         for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
             totals.replicas.insert(state, 0);
         }
+        totals.replicas.insert("seeding", node.splits.unseeded_keys().len() as u64);
 
         for shard in node.shards() {
             let now = Millis::now();

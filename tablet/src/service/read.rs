@@ -14,7 +14,7 @@ use stela_shard::replica::ReadPosition;
 use stela_shard::restart::quarantine;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
-use stela_types::{route, schema, wire};
+use stela_types::{schema, wire};
 use tokio::sync::futures::OwnedNotified;
 
 use super::read_latency::ReadKind;
@@ -199,7 +199,7 @@ pub(super) fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> R
     let key = key_of(request.target());
     let shard = node.shard(key);
     let Some(replica) = visible_replica(request, &shard, key) else {
-        return ReadStep::reject(Code::TableNotFound, ReplyMetadata::default());
+        return handle_missing_replica(node, request, key);
     };
     let target = ReadTarget { node, shard: &shard, replica, key };
 
@@ -228,6 +228,22 @@ pub(super) fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> R
     }
 }
 
+/// Rejects a read of a partition that has no replica here, unless it can wait for a seed. The shard must be locked.
+fn handle_missing_replica<R: Read>(node: &Node, request: &R, key: PartitionKey) -> ReadStep<R> {
+    let metadata = ReplyMetadata::default();
+    if !node.splits.awaits_seed(key) {
+        ReadStep::reject(Code::TableNotFound, metadata)
+    } else if request.follower_read_bound().is_some() {
+        ReadStep::reject(Code::TableLoading, metadata)
+    } else {
+        ReadStep::Park(
+            node.splits.parked.clone().notified_owned(),
+            Code::NotServing.into(),
+            metadata,
+        )
+    }
+}
+
 /// Captures the view for a read that any replica may serve, once that has reached the client's `minimum` position.
 fn locate_on_any_replica<R: Read>(
     target: &ReadTarget<'_>,
@@ -236,7 +252,7 @@ fn locate_on_any_replica<R: Read>(
     minimum: ReadPosition,
 ) -> ReadStep<R> {
     let ReadTarget { node, shard, replica, .. } = *target;
-    if replica.awaits_initial_sync(node.tablet()) {
+    if replica.awaits_initial_sync(node.tablet()) || replica.may_lack_split_point(target.key.pid) {
         return ReadStep::reject(Code::TableLoading, target.metadata_with_leader());
     }
     if minimum.offset == Offset(0) {
@@ -308,6 +324,13 @@ fn capture_view<R: Read>(
             if matches!(refusal.code, Code::IndexNotFound | Code::IndexFilling)
                 && !replica.core.leads() =>
         {
+            ReadStep::reject(Code::Behind, target.metadata_with_leader())
+        }
+        // This replica has yet to apply a split, which a leader does soon.
+        Err(refusal) if refusal.code == Code::NotServing && replica.core.leads() => {
+            ReadStep::park(replica, refusal, target.metadata())
+        }
+        Err(refusal) if refusal.code == Code::NotServing => {
             ReadStep::reject(Code::Behind, target.metadata_with_leader())
         }
         Err(refusal) => ReadStep::reject(refusal, target.metadata()),
@@ -439,7 +462,7 @@ pub(super) fn check_key(
     if let Some(definition) = table.indexes.get(index as usize) {
         definition.check_key(key)?;
     }
-    route::check(key, target.pid, table.partition_num)
+    replica.check_key(target, key)
 }
 
 pub(super) fn split_outcome<R: Default>(

@@ -370,6 +370,8 @@ impl Read for pb::TraverseRequest {
     }
 
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
+        replica.check_key_space(self.target())?;
+
         let pages = PageRequest {
             limit: self.limit as usize,
             cursor: &self.cursor,
@@ -453,8 +455,9 @@ impl Read for pb::AggregateRequest {
     }
 
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
-        if let Some(key) = &self.key {
-            check_key(replica, self.target(), self.index, key)?;
+        match &self.key {
+            Some(key) => check_key(replica, self.target(), self.index, key)?,
+            None => replica.check_key_space(self.target())?,
         }
         replica.store.check_column_count(self.columns)?;
         let query = self.question.as_ref().ok_or(Malformed("question"))?;

@@ -43,6 +43,9 @@ impl Read for pb::ScanColumnsRequest {
     }
 
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {
+        if self.keys.is_empty() {
+            replica.check_key_space(self.target())?;
+        }
         let concurrent_writes =
             node.resources.recent_writes.are_expected(node.log.end(), Instant::now());
 

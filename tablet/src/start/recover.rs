@@ -10,8 +10,9 @@ use stela_common::log::{self, Log};
 use stela_engine::recovery::loading::{PendingLoad, in_parallel};
 use stela_engine::recovery::log_scan::{self, RecoveredReplica};
 use stela_engine::snapshot::files::{self as snapshots, FoundSnapshots};
-use stela_types::ids::PartitionKey;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::level::Level;
+use stela_types::schema::Table;
 use tokio_util::sync::CancellationToken;
 
 use super::Parts;
@@ -121,6 +122,13 @@ fn record_start(files: &Files, recovery: &log::Recovery, level: Level) -> io::Re
     Ok(fences)
 }
 
+/// Returns whether a partition is a child that has left no trace in the log. A table record lists a child before it is
+/// seeded, so its replica is created only when its view arrives (S5).
+fn may_need_seed(table: &Table, key: PartitionKey, replica: &RecoveredReplica) -> bool {
+    let is_child = table.split.is_some_and(|counts| key.pid.0 >= counts.initial);
+    is_child && replica.epoch == Epoch(0) && replica.last == Offset(0) && replica.damage.is_none()
+}
+
 /// Adds a replica for each partition in the table records. Returns those that are still to be loaded.
 fn add_replicas(
     node: &Arc<Node>,
@@ -133,6 +141,9 @@ fn add_replicas(
         for pid in hosted.pids {
             let key = PartitionKey { tid: table.tid, pid };
             let replica = recovered.remove(&key).unwrap_or_default();
+            if may_need_seed(&table, key, &replica) {
+                continue;
+            }
             pending.extend(node.add_replica(&mut node.shard(key), key, table.clone(), replica));
         }
     }

@@ -26,7 +26,7 @@ use crate::nameserver::{drops, heartbeat, leaderless, removal};
 use crate::node::Node;
 use crate::replication::{rebuild, stream};
 use crate::service::http;
-use crate::{standby, write};
+use crate::{split, standby, write};
 
 /// The reason why a tablet has stopped serving without being asked to.
 pub(super) enum ServeError {
@@ -142,6 +142,8 @@ fn spawn_background_tasks(parts: &Parts, tasks: &mut JoinSet<()>) {
     tasks.spawn(expiry::run_expiry_scans(node.clone()));
     tasks.spawn(rebuild::run(maintenance.clone()));
     tasks.spawn(removal::run(maintenance.clone()));
+    tasks.spawn(split::run(maintenance.clone()));
+    tasks.spawn(split::run_preparations(maintenance.clone()));
     tasks.spawn(standby::run(standby.clone(), admission.clone()));
 
     tasks.spawn(log_compaction::run_log_compaction(maintenance.clone()));

@@ -22,6 +22,7 @@ mod retain;
 mod runs;
 mod scrub;
 mod snapshots;
+mod split;
 mod standby;
 mod stop;
 
@@ -166,6 +167,7 @@ impl Running {
             held: vec![],
             zones: Vec::new(),
             eligibility: Default::default(),
+            split_points: Vec::new(),
         };
 
         let update = NameserverUpdate {
@@ -192,7 +194,8 @@ impl Running {
     }
 
     async fn request(&self, key: PartitionKey, id: (u64, u64), rows: Vec<pb::Row>) -> u64 {
-        let target = Some(pb::Target { tid: key.tid.0, pid: key.pid.0, epoch: 0 });
+        let target =
+            Some(pb::Target { tid: key.tid.0, pid: key.pid.0, epoch: 0, partition_num: 0 });
         let put = pb::PutRequest { target, session: id.0, seq: id.1, rows, ..Default::default() };
         let reply = self.submit(Request::Put(put)).await;
         assert_eq!(reply.status.unwrap().code, 0);
@@ -204,7 +207,8 @@ impl Running {
     }
 
     async fn delete(&self, key: &str) {
-        let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+        let target =
+            Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
         let dimensions =
             vec![pb::Dimension { index: 0, key: Bytes::copy_from_slice(key.as_bytes()) }];
         let delete = pb::DeleteRequest { target, dimensions, ..Default::default() };
@@ -251,7 +255,7 @@ fn observe_all(node: &Node, keys: &[&str]) -> ObservedState {
         if replica.health.is_intact() {
             let deadline = Instant::now() + Duration::from_secs(3600);
             replica.advance_committed(last);
-            replica.apply(&node.log, KEY, deadline).unwrap();
+            replica.apply(&node.log, &node.splits, KEY, deadline).unwrap();
         }
     }
     observe(node, KEY, keys)

@@ -46,6 +46,7 @@ fn only_the_creation_of_large_tables_may_take_longer_than_a_second() {
             held: Vec::new(),
             zones: Vec::new(),
             eligibility: Default::default(),
+            split_points: Vec::new(),
         };
         (Arc::new(Table::new("t", partitions, 1)), view)
     };

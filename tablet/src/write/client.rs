@@ -115,7 +115,9 @@ fn enqueue_or_answer(
     let hint = leader_hint(node, shard, write);
     let Some(replica) = shard.partitions.get_mut(&key).filter(|replica| replica.is_table_visible())
     else {
-        return caller.answer(&rejected_write_reply(&Code::TableNotFound.into(), "", Epoch(0)));
+        let code =
+            if node.splits.awaits_seed(key) { Code::NotServing } else { Code::TableNotFound };
+        return caller.answer(&rejected_write_reply(&code.into(), "", Epoch(0)));
     };
 
     let epoch = replica.core.epoch();

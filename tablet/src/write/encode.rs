@@ -20,8 +20,6 @@ pub(super) fn encode(
     level: Level,
     now: u64,
 ) -> Result<Bytes, Refusal> {
-    request.check_keys(store.table())?;
-
     let format = node.config.data_format;
     match request {
         // The client learned of the new format level before this tablet did.
@@ -46,7 +44,11 @@ pub(crate) fn encode_in_advance(node: &Node, request: &mut Request) -> Option<Bo
     let key = request.key();
     let definition = node.shard(key).partitions.get(&key)?.store.without_rows();
     let level = node.level();
-    let body = encode(node, &definition, request, level, node.time.now());
+    let (former_key_space, body) = match request.check_keys(definition.table()) {
+        Ok(former) => (former, encode(node, &definition, request, level, node.time.now())),
+        Err(refusal) => (None, Err(refusal)),
+    };
+    let depends_on_key_space = request.depends_on_key_space(definition.table());
 
     match request {
         Request::Put(put) | Request::PutIfNewest(put, _) => {
@@ -58,7 +60,7 @@ pub(crate) fn encode_in_advance(node: &Node, request: &mut Request) -> Option<Bo
             delete.dimensions = Vec::new();
         }
     }
-    Some(Box::new(EncodedWrite { definition, level, body }))
+    Some(Box::new(EncodedWrite { definition, level, body, former_key_space, depends_on_key_space }))
 }
 
 pub(super) fn level_too_low(level: Level) -> Refusal {

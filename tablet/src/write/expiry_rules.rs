@@ -23,8 +23,7 @@ use stela_types::code::Code;
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::{Table, TtlKind};
 
-use super::own_entries::append_without_caller;
-use super::replicated_leader;
+use super::own_entries::{append_without_caller, prepare_append};
 use crate::node::Node;
 use crate::replica::LocalReplica;
 
@@ -111,7 +110,7 @@ fn append(
     work: &mut PendingWork<LocalReplica>,
     by_index: &[ExpiryRules],
 ) -> Result<(), Code> {
-    replicated_leader::prepare_write(node, replica, key, work).map_err(|refusal| refusal.code)?;
+    prepare_append(node, replica, key, work).map_err(|refusal| refusal.code)?;
     let body = Writer::expiry_rules(node.time.now(), by_index);
     let no_request = RequestId { session: 0, seq: 0 };
     replica.last_own_entry = append_without_caller(replica, key, work, no_request, body)?;

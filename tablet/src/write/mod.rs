@@ -3,6 +3,7 @@
 //!
 //! * [`client`] queues the writes of clients, and has the task that handles them. [`validate`] checks each write before
 //!   it changes anything, and [`encode`] turns it into a log entry.
+//! * [`routing`] decides about the writes that a split has overtaken.
 //! * [`own_entries`] appends the entries for which no client waits.
 //! * [`expiry_rules`] decides when a leader logs the rules by which rows expire.
 //! * [`replicated_leader`] adds the checks and markers of tables that are replicated between clusters.
@@ -12,6 +13,7 @@ mod encode;
 pub(crate) mod expiry_rules;
 mod own_entries;
 pub(crate) mod replicated_leader;
+mod routing;
 mod validate;
 
 use stela_replica::message;
@@ -20,7 +22,7 @@ use stela_types::code::Code;
 pub(crate) use self::client::{drain, submit};
 #[cfg(test)]
 pub(crate) use self::encode::encode_in_advance;
-pub(crate) use self::own_entries::{clear_dropped_indexes, write_internal_entry};
+pub(crate) use self::own_entries::{clear_dropped_indexes, prepare_append, write_internal_entry};
 
 /// The limit on a partition's writes waiting for acknowledgement.
 pub(crate) const MAX_WAITING_WRITES: usize = 65_536;

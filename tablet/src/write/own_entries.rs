@@ -4,11 +4,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
+use stela_engine::entry::{SplitEntry, Writer};
 use stela_engine::format::Format;
 use stela_shard::batch::{PendingWork, Record};
 use stela_shard::replica::RequestId;
-use stela_types::code::Code;
+use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
+use stela_types::schema::Table;
 use tokio::sync::oneshot;
 
 use super::{code_of, replicated_leader};
@@ -47,12 +49,42 @@ pub fn write_internal_entry(
     work: &mut PendingWork<LocalReplica>,
     body: Bytes,
 ) {
-    if replicated_leader::prepare_write(node, replica, key, work).is_ok()
+    if prepare_append(node, replica, key, work).is_ok()
         && let Ok(offset) =
             append_without_caller(replica, key, work, RequestId { session: 0, seq: 0 }, body)
     {
         replica.last_own_entry = offset;
     }
+}
+
+/// Appends the entries that must precede any other from this leader: its marker (X3), and the splits that the table's
+/// definition has but the log lacks (S4). A standby gets both from its primary.
+///
+/// # Errors
+/// Fails if the leader cannot append now.
+#[inline]
+pub(crate) fn prepare_append(
+    node: &Node,
+    replica: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+) -> Result<(), Refusal> {
+    let table: &Table = replica.store.table();
+    if table.stream.is_none() && table.split.is_none() {
+        return Ok(());
+    }
+
+    replicated_leader::prepare_write(node, replica, key, work)?;
+    while let Some(parent) = replica.owed_split(replica.ownership(key.pid)) {
+        let point = replica.core.view().and_then(|view| view.split_point(parent.child_half().pid));
+        let offset = replica.core.last().next();
+        let entry = SplitEntry { parent, offset, split_point: point.map(|point| point.offset) };
+        let body = Writer::split(node.time.now(), &entry);
+
+        append_without_caller(replica, key, work, RequestId { session: 0, seq: 0 }, body)?;
+        replica.split_appended(parent);
+    }
+    Ok(())
 }
 
 /// Appends an entry for which no client waits at this tablet, and returns its offset.

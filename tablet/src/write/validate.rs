@@ -19,6 +19,8 @@ use stela_types::put_rows::{Row, Rows};
 use stela_types::schema::{Ack, Table};
 
 use super::encode::{encode, level_too_low};
+use super::own_entries::prepare_append;
+use super::routing::check_routing;
 use super::{MAX_WAITING_WRITES, expiry_rules, replicated_leader};
 use crate::admission::Admission;
 use crate::admission::large_write::EncodedWrite;
@@ -67,8 +69,8 @@ pub(super) struct ValidWrite {
     pub(super) metered_table: Option<Arc<Table>>,
 }
 
-/// Decides whether a write may enter the log, and returns its entry. A marker or expiry rules that must precede the
-/// entry are added to `work`.
+/// Decides whether a write may enter the log, and returns its entry. Any marker, split entry or expiry rules that
+/// must precede the entry are added to `work`.
 #[inline]
 pub(super) fn validate_write(
     node: &Node,
@@ -79,13 +81,17 @@ pub(super) fn validate_write(
 ) -> Result<ValidWrite, Refusal> {
     let ClientWrite { request, id, .. } = *write;
     check_leadership(replica, write)?;
-    replicated_leader::prepare_write(node, replica, write.key(), work)?;
+    prepare_append(node, replica, write.key(), work)?;
     let table_version = replica.store.table().version();
     check_definition(replica.store.table(), table_version, request)?;
     check_format_level(node, request)?;
 
     // Encoding validates the rows, and counts as load even if it fails.
     replica.work.add_write(write.bytes);
+    let former_key_space = match write.encoded {
+        Some(encoded) => encoded.former_key_space,
+        None => request.check_keys(replica.store.table())?,
+    };
     let body = match write.encoded {
         Some(encoded) => encoded.body_for(&replica.store, node.level())?,
         None => encode(node, &replica.store, request, node.level(), write.cluster_time)?,
@@ -94,6 +100,9 @@ pub(super) fn validate_write(
 
     // A retry adds nothing to the log, so it must succeed even if the disk or a quota is full.
     let status = replica.dedup.lookup(id.session, id.seq, request.is_retry());
+    if former_key_space.is_some() || matches!(request, Request::Delete(_)) {
+        check_routing(replica, write, former_key_space, status)?;
+    }
     let is_in_log = matches!(status, RequestStatus::Pending(_) | RequestStatus::Committed(_));
     let mut metered_table = None;
     if status == RequestStatus::New {

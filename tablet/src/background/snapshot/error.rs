@@ -31,7 +31,7 @@ impl SnapshotError {
     }
 
     /// Creates the error for data of the replica that is corrupt.
-    pub(super) fn corrupt(cause: &dyn std::fmt::Display) -> Self {
+    pub(crate) fn corrupt(cause: &dyn std::fmt::Display) -> Self {
         Self::Disk(ReadError::Corrupt(cause.to_string().into()).into())
     }
 }

@@ -166,6 +166,7 @@ impl Maintenance {
             manifest: self.node.uses_runs(replica).then(|| next_manifest(replica, offset)),
             markers,
             expiry: Vec::new(),
+            splits: Vec::new(),
         }
     }
 

@@ -122,7 +122,7 @@ impl Maintenance {
                 // The caller waits for the disk without the lock.
                 Applied::Partly if store.take_pending_read().is_some() => break,
                 Applied::Partly => {}
-                Applied::NotYet => {
+                Applied::NotYet | Applied::AwaitsSeed => {
                     let reason = "an entry names an index that is not there";
                     return Err(SnapshotError::Aborted(reason));
                 }

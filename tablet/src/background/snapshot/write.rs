@@ -82,7 +82,11 @@ impl Maintenance {
 
         let (mut store, dedup) =
             self.build_separate_store(plan, &priority, &space_left, new_runs)?;
-        let header = Header { dedup: dedup.to_snapshot(), ..plan.header.clone() };
+        let header = Header {
+            dedup: dedup.to_snapshot(),
+            splits: store.splits().to_vec(),
+            ..plan.header.clone()
+        };
         if header.manifest.is_none() {
             return self.write_full_snapshot(store, header, path, &space_left);
         }

@@ -200,7 +200,10 @@ impl TailFile {
                             .filter(|delete| delete.which != RowSelector::Nothing)
                             .count() as u64;
                     }
-                    Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) => {}
+                    Content::Expiry(_)
+                    | Content::ExpiryRules(_)
+                    | Content::Marker(_)
+                    | Content::Split(_) => {}
                 }
             });
 
