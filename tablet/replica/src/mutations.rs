@@ -46,6 +46,8 @@ pub trait Mutations {
     const SKIP_FENCING: bool = false;
     /// B21: a leader reads without a lease although an eligible replica may have replaced it (violates R50).
     const READ_WITHOUT_LEASE: bool = false;
+    /// B24: a replica of a child leads although it lacks the split point (violates S8).
+    const LEAD_WITHOUT_SPLIT_POINT: bool = false;
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     const KEEP_JOINED: bool = false;
 }

@@ -55,6 +55,7 @@ core! {
         fn waits_for(tablet: TabletId, offset: Offset) -> bool;
         fn may_read(since: Millis, now: Millis, env: &Env<'_>) -> Result<(), Refusal>;
         fn leads() -> bool;
+        fn lacks_split_point() -> bool;
         fn serving() -> bool;
         fn waits_for_others() -> bool;
         fn wants_tick(silent: bool) -> bool;

@@ -12,6 +12,7 @@
 //!   replicas.
 //! * [`streams`] handles connections to other tablets. [`outbox`] queues messages, [`wire`] converts them, and
 //!   [`frame`] frames them. [`backlog`] decides which entries of a lagging follower are throttled.
+//! * [`split`] decides how a partition splits on this tablet.
 
 pub mod backlog;
 pub mod core;
@@ -20,10 +21,12 @@ pub mod dedup;
 pub mod frame;
 pub mod health;
 pub mod host;
+mod missed_leads;
 pub mod outbox;
 mod record;
 pub mod replica;
 pub mod shard;
+pub mod split;
 pub mod step;
 pub mod streams;
 pub mod waiting;

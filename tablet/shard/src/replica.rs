@@ -4,14 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::DerefMut;
 
 use stela_replica::message::{Conn, ToFollower, ToLeader};
+use stela_types::eligibility::EntryId;
 use stela_types::ids::{Epoch, Offset};
 use stela_types::position::Position;
 use stela_types::schema::Options;
+use stela_types::split::KeySpace;
 
 use super::core::Core;
 use super::dedup::Dedup;
 use super::health::Health;
 use super::outbox::{FollowerOutbox, LeaderOutbox};
+use super::split::Ownership;
 use super::waiting::{WaitList, Waiter};
 
 /// A position in a partition's history, as readers see it.
@@ -110,6 +113,8 @@ pub enum Applied {
     Existed,
     /// The entry refers to an index that this replica does not know yet, so nothing was applied.
     NotYet,
+    /// The entry is a split whose child this tablet may still have to seed, so nothing was applied (S6).
+    AwaitsSeed,
     /// The entry was partly applied, and must be continued before any other entry.
     Partly,
 }
@@ -152,8 +157,10 @@ pub struct ReplicaState<C, W> {
     /// The connections on which a granted permit may cover this replica (R11), with the nonce of the last `Hello`. That
     /// ends when the replica sends `Left`, or when the leader replies that it needs a snapshot.
     greeted: BTreeMap<Conn, u64>,
-    /// The entry that cannot be applied until a nameserver sends the definition of its index.
+    /// The entry that cannot be applied until a nameserver sends the definition of its index, or a child is seeded.
     blocked_at: Offset,
+    /// The last split entry that the replica has appended as leader, and the keys that it leaves.
+    appended_split: Option<(EntryId, KeySpace)>,
     /// The last entry that should be applied.
     committed: Offset,
     /// The last write that may be acknowledged when it is applied.
@@ -176,6 +183,7 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
             served: None,
             greeted: BTreeMap::new(),
             blocked_at: Offset(0),
+            appended_split: None,
             committed: Offset(0),
             acknowledged: Offset(0),
         }
@@ -187,7 +195,8 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
     }
 
     /// Applies the committed entries with `apply`, until one refers to an unknown index. That cannot happen on a
-    /// leader, which received the table definition with its election and accepts no such entry.
+    /// leader, which received the table definition with its election and accepts no such entry. In either role, it also
+    /// stops at a split that [awaits a seed](Applied::AwaitsSeed).
     ///
     /// Stops early if `out_of_time` returns `true`, which leaves the replica [behind](Replica::is_behind). Returns the
     /// offset of an entry that has just become blocked on an unknown index.
@@ -207,8 +216,16 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
 
             match outcome {
                 Applied::Done | Applied::Existed => {}
-                Applied::Partly if out_of_time => break,
+                Applied::Partly if out_of_time => {
+                    // An entry that was blocked has started, and must be continued.
+                    self.blocked_at = Offset(0);
+                    break;
+                }
                 Applied::Partly => continue,
+                Applied::AwaitsSeed => {
+                    self.blocked_at = next;
+                    break;
+                }
                 Applied::NotYet if self.core.leads() => {
                     let reason = "it names an index that the table does not have";
                     return Err(ApplyError::InvalidEntry(reason.into()));
@@ -228,6 +245,29 @@ impl<C: Core, W: Waiter> ReplicaState<C, W> {
 
         self.dedup.committed(self.applied);
         Ok(newly_blocked)
+    }
+
+    /// Returns the key space whose split entry a leader must append before any other entry except a marker (S4). An
+    /// inherited split entry counts only once it is applied, because repeating it is harmless.
+    #[inline]
+    #[must_use]
+    pub fn owed_split(&self, ownership: Ownership) -> Option<KeySpace> {
+        let logged = match self.appended_split {
+            Some((entry, kept)) if entry.epoch == self.core.epoch() => kept.max(ownership.stored),
+            _ => ownership.stored,
+        };
+        (logged.modulus < ownership.served().modulus).then_some(logged)
+    }
+
+    /// Records that the entry which the leader has just accepted splits the key space `parent`.
+    pub fn split_appended(&mut self, parent: KeySpace) {
+        let entry = EntryId { epoch: self.core.epoch(), offset: self.core.last() };
+        self.appended_split = Some((entry, parent.kept_half()));
+    }
+
+    /// Forgets a split entry at `offset`, which the log has rejected.
+    pub(crate) fn revoke_split(&mut self, offset: Offset) {
+        self.appended_split.take_if(|(entry, _)| entry.offset == offset);
     }
 
     /// Returns the number of committed entries that have not been applied yet.

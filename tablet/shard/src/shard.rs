@@ -16,6 +16,7 @@ use stela_types::schema::Ack;
 use stela_types::wire::Member;
 
 use super::core::Core as _;
+use super::missed_leads::MissedLeads;
 use super::outbox::ShipCursor;
 use super::replica::Replica;
 use super::waiting::Waiter as _;
@@ -85,6 +86,8 @@ pub struct Shard<R: Replica> {
     pub incoming: BTreeMap<Conn, Incoming<R::ToLeader>>,
     /// The proposals to send, at most one per partition.
     pub proposals: BTreeMap<PartitionKey, Proposal>,
+    /// The announcements of leaders whose replicas here were not running yet.
+    pub(crate) missed_leads: MissedLeads,
     /// The replicas with recent activity, which get every tick.
     pub(crate) awake: Vec<PartitionKey>,
     /// The cursor of the round-robin ticks for quiescent replicas.
@@ -112,6 +115,7 @@ impl<R: Replica> Shard<R> {
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             proposals: BTreeMap::new(),
+            missed_leads: MissedLeads::default(),
             awake: Vec::new(),
             ticked: None,
             suspended: BTreeSet::new(),

@@ -1,11 +1,12 @@
 //! Handles the events of replication streams: opening, closing and incoming messages.
 
-use stela_replica::message::{Conn, Input, ToLeader};
+use stela_replica::message::{Conn, Input, ToFollower, ToLeader};
 use stela_types::clock::Millis;
 use stela_types::ids::{PartitionKey, TabletId};
 
 use super::core::Core as _;
 use super::host::{Host, Received};
+use super::missed_leads::MissedLead;
 use super::replica::Replica;
 use super::shard::Outgoing;
 use super::step::{step, step_all};
@@ -76,6 +77,14 @@ pub fn handle_leader_messages<H: Host>(
         let Some(incoming) = shard.incoming.get(&conn) else { return };
         let peer = incoming.peer;
         let incarnation = incoming.incarnation;
+
+        if let ToFollower::Lead { epoch } = message {
+            if shard.partitions.contains_key(&key) && !shard.is_suspended(key) {
+                shard.missed_leads.remove(key);
+            } else {
+                shard.missed_leads.insert(MissedLead { key, created_index, conn, epoch });
+            }
+        }
 
         let local_created_index = shard.partitions.get(&key).map(Replica::created_index);
         if created_index.is_some() && local_created_index != created_index {

@@ -140,6 +140,23 @@ impl CommonState {
         self.corrupt || self.diverged_in.is_some()
     }
 
+    /// Returns whether this is a replica of a child that lacks entries which the child has inherited (S8).
+    pub(super) fn lacks_split_point(&self) -> bool {
+        let Some(view) = &self.view else { return false };
+        !view.split_points.is_empty()
+            && view.last_unclean == Epoch(0)
+            && view.split_point(view.key.pid).is_some_and(|point| !self.log.contains(point))
+    }
+
+    /// Adopts a later decision of the meta group.
+    pub(super) fn set_view(&mut self, view: View) {
+        // A seed's stored epoch is the parent's. It has joined no leader of the child, and has granted it no permit.
+        if view.split_point(view.key.pid).is_some_and(|point| self.log.epoch() <= point.epoch) {
+            self.past_grants = PastGrants::default();
+        }
+        self.view = Some(view);
+    }
+
     /// Marks the replica as diverged. The leader's log conflicts with entries that are committed here, so one of the
     /// two has lost data.
     pub(super) fn mark_diverged(&mut self, reason: String, out: &mut Vec<Output>) {

@@ -350,7 +350,9 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) -> bool {
-        let protected_offset = if unclean { self.acked } else { self.acked.max(base.commit) };
+        // A seed without the split point may end in entries that the parent never committed (S7).
+        let may_roll_back = unclean || base.lacks_split_point();
+        let protected_offset = if may_roll_back { self.acked } else { self.acked.max(base.commit) };
         if common_offset >= protected_offset {
             return false;
         }

@@ -199,7 +199,7 @@ impl<V: Mutations> Replica<V> {
         let is_elected = CommonState::is_elected(&view, &base.me)
             || (V::RESUME_EPOCH && view.leader == base.me.tablet);
         let known_epoch = base.known_epoch();
-        base.view = Some(view);
+        base.set_view(view);
         base.clear_divergence_before(epoch, out);
 
         // A leader keeps its role until a view names a later epoch.
@@ -212,7 +212,8 @@ impl<V: Mutations> Replica<V> {
 
         // A replica leads only in an epoch that it has not entered before, so it never resumes one (R1).
         let is_new_epoch = epoch > stored_epoch || (V::RESUME_EPOCH && epoch == stored_epoch);
-        if is_elected && is_new_epoch && !base.is_quarantined() {
+        let is_complete = !base.lacks_split_point() || V::LEAD_WITHOUT_SPLIT_POINT;
+        if is_elected && is_new_epoch && is_complete && !base.is_quarantined() {
             self.become_leader(epoch, ctx, out);
         } else if epoch > known_epoch {
             self.leave_epoch(epoch, ctx, out);
@@ -440,6 +441,13 @@ impl<V: Mutations> Replica<V> {
     #[must_use]
     pub fn leads(&self) -> bool {
         matches!(self.role, Role::Leader(_))
+    }
+
+    /// Returns whether this is a replica of a child that lacks the split point, and therefore neither leads nor serves
+    /// reads. An unclean election of the child lifts that restriction (S8).
+    #[must_use]
+    pub fn lacks_split_point(&self) -> bool {
+        self.base.lacks_split_point()
     }
 
     /// Returns whether the replica is a leader that has passed its barrier (R10) and has not surrendered (R12).

@@ -133,6 +133,7 @@ fn on_append_failed<H: Host>(
                 let mut waiters = vec![waiter];
                 if let Some(replica) = host.shard().partitions.get_mut(&key) {
                     replica.core.revoke(accepted);
+                    replica.revoke_split(accepted.offset);
                     replica.dedup.truncated(Offset(accepted.offset.0.saturating_sub(1)));
                     // Retries of this write may have arrived in the same batch.
                     waiters.extend(replica.waiting.remove(accepted.offset));

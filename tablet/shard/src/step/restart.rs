@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stela_replica::message::{Input, Write};
+use stela_replica::message::{Input, ToFollower, Write};
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::View;
 
@@ -10,6 +10,7 @@ use super::outputs::fail_all_waiters;
 use super::step;
 use crate::core::Core as _;
 use crate::host::{Host, WriteFailure};
+use crate::replica::Replica;
 
 /// Suspends a replica after a write that its core depends on has failed. The delay gives a full disk time to recover.
 pub fn suspend_after_write_failure<H: Host>(host: &mut H, key: PartitionKey) {
@@ -103,6 +104,7 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
 /// Passes a view from the meta group to its replica. Returns whether the replica has become the leader.
 pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
     let key = view.key;
+    let is_child = view.split_point(key.pid).is_some();
     let (was_leader, former_replicas) = leadership(host, key);
     step(host, key, Input::View(view), &[]);
     if let Some(replica) = host.shard().partitions.get_mut(&key) {
@@ -115,6 +117,9 @@ pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
 
     let (is_leader, replicas) = leadership(host, key);
     if !is_leader {
+        if is_child {
+            deliver_missed_lead(host, key);
+        }
         return false;
     }
     let until = host.lease_until();
@@ -134,6 +139,31 @@ pub fn apply_view<H: Host>(host: &mut H, view: View) -> bool {
     }
 
     !was_leader
+}
+
+/// Passes a replica the `Lead` message that arrived before it was running, if its stream is still open.
+fn deliver_missed_lead<H: Host>(host: &mut H, key: PartitionKey) {
+    let shard = host.shard();
+    if shard.is_suspended(key) {
+        return;
+    }
+
+    let Some(created_index) = shard.partitions.get(&key).map(Replica::created_index) else {
+        return;
+    };
+    let Some(lead) = shard.missed_leads.remove(key) else { return };
+    let Some(incoming) = shard.incoming.get(&lead.conn) else { return };
+    if lead.created_index.is_some_and(|index| index != created_index) {
+        return;
+    }
+
+    let input = Input::FromLeader {
+        conn: lead.conn,
+        peer: incoming.peer,
+        incarnation: incoming.incarnation,
+        message: ToFollower::Lead { epoch: lead.epoch },
+    };
+    step(host, key, input, &[]);
 }
 
 /// Returns whether the replica is the leader, and the tablets that host its partition.

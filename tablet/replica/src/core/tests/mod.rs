@@ -12,6 +12,7 @@ mod permits;
 mod planted;
 mod rebuild;
 mod roles;
+mod split;
 mod stragglers;
 mod zones;
 
@@ -74,6 +75,7 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
         held: Vec::new(),
         zones: Vec::new(),
         eligibility: Eligibility::default(),
+        split_points: Vec::new(),
     }
 }
 
