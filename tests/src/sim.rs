@@ -21,7 +21,7 @@ pub struct Args {
     /// Print each step of the run (for one seed)
     #[arg(long)]
     trace: bool,
-    /// Run with one rule broken on purpose (B1 ... B23); the simulation must detect it
+    /// Run with one rule broken on purpose (B1 ... B30); the simulation must detect it
     #[arg(long)]
     mistake: Option<String>,
     /// Run with each rule broken on purpose in turn; the simulation must detect all of them
@@ -30,6 +30,9 @@ pub struct Args {
     /// Use this profile for all seeds, instead of deriving the profile from the seed
     #[arg(long)]
     profile: Option<String>,
+    /// Split the table's partitions in every run
+    #[arg(long, conflicts_with_all = ["mistake", "mistakes"])]
+    splits: bool,
 }
 
 /// Runs the command and prints the result.
@@ -44,7 +47,12 @@ pub fn run_command(args: &Args) -> anyhow::Result<Outcome> {
         .map(find_profile)
         .transpose()?
         .or(mistake.map(|mistake| mistake.profile));
-    let choose = |seed| forced.unwrap_or_else(|| profile::for_seed(seed));
+    let choose = |seed| match forced {
+        Some(forced) if args.splits => profile::with_splits(forced, seed),
+        Some(forced) => forced,
+        None if args.splits => profile::for_split_seed(seed),
+        None => profile::for_seed(seed),
+    };
 
     let outcome = if args.trace {
         println!("seed {}, profile {}", args.seed, choose(args.seed).name);
@@ -97,7 +105,7 @@ fn find_mistake(name: &str) -> anyhow::Result<&'static Mistake> {
 }
 
 fn find_profile(name: &str) -> anyhow::Result<Profile> {
-    let profiles = || profile::ALL.iter().chain(&profile::BY_NAME);
+    let profiles = || profile::ALL.iter().chain(&profile::SPLIT_ONLY).chain(&profile::BY_NAME);
     let names = || profiles().map(|profile| profile.name).collect::<Vec<_>>().join(", ");
     let matching = profiles().find(|profile| profile.name == name).copied();
     matching.ok_or_else(|| anyhow::anyhow!("no profile named {name}; known: {}", names()))

@@ -1,6 +1,8 @@
 //! Simulated clients. A writer retries each write with the same request id until it is acknowledged. A reader queries
 //! the leader, or a tablet that may have lost its leadership. Both also read from followers, where they must never see
 //! less than they have already seen (R35). Each client mostly uses its home partition, and occasionally a random one.
+//!
+//! If the table splits, clients instead route random keys by the partition count that they last saw.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +12,9 @@ use stela_types::schema::Ack;
 
 use super::clock::MS;
 use super::context::{Context, Event};
-use super::disk::WriteId;
+use super::disk::{Row, WriteId};
 use super::fault::Fault;
+use super::split;
 use crate::random::Random;
 
 /// The longest pause between two requests of a reader, in milliseconds.
@@ -28,6 +31,17 @@ pub enum ClientOp {
     FollowerRead(ReadPosition),
 }
 
+/// The way in which a client has chosen the partition of a request.
+#[derive(Clone, Copy, Debug)]
+pub enum Route {
+    /// The request names the partition, and concerns no key.
+    Direct,
+    /// The request writes this row, or reads its key.
+    Key(Row),
+    /// The request reads all keys that the partition has at this partition count.
+    Scan(u32),
+}
+
 /// A request as it arrives at a tablet.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
@@ -39,6 +53,8 @@ pub struct Request {
     pub key: PartitionKey,
     /// The requested operation.
     pub op: ClientOp,
+    /// The keys that the request concerns.
+    pub route: Route,
 }
 
 /// The result of one attempt.
@@ -50,6 +66,8 @@ pub enum Outcome {
     Rejected(Option<usize>),
     /// The write may already have been applied, but the leader no longer remembers the client's session.
     Unknown,
+    /// The partition has split, and no attempt of the request was or will be applied (S11).
+    Moved,
 }
 
 /// The reply to a request.
@@ -78,6 +96,9 @@ pub struct Client {
     is_writer: bool,
     home: PartitionKey,
     key: PartitionKey,
+    route: Route,
+    /// The partition count that the client last saw, or 0 for the initial one.
+    partition_count: u32,
     /// The id of the client's last write to each partition.
     last_writes: BTreeMap<PartitionKey, WriteId>,
     /// The operation in flight, if any.
@@ -96,6 +117,8 @@ impl Client {
             is_writer,
             home: key,
             key,
+            route: Route::Direct,
+            partition_count: 0,
             last_writes: BTreeMap::new(),
             in_flight: None,
             attempt: 0,
@@ -119,6 +142,7 @@ impl Client {
                         context.random.pick(&context.live_partitions).copied().unwrap_or(self.home);
                 }
 
+                self.choose_route(context);
                 self.in_flight = Some(self.choose_op(context));
                 self.send(context);
             }
@@ -135,26 +159,71 @@ impl Client {
         }
     }
 
+    /// Chooses the keys of the next request, if its table splits.
+    fn choose_route(&mut self, context: &mut Context) {
+        if context.profile.split_target.is_none() || self.key.tid != split::TABLE {
+            self.route = Route::Direct;
+            return;
+        }
+
+        // A client can also learn of a split before a replica does.
+        let current = context.splits.partitioning();
+        if context.random.chance(50) {
+            self.partition_count = current.count();
+        }
+
+        let row = Row { key: [context.random.next() as u8], value: context.next_id() };
+        let is_scan = !self.is_writer && context.random.chance(400);
+        self.key.pid = current.with_count(self.partition_count).partition_of(&row.key);
+        self.route = if is_scan { Route::Scan(self.partition_count) } else { Route::Key(row) };
+    }
+
+    /// Routes a request again by the current partition count. A write gets a new id.
+    fn reroute(&mut self, op: ClientOp, context: &mut Context) {
+        let current = context.splits.partitioning();
+        self.partition_count = current.count();
+        match &mut self.route {
+            Route::Direct => {}
+            Route::Key(row) => self.key.pid = current.partition_of(&row.key),
+            Route::Scan(count) => *count = current.count(),
+        }
+
+        self.in_flight = Some(match op {
+            ClientOp::Put(_, level) => ClientOp::Put(self.next_write_id(context), level),
+            ClientOp::Get => op,
+            ClientOp::FollowerRead(_) => self.follower_read(),
+        });
+        context.coverage.rerouted_requests += 1;
+        self.send(context);
+    }
+
+    fn follower_read(&self) -> ClientOp {
+        ClientOp::FollowerRead(self.seen.get(&self.key).copied().unwrap_or_default())
+    }
+
+    fn next_write_id(&mut self, context: &mut Context) -> WriteId {
+        let new_session = || WriteId { session: context.next_id(), seq: 0 };
+        let id = self.last_writes.entry(self.key).or_insert_with(new_session);
+        id.seq += 1;
+        *id
+    }
+
     /// Chooses the next operation on the current partition.
     fn choose_op(&mut self, context: &mut Context) -> ClientOp {
         let is_follower_read = context.random.chance(if self.is_writer { 100 } else { 350 });
         if is_follower_read {
-            return ClientOp::FollowerRead(self.seen.get(&self.key).copied().unwrap_or_default());
+            return self.follower_read();
         }
         if !self.is_writer {
             return ClientOp::Get;
         }
-
-        let new_session = || WriteId { session: context.next_id(), seq: 0 };
-        let id = self.last_writes.entry(self.key).or_insert_with(new_session);
-        id.seq += 1;
 
         let level = match context.random.below(1000) {
             0..80 => Some(Ack::Leader),
             80..160 => Some(Ack::All),
             _ => None,
         };
-        ClientOp::Put(*id, level)
+        ClientOp::Put(self.next_write_id(context), level)
     }
 
     /// Sends one write to the home partition, which all in-sync replicas must acknowledge.
@@ -175,7 +244,13 @@ impl Client {
             self.target = context.random.index(context.profile.tablets);
         }
 
-        let request = Request { client: self.index, attempt: self.attempt, key: self.key, op };
+        let request = Request {
+            client: self.index,
+            attempt: self.attempt,
+            key: self.key,
+            op,
+            route: self.route,
+        };
         let target = self.target;
         if !context.hits_message(Fault::LoseRequest, target, self.key) {
             let delay = context.latency();
@@ -210,6 +285,9 @@ impl Client {
             {
                 self.observe_position(request.key, position);
                 self.finish_request(context)
+            }
+            (Some(op), Outcome::Moved) if request.attempt == self.attempt => {
+                self.reroute(op, context)
             }
             (Some(_), Outcome::Unknown) if request.attempt == self.attempt => {
                 // The next write starts a new session.

@@ -24,6 +24,8 @@ use super::nameserver::{ControllerMessage, MetaEvent};
 use super::oracle::{Oracle, ZonedWrite};
 use super::point::{Point, SeededTrigger, TriggeredFault};
 use super::profile::Profile;
+use super::split;
+use super::split::oracle::SplitHistory;
 use super::timing::Timeouts;
 use super::wire::{Connection, Delivery, Frame};
 use crate::random::Random;
@@ -76,6 +78,8 @@ pub enum TabletAction {
     RetryParkedReads,
     /// Applies the committed entries that an earlier critical section had no time for.
     CatchUp,
+    /// Tries to create the replica of a child from its parent.
+    Seed(PartitionKey),
 }
 
 /// An event of the simulation.
@@ -165,6 +169,8 @@ pub struct Context {
     pub is_recovering_manually: bool,
     /// The invariant checker.
     pub oracle: Oracle,
+    /// The splits and rows of the permanent table.
+    pub splits: SplitHistory,
     /// The writes that the current step has acknowledged and that must be on disk in several zones.
     pub zoned_writes: Vec<ZonedWrite>,
     /// The coverage counters of the execution.
@@ -200,6 +206,7 @@ impl Context {
             lasting_blocks: BTreeSet::new(),
             is_recovering_manually: false,
             oracle: Oracle::default(),
+            splits: SplitHistory::new(profile.partitions),
             zoned_writes: Vec::new(),
             coverage: Coverage::default(),
             live_partitions: Vec::new(),
@@ -272,7 +279,8 @@ impl Context {
         }
         self.coverage.record_point(point);
 
-        for trigger in self.profile.triggers {
+        let split_triggers = if point.is_split_step() { split::TRIGGERS } else { &[] };
+        for trigger in self.profile.triggers.iter().chain(split_triggers) {
             let fired = trigger.try_fire(point, tablet, self.profile.tablets, &mut self.random);
             if let Some(TriggeredFault { fault, victim, delay }) = fired {
                 let exact_point = (victim == tablet && delay == 0).then_some(point);

@@ -13,6 +13,7 @@ use stela_types::wire::View;
 use super::clock::MS;
 use super::context::{Context, Event, NAMESERVER, TabletAction, trace};
 use super::nameserver::{ControllerMessage, HeartbeatStream, MetaEvent, Nameserver};
+use super::split;
 use super::tablet::{node_of, tablet_id_of};
 
 impl HeartbeatStream {
@@ -228,6 +229,10 @@ impl Nameserver {
         let removals = update.drops.iter().filter_map(|deletion| {
             Some((PartitionKey::new(deletion.tid, deletion.pid?), deletion.removal))
         });
+        let split_table = update.tables.iter().find(|table| table.tid == split::TABLE.0);
+        let preparations = self.volatile.split_preparations_of(tablet).into_iter();
+        let preparations =
+            preparations.map(|order| (PartitionKey::new(order.tid, order.pid), order.child));
 
         let message = ControllerMessage {
             controller: self.controller_epoch,
@@ -244,6 +249,8 @@ impl Nameserver {
             addresses,
             lease,
             drains: drains.collect(),
+            partition_count: split_table.map_or(0, |table| table.partition_num),
+            preparations: preparations.collect(),
         };
 
         // `Fault::OldView` delivers this message again later.

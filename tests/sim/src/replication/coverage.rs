@@ -41,6 +41,16 @@ pub struct Coverage {
     pub eligible_elections: u64,
     /// The number of partitions that the liveness oracle required to become writable during a lasting fault.
     pub liveness_checks: u64,
+    /// The number of partitions that have split.
+    pub splits: u64,
+    /// The number of replicas of children that started without the split point.
+    pub incomplete_seeds: u64,
+    /// The number of times that a split entry had to wait for a seed.
+    pub held_split_entries: u64,
+    /// The number of retries whose key had moved to a child since their first attempt was applied.
+    pub retries_across_splits: u64,
+    /// The number of requests that a client routed again after a split.
+    pub rerouted_requests: u64,
 }
 
 impl Default for Coverage {
@@ -62,6 +72,11 @@ impl Default for Coverage {
             zone_rejections: 0,
             eligible_elections: 0,
             liveness_checks: 0,
+            splits: 0,
+            incomplete_seeds: 0,
+            held_split_entries: 0,
+            retries_across_splits: 0,
+            rerouted_requests: 0,
         }
     }
 }
@@ -107,7 +122,9 @@ impl Coverage {
                 && !self.faults.contains_key(&(*fault, *role))
         });
         let uncovered = uncovered.map(|(fault, role)| format!("{fault} of a {role}"));
-        let points = Point::ALL.iter().filter(|point| self.crashed[**point as usize] == 0);
+        let points = Point::ALL
+            .iter()
+            .filter(|point| !point.is_split_step() && self.crashed[**point as usize] == 0);
 
         let outcomes = [
             (self.zoned_acknowledgements, "an acknowledgement in several zones"),
@@ -122,6 +139,26 @@ impl Coverage {
             .chain(points.map(|point| format!("a crash at: {}", point.name())))
             .chain(outcomes)
             .collect()
+    }
+
+    /// Describes the crash points and the outcomes of splits that were never covered.
+    pub fn missing_in_splits(&self) -> Vec<String> {
+        let steps = Point::ALL.iter().filter(|point| point.is_split_step());
+        let crashes = steps
+            .map(|point| (self.crashed[*point as usize], format!("a crash at: {}", point.name())));
+        let outcomes = self.split_outcomes().map(|(times, name)| (times, name.to_owned()));
+
+        crashes.chain(outcomes).filter(|(times, _)| *times == 0).map(|(_, name)| name).collect()
+    }
+
+    fn split_outcomes(&self) -> [(u64, &'static str); 5] {
+        [
+            (self.splits, "splits"),
+            (self.incomplete_seeds, "seeds without the split point"),
+            (self.held_split_entries, "waits of a split entry"),
+            (self.retries_across_splits, "retries across a split"),
+            (self.rerouted_requests, "rerouted requests"),
+        ]
     }
 
     /// Adds the counters of another execution.
@@ -147,6 +184,11 @@ impl Coverage {
         self.zone_rejections += other.zone_rejections;
         self.eligible_elections += other.eligible_elections;
         self.liveness_checks += other.liveness_checks;
+        self.splits += other.splits;
+        self.incomplete_seeds += other.incomplete_seeds;
+        self.held_split_entries += other.held_split_entries;
+        self.retries_across_splits += other.retries_across_splits;
+        self.rerouted_requests += other.rerouted_requests;
     }
 }
 
@@ -169,12 +211,16 @@ impl fmt::Display for Coverage {
         }
 
         write!(f, "\n{:<28}{:>11}{:>11}", "point", "passed", "crashes")?;
-        for point in Point::ALL {
+        for point in Point::ALL.iter().filter(|point| self.splits > 0 || !point.is_split_step()) {
             let passed = self.points[*point as usize];
             let crashed = self.crashed[*point as usize];
             write!(f, "\n{:<28}{passed:>11}{crashed:>11}", point.name())?;
         }
 
+        if self.splits > 0 {
+            let outcomes = self.split_outcomes().map(|(times, name)| format!("{times} {name}"));
+            write!(f, "\n{}", outcomes.join("; "))?;
+        }
         write!(
             f,
             "\n{} divergent entries truncated; {} unsynced records lost, {} behind them void; {} acknowledged writes \

@@ -25,7 +25,7 @@ use super::tablet::{ReplicaRemoval, identity, node_of};
 
 impl ShardContext<'_> {
     /// Handles a controller message: first the fencing checks (R20), then the changes, then the lease (R17). Returns
-    /// `false` if the message is stale, or if a deletion failed because the disk is full.
+    /// `false` if the message is stale, or if a deletion has to be repeated.
     pub fn apply_controller_message(&mut self, message: &ControllerMessage) -> bool {
         let has_decisions = !(message.tables.is_empty()
             && message.views.is_empty()
@@ -45,13 +45,19 @@ impl ShardContext<'_> {
         for (node, incarnation) in &message.addresses {
             self.process.addresses.insert(*node, *incarnation);
         }
+        self.directory.partition_count =
+            self.directory.partition_count.max(message.partition_count);
         for (tid, options) in &message.tables {
             self.update_table_options(*tid, *options);
         }
         for (options, view) in &message.views {
-            self.directory.partitions.insert(view.key, *options);
-            self.apply_view(*options, view.clone());
+            if !self.hold_for_seed(*options, view) {
+                self.directory.partitions.insert(view.key, *options);
+                self.apply_view(*options, view.clone());
+            }
         }
+        self.update_splits(message);
+
         if !(message.drops.iter().all(|tid| self.drop_table(*tid))
             && message.removals.iter().all(|(key, removal)| self.drop_replica(*key, *removal)))
         {
@@ -195,10 +201,13 @@ impl ShardContext<'_> {
         true
     }
 
-    /// Deletes a replica that was removed from its partition. Returns `false` if the disk is full.
+    /// Deletes a replica that was removed from its partition. Returns `false` if the disk is full or a child needs it.
     fn drop_replica(&mut self, key: PartitionKey, removal: u64) -> bool {
         if self.process.removing.get(&key).is_some_and(|pending| pending.removal == removal) {
             return true;
+        }
+        if !self.release_for_removal(key) {
+            return false;
         }
 
         let Some(end) = self.purge(&[key]) else { return false };

@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use stela_replica::epochs::Epochs;
 use stela_replica::message::Stored;
-use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionId, PartitionKey};
+use stela_types::split::KeySpace;
 
 use crate::random::Random;
 
@@ -26,6 +27,26 @@ pub struct WriteId {
     pub seq: u64,
 }
 
+/// A row of a table that splits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Row {
+    /// The key, which determines the partition.
+    pub key: [u8; 1],
+    /// A unique value, which the row keeps when it is rerouted under another request id.
+    pub value: u64,
+}
+
+/// The effect of an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Change {
+    /// A write without a key.
+    Keyless,
+    /// A write of a row.
+    Row(Row),
+    /// The split of this key space (S4).
+    Split(KeySpace),
+}
+
 /// An immutable log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry {
@@ -35,6 +56,8 @@ pub struct Entry {
     pub id: WriteId,
     /// The leader's commit offset when it wrote the entry.
     pub commit: Offset,
+    /// The effect of the entry.
+    pub change: Change,
 }
 
 /// A record of the shared log.
@@ -54,9 +77,17 @@ pub enum Record {
 #[derive(Clone, Default, Debug)]
 pub struct Log {
     entries: Vec<Entry>,
+    /// The split entries among them, including those that a child has inherited.
+    splits: Vec<(Offset, KeySpace)>,
+    /// The last entry that came with a seed, and therefore counts as committed.
+    seeded: Offset,
     /// The highest epoch in which the replica has participated.
     pub epoch: Epoch,
 }
+
+/// The log of a partition without records.
+static EMPTY_LOG: Log =
+    Log { entries: Vec::new(), splits: Vec::new(), seeded: Offset(0), epoch: Epoch(0) };
 
 impl Log {
     /// Returns the offset of the last entry, or 0 if the log is empty.
@@ -97,14 +128,26 @@ impl Log {
         epochs
     }
 
+    /// Returns the keys that a partition which began with `first` has after the entry at `offset`.
+    pub fn key_space_at(&self, first: KeySpace, offset: Offset) -> KeySpace {
+        let applied =
+            self.splits.iter().filter(|(at, parent)| *at <= offset && parent.pid == first.pid);
+        applied.map(|(_, parent)| parent.kept_half()).fold(first, KeySpace::max)
+    }
+
+    /// Returns the last offset before the partition's first split entry, or the end of the log if it has none.
+    pub fn last_before_split(&self, pid: PartitionId) -> Offset {
+        let split = self.splits.iter().find(|(_, parent)| parent.pid == pid);
+        split.map_or(self.last(), |(offset, _)| Offset(offset.0 - 1))
+    }
+
     /// Returns the recovered state from which a replica core starts.
     pub fn stored(&self) -> Stored {
         let commit = self
             .entries
             .iter()
             .map(|entry| entry.commit)
-            .max()
-            .unwrap_or_default()
+            .fold(self.seeded, Offset::max)
             .min(self.last());
         Stored {
             epoch: self.epoch,
@@ -119,11 +162,16 @@ impl Log {
         match record {
             Record::Entry(_, offset, entry) => {
                 debug_assert_eq!(offset, self.last().next());
+                if let Change::Split(parent) = entry.change {
+                    self.splits.push((offset, parent));
+                }
                 self.entries.push(entry);
                 self.epoch = self.epoch.max(entry.epoch);
             }
             Record::EpochStart(_, epoch) => self.epoch = self.epoch.max(epoch),
             Record::Truncate(_, to) => {
+                self.splits.retain(|(offset, _)| *offset <= to);
+                self.seeded = self.seeded.min(to);
                 self.entries.truncate(usize::try_from(to.0).unwrap_or(usize::MAX))
             }
             Record::Purge(_) => *self = Self::default(),
@@ -217,14 +265,12 @@ impl Disk {
 
     /// Returns the log of a partition, including its unsynced records.
     pub fn written(&self, key: PartitionKey) -> &Log {
-        static NONE: Log = Log { entries: Vec::new(), epoch: Epoch(0) };
-        self.written.get(&key).unwrap_or(&NONE)
+        self.written.get(&key).unwrap_or(&EMPTY_LOG)
     }
 
     /// Returns the log of a partition as it would be after losing all unsynced records.
     pub fn durable(&self, key: PartitionKey) -> &Log {
-        static NONE: Log = Log { entries: Vec::new(), epoch: Epoch(0) };
-        self.durable.get(&key).unwrap_or(&NONE)
+        self.durable.get(&key).unwrap_or(&EMPTY_LOG)
     }
 
     /// Durably saves the entries after `to` to `lost+found`, as required before a truncation (R4). Does nothing if the
@@ -323,6 +369,23 @@ impl Disk {
         Some(end)
     }
 
+    /// Durably starts the log of `child` with the entries of `parent` up to `base`. Returns `false` if the disk is
+    /// full, or if the deletion of an earlier replica is not synced yet.
+    pub fn seed(&mut self, child: PartitionKey, parent: PartitionKey, base: Offset) -> bool {
+        if self.full || self.tail.iter().any(|record| record.key() == child) {
+            return false;
+        }
+
+        let mut log = self.written(parent).clone();
+        log.apply(Record::Truncate(child, base));
+        log.seeded = base;
+        log.epoch = log.epoch_at(base);
+
+        self.durable.insert(child, log.clone());
+        self.written.insert(child, log);
+        true
+    }
+
     /// Returns a snapshot of the disk that contains only the synced records.
     pub fn snapshot(&self) -> Self {
         Self {
@@ -341,10 +404,15 @@ mod tests {
     use super::*;
 
     const KEY: PartitionKey =
-        PartitionKey { tid: stela_types::ids::TableId(1), pid: stela_types::ids::PartitionId(0) };
+        PartitionKey { tid: stela_types::ids::TableId(1), pid: PartitionId(0) };
 
     fn entry(epoch: u64, seq: u64) -> Entry {
-        Entry { epoch: Epoch(epoch), id: WriteId { session: 1, seq }, commit: Offset(0) }
+        Entry {
+            epoch: Epoch(epoch),
+            id: WriteId { session: 1, seq },
+            commit: Offset(0),
+            change: Change::Keyless,
+        }
     }
 
     #[test]

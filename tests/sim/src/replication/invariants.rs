@@ -10,6 +10,7 @@ use super::world::World;
 impl World {
     /// Checks the invariants that must hold after every step.
     pub(super) fn check_invariants(&mut self) {
+        self.track_lost_seeds();
         self.check_deletions();
         self.check_acknowledged_zones();
         if self.context.coverage.steps.is_multiple_of(64) {
@@ -144,6 +145,8 @@ impl World {
         }
 
         let waiting = self.clients.iter().filter(|client| client.in_flight.is_some()).count();
-        (waiting > 0).then(|| format!("{waiting} clients wait for a reply"))
+        (waiting > 0)
+            .then(|| format!("{waiting} clients wait for a reply"))
+            .or_else(|| self.split_blocker())
     }
 }

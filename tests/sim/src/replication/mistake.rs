@@ -6,11 +6,13 @@ use stela_replica::mutations as replication;
 use super::nameserver::MetaLogic;
 use super::profile::{self, Profile};
 use super::replica::{MakeCore, make_core};
+use super::split::SplitMistake;
 
 macro_rules! mistakes {
     (
         replication { $($b:ident: $switch:ident, $what:literal, $profile:expr;)* }
         metadata { $($r:ident: $rule:ident $(+ $with:ident)?, $rwhat:literal, $rprofile:expr;)* }
+        splits { $($s:ident: $variant:ident, $swhat:literal;)* }
     ) => {
         $(
             struct $b;
@@ -22,7 +24,7 @@ macro_rules! mistakes {
             impl replication::Mutations for $r { $(const $with: bool = true;)? }
         )*
 
-        /// All mistakes: first those in the tablets, then those in the metadata group.
+        /// All mistakes: those in the replica cores, in the metadata group, and in the tablets' handling of splits.
         pub const ALL: &[Mistake] = &[
             $(Mistake {
                 name: stringify!($b),
@@ -37,6 +39,13 @@ macro_rules! mistakes {
                 profile: $rprofile,
                 make_core: make_core::<$r>,
                 meta_logic: || MetaLogic::with_mutations::<$r>(false),
+            },)*
+            $(Mistake {
+                name: stringify!($s),
+                description: $swhat,
+                profile: Profile { split_mistake: Some(SplitMistake::$variant), ..profile::SPLITS },
+                make_core: make_core::<replication::NoMutations>,
+                meta_logic: || MetaLogic::with_mutations::<metadata::NoMutations>(true),
             },)*
         ];
     };
@@ -79,6 +88,7 @@ mistakes! {
         B19: COMMIT_WITHOUT_ELIGIBLE, "commits entries that an eligible replica lacks", profile::OUTAGES;
         B20: SKIP_FENCING, "a leader from outside the in-sync set ignores its predecessor's lease", profile::IDLE;
         B21: READ_WITHOUT_LEASE, "a leader reads without a lease while another replica is eligible", profile::IDLE;
+        B24: LEAD_WITHOUT_SPLIT_POINT, "a replica of a child leads without the split point", profile::LOST_SEEDS;
     }
     metadata {
         B2: ELECT_OUTSIDE, "elects outside the in-sync set", profile::PROPOSALS;
@@ -87,5 +97,13 @@ mistakes! {
         B14: TRUST_OLD_DISK, "an older image of a disk counts as the disk", profile::IMAGES;
         B22: KEEP_ELIGIBILITY, "a replica that has lost its disk stays eligible", profile::IDLE;
         B23: CONFIRM_WITHOUT_PROOF, "an eligible replica is trusted to have the entry at the commit limit", profile::OUTAGES;
+    }
+    splits {
+        B25: WriteBeforeSplitEntry, "a leader accepts writes before its split entry";
+        B26: SeedFromLogEnd, "a seed includes entries after the split point";
+        B27: ApplyBeforeSeed, "a parent drops the rows of a child that is not seeded";
+        B28: IgnoreDefinition, "a parent serves its child's keys until it applies the split entry";
+        B29: IgnoreRoutedCount, "a scan is served although its client does not know the split";
+        B30: RejectRetries, "a retry with a moved key is rejected although it was applied";
     }
 }

@@ -22,6 +22,8 @@
 //! [`coverage`] counts what a batch of seeds has exercised, because a passing batch with too little coverage proves
 //! nothing. The simulation must also detect every deliberate rule violation listed in [`mistake`].
 //!
+//! Any profile of level 5 can also [`split`] its table.
+//!
 //! A seed and a profile fully determine an execution. `stela-tests sim --seed N --trace` replays one and prints each
 //! step.
 
@@ -55,6 +57,7 @@ mod retention;
 pub mod run;
 mod serve;
 mod shell;
+mod split;
 mod stale_disks;
 mod streams;
 mod tablet;

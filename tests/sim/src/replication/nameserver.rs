@@ -70,6 +70,10 @@ pub struct ControllerMessage {
     pub lease: Option<(Millis, Duration)>,
     /// The drain requests of planned switches (R12), as partition, epoch and milliseconds until the deadline.
     pub drains: Vec<(PartitionKey, Epoch, u64)>,
+    /// The partition count of the permanent table, or 0 if its definition is not included.
+    pub partition_count: u32,
+    /// The replicas that must prepare for a split, each with the ID of the child (S2).
+    pub preparations: BTreeMap<PartitionKey, u32>,
 }
 
 /// An event at the nameservers.
@@ -91,6 +95,8 @@ pub enum MetaEvent {
     PlannerPass,
     /// The operator checks for partitions that only an unclean election can repair (R16).
     OperatorCheck,
+    /// The operator orders or cancels the split of the permanent table.
+    OrderSplit,
     /// The given proposal of the planner times out.
     ProposalTimeout(u64),
     /// The given heartbeat stream has ended. The flag is set if the tablet's port refuses connections.
@@ -236,6 +242,7 @@ impl Nameserver {
                     self.repair_stuck_partitions(context);
                 }
             }
+            MetaEvent::OrderSplit => self.order_split(context),
             MetaEvent::ProposalTimeout(proposal_id) => {
                 if self.planner_proposal == Some(proposal_id) {
                     self.planner_proposal = None;

@@ -237,6 +237,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
         tid: TableId(0),
         stream: None,
         ttl_changed: 0,
+        split: None,
         column_sources: Default::default(),
         db: String::new(),
         name: format!("t{number}"),

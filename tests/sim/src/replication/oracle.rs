@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use stela_shard::replica::ReadPosition;
+use stela_types::eligibility::EntryId;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
 
 use super::disk::{Entry, Log, WriteId};
@@ -402,6 +403,42 @@ impl Oracle {
         self.partitions.get(&key).map_or(0, |history| history.unclean_elections)
     }
 
+    /// Returns whether the partition itself has had an unclean election. Its count includes those of its ancestors.
+    pub fn has_had_unclean_election(&self, key: PartitionKey) -> bool {
+        self.partitions.get(&key).is_some_and(|history| history.last_unclean_epoch > Epoch(0))
+    }
+
+    /// Starts the history of a child with that of its parent, whose agreed log must end at the split point (S3).
+    pub fn start_child(
+        &mut self,
+        parent: PartitionKey,
+        child: PartitionKey,
+        point: EntryId,
+        unclean_elections: u64,
+    ) {
+        let Some(history) = self.history(parent) else { return };
+        let agreed_end = EntryId {
+            epoch: history.agreed.last().map_or(Epoch(0), |(epoch, _)| *epoch),
+            offset: Offset(history.agreed.len() as u64),
+        };
+        let inherited = PartitionHistory {
+            agreed: history.agreed.clone(),
+            offsets_by_write: history.offsets_by_write.clone(),
+            acknowledged: history.acknowledged,
+            read: history.read,
+            weak_durability: history.weak_durability,
+            unclean_elections,
+            ..PartitionHistory::default()
+        };
+
+        self.partitions.insert(child, inherited);
+        if agreed_end != point {
+            self.report_violation(format_args!(
+                "{parent}: it splits at {point:?}, but its agreed log ends at {agreed_end:?}"
+            ));
+        }
+    }
+
     /// Starts an unclean epoch whose leader has `log` (R16). Truncates the agreed log to the common prefix, and returns
     /// the acknowledged writes that this discards.
     pub fn start_unclean_epoch(
@@ -435,7 +472,7 @@ impl Oracle {
 mod tests {
     use stela_types::ids::PartitionId;
 
-    use super::super::disk::{Disk, Record};
+    use super::super::disk::{Change, Disk, Record};
     use super::*;
 
     const KEY: PartitionKey = PartitionKey { tid: TableId(1), pid: PartitionId(0) };
@@ -446,7 +483,12 @@ mod tests {
     }
 
     fn entry(epoch: u64, seq: u64) -> Entry {
-        Entry { epoch: Epoch(epoch), id: WriteId { session: 1, seq }, commit: Offset(0) }
+        Entry {
+            epoch: Epoch(epoch),
+            id: WriteId { session: 1, seq },
+            commit: Offset(0),
+            change: Change::Keyless,
+        }
     }
 
     /// Builds a log that holds the writes with these sequence numbers, all in one epoch.

@@ -68,16 +68,17 @@ impl Nameserver {
     /// Returns whether to hold back an election that follows a surrender. The delay is an injected fault that
     /// production code does not have.
     fn should_delay_election(&mut self, command: &Command, context: &mut Context) -> bool {
-        let Command::Elect(elect) = command else { return false };
-        if elect.surrendered.is_none() {
-            return false;
-        }
+        let key = match command {
+            Command::Elect(elect) if elect.surrendered.is_some() => elect.key,
+            Command::SplitPartition(split) => split.key,
+            _ => return false,
+        };
 
         let slow = context.random.chance(context.profile.slow_switch_per_mille) && !context.healed;
         let until = context.now + if slow { 1500 * MS } else { 0 };
-        let until = *self.delayed_elections.entry(elect.key).or_insert(until);
+        let until = *self.delayed_elections.entry(key).or_insert(until);
         if context.now >= until {
-            self.delayed_elections.remove(&elect.key);
+            self.delayed_elections.remove(&key);
         }
         context.now < until
     }

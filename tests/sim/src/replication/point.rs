@@ -106,6 +106,23 @@ named! {
         Served = "reads served",
         /// A corrupt replica has been replaced with an empty one.
         Rebuilt = "copies rebuilt",
+        /// A replica has prepared for a split (S2). This and all later points are steps of a split.
+        Prepared = "splits prepared",
+        /// A child has been created in the metadata, but no tablet knows yet (S3).
+        Switched = "splits decided",
+        /// A replica of a child has been seeded (S5).
+        Seeded = "children seeded",
+        /// A leader has written a split entry (S4).
+        SplitAppended = "split entries written",
+        /// A replica has applied a split entry (S6).
+        SplitApplied = "split entries applied",
+    }
+}
+
+impl Point {
+    /// Returns whether only an execution with splits reaches the point.
+    pub fn is_split_step(self) -> bool {
+        self >= Self::Prepared
     }
 }
 
@@ -221,7 +238,9 @@ impl SeededTrigger {
             Fault::FullDisk,
         ];
 
-        let point = Point::ALL[random.index(Point::ALL.len())];
+        // The steps of a split have their own triggers.
+        let point_count = Point::ALL.partition_point(|point| !point.is_split_step());
+        let point = Point::ALL[random.index(point_count)];
         let fault = match random.below(10) {
             0..=4 => Fault::PowerCut,
             5 | 6 => Fault::Kill,

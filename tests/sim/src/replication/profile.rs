@@ -5,6 +5,7 @@ use stela_types::level::Level;
 use super::fault::Fault;
 use super::liveness::LastingFault;
 use super::point::{FaultTarget, FaultTrigger, Point};
+use super::split::SplitMistake;
 use super::timing::Timeouts;
 
 /// The cluster configuration, workload and fault mix of an execution.
@@ -20,6 +21,10 @@ pub struct Profile {
     pub timeouts: Timeouts,
     /// The number of partitions.
     pub partitions: u32,
+    /// The number of partitions into which the operator splits the table, if any.
+    pub split_target: Option<u32>,
+    /// The rule for splits that the tablets violate on purpose.
+    pub split_mistake: Option<SplitMistake>,
     /// Whether tables use `sync=interval` instead of `sync=commit`.
     pub sync_interval: bool,
     /// Whether tables use `ack=leader` instead of `ack=all`.
@@ -111,6 +116,8 @@ pub const MIXED: Profile = Profile {
     replicas: 3,
     timeouts: Timeouts::REAL,
     partitions: 2,
+    split_target: None,
+    split_mistake: None,
     sync_interval: false,
     ack_leader: false,
     min_insync: 1,
@@ -654,6 +661,39 @@ pub const IMAGES: Profile = Profile {
     ..MIXED
 };
 
+/// Splits under few other faults, with writes that are often retried.
+pub const SPLITS: Profile = Profile {
+    name: "splits",
+    partitions: 1,
+    split_target: Some(4),
+    fault_interval_ms: 1000,
+    faults: &[(Fault::Kill, 10), (Fault::Break, 10), (Fault::CutOff, 5), (Fault::Pause, 5)],
+    triggers: &[FaultTrigger::new(Point::Prepared, Fault::WrongSuspicion, 100)],
+    slow_switch_per_mille: 0,
+    max_sync_ms: 15,
+    writers: 6,
+    fault_phase_ms: 3000,
+    ..MIXED
+};
+
+/// Parents that turn out to be corrupt before their children are seeded (S8).
+pub const LOST_SEEDS: Profile = Profile {
+    name: "lost seeds",
+    triggers: &[
+        FaultTrigger::new(Point::Switched, Fault::LogCorruption, 400).targeting(FaultTarget::Other),
+        FaultTrigger::new(Point::Switched, Fault::RuntimeCorruption, 400)
+            .targeting(FaultTarget::Same),
+        FaultTrigger::new(Point::Switched, Fault::Blackout, 200),
+        FaultTrigger::new(Point::Switched, Fault::Kill, 300).targeting(FaultTarget::Same),
+    ],
+    downtime_ms: 200,
+    allow_total_loss: true,
+    ..SPLITS
+};
+
+/// The profiles that a batch with splits uses in addition to [`ALL`].
+pub const SPLIT_ONLY: [Profile; 2] = [SPLITS, LOST_SEEDS];
+
 /// The profiles that a batch uses. The seed selects one of them round-robin.
 pub const ALL: [Profile; 22] = [
     MIXED,
@@ -695,4 +735,22 @@ pub fn is_required_in_batch(fault: Fault) -> bool {
 pub fn for_seed(seed: u64) -> Profile {
     let index = usize::try_from(seed % ALL.len() as u64).unwrap_or(0);
     ALL[index]
+}
+
+/// Returns the profile that a batch with splits uses for a seed.
+pub fn for_split_seed(seed: u64) -> Profile {
+    let index = usize::try_from(seed).unwrap_or(0) % (ALL.len() + SPLIT_ONLY.len());
+    let profile = ALL.get(index).unwrap_or_else(|| &SPLIT_ONLY[index - ALL.len()]);
+    with_splits(*profile, seed)
+}
+
+/// Adds a split to a profile. The seed selects the partition counts.
+pub fn with_splits(profile: Profile, seed: u64) -> Profile {
+    let (partitions, target) = match seed % 7 {
+        0 => (1, 8),
+        1 => (3, 6),
+        2 => (2, 4),
+        _ => (1, 4),
+    };
+    Profile { partitions, split_target: Some(target), level: Level::KNOWN, ..profile }
 }

@@ -258,6 +258,7 @@ impl Nameserver {
                     .is_some_and(|partition| partition.eligibility.awaits_fencing);
                 context.coverage.eligible_elections += u64::from(is_from_outside);
             }
+            (Command::SplitPartition(split), _) => self.observe_split(split, context),
             (Command::ChangeInSync(change), Reply::Version(_)) => {
                 let revoked =
                     change.eligibility.revoked.iter().map(|tablet| (change.key, node_of(*tablet)));
@@ -331,6 +332,7 @@ fn is_requested_election(before: &State, key: PartitionKey, commands: &[Command]
 
     commands.iter().any(|command| match command {
         Command::Order(_) => true,
+        Command::SplitPartition(split) => split.key == key,
         Command::Elect(elect) if elect.key == key && !elect.auto => {
             is_requested || elect.surrendered.is_some() || elect.unclean.is_some()
         }

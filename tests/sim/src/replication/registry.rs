@@ -6,12 +6,14 @@ use stela_proto::heartbeat as pb;
 use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
+use stela_types::split::Partitioning;
 
 use super::clock::MS;
 use super::context::{Event, NAMESERVER, TabletAction, trace};
 use super::fault::Fault;
 use super::nameserver::{HeartbeatStream, MetaEvent};
 use super::point::Point;
+use super::split;
 use super::tablet::{Machine, Process, tablet_id_of};
 use super::wire::Pipe;
 use super::world::World;
@@ -368,9 +370,13 @@ impl World {
 
 /// Describes each replica of the process for a heartbeat.
 fn replica_reports(machine: &Machine, process: &Process) -> Vec<pb::ReplicaReport> {
+    let partitioning =
+        Partitioning::new(machine.initial_partitions, machine.directory.partition_count);
     let reports = process.shard.partitions.iter().map(|(key, replica)| {
         let log = machine.disk.written(*key);
         let served = replica.served.filter(|(epoch, _)| *epoch == replica.core.epoch());
+        let has_split = key.tid == split::TABLE && partitioning.has_split();
+        let stored = log.key_space_at(partitioning.first_key_space(key.pid), replica.applied);
 
         pb::ReplicaReport {
             tid: key.tid.0,
@@ -386,6 +392,8 @@ fn replica_reports(machine: &Machine, process: &Process) -> Vec<pb::ReplicaRepor
             commit: replica.visible_position().offset.0,
             eligible_version: replica.core.eligible_version().unwrap_or_default().0,
             epoch_start: served.map(|(_, start)| start.0),
+            modulus: if has_split { stored.modulus } else { 0 },
+            prepared_child: process.splits.prepared.get(key).copied().unwrap_or(0),
             ..Default::default()
         }
     });

@@ -15,7 +15,7 @@ use stela_types::schema::{Ack, Options};
 use stela_types::wire::View;
 
 use super::client::Request;
-use super::disk::{Disk, Entry, WriteId};
+use super::disk::{Change, Disk, Entry, WriteId};
 
 /// The outgoing messages of one stream.
 #[derive(Default)]
@@ -35,8 +35,8 @@ impl<B> Queue<B> for Outbox<B> {
 /// A client request that is waiting for its write to be acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// The client's request.
-    pub request: Request,
+    /// The client's request, or `None` for a split entry.
+    pub request: Option<Request>,
     /// The id of the write.
     pub id: WriteId,
     /// The effective ack level, which determines the replicas that must have the write (R34).
@@ -100,7 +100,7 @@ impl SimReplica {
     }
 
     /// Builds a replica from the log. Entries that are known to be committed are readable immediately. With
-    /// `ack=leader`, all entries are (R34).
+    /// `ack=leader`, all entries are (R34). A split entry waits until the tablet knows its assignments (S6).
     pub fn load(
         make_core: MakeCore,
         identity: Identity,
@@ -110,8 +110,10 @@ impl SimReplica {
     ) -> Self {
         let log = disk.written(identity.key);
         let corrupt = disk.is_corrupt(identity.key);
-        let stored = Stored { corrupt, ..log.stored() };
-        let commit = stored.commit;
+        let last_loadable = log.last_before_split(identity.key.pid);
+        let recovered = log.stored();
+        let commit = recovered.commit.min(last_loadable);
+        let stored = Stored { corrupt, commit, ..recovered };
         let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
         let state = ReplicaState::new(make_core(identity.clone(), stored, now), corruption);
 
@@ -124,7 +126,7 @@ impl SimReplica {
             min_insync_met_at: Offset(0),
         };
 
-        let last_readable = if options.ack == Ack::Leader { replica.last } else { commit };
+        let last_readable = if options.ack == Ack::Leader { last_loadable } else { commit };
         replica.reload_entries(disk, identity.key, last_readable);
         replica
     }
@@ -148,6 +150,15 @@ impl SimReplica {
             view.in_sync.iter().any(|member| member.tablet == tablet && !member.untrusted)
         };
         self.last == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
+    }
+
+    /// Returns whether a replica of a child may lack inherited rows (S8). A real one receives them in one snapshot, so
+    /// this one also hides them until it has applied them all.
+    pub fn may_lack_inherited_rows(&self) -> bool {
+        let Some(view) = self.core.view() else { return true };
+        let is_applying = view.last_unclean == Epoch(0)
+            && view.split_point(view.key.pid).is_some_and(|point| self.applied < point.offset);
+        self.core.lacks_split_point() || is_applying
     }
 
     /// Rebuilds the core from the log. `written` is the previous core's last write that is not synced yet.
@@ -189,7 +200,7 @@ impl Replica for SimReplica {
     type Core = Box<dyn Core>;
     type Waiter = Waiter;
     type Received = ReceivedEntry;
-    type Body = WriteId;
+    type Body = (WriteId, Change);
     type ToFollower = Outbox<FollowerOutbox>;
     type ToLeader = Outbox<LeaderOutbox>;
 

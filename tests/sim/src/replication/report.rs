@@ -21,7 +21,7 @@ struct Metric {
 
 /// The metrics that a batch must satisfy.
 const METRICS: [Metric; 6] = [
-    Metric { name: "partitions", value: |metrics| metrics.partitions, required_range: (2, 3) },
+    Metric { name: "partitions", value: |metrics| metrics.partitions, required_range: (2, 4) },
     Metric { name: "replicas", value: |metrics| metrics.replicas, required_range: (3, 3) },
     Metric { name: "steps", value: |metrics| metrics.steps, required_range: (300, u64::MAX) },
     Metric {
@@ -66,7 +66,7 @@ impl Report {
     fn add(&mut self, seed: u64, profile: Profile, result: SeedResult) {
         let coverage = &result.coverage;
         self.metrics.push(SeedMetrics {
-            partitions: u64::from(profile.partitions),
+            partitions: u64::from(profile.split_target.unwrap_or(profile.partitions)),
             replicas: profile.replicas as u64,
             steps: coverage.steps,
             leader_changes: coverage.leader_changes,
@@ -102,8 +102,13 @@ impl Report {
         values.get(values.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Describes everything that the batch did not cover sufficiently.
+    /// Describes everything that the batch did not cover sufficiently. A batch with splits only has to cover those.
     pub fn coverage_gaps(&self) -> Vec<String> {
+        let missing = if self.coverage.splits > 0 {
+            self.coverage.missing_in_splits()
+        } else {
+            self.coverage.missing()
+        };
         let out_of_range = METRICS.iter().filter(|metric| {
             let median = self.median(metric);
             median < metric.required_range.0 || median > metric.required_range.1
@@ -112,7 +117,7 @@ impl Report {
             .map(|metric| format!("{} {} in the median", self.median(metric), metric.name));
 
         out_of_range
-            .chain(self.coverage.missing().into_iter().map(|gap| format!("never happened: {gap}")))
+            .chain(missing.into_iter().map(|gap| format!("never happened: {gap}")))
             .collect()
     }
 }

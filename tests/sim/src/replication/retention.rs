@@ -92,7 +92,7 @@ impl World {
 impl Machine {
     /// Returns whether the machine's replica of the partition has neither lost data nor been found corrupt.
     pub(super) fn is_intact(&self, key: PartitionKey) -> bool {
-        !self.lost_data && !self.has_corrupt_replica(key)
+        !self.lost_data && !self.has_corrupt_replica(key) && !self.lost_seeds.contains(&key)
     }
 
     /// Returns whether the machine has synced the write. A disk that a fault has destroyed counts too, because a leader

@@ -7,14 +7,15 @@ use stela_shard::replica::{ReadPosition, RequestId};
 use stela_shard::writes::{self, WriteStatus};
 use stela_types::schema::{Ack, Read};
 
-use super::client::{ClientOp, Outcome, Request};
+use super::client::{ClientOp, Outcome, Request, Route};
 use super::clock::{MS, SimTime};
 use super::context::{Event, TabletAction};
-use super::disk::WriteId;
+use super::disk::{Change, WriteId};
 use super::oracle::ZonedWrite;
 use super::point::Point;
 use super::replica::{SimReplica, Waiter};
 use super::shell::ShardContext;
+use super::split::parent_of;
 use super::tablet::ReadStart;
 
 /// The maximum time that a read waits for a permit, in milliseconds.
@@ -41,12 +42,18 @@ impl ShardContext<'_> {
 
     /// Serves a follower read if this replica has reached the position that the client has already seen (R35).
     fn serve_follower_read(&mut self, request: Request, seen: ReadPosition) {
+        if let Some(outcome) = self.reject_misrouted_read(request) {
+            return self.reply_to_client(request, outcome);
+        }
+
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let replica = self.process.shard.partitions.get(&key);
         let tablet = self.process.tablet;
+        let is_child = parent_of(key, self.context.profile.partitions).is_some();
 
-        let readable = replica.filter(|replica| {
+        let complete = replica.filter(|replica| !is_child || !replica.may_lack_inherited_rows());
+        let readable = complete.filter(|replica| {
             replica.health.quarantine().is_none()
                 && !replica.health.is_suspended()
                 && !replica.awaits_initial_data(tablet)
@@ -68,6 +75,12 @@ impl ShardContext<'_> {
 
         let process = (self.node, self.process.incarnation);
         self.context.oracle.check_follower_read(key, process, visible, seen);
+        self.context.check_read_keys(
+            request,
+            replica.core.epoch(),
+            replica.applied,
+            self.disk.written(key),
+        );
         self.context.coverage.follower_reads += 1;
         self.reply_to_client(request, Outcome::Done(visible));
     }
@@ -104,12 +117,23 @@ impl ShardContext<'_> {
 
         let table_ack = replica.options.ack;
         let min_zones = replica.options.min_insync_zones;
-        let waiter =
-            Waiter { request, id, level: replica.core.ack_level(requested_ack), table_ack };
+        let waiter = Waiter {
+            request: Some(request),
+            id,
+            level: replica.core.ack_level(requested_ack),
+            table_ack,
+        };
         let request_id = RequestId { session: id.session, seq: id.seq };
         let dedup_status = replica.dedup.lookup(id.session, id.seq, true);
+        if let Some(outcome) = self.prepare_write(request, dedup_status) {
+            return Some(outcome);
+        }
 
-        match writes::enqueue(self, key, (request_id, dedup_status), id, waiter) {
+        let change = match request.route {
+            Route::Key(row) => Change::Row(row),
+            Route::Direct | Route::Scan(_) => Change::Keyless,
+        };
+        match writes::enqueue(self, key, (request_id, dedup_status), (id, change), waiter) {
             WriteStatus::Waits => None,
             WriteStatus::Done(offset, waiter) => {
                 // The request is a retry of a completed write. The same guarantees apply to its reply.
@@ -120,6 +144,7 @@ impl ShardContext<'_> {
                 let position = ReadPosition { unclean_elections: replica.uncleans, offset };
                 if waiter.level == Ack::All {
                     self.context.oracle.check_write_committed(key, epoch, process, offset, id);
+                    self.context.splits.record_acknowledgement(request);
                 }
                 if min_zones > 1 {
                     self.context.zoned_writes.push(ZonedWrite { key, offset, id, min_zones });
@@ -146,6 +171,10 @@ impl ShardContext<'_> {
         deadline: SimTime,
         start: ReadStart,
     ) {
+        if let Some(outcome) = self.reject_misrouted_read(request) {
+            return self.reply_to_client(request, outcome);
+        }
+
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let shard = &self.process.shard;
@@ -175,6 +204,7 @@ impl ShardContext<'_> {
                     || replica.core.may_read(self.now, self.now, &env).is_err();
                 let floor_at_start = is_confirmed.then_some(start.floor);
                 self.context.oracle.check_leader_read(node, (key, epoch), applied, floor_at_start);
+                self.context.check_read_keys(request, epoch, applied, self.disk.written(key));
 
                 self.context.coverage.reads += 1;
                 self.context.reached(Point::Served, node);

@@ -7,8 +7,8 @@ use stela_replica::message::{Conn, Input, Output, Timing, ToFollower, ToLeader, 
 use stela_shard::batch::{self, PendingWork};
 use stela_shard::host::{Host, TruncateError, WriteFailure};
 use stela_shard::outputs::commit;
+use stela_shard::replica::ApplyError;
 use stela_shard::replica::ReadPosition;
-use stela_shard::replica::{Applied, ApplyError};
 use stela_shard::restart::{quarantine, resume_expired};
 use stela_shard::shard::{Incoming, Shard};
 use stela_shard::step::{self, step};
@@ -173,8 +173,8 @@ impl Host for ShardContext<'_> {
     fn apply(&mut self, key: PartitionKey) -> Result<(), ApplyError> {
         // Occasionally the entries cannot all be applied within one critical section.
         let late = self.context.random.chance(20);
+        self.apply_entries(key, late)?;
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
-        replica.apply(|| late, |_| Ok(Applied::Done))?;
 
         // Entries that have become readable must match the agreed log, or extend it.
         let epoch = replica.core.epoch();
@@ -208,6 +208,7 @@ impl Host for ShardContext<'_> {
         let zones_raised_at = replica.zones_raised_at;
 
         for (offset, waiter) in waiters {
+            let Some(request) = waiter.request else { continue };
             if min_zones > 1 && offset > zones_raised_at {
                 self.context.zoned_writes.push(ZonedWrite {
                     key,
@@ -218,7 +219,7 @@ impl Host for ShardContext<'_> {
             }
 
             if waiter.level == Ack::Leader {
-                self.acknowledge_early(waiter, ReadPosition { unclean_elections, offset });
+                self.acknowledge_early(request, waiter, ReadPosition { unclean_elections, offset });
                 continue;
             }
 
@@ -230,8 +231,9 @@ impl Host for ShardContext<'_> {
             }
 
             self.context.oracle.check_acknowledgement(key, epoch, process, offset, waiter.id);
+            self.context.splits.record_acknowledgement(request);
             self.reply_to_client(
-                waiter.request,
+                request,
                 Outcome::Done(ReadPosition { unclean_elections, offset }),
             );
             self.context.reached(Point::Acknowledged, self.node);
@@ -243,8 +245,8 @@ impl Host for ShardContext<'_> {
             WriteFailure::NotWritten(_) => None,
             WriteFailure::NotLeading | WriteFailure::NoLease => self.process.leader_hint(key),
         };
-        for waiter in waiters {
-            self.reply_to_client(waiter.request, Outcome::Rejected(hint));
+        for request in waiters.into_iter().filter_map(|waiter| waiter.request) {
+            self.reply_to_client(request, Outcome::Rejected(hint));
         }
     }
 
@@ -310,8 +312,12 @@ impl Host for ShardContext<'_> {
     fn changed(&mut self, key: PartitionKey) {
         let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return };
         let commit = replica.core.commit();
-        // The commit offset may decrease only after an election that is recorded as unclean (R16).
-        if commit < replica.exposed_commit && self.context.oracle.unclean_elections(key) == 0 {
+        // The commit offset may decrease only after an election that is recorded as unclean (R16), or in a seed that
+        // lacks the split point (S7).
+        if commit < replica.exposed_commit
+            && !replica.core.lacks_split_point()
+            && self.context.oracle.unclean_elections(key) == 0
+        {
             self.context.oracle.report_violation(format_args!(
                 "{key}: the commit offset of {} went back from {} to {commit}",
                 self.node, replica.exposed_commit
@@ -347,8 +353,9 @@ impl Host for ShardContext<'_> {
 /// Converts a record of a batch to its form on the simulated disk.
 fn to_disk_record(key: PartitionKey, record: &batch::Record<SimReplica>) -> Record {
     match record {
-        batch::Record::New { accepted, body, .. } => {
-            let entry = Entry { epoch: accepted.epoch, id: *body, commit: accepted.commit };
+        batch::Record::New { accepted, body: (id, change), .. } => {
+            let entry =
+                Entry { epoch: accepted.epoch, id: *id, commit: accepted.commit, change: *change };
             Record::Entry(key, accepted.offset, entry)
         }
         batch::Record::Received { entry: ReceivedEntry(offset, entry), .. } => {
@@ -365,13 +372,14 @@ impl ShardContext<'_> {
         if let Record::Entry(key, offset, entry) = record {
             let log = self.disk.written(*key);
             self.context.oracle.check_append(self.node, *key, *offset, *entry, log);
+            self.context.check_row_owner(*key, *offset, *entry, log);
         }
     }
 
     /// Acknowledges an `ack=leader` write without waiting for the followers (R34). The write may be lost later but,
     /// like any entry, must not be discarded without a trace.
-    fn acknowledge_early(&mut self, waiter: Waiter, position: ReadPosition) {
-        let Waiter { request, id, table_ack, .. } = waiter;
+    fn acknowledge_early(&mut self, request: Request, waiter: Waiter, position: ReadPosition) {
+        let Waiter { id, table_ack, .. } = waiter;
         let requested_ack =
             if let ClientOp::Put(_, requested_ack) = request.op { requested_ack } else { None };
         if requested_ack.unwrap_or(table_ack) == Ack::All {
@@ -421,6 +429,7 @@ impl ShardContext<'_> {
         match action {
             TabletAction::Tick => {
                 let interval_ms = self.context.timeouts.tick_interval_ms;
+                self.advance_splits();
                 step::tick(self, ms(interval_ms));
                 resume_expired(self);
                 self.context.schedule_after(
@@ -461,6 +470,7 @@ impl ShardContext<'_> {
             }
             TabletAction::RetryParkedReads => self.retry_parked_reads(),
             TabletAction::ReplaceCorrupt(key) => self.replace_corrupt_replica(key),
+            TabletAction::Seed(key) => self.seed(key),
             // `World` handles these actions, because they involve the nameservers.
             TabletAction::Register
             | TabletAction::Registered

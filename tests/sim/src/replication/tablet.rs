@@ -17,6 +17,8 @@ use super::clock::{Clock, SimTime};
 use super::context::Context;
 use super::disk::{Disk, Log};
 use super::replica::{MakeCore, SimReplica};
+use super::split::parent_of;
+use super::split::seeding::LocalSplits;
 use super::stale_disks::DiskSnapshot;
 use super::timing::Timeouts;
 
@@ -75,6 +77,8 @@ pub struct Process {
     pub dropping: BTreeMap<TableId, usize>,
     /// The replicas that were removed from this tablet.
     pub removing: BTreeMap<PartitionKey, ReplicaRemoval>,
+    /// The progress of partition splits.
+    pub splits: LocalSplits,
 }
 
 /// The progress of deleting a replica that was removed from its partition.
@@ -101,6 +105,8 @@ pub struct DirectoryFiles {
     pub decision: u64,
     /// The partitions on this tablet, with the options of their tables.
     pub partitions: BTreeMap<PartitionKey, Options>,
+    /// The partition count in the permanent table's definition, or 0 if the tablet does not have it.
+    pub partition_count: u32,
     /// The unique id of the directory.
     pub id: u64,
 }
@@ -133,6 +139,10 @@ pub struct Machine {
     pub lost_data: bool,
     /// The partitions that were found corrupt since the last registration.
     pub found_corrupt: BTreeSet<PartitionKey>,
+    /// The children whose rows were lost before their seed, and have not been replicated again.
+    pub lost_seeds: BTreeSet<PartitionKey>,
+    /// The number of partitions with which the permanent table was created.
+    pub initial_partitions: u32,
     /// The number of times that the machine has lost written data.
     pub losses: u64,
     /// The most recent disk snapshots, taken at each process start and by injected faults.
@@ -175,6 +185,8 @@ impl Machine {
             clean: true,
             lost_data: false,
             found_corrupt: BTreeSet::new(),
+            lost_seeds: BTreeSet::new(),
+            initial_partitions: context.profile.partitions,
             losses: 0,
             snapshots: VecDeque::new(),
             destroyed_disks: Vec::new(),
@@ -225,6 +237,7 @@ impl Machine {
             surrendered: BTreeMap::new(),
             dropping: BTreeMap::new(),
             removing: BTreeMap::new(),
+            splits: LocalSplits::default(),
         };
 
         for (key, options) in &self.directory.partitions {
@@ -264,8 +277,17 @@ impl Machine {
         }
     }
 
+    /// Returns the partition whose log has the entries of `key`. For an unseeded child, that is an ancestor.
+    pub fn source_of(&self, key: PartitionKey) -> PartitionKey {
+        match parent_of(key, self.initial_partitions) {
+            Some(parent) if !self.directory.partitions.contains_key(&key) => self.source_of(parent),
+            _ => key,
+        }
+    }
+
     /// Returns the part of a partition's log that is as durable as the table requires.
     pub fn stable_log(&self, key: PartitionKey, partition: &Partition) -> &Log {
+        let key = self.source_of(key);
         if partition.may_lose_tail { self.disk.written(key) } else { self.disk.durable(key) }
     }
 
@@ -294,6 +316,7 @@ impl DirectoryFiles {
             controller: 0,
             decision: 0,
             partitions: BTreeMap::new(),
+            partition_count: 0,
             id: context.next_id(),
         }
     }

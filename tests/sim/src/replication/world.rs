@@ -112,6 +112,11 @@ impl World {
             self.context.schedule_after(20 * MS, Event::Client(client, ClientEvent::NextRequest));
         }
         self.context.schedule_after(500 * MS, Event::NextFault);
+
+        if profile.split_target.is_some() {
+            let delay = self.context.random.below(profile.fault_phase_ms * MS / 4);
+            self.context.schedule_after(delay, Event::Meta(MetaEvent::OrderSplit));
+        }
     }
 
     pub(super) fn apply_commands(&mut self, commands: &[Command]) -> Vec<Reply> {
@@ -156,6 +161,7 @@ impl World {
         }
 
         self.check_discarded_writes();
+        self.check_rows();
         let mut coverage = std::mem::take(&mut self.context.coverage);
         coverage.acknowledged = self.context.oracle.acknowledged_count();
         SeedResult {
