@@ -3,10 +3,15 @@
 //! ```text
 //! dead rows:  for each range, in ascending order: the distance from the previous range, its length (varints)
 //! ```
+//!
+//! A run that a split has [`shared`] has further encodings.
+
+mod shared;
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use self::shared::{BITMAP_PREFIX, RANGES_PREFIX};
 use crate::codec::input::{Input, put_varint};
 
 const PAGE_WORDS: usize = 256;
@@ -24,6 +29,7 @@ struct Page {
 impl Page {
     const LIVE: Self = Self { dead: 0, words: None };
 
+    #[inline]
     fn word(&self, index: usize) -> u64 {
         match &self.words {
             Some(words) => words[index],
@@ -55,6 +61,8 @@ pub struct DeadRows {
     len: u64,
     /// The number of pages that have a bitmap.
     bitmaps: usize,
+    /// Whether a split has given some of the rows to another partition.
+    is_shared: bool,
 }
 
 impl DeadRows {
@@ -192,6 +200,10 @@ impl DeadRows {
     /// Returns the encoded set.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        if self.is_shared { self.encode_shared() } else { self.encode_ranges() }
+    }
+
+    fn encode_ranges(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut previous_end = 0;
         for range in self.ranges() {
@@ -205,8 +217,13 @@ impl DeadRows {
     /// Decodes the set of a run that has `rows` rows. Returns `None` if the input is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8], rows: u64) -> Option<Self> {
-        let mut input = Input(bytes);
-        let mut dead = Self::default();
+        if let Some(bitmap) = bytes.strip_prefix(BITMAP_PREFIX) {
+            return Self::decode_bitmap(bitmap, rows);
+        }
+
+        let shared_ranges = bytes.strip_prefix(RANGES_PREFIX);
+        let mut input = Input(shared_ranges.unwrap_or(bytes));
+        let mut dead = Self { is_shared: shared_ranges.is_some(), ..Self::default() };
         let mut end = 0u64;
         while !input.0.is_empty() {
             let start = end.checked_add(input.varint()?)?;

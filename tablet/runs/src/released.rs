@@ -260,3 +260,25 @@ fn dead_rows_match_the_released_format() {
     };
     assert_golden_round_trip(FILE, "DeadRows", since_level(4, samples), write, read);
 }
+
+#[test]
+fn dead_rows_of_shared_runs_match_the_released_format() {
+    const RUN_ROWS: u64 = 1 << 20;
+    let samples = |_| {
+        let ranges = vec![0..1, 70_000..RUN_ROWS];
+        let bitmap = vec![0..1, 2..5, 63..66, 100..101];
+        vec![("ranges".into(), ranges), ("bitmap".into(), bitmap)]
+    };
+    let write = |ranges: &Vec<Range<u64>>| {
+        let mut mask = DeadRows::default();
+        for range in ranges {
+            mask.insert(range.clone());
+        }
+        DeadRows::default().giving_away(&mask, RUN_ROWS).encode()
+    };
+    let read = |bytes: &[u8]| {
+        let dead = DeadRows::decode(bytes, RUN_ROWS).filter(DeadRows::is_shared);
+        Ok::<_, &str>(dead.ok_or("the dead rows are malformed")?.ranges().collect())
+    };
+    assert_golden_round_trip(FILE, "SharedDeadRows", since_level(5, samples), write, read);
+}
