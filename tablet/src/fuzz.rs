@@ -532,6 +532,7 @@ fn assert_same_entry(entry: &Entry<'_>, decoded: &Entry<'_>) {
             assert_eq!(a.by_index(), b.by_index());
         }
         (Content::Marker(a), Content::Marker(b)) => assert_eq!(a, b),
+        (Content::Split(a), Content::Split(b)) => assert_eq!(a, b),
         _ => panic!("it is of another kind"),
     }
 }
@@ -570,6 +571,7 @@ fn reencode(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::Expiry(_) => Writer::expiry(now),
         Content::ExpiryRules(rules) => return Writer::expiry_rules(now, &rules.by_index()),
         Content::Marker(marker) => Writer::marker(now, &marker),
+        Content::Split(split) => return Writer::split(now, &split),
     };
 
     write_content(entry, &mut writer);
@@ -604,6 +606,6 @@ fn write_content(entry: &Entry<'_>, writer: &mut Writer) {
                 writer.expiry_range(&range);
             }
         }
-        Content::ExpiryRules(_) | Content::Marker(_) => {}
+        Content::ExpiryRules(_) | Content::Marker(_) | Content::Split(_) => {}
     }
 }

@@ -102,6 +102,7 @@
 //! | Free expired rows | [`Store::sweep_memtable`], [`Store::trim_runs`], [`Store::obsolete_runs`] |
 //! | Flush | [`Store::trim_memtable_keys`], [`Store::flush`]; below format level 4, [`Store::save`] |
 //! | Merge | [`merge::merge_runs`], [`merge::Splice`], [`Store::replace_manifest`] |
+//! | Split | [`Store::key_space`], [`Store::unprepared_runs`], [`Store::narrow`], [`Store::into_seed`] |
 //! | Measure | [`Store::records`], [`Store::keys`], [`Store::data_bytes`], [`Store::memory`], [`Store::disk`] |
 //!
 //! # Modules
@@ -114,7 +115,7 @@
 //! | Data on disk and in memory | [`snapshot`], [`reaper`], [`memtable`] |
 //! | The state of a replica | [`rows`], [`store`] |
 //! | Requests | [`read`], [`mod@write`] |
-//! | Maintenance | [`merge`], [`flush`], [`recovery`] |
+//! | Maintenance | [`merge`], [`flush`], [`seed`], [`recovery`] |
 
 pub mod entry;
 pub mod expiry;
@@ -128,6 +129,7 @@ pub mod read;
 pub mod reaper;
 pub mod recovery;
 pub mod rows;
+pub mod seed;
 pub mod snapshot;
 pub mod store;
 #[cfg(test)]

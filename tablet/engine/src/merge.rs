@@ -79,7 +79,13 @@ impl<'a> Splice<'a> {
         let mut runs = self.runs.to_vec();
         let mut layers = runs[self.index].layers().to_vec();
         layers.splice(self.replaced, (output.live_rows() > 0).then_some(output));
-        runs[self.index] = IndexRuns::new(layers, runs[self.index].keys);
+
+        // The number of keys may be an estimate, as after a split, but a single run knows it exactly.
+        let keys = match &layers[..] {
+            [only] if only.dead.is_empty() => only.run().keys(),
+            _ => runs[self.index].keys,
+        };
+        runs[self.index] = IndexRuns::new(layers, keys);
         Ok(runs)
     }
 }

@@ -186,6 +186,12 @@ impl DedupSnapshot {
         Self { committed, ..Self::default() }
     }
 
+    /// Returns the state at an earlier offset. The entries after that offset must have no request IDs.
+    #[must_use]
+    pub fn rewound_to(self, committed: Offset) -> Self {
+        Self { committed, ..self }
+    }
+
     /// Validates the state for a snapshot at the offset `offset`.
     ///
     /// # Errors

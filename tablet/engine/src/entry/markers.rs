@@ -75,6 +75,12 @@ impl Markers {
         self.list.is_empty()
     }
 
+    /// Returns whether the entry at `offset` is a marker.
+    #[must_use]
+    pub fn is_marker(&self, offset: Offset) -> bool {
+        self.list.binary_search_by_key(&offset, |(marked, _)| *marked).is_ok()
+    }
+
     /// Records the next marker, which replaces any markers at or after its offset.
     pub fn push(&mut self, entry: MarkerEntry) {
         if self.stream != entry.stream {

@@ -14,6 +14,7 @@
 //! marker of replication between clusters (kinds 10 and 12): see `markers`
 //! expiry rules (kind 11): see `rules`
 //! put of points (kind 13): see `merging`
+//! split of the partition (kind 14): see `split`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
@@ -22,7 +23,7 @@
 //! deletion, `a` and `b` are the newest and the oldest bound of a time range, or the timestamp and the hash of a row.
 //!
 //! [`writer`] encodes a body, and [`Entry::parse`] reads it with a [`cursor`]. Its content is described by [`put`]
-//! (with [`replacing`] and [`merging`]), [`delete`], [`expiry`], [`rules`] or [`markers`].
+//! (with [`replacing`] and [`merging`]), [`delete`], [`expiry`], [`rules`], [`split`] or [`markers`].
 //!
 //! **Invariants**
 //! * From format level 2, every entry records when its leader accepted it, which enables point-in-time restore.
@@ -43,6 +44,7 @@ mod merging;
 mod put;
 mod replacing;
 mod rules;
+mod split;
 mod writer;
 
 use bytes::Bytes;
@@ -59,6 +61,7 @@ pub use self::merging::MergeTerms;
 pub use self::put::{Dimension, Dimensions, Expected, PutCondition, Row, Rows};
 pub use self::replacing::ReplaceTerms;
 pub use self::rules::LoggedRules;
+pub use self::split::{SplitEntry, is_split};
 pub use self::writer::Writer;
 
 // The kinds of entries. The plain kinds are those of earlier versions.
@@ -75,6 +78,7 @@ const MARKER: u8 = 10;
 const EXPIRY_RULES: u8 = 11;
 const UNIQUE_MARKER: u8 = 12;
 const MERGING: u8 = 13;
+const SPLIT: u8 = 14;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 /// The bytes of the header that hold the session and the sequence number.
 const REQUEST_ID_RANGE: std::ops::Range<usize> = 1..17;
@@ -122,6 +126,7 @@ fn is_timed(kind: u8) -> bool {
             | MARKER
             | UNIQUE_MARKER
             | EXPIRY_RULES
+            | SPLIT
     )
 }
 
@@ -173,6 +178,8 @@ pub enum Content<'a> {
     ExpiryRules(LoggedRules<'a>),
     /// Marks a change of the leader or of the primary cluster. It changes no rows.
     Marker(MarkerEntry),
+    /// Removes the keys that a split has given to a child.
+    Split(SplitEntry),
 }
 
 /// The hash that identifies a value in a deletion.
@@ -258,6 +265,11 @@ impl<'a> Entry<'a> {
                 let marker = MarkerEntry::decode(fields, nonce.try_into().ok());
                 Content::Marker(marker.ok_or(Malformed("the marker is invalid"))?)
             }
+            SPLIT => {
+                cursor.u64().ok_or(TRUNCATED)?;
+                let split = SplitEntry::decode(&mut cursor);
+                Content::Split(split.ok_or(Malformed("the split is invalid"))?)
+            }
             _ => return Err(Malformed("of a kind that this version does not know")),
         };
 
@@ -300,7 +312,7 @@ impl<'a> Entry<'a> {
                 }
                 rules.0
             }
-            Content::Marker(_) => cursor,
+            Content::Marker(_) | Content::Split(_) => cursor,
         };
 
         if count != cursor.remaining {
@@ -446,7 +458,7 @@ mod tests {
         }
 
         #[test]
-        fn foreign_bytes_do_not_panic(kind in 0u8..12, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
+        fn foreign_bytes_do_not_panic(kind in 0..=SPLIT, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
             let _ = Entry::parse(&bytes);
             let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
             if let Ok(entry) = Entry::parse(&shaped) {
@@ -456,6 +468,7 @@ mod tests {
                     Content::Expiry(expiry) => expiry.for_each(drop),
                     Content::ExpiryRules(rules) => drop(rules.by_index()),
                     Content::Marker(marker) => prop_assert_ne!(marker.offset.0, 0),
+                    Content::Split(split) => prop_assert!(split.is_valid()),
                 }
             }
         }
@@ -520,7 +533,7 @@ mod tests {
     #[test]
     fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = MERGING + 1;
+        body[0] = SPLIT + 1;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))

@@ -434,6 +434,28 @@ impl Memtable {
         Some((number, hash | unused_bits))
     }
 
+    /// Removes the keys that fail a predicate from `count` buckets, starting at the hash `from`. Returns the hash at
+    /// which to continue, which is `None` at the end.
+    pub(crate) fn retain_keys(
+        &mut self,
+        mut from: u64,
+        count: usize,
+        is_kept: impl Fn(&[u8]) -> bool,
+    ) -> Option<u64> {
+        for _ in 0..count {
+            let (bucket, last) = self.covering(from)?;
+
+            // Removing a key moves the last one into its slot, so the slots are visited backwards.
+            for slot in (0..self.buckets[bucket].slots.len()).rev() {
+                if !is_kept(&self.buckets[bucket].slots[slot].key) {
+                    self.edit(bucket, slot, |_| false);
+                }
+            }
+            from = last.checked_add(1)?;
+        }
+        Some(from)
+    }
+
     /// Scans `count` buckets for expired rows, starting at the hash `from`. Returns the hash range of the buckets that
     /// have some, and the hash at which to continue, which is `None` at the end.
     #[must_use]

@@ -77,6 +77,7 @@ impl Store {
         }
 
         store.markers = header.markers.clone();
+        store.splits.clone_from(&header.splits);
         for (expiry, saved) in store.expiry.iter_mut().zip(&header.expiry) {
             expiry.clone_from(saved);
         }

@@ -17,7 +17,7 @@ use super::log_scan::{EntryLocation, RecoveredReplica};
 use super::offset_index::OffsetIndex;
 use super::replay::{ReplayError, ReplaySource};
 use super::replica_log::RecentEntry;
-use crate::entry::{Entry, Malformed};
+use crate::entry::{Content, Entry, Malformed};
 use crate::snapshot::Snapshot;
 use crate::snapshot::skipped_puts::SkippedPuts;
 use crate::store::Store;
@@ -245,7 +245,7 @@ struct ReplicaLoader {
     /// The last offset in the snapshot.
     base: Offset,
     entries: Vec<EntryLocation>,
-    /// How many of the entries to apply: the committed ones, unless one of them refers to an unknown index.
+    /// How many of the entries to apply: the committed ones, up to a split or an entry with an unknown index.
     committed: usize,
     /// How many of the entries are in the store.
     done: usize,
@@ -300,7 +300,9 @@ impl ReplicaLoader {
             }
 
             let outcome = reader.read(entry).and_then(|body| {
-                if !self.store.knows_indexes_of(&body) {
+                if !self.store.knows_indexes_of(&body)
+                    || matches!(body.content(), Content::Split(_))
+                {
                     return Ok(false);
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
@@ -311,7 +313,7 @@ impl ReplicaLoader {
             });
             match outcome {
                 Ok(true) => self.done += 1,
-                // The rest waits for the definition of an index.
+                // The rest waits for the definition of an index, or until the child of a split is seeded (S6).
                 Ok(false) => {
                     self.committed = self.done;
                     break;

@@ -184,7 +184,9 @@ impl ReplaySource<'_> {
                 store.apply_step(self.log, record.position(), record.body(), DiskAccess::Wait);
             match applied.map_err(|cause| ReplayError::Apply { offset, cause })? {
                 outcome @ (Applied::Done | Applied::Existed) => return Ok(Some(outcome)),
-                Applied::NotYet => return Err(ReplayError::UnknownIndex { offset }),
+                Applied::NotYet | Applied::AwaitsSeed => {
+                    return Err(ReplayError::UnknownIndex { offset });
+                }
                 Applied::Partly => {}
             }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use stela_runs::RunError;
 use stela_shard::replica::ApplyError;
 use stela_types::code::{Code, Refusal};
+use stela_types::split::KeySpace;
 use stela_types::wire::Malformed;
 
 use super::values::{CorruptValue, ValueFiles};
@@ -70,6 +71,8 @@ pub enum PendingRead {
     Run(Arc<RunFile>, Range<usize>),
     /// The values at these positions.
     Values(ValueFiles, Vec<u64>),
+    /// The keys of a run, to find the rows that belong to a key space.
+    Mask(Arc<RunFile>, KeySpace),
 }
 
 impl PendingRead {
@@ -80,10 +83,11 @@ impl PendingRead {
         match self {
             Self::Run(file, range) => hasher.hash_one((file.id(), range)),
             Self::Values(_, positions) => hasher.hash_one(positions),
+            Self::Mask(file, keys) => hasher.hash_one((file.id(), keys.pid.0, keys.modulus)),
         }
     }
 
-    /// Reads the data into the page cache. This blocks, so the caller must not hold a lock.
+    /// Reads the data into memory. This blocks, so the caller must not hold a lock.
     pub fn load(&self) {
         match self {
             Self::Run(file, range) => file.load(range.start..range.end + LOAD_AHEAD_BYTES),
@@ -92,6 +96,8 @@ impl PendingRead {
                     files.load(*position);
                 }
             }
+            // The run also remembers an error, which the next step reports.
+            Self::Mask(file, key_space) => _ = file.mask(*key_space),
         }
     }
 }

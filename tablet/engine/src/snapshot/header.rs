@@ -9,6 +9,7 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 use super::checksummed_file::PREAMBLE_BYTES;
 use super::keys::Section;
 use super::manifest::Manifest;
+use crate::entry::SplitEntry;
 use crate::entry::markers::Markers;
 use crate::expiry::index_expiry::IndexExpiry;
 
@@ -55,6 +56,9 @@ pub struct Header {
     /// The state of expiry in the first indexes; the others have the default. It is empty below format level 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expiry: Vec<IndexExpiry>,
+    /// The partition's own split entries up to `offset` (S4). There are none below format level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub splits: Vec<SplitEntry>,
 }
 
 impl Header {
@@ -67,7 +71,12 @@ impl Header {
     /// Returns this header with the state that `active` has from applying entries. Both must be at the same offset.
     #[must_use]
     pub fn with_state_of(&self, active: &Self) -> Self {
-        Self { dedup: active.dedup.clone(), expiry: active.expiry.clone(), ..self.clone() }
+        Self {
+            dedup: active.dedup.clone(),
+            expiry: active.expiry.clone(),
+            splits: active.splits.clone(),
+            ..self.clone()
+        }
     }
 
     /// Checks that the header is consistent and matches the file's layout.
@@ -103,6 +112,9 @@ impl Header {
         }
         if !self.markers.are_within(self.offset) {
             return Err("the markers are not in order");
+        }
+        if !self.splits.iter().all(SplitEntry::is_valid) {
+            return Err("it lists an invalid split");
         }
         self.dedup.check(self.offset)
     }

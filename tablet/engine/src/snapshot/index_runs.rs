@@ -35,6 +35,14 @@ impl Layer {
         self.run().rows() - self.dead.len()
     }
 
+    /// Estimates the bytes of the run that count towards other partitions, with which a split has shared it.
+    pub(crate) fn foreign_bytes(&self) -> u64 {
+        if !self.dead.is_shared() {
+            return 0;
+        }
+        (self.file.file().bytes() as f64 * self.dead_share()) as u64
+    }
+
     /// Returns whether a row of the run is dead.
     #[must_use]
     pub fn is_dead(&self, row: u64) -> bool {

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use stela_storage::fs::Disk;
+use stela_storage::fs::{Disk, SyncReason};
 use stela_storage::log::Map;
 
 use super::checksummed_file::{self, CHECKSUM_CHUNK_BYTES, FileCorruption, VerifiedFile};
@@ -115,6 +115,17 @@ impl MappedFile {
             self.verify_on_disk(disk, from..chunks.min(from + CHUNKS_PER_READ))?;
         }
         Ok(())
+    }
+
+    /// Writes the verified content to a new file, and syncs it.
+    pub(super) fn copy_to(&self, disk: &Disk, path: &Path) -> io::Result<()> {
+        let copy = disk.create_new(path)?;
+        let chunks = self.chunks();
+        for from in (0..chunks).step_by(CHUNKS_PER_READ) {
+            let bytes = self.verified(from..chunks.min(from + CHUNKS_PER_READ))?;
+            copy.write_paced(bytes, (from * CHECKSUM_CHUNK_BYTES) as u64)?;
+        }
+        copy.sync(SyncReason::Replace)
     }
 
     /// Returns the map of the file.

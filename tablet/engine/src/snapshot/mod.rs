@@ -24,7 +24,7 @@
 //! [`header`] describes a snapshot, and [`files`] names the files. [`keys`] encodes the indexes of a full snapshot, and
 //! [`write`](mod@write) writes one. [`index_runs`] lists the runs of an index, each of which is a [`run_file`].
 //! [`mapped_file`] maps and verifies all these files, and [`skipped_puts`] records the outcomes of conditional puts.
-//! [`residency`] remembers which parts of a run are in the page cache.
+//! [`residency`] remembers which parts of a run are in the page cache, and [`masks`] which rows a split moves.
 
 pub mod checksummed_file;
 pub mod files;
@@ -33,6 +33,7 @@ mod index_runs;
 pub mod keys;
 pub mod manifest;
 mod mapped_file;
+mod masks;
 mod residency;
 mod run_file;
 pub mod skipped_puts;

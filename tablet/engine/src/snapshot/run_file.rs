@@ -9,11 +9,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use stela_runs::{DiskAccess, RowBuffer, Run, RunBytes, RunError};
-use stela_storage::fs::Disk;
+use stela_storage::fs::{self, Disk};
 use stela_types::route::murmur64;
+use stela_types::split::KeySpace;
 
 use super::checksummed_file::{self, FileCorruption, PREAMBLE_BYTES};
 use super::mapped_file::{FileKind, MappedFile};
+use super::masks::{MaskResult, Masks};
 use super::residency::Residency;
 
 const KIND: FileKind =
@@ -33,6 +35,7 @@ pub struct RunFile {
     body: Body,
     run: Run,
     time_sample: OnceLock<TimeSample>,
+    masks: Masks,
 }
 
 /// The numbers and timestamps of some rows of a run.
@@ -157,10 +160,27 @@ impl RunFile {
         Self::from_body(id, Body::new(file, end))
     }
 
+    /// Opens the run under a second name, which replaces any file at `path`. The run is read only if it must be copied,
+    /// because the file system has no hard links or the first name is gone.
+    pub(crate) fn link(&self, disk: &Disk, path: &Path) -> io::Result<Self> {
+        if fs::exists(path) {
+            disk.remove_file(path)?;
+        }
+        if disk.link(self.file().path(), path).is_ok() {
+            let file = Arc::new(MappedFile::open(disk, path, &KIND)?);
+            return Self::from_body(self.id, Body::new(file, self.body.end));
+        }
+
+        self.file().copy_to(disk, path)?;
+        let copy = Self::open(disk, path, self.id)?;
+        copy.file().read_back(disk)?;
+        Ok(copy)
+    }
+
     fn from_body(id: u64, body: Body) -> io::Result<Self> {
         let run = Run::open(body.clone());
         let run = run.map_err(|error| body.file.corrupt(FileCorruption(error.to_string())))?;
-        Ok(Self { id, body, run, time_sample: OnceLock::new() })
+        Ok(Self { id, body, run, time_sample: OnceLock::new(), masks: Masks::default() })
     }
 
     /// Returns the ID.
@@ -183,7 +203,20 @@ impl RunFile {
 
     /// Returns the heap usage in bytes, which includes the file if it was copied instead of mapped.
     pub(super) fn heap_bytes(&self) -> usize {
-        self.run.heap_bytes() + self.body.residency.heap_bytes() + self.body.file.map().heap_bytes()
+        self.run.heap_bytes()
+            + self.body.residency.heap_bytes()
+            + self.body.file.map().heap_bytes()
+            + self.masks.heap_bytes()
+    }
+
+    /// Returns the rows whose keys belong to a key space. Unless they are cached, this reads all keys.
+    pub(crate) fn mask(&self, key_space: KeySpace) -> MaskResult {
+        self.masks.get_or_compute(&self.run, key_space)
+    }
+
+    /// Returns the [mask](Self::mask) for a key space, if it is cached.
+    pub(crate) fn cached_mask(&self, key_space: KeySpace) -> Option<MaskResult> {
+        self.masks.get(key_space)
     }
 
     /// Returns the sample of timestamps, if it has been [taken](Self::sample_times).

@@ -18,12 +18,14 @@
 //!   later entries until it has the definition ([`NotYet`](stela_shard::replica::Applied::NotYet)), because skipped
 //!   rows would be lost permanently.
 //! * A deletion removes the rows that its keys match at its point in the log.
+//! * Every live row belongs to the store's key space. A split turns the child's rows into dead rows.
 //! * No result depends on whether a row is in the memtable or in a run, so each replica flushes and merges on its own.
 //!
 //! **Modules**
 //! * [`progress`] and [`same_time_rows`] hold the state that applying entries needs.
 //! * [`size`], [`size_estimate`] and [`key_count`] estimate what cannot be counted without reading.
 //! * [`obsolete_runs`] finds the runs that can be deleted without a flush.
+//! * [`splits`] derives the key space from the applied split entries.
 //! * [`unlogged_rules`] holds expiry rules that a leader has yet to log.
 //!
 //! The [front page](crate) lists the operations. The tablet calls them under its shard lock. Snapshots are built from a
@@ -35,6 +37,7 @@ pub(crate) mod progress;
 pub(crate) mod same_time_rows;
 pub mod size;
 pub(crate) mod size_estimate;
+mod splits;
 pub mod unlogged_rules;
 
 use std::sync::Arc;
@@ -49,12 +52,13 @@ use self::obsolete_runs::OldRowUse;
 use self::progress::EntryProgress;
 use self::same_time_rows::SameTimeRows;
 use self::size_estimate::SizeEstimate;
+use crate::entry::SplitEntry;
 use crate::entry::markers::Markers;
 use crate::expiry::index_expiry::IndexExpiry;
 use crate::expiry::ttl::ExpiryRules;
 use crate::memtable::table::Memtable;
 use crate::rows::error::PendingRead;
-use crate::snapshot::{IndexRuns, Snapshot};
+use crate::snapshot::{IndexRuns, Layer, Snapshot};
 
 /// The indexes of one replica.
 #[derive(Debug)]
@@ -86,6 +90,8 @@ pub struct Store {
     pub(crate) bytes_since_snapshot: u64,
     /// The markers among the applied entries, including those in the snapshot.
     pub(crate) markers: Markers,
+    /// The applied split entries, including those in the snapshot.
+    pub(crate) splits: Vec<SplitEntry>,
     /// Whether rows expire.
     pub(crate) expires: bool,
     /// For each index, the number of rows per key that its TTL retains.
@@ -114,6 +120,7 @@ impl Store {
             snapshot: None,
             bytes_since_snapshot: 0,
             markers: Markers::default(),
+            splits: Vec::new(),
             expires: true,
             row_limits: Vec::new(),
             overfull_keys: Vec::new(),
@@ -299,11 +306,13 @@ impl Store {
         self.bytes_since_snapshot
     }
 
-    /// Returns the size of the snapshot plus the entries applied since.
+    /// Returns the size of the snapshot plus the entries applied since. Of a shared run, only this store's part counts.
     #[must_use]
     pub fn disk(&self) -> u64 {
-        self.bytes_since_snapshot
-            + self.snapshot.as_ref().map_or(0, |snapshot| snapshot.total_bytes())
+        let snapshot_bytes = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.total_bytes());
+        let layers = self.runs.iter().flat_map(IndexRuns::layers);
+        let foreign_bytes: u64 = layers.map(Layer::foreign_bytes).sum();
+        self.bytes_since_snapshot + snapshot_bytes.saturating_sub(foreign_bytes)
     }
 
     /// Checks that an index can be read.

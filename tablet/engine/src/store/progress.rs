@@ -34,6 +34,8 @@ pub(crate) struct EntryProgress {
     pub(crate) has_conflicts: bool,
     /// The last finished key of the current item.
     pub(crate) key: Option<Vec<u8>>,
+    /// The hash at which a split continues in the memtable of the current index, once that has begun.
+    pub(crate) next_hash: Option<u64>,
     /// The number of newest rows that the current item of a deletion has yet to search for its values.
     pub(crate) unsearched_rows: Option<usize>,
     /// The index from which a put is removing the rows of a lifted rule, before it stores its own.

@@ -7,6 +7,7 @@ mod replace;
 mod residency;
 mod runs;
 mod same_time;
+mod splits;
 mod steps;
 
 use std::cell::Cell;

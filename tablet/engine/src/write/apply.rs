@@ -189,6 +189,9 @@ impl Store {
             Content::ExpiryRules(rules) => {
                 self.set_expiry_rules(step, rules, &mut progress).map(finished)
             }
+            Content::Split(split) => {
+                self.remove_child(step.access, split, &mut progress).map(finished)
+            }
             Content::Marker(marker) => {
                 self.markers.push(marker);
                 Ok(Applied::Done)

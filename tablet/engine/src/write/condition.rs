@@ -112,7 +112,7 @@ impl SkippedPuts {
         match applied {
             Applied::Existed => self.record_entry(offset),
             Applied::Done => self.record_rows(offset, store.take_skipped_rows()),
-            Applied::NotYet | Applied::Partly => {}
+            Applied::NotYet | Applied::AwaitsSeed | Applied::Partly => {}
         }
     }
 }

@@ -8,6 +8,7 @@
 //!   [`duplicates`] searches the runs for all rows of a step together.
 //! * Deletions: [`delete`] removes rows from one index, and [`secondary_entries`] from the others.
 //! * Expiry: [`apply_rules`] sets the rules, and [`trim`] frees the rows that they select. [`expire`] works key by key.
+//! * Splits: [`split`] removes the keys of another partition.
 
 mod apply;
 mod apply_rules;
@@ -21,5 +22,6 @@ mod points;
 mod replace;
 mod same_time;
 mod secondary_entries;
+pub(crate) mod split;
 mod trim;
 mod validate;

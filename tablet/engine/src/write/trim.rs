@@ -159,7 +159,7 @@ impl Store {
     /// Estimates the bytes of the runs that belong to dead rows, or to rows that have expired by age.
     #[must_use]
     pub fn reclaimable_bytes(&self) -> u64 {
-        let mut bytes = 0.0;
+        let mut bytes = 0;
         for (index, runs) in self.runs.iter().enumerate() {
             let cutoff = self.expiry[index].effective().age_cutoff();
             let by_age: ExpiryRules = cutoff.map(ExpiryRule::by_age).into_iter().collect();
@@ -168,7 +168,8 @@ impl Store {
                 let expired = estimate_rows(layer, &ranges) as f64;
                 let share =
                     (layer.dead_share() + expired / layer.run().rows().max(1) as f64).min(1.0);
-                bytes += layer.file.file().bytes() as f64 * share;
+                let unused_bytes = (layer.file.file().bytes() as f64 * share) as u64;
+                bytes += unused_bytes.saturating_sub(layer.foreign_bytes());
             }
         }
 
@@ -176,7 +177,7 @@ impl Store {
         let saved = self.snapshot.iter().flat_map(|snapshot| snapshot.runs());
         let purged = saved.zip(&self.runs).filter(|(_, current)| current.is_empty());
         let purged = purged.flat_map(|(saved, _)| saved.layers());
-        bytes as u64 + purged.map(|layer| layer.file.file().bytes()).sum::<u64>()
+        bytes + purged.map(|layer| layer.file.file().bytes()).sum::<u64>()
     }
 
     /// Performs one step of a sweep of the memtables, at `cursor`, which frees only rows that count as removed. Returns

@@ -15,8 +15,8 @@ use stela_common::fs::{self, Disk};
 use stela_common::log::Position;
 use stela_engine::entry::markers::{MarkerEntry, Markers};
 use stela_engine::entry::{
-    self, Content, Entry, Expected, Malformed, PutCondition, ReplaceTerms, RowSelector, Writer,
-    accepted_at,
+    self, Content, Entry, Expected, Malformed, PutCondition, ReplaceTerms, RowSelector, SplitEntry,
+    Writer, accepted_at,
 };
 use stela_engine::expiry::ttl::{ExpiryRule, ExpiryRules};
 use stela_engine::format::Format;
@@ -30,11 +30,12 @@ use stela_shard::dedup::{Dedup, DedupSnapshot};
 use stela_standby::generation::{ClusterId, Generation, Lineage};
 use stela_standby::history::Marker;
 use stela_types::history::{Before, IndexBefore};
-use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, StreamId, TableId};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, StreamId, TableId};
 use stela_types::level::Level;
 use stela_types::schema::{
     Column, ColumnType, Hidden, Index, Options, Replace, Table, TimeUnit, Ttl, TtlKind,
 };
+use stela_types::split::KeySpace;
 use stela_types::time_unit::Retention;
 use tempfile::tempdir;
 
@@ -61,6 +62,7 @@ enum Body {
     Expiry { parts: Vec<entry::ExpiryRange> },
     ExpiryRules(Vec<ExpiryRules>),
     Marker(MarkerEntry),
+    Split(SplitEntry),
 }
 
 /// A row's dimensions and value.
@@ -90,6 +92,7 @@ fn write(body: &Body) -> Vec<u8> {
         Body::Expiry { .. } => Writer::expiry(NOW),
         Body::ExpiryRules(by_index) => return Writer::expiry_rules(NOW, by_index).to_vec(),
         Body::Marker(marker) => Writer::marker(NOW, marker),
+        Body::Split(split) => return Writer::split(NOW, split).to_vec(),
     };
     match body {
         Body::Put { rows, .. }
@@ -111,7 +114,7 @@ fn write(body: &Body) -> Vec<u8> {
             parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL.into()));
         }
         Body::Expiry { parts } => parts.iter().for_each(|part| to.expiry_range(part)),
-        Body::ExpiryRules(_) | Body::Marker(_) => {}
+        Body::ExpiryRules(_) | Body::Marker(_) | Body::Split(_) => {}
     }
     to.finish().to_vec()
 }
@@ -192,6 +195,10 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             assert_eq!(accepted_at(bytes), NOW);
             Body::Marker(marker)
         }
+        Content::Split(split) => {
+            assert_eq!(accepted_at(bytes), NOW);
+            Body::Split(split)
+        }
     })
 }
 
@@ -221,6 +228,12 @@ pub(crate) fn markers(level: u32) -> Markers {
         markers.push(unique_marker(8));
     }
     markers
+}
+
+/// Returns a split entry of level 5.
+fn split(split_point: Option<Offset>) -> SplitEntry {
+    let parent = KeySpace { pid: PartitionId(7), modulus: 300 };
+    SplitEntry { parent, offset: Offset(9), split_point }
 }
 
 /// Returns a rule by age and one by position.
@@ -297,13 +310,15 @@ fn entries() {
             ("", Body::ExpiryRules(vec![ExpiryRules::default(), expiry_rules()])),
             ("", Body::Marker(marker(1 << 33, false))),
             ("seal", Body::Marker(marker(1 << 33, true))),
+            ("", Body::Split(split(Some(Offset(7))))),
+            ("restored", Body::Split(split(None))),
         ];
         samples.extend((level >= 4).then(|| ("units", expiry_with_units())));
         samples.extend((level >= 5).then(|| ("unique", Body::Marker(unique_marker(1 << 33)))));
         samples
     };
     let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });
-    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; 5: ExpiryRules Merge; });
+    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; 4: DeleteByValue Marker; 5: ExpiryRules Merge Split; });
     let delete = |(name, which)| {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
     };
@@ -436,6 +451,7 @@ fn table(level: u32) -> Table {
         tid: TableId(5),
         stream: (level >= 4).then_some(STREAM),
         ttl_changed: if level >= 5 { 1_700_000_000_009 } else { 0 },
+        split: None,
         column_sources: (level >= 5)
             .then(|| {
                 (
@@ -601,6 +617,7 @@ fn header(level: u32, corrupt: Option<&str>) -> Header {
         uncleans: 1,
         corruption: corrupt.map(str::to_owned),
         markers: markers(level),
+        splits: if level >= 5 { vec![split(Some(Offset(7)))] } else { Vec::new() },
         ..Default::default()
     }
 }
