@@ -6,6 +6,7 @@
 //!
 //! A merge is *required* if its index has too many runs, and otherwise *optional*. A *long entry*, such as a large
 //! deletion, takes many steps to apply. Installing a merge would repeat these steps, so an optional merge waits for it.
+//! An optional merge is abandoned if its partition begins to split, because the child would keep the inputs.
 //!
 //! **Invariants**
 //! * The inputs are removed only after the new manifest is active, so a crash or a full disk loses nothing.
@@ -23,7 +24,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use stela_common::fs;
 use stela_engine::merge::{Splice, merge_runs};
-use stela_engine::snapshot::{Header, Layer, Snapshot, files, new_run_id};
+use stela_engine::seed::prepare_runs;
+use stela_engine::snapshot::{Header, IndexRuns, Layer, Snapshot, files, new_run_id};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
@@ -115,6 +117,8 @@ pub(crate) struct MergePlan {
     inputs: Vec<Layer>,
     table: Arc<Table>,
     rebuild_count: u64,
+    /// The number of splits that the replica had applied.
+    split_count: usize,
     /// Whether the index has too many runs, in which case the merge does not pause for writes or backups.
     pub(crate) is_required: bool,
 }
@@ -139,6 +143,15 @@ impl Drop for MergePlan {
 pub(crate) struct MergeOutput<'a> {
     plan: &'a MergePlan,
     id: u64,
+}
+
+/// Returns whether a replica prepares for a split, or its active snapshot still has the rows of a child.
+pub(super) fn has_pending_split(key: PartitionKey, replica: &LocalReplica) -> bool {
+    let store = &replica.store;
+    let defined = store.table().partitioning().key_space(key.pid);
+    replica.is_preparing_split()
+        || store.key_space(key.pid).modulus < defined.modulus
+        || store.has_unflushed_split()
 }
 
 impl Maintenance {
@@ -169,6 +182,7 @@ impl Maintenance {
             inputs,
             table: replica.store.table().clone(),
             rebuild_count: replica.rebuild_count,
+            split_count: replica.store.splits().len(),
             is_required: false,
         })
     }
@@ -220,7 +234,10 @@ impl Maintenance {
             let plan = plan.clone();
             move || maintenance.write_merged_run(&plan, &path, id)
         };
-        let bytes = workers::spawn_low_priority(write).await.map_err(io::Error::other)??;
+        let written = workers::spawn_low_priority(write).await.map_err(io::Error::other)?;
+        // A write that has stopped for a split must not count as an I/O error.
+        self.check_not_splitting(plan)?;
+        let bytes = written?;
         if !plan.is_required {
             self.await_long_entry(plan.key).await?;
         }
@@ -233,6 +250,19 @@ impl Maintenance {
         };
         self.with_snapshot_lock_at(priority, install).await?;
         Ok(bytes)
+    }
+
+    /// Fails if the merge is optional, and its replica is splitting or has split since the plan was made.
+    fn check_not_splitting(&self, plan: &MergePlan) -> Result<(), SnapshotError> {
+        let key = plan.key;
+        let is_splitting = |replica: &LocalReplica| {
+            has_pending_split(key, replica) || replica.store.splits().len() != plan.split_count
+        };
+        if !plan.is_required && self.node.shard(key).partitions.get(&key).is_some_and(is_splitting)
+        {
+            return Err(SnapshotError::Aborted("the partition is splitting"));
+        }
+        Ok(())
     }
 
     /// Waits until the replica is not in the middle of a long entry, which installing a merge would apply a second
@@ -256,6 +286,7 @@ impl Maintenance {
         priority: Priority,
     ) -> Result<Offset, SnapshotError> {
         let key = output.plan.key;
+        self.check_not_splitting(output.plan)?;
 
         // Every merge would replay a long entry that has changed the runs. A flush replays it once and for all.
         let needs_flush = |replica: &LocalReplica| {
@@ -274,7 +305,12 @@ impl Maintenance {
 
     /// Writes the output of a merge, within the budgets for CPU time and disk bandwidth. Returns its size.
     fn write_merged_run(&self, plan: &MergePlan, path: &Path, id: u64) -> io::Result<u64> {
-        let check = self.write_check(self.snapshot_space_left());
+        let write_check = self.write_check(self.snapshot_space_left());
+        let check = || {
+            self.check_not_splitting(plan).map_err(io::Error::other)?;
+            write_check()
+        };
+
         let slice_start = Cell::new(Instant::now());
         let slice_bytes = Cell::new(0);
         let on_write = |bytes: usize| {
@@ -342,9 +378,22 @@ impl Maintenance {
         let dir = self.node.files.snapshots_of(plan.key);
         created.push(files::run(&dir, *id));
         let runs = splice.apply(self.node.files.disk(), &dir, *id)?;
+        self.keep_prepared(plan.key, &runs[plan.index], *id)?;
 
         let header = header.with_state_of(active.header());
         self.write_manifest(&header, runs, path)
+    }
+
+    /// Prepares the output of a merge if its replica is about to split, so that writes do not wait for that (S2).
+    fn keep_prepared(&self, key: PartitionKey, runs: &IndexRuns, output_id: u64) -> io::Result<()> {
+        let next_child = |replica: &LocalReplica| {
+            replica.is_preparing_split().then(|| replica.store.key_space(key.pid).child_half())
+        };
+        let child = self.node.shard(key).partitions.get(&key).and_then(next_child);
+
+        let output = runs.layers().iter().find(|layer| layer.file.id() == output_id);
+        let Some((output, child)) = output.zip(child) else { return Ok(()) };
+        prepare_runs(std::slice::from_ref(&output.file), child)
     }
 
     /// Removes the outputs of merges that a crash has interrupted. No merge may be running.

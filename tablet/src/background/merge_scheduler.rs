@@ -1,7 +1,8 @@
 //! Starts the merges that the [policy](stela_runs::choose_merge) chooses.
 //!
 //! A *lane* is a task that performs one merge at a time, and there are two. The first takes only small or required
-//! merges, so that a long merge of old runs in the second cannot let new runs accumulate.
+//! merges, so that a long merge of old runs in the second cannot let new runs accumulate. The second also rewrites
+//! [shared runs](super::shared_runs), which no other optional merge takes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,10 +11,11 @@ use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_engine::snapshot::Layer;
-use stela_runs::{MergeRules, RunStats, choose_merge};
+use stela_runs::{Merge, MergeRules, RunStats, choose_merge};
 use stela_types::ids::PartitionKey;
 
-use super::merge::{MergePlan, Merges};
+use super::merge::{MergePlan, Merges, has_pending_split};
+use super::shared_runs::Rewrites;
 use super::snapshot::SnapshotError;
 use crate::background::Maintenance;
 use crate::replica::LocalReplica;
@@ -23,11 +25,12 @@ use crate::replica::LocalReplica;
 pub(crate) struct Lane {
     max_bytes: u64,
     max_rewrite_bytes: u64,
+    rewrites_shared_runs: bool,
 }
 
 pub(crate) const LANES: [Lane; 2] = [
-    Lane { max_bytes: 32 << 20, max_rewrite_bytes: 32 << 20 },
-    Lane { max_bytes: 4 << 30, max_rewrite_bytes: u64::MAX },
+    Lane { max_bytes: 32 << 20, max_rewrite_bytes: 32 << 20, rewrites_shared_runs: false },
+    Lane { max_bytes: 4 << 30, max_rewrite_bytes: u64::MAX, rewrites_shared_runs: true },
 ];
 /// The target for the number of runs on a tablet. Each is a memory map, of which Linux allows 65,530 by default.
 const MAX_TABLET_RUNS: usize = 20_000;
@@ -50,6 +53,13 @@ struct Candidate {
 pub(crate) async fn run(maintenance: Arc<Maintenance>, lane: Lane) {
     let node = &maintenance.node;
     let mut failed: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
+    let mut rewrites = lane.rewrites_shared_runs.then(Rewrites::default);
+    let mut plan_next = |failed: &BTreeMap<PartitionKey, Millis>| {
+        let rewrite =
+            rewrites.as_mut().and_then(|rewrites| rewrites.plan_next(&maintenance, failed));
+        rewrite.or_else(|| next_merge(&maintenance, lane, failed))
+    };
+
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
@@ -57,7 +67,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>, lane: Lane) {
         }
 
         failed.retain(|_, failed_at| Millis::now().since(*failed_at) < RETRY_DELAY);
-        while let Some((key, plan)) = next_merge(&maintenance, lane, &failed) {
+        while let Some((key, plan)) = plan_next(&failed) {
             match maintenance.merge(plan).await {
                 Ok(()) => {}
                 Err(_) if node.stop.is_cancelled() => return,
@@ -153,10 +163,11 @@ fn add_candidates(
             retained_times: retained_times(replica, index, now),
             ..rules.clone()
         };
-        let Some(merge) = choose_merge(&stats, &rules) else { continue };
+        let Some(merge) = choose_avoiding_shared(runs.layers(), &stats, &rules) else { continue };
 
-        // Installing a merge would apply a long entry a second time.
-        if merge.is_required || !replica.store.is_applying_long_entry() {
+        // Installing a merge would apply a long entry a second time, and a child would keep the inputs.
+        let must_wait = replica.store.is_applying_long_entry() || has_pending_split(key, replica);
+        if merge.is_required || !must_wait {
             candidates.push(Candidate {
                 key,
                 index,
@@ -165,6 +176,25 @@ fn add_candidates(
                 is_required: merge.is_required,
             });
         }
+    }
+}
+
+/// Chooses a merge that includes shared runs only if nothing else can reduce the number of runs to the limit.
+fn choose_avoiding_shared(
+    layers: &[Layer],
+    stats: &[RunStats],
+    rules: &MergeRules,
+) -> Option<Merge> {
+    let mut unshared = stats.to_vec();
+    for (run, layer) in unshared.iter_mut().zip(layers) {
+        run.is_busy |= layer.dead.is_shared();
+    }
+
+    match choose_merge(&unshared, rules) {
+        None if stats.len() > rules.max_runs => {
+            choose_merge(stats, rules).filter(|merge| merge.is_required)
+        }
+        chosen => chosen,
     }
 }
 
