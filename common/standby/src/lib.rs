@@ -6,6 +6,7 @@
 //! * [`role`] is the part of a cluster's metadata that switchovers and failovers change.
 //! * [`history`] finds the entries that the logs of two clusters have in common.
 //! * [`leader`] decides what a partition's leader writes, sends and accepts.
+//! * [`split`] decides how far a standby follows a partition that has split.
 //! * [`surplus`] decides what happens to data that only one cluster has, and [`revisions`] is the catalog's history.
 //! * [`watermark`] tracks the time up to which a standby's partition is complete, and [`clock`] converts it.
 //! * [`wire`] converts these types to and from messages.
@@ -14,6 +15,7 @@ pub mod clock;
 pub mod history;
 pub mod leader;
 pub mod revisions;
+pub mod split;
 pub mod surplus;
 pub mod watermark;
 pub mod wire;

@@ -12,11 +12,13 @@ use stela_standby::revisions::Revisions;
 use stela_standby::surplus::{Conflict, Disposal, Surplus, TableFacts};
 use stela_types::access::User;
 use stela_types::defaults::{DEFAULTS_LEVEL, TableDefaults};
-use stela_types::ids::{StreamId, TableId, TabletId};
+use stela_types::ids::{PartitionId, StreamId, TableId, TabletId};
 use stela_types::options::Scope;
 use stela_types::schema::{Hidden, Index, Options, Table};
+use stela_types::split::SPLIT_LEVEL;
 
 use crate::divergence::{CatalogRecord, Divergence, Durability};
+use crate::observed::SplitRequest;
 use crate::replication::{CatalogVersion, Membership, MirrorChange, Replication};
 use crate::state::State;
 
@@ -138,7 +140,7 @@ pub fn plan(
         plan.choose_fate(&records, catalog, stream, local, readiness(local.tid));
     }
 
-    let is_filling = plan.redefine_followed_tables(state, catalog, readiness, now);
+    let is_incomplete = plan.redefine_followed_tables(state, catalog, readiness, now);
     let follows_all = plan.followed.len() == state.replicated_tables().count();
     if records.has_failed_over && follows_all {
         plan.changes.push(MirrorChange::Reconciled);
@@ -166,9 +168,37 @@ pub fn plan(
 
     plan.is_current = is_applied
         && plan.changes.is_empty()
-        && !is_filling
+        && !is_incomplete
         && records.divergence == Divergence::default();
     plan
+}
+
+/// Returns the split with which a standby's table follows the primary's, if it is due (S13). `is_awaited` is set if the
+/// parent's leader can fetch nothing more without it.
+#[must_use]
+pub fn next_split(
+    state: &State,
+    catalog: &Catalog,
+    local: &Table,
+    is_awaited: bool,
+) -> Option<SplitRequest> {
+    let stream = local.stream?;
+    let source = catalog.tables.get(&stream)?;
+    let target = source.split?.target;
+    if local.partition_num >= source.partition_num
+        || lacks_split(source, local)
+        || state.level < SPLIT_LEVEL
+    {
+        return None;
+    }
+
+    // A repair pairs the partitions of both clusters, and those of a diverged table never reach their split points. A
+    // held table that is repaired from the primary is created anew instead.
+    let is_due = is_awaited
+        || catalog.repairing.contains(&stream)
+        || (state.divergence().repairs.contains_key(&stream)
+            && !state.catalog_record().held.contains_key(&stream));
+    is_due.then_some(SplitRequest { child: PartitionId(local.partition_num), target })
 }
 
 /// Returns the catalog's durability for the tables that have another one here, or that do not exist yet.
@@ -202,7 +232,9 @@ impl StandbyRecords {
 
         match catalog.tables.get(&stream) {
             None => Some(Conflict::Missing),
-            Some(source) if !extends(source, local) => Some(Conflict::Definition),
+            Some(source) if !extends(source, local) || lacks_split(source, local) => {
+                Some(Conflict::Definition)
+            }
             Some(source) if has_other_ttl(source, local) => Some(Conflict::Ttl),
             Some(source) => source.hidden.map(|_| Conflict::Dropped),
         }
@@ -260,7 +292,8 @@ impl MirrorPlan {
         }
     }
 
-    /// Adds the changes to the followed tables. Returns whether a visible one lacks the backfill of an index.
+    /// Adds the changes to the followed tables. Returns whether a visible one lacks the backfill of an index, or has
+    /// another number of partitions.
     fn redefine_followed_tables(
         &mut self,
         state: &State,
@@ -269,13 +302,15 @@ impl MirrorPlan {
         now: u64,
     ) -> bool {
         let mut visible = Vec::new();
-        let mut is_filling = false;
+        let mut is_incomplete = false;
         for (stream, local) in
             state.replicated_tables().filter(|(id, _)| self.followed.contains(id))
         {
             let Some(source) = catalog.tables.get(&stream) else { continue };
             let mirrored = mirrored(source, local, readiness(local.tid).filled_version);
-            is_filling |= source.hidden.is_none() && mirrored.indexes != source.indexes;
+            let differs =
+                mirrored.indexes != source.indexes || local.partition_num != source.partition_num;
+            is_incomplete |= source.hidden.is_none() && differs;
             if mirrored == *local {
                 continue;
             }
@@ -300,7 +335,7 @@ impl MirrorPlan {
         }
 
         self.changes.append(&mut visible);
-        is_filling
+        is_incomplete
     }
 
     /// Adds the creation of the next missing table. The placement of the others depends on it.
@@ -322,6 +357,9 @@ impl MirrorPlan {
             let replica_num = table.replica_num;
             let problem = match place(&table) {
                 _ if state.table(&table.db, &table.name).is_some() => NAME_IN_USE.to_owned(),
+                _ if table.split.is_some() && state.level < SPLIT_LEVEL => format!(
+                    "the standby needs format level {SPLIT_LEVEL} for a table that has split: upgrade its servers"
+                ),
                 Some(placement) => {
                     return self.changes.push(MirrorChange::CreateTable(table, placement));
                 }
@@ -352,7 +390,7 @@ pub fn new_copy(state: &State, source: &Table, filled_version: u32) -> Table {
 #[must_use]
 pub fn restored(held: &Table, own: &Table) -> Option<Table> {
     let mut table = if extends(held, own) {
-        Table { options: own.options, ..mirrored(held, own, ALL_INDEXES_FILLED) }
+        Table { options: own.options, split: own.split, ..mirrored(held, own, ALL_INDEXES_FILLED) }
     } else if extends(own, held) {
         Table { name: held.name.clone(), hidden: None, ..own.clone() }
     } else {
@@ -389,8 +427,17 @@ fn extends(source: &Table, local: &Table) -> bool {
         && source.indexes.iter().zip(&local.indexes).all(is_same_index)
 }
 
-/// Returns the primary's definition with the standby's own IDs, replica count and zones. An added index stays
-/// unreadable until the standby has received its backfill.
+/// Returns whether `local` has a partition that `source` will lack even at the end of its running split.
+fn lacks_split(source: &Table, local: &Table) -> bool {
+    // A dropped table does not finish its split.
+    let split = source.split.filter(|_| source.hidden.is_none());
+    let final_count = split.map_or(source.partition_num, |split| split.target);
+    final_count < local.partition_num
+        || source.partitioning().initial() != local.partitioning().initial()
+}
+
+/// Returns the primary's definition with the standby's own IDs, partitions, replica count and zones. An added index
+/// stays unreadable until the standby has received its backfill.
 fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
     let mut indexes = source.indexes.clone();
     for (position, index) in indexes.iter_mut().enumerate() {
@@ -416,6 +463,8 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
         hidden: source.hidden,
         ttl_changed: source.ttl_changed,
         column_sources: source.column_sources.clone(),
+        // The cluster that is promoted next continues the split up to this target.
+        split: if source.partition_num == local.partition_num { source.split } else { local.split },
         indexes,
         options,
         ..local.clone()

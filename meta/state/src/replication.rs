@@ -220,10 +220,14 @@ impl ReplicationChange {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            Self::Mirror(_, change) if matches!(**change, MirrorChange::Record(_)) => REPAIR_LEVEL,
-            Self::Mirror(_, change) if matches!(**change, MirrorChange::TableDefaults(..)) => {
-                DEFAULTS_LEVEL
-            }
+            Self::Mirror(_, change) => match &**change {
+                MirrorChange::Record(_) => REPAIR_LEVEL,
+                MirrorChange::TableDefaults(..) => DEFAULTS_LEVEL,
+                MirrorChange::CreateTable(table, _) | MirrorChange::Redefine(table) => {
+                    table.declared_level().max(Level(4))
+                }
+                _ => Level(4),
+            },
             Self::AdvanceCatalog(_)
             | Self::RecordClockSkew(..)
             | Self::RecordDivergence(_)
@@ -301,13 +305,16 @@ impl State {
             .fold(0, u64::wrapping_add)
     }
 
+    /// Returns the stored watermarks, including outdated ones.
+    pub(crate) fn stored_watermarks(&self) -> Option<Watermarks> {
+        serde_json::from_str(&self.config.get(WATERMARKS)?.value).ok()
+    }
+
     /// Returns the stored time up to which each table is complete, unless it is outdated.
     #[must_use]
     pub fn watermarks(&self, lineage: Lineage) -> BTreeMap<TableId, u64> {
-        let stored = self.config.get(WATERMARKS);
-        let stored =
-            stored.and_then(|setting| serde_json::from_str::<Watermarks>(&setting.value).ok());
-        let tables = stored.filter(|stored| stored.lineage == lineage).into_iter();
+        let tables =
+            self.stored_watermarks().filter(|stored| stored.lineage == lineage).into_iter();
         tables
             .flat_map(|stored| stored.tables)
             .filter(|(tid, (_, rollbacks))| self.rollbacks(*tid) == *rollbacks)

@@ -3,7 +3,7 @@
 use stela_common::clock::Millis;
 use stela_engine::entry::markers::Markers;
 use stela_standby::watermark::Completeness;
-use stela_types::ids::{Epoch, Offset};
+use stela_types::ids::{Epoch, Offset, PartitionId};
 
 /// The state of one replica in replication between clusters. None of it is stored.
 #[derive(Default)]
@@ -38,6 +38,8 @@ pub(crate) struct FetchState {
     pub(crate) is_saved: bool,
     /// Whether the log has entries that the primary lacks, or `None` until the primary has answered (X15).
     pub(crate) is_diverged: Option<bool>,
+    /// The child that must split off before the partition can fetch anything more (S13).
+    pub(crate) awaited_child: Option<PartitionId>,
 }
 
 /// The stage of a partition's reset. The partition fetches no entries meanwhile.

@@ -1,4 +1,4 @@
-//! Handles the primary's reply for one partition of a standby (X6, X8, X12).
+//! Handles the primary's reply for one partition of a standby (X6, X8, X12, S13).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use stela_common::clock::Millis;
 use stela_common::log::{self, Kind};
 use stela_engine::entry::markers::MarkerEntry;
-use stela_engine::entry::{Content, Entry};
+use stela_engine::entry::{Content, Entry, SplitEntry};
 use stela_proto::standby as pb;
 use stela_proto::standby::partition_data::Offer;
 use stela_shard::batch::PendingWork;
@@ -19,7 +19,7 @@ use stela_standby::role::Mode;
 use stela_standby::watermark::Watermark;
 use stela_standby::wire::history;
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionId, PartitionKey};
 use stela_types::wire::{self, Malformed};
 
 use super::Standby;
@@ -97,6 +97,11 @@ async fn try_accept(
         return wire::outcome(Some(status)).map(|()| false);
     }
 
+    // After a split before the primary's split point, a flush of further entries would leave nothing to seed from.
+    if node.keeps_rows_for_child(key) {
+        return Ok(false);
+    }
+
     // The entries are validated before the shard is locked.
     let source = history(data.history.as_ref())?;
     let entries = parse(&data, &source)?;
@@ -109,7 +114,8 @@ async fn try_accept(
         record_comparison(leader, offer, &source);
         check_capacity(node, leader, &data)?;
         record_reply(leader, &data, &source, entries.len());
-        Ok::<_, Refusal>(decide(node, leader, offer, endpoint, &source))
+        let next = decide(node, leader, offer, endpoint, &source);
+        Ok::<_, Refusal>(defer_to_split(leader, data.missing_split, next))
     });
     match next.transpose()? {
         Some(Next::Append) => {}
@@ -197,6 +203,18 @@ fn decide(
     }
 }
 
+/// Requests a missing split instead of the next step, once the partition has all entries that precede it (S13). A
+/// snapshot would lack the child's rows, so a partition that needs one splits where it is.
+fn defer_to_split(leader: &mut Leader<'_>, split: Option<pb::MissingSplit>, next: Next) -> Next {
+    let awaited = split.filter(|split| match &next {
+        Next::Append => leader.replica.core.last() >= Offset(split.limit),
+        Next::Reset(goal) => matches!(goal, Goal::Copy { .. }),
+        Next::Wait => false,
+    });
+    leader.replica.remote.fetch.awaited_child = awaited.map(|split| PartitionId(split.child));
+    if awaited.is_some() { Next::Wait } else { next }
+}
+
 /// Verifies the checksums of the records, and that they match the history and the definition in the reply.
 fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>, Refusal> {
     let mut entries = Vec::new();
@@ -208,7 +226,8 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
             Content::Rows(_)
             | Content::Deletes(_)
             | Content::Expiry(_)
-            | Content::ExpiryRules(_) => None,
+            | Content::ExpiryRules(_)
+            | Content::Split(_) => None,
         };
 
         // An entry must be a marker exactly if the history lists one at its offset, and both must be equal.
@@ -303,6 +322,14 @@ fn append(
             || entry.marker.is_some_and(|marker| marker.stream != leader.stream)
         {
             return Ok(false);
+        }
+
+        // A split entry without its child could never be applied, and would block the partition.
+        let partitioning = leader.replica.store.table().partitioning();
+        if let Some(split) = SplitEntry::of_body(&entry.body)
+            && (split.parent.pid != leader.key.pid || split.child().0 >= partitioning.count())
+        {
+            return Err(invalid_entry(&format_args!("entry {} is an unknown split", entry.offset)));
         }
         leader.append(work, entry.request, entry.body.clone(), entry.marker)?;
     }

@@ -111,6 +111,7 @@ pub(super) async fn fetch_history(
         has_all_markers: true,
         rewind_limit: 0,
         history_only: true,
+        partition_num: leader.replica.store.table().partition_num,
     });
     let partitions = vec![partition.ok_or(Code::NotServing)?];
     let request = pb::FetchRequest { caller: node.cluster.sites.caller(node.level()), partitions };
@@ -159,6 +160,7 @@ fn pending_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::Parti
                 has_all_markers,
                 rewind_limit: leader.replica.store.base().0,
                 history_only: leader.is_paused(&sources),
+                partition_num: leader.replica.store.table().partition_num,
             };
             requests.push((*key, request));
         }

@@ -21,6 +21,7 @@ pub(super) struct Reporter {
 struct AwaitedCounts {
     sealed: usize,
     requested_resets: usize,
+    requested_splits: usize,
 }
 
 impl Reporter {
@@ -58,6 +59,7 @@ impl Reporter {
         let awaited = AwaitedCounts {
             sealed: partitions.iter().filter(|report| report.sealed).count(),
             requested_resets: partitions.iter().filter(|report| report.wants_reset).count(),
+            requested_splits: partitions.iter().filter(|report| report.awaited_child != 0).count(),
         };
         let generation = Some(role.generation().into());
         *standby.reports.lock() = Some(pb::StandbyReports { generation, partitions });
@@ -90,5 +92,6 @@ fn report(leader: &Leader<'_>) -> pb::StandbyReport {
         problem: state.problem.clone().unwrap_or_default(),
         diverged: state.is_diverged,
         repaired: leader.replica.remote.repaired,
+        awaited_child: state.awaited_child.map_or(0, |child| child.0),
     }
 }

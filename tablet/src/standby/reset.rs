@@ -217,6 +217,11 @@ async fn request_epoch(
     key: PartitionKey,
     decide: impl FnOnce(&Leader<'_>) -> Action,
 ) -> Result<Grant, RebuildError> {
+    // The replica's rows may still be needed to seed its child (S6).
+    if node.keeps_rows_for_child(key) {
+        return Err(RebuildError::Unwanted);
+    }
+
     let request = |leader: &mut Leader<'_>, _: &mut _| {
         let (Action::Rewind(common) | Action::Install(common)) = decide(leader) else {
             return None;
@@ -323,8 +328,10 @@ async fn install(
     let offset = header.offset;
 
     let decide = |leader: &Leader<'_>| {
-        // The replica must know every index of the snapshot (X12).
-        if header.index_count() > leader.replica.store.table().indexes.len() {
+        // The replica must know every index of the snapshot (X12), and the table must have every child (S13).
+        let table = leader.replica.store.table();
+        let lacks_child = header.splits.iter().any(|split| split.child().0 >= table.partition_num);
+        if lacks_child || header.index_count() > table.indexes.len() {
             return Action::Ignore;
         }
         leader.view.on_snapshot(&leader.log(), offset, source)

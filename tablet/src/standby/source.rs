@@ -13,6 +13,7 @@ use stela_proto::standby::partition_data::Offer as OfferMessage;
 use stela_proto::standby::source_server::{Source, SourceServer};
 use stela_standby::leader::{FetchRequest, Offer};
 use stela_standby::role::{Mode, Role};
+use stela_standby::split::SplitFacts;
 use stela_standby::watermark::Watermark;
 use stela_standby::wire::{history, level};
 use stela_types::code::{Code, Refusal};
@@ -366,6 +367,9 @@ fn offer(
     let offer =
         leader.view.offer(&committed, entries.last_trimmed(), &standby).ok_or(Code::NotServing)?;
 
+    let missing_split = missing_split(&leader, request.partition_num, committed.last());
+    let limit = missing_split.map_or(committed.last(), |split| Offset(split.limit));
+
     // An abbreviated history may hide the entries that both logs share, so the standby is asked for all markers.
     let common = committed.common_offset(&standby.history);
     let (offer, next) = match offer {
@@ -379,20 +383,40 @@ fn offer(
         Offer::SnapshotReaching(offset) => (OfferMessage::SnapshotReaching(offset.0), None),
         // Entries are sent only if they continue the standby's log. One that must rewind would discard them.
         Offer::EntriesAfter(offset) => {
-            let is_wanted = offset == standby.history.last() && offset < committed.last();
+            let is_wanted = offset == standby.history.last() && offset < limit;
             (OfferMessage::EntriesAfter(offset.0), is_wanted.then(|| offset.next()))
         }
     };
-    let location = next.map(|next| EntryLocation::new(leader.replica, next, committed.last()));
+    let location = next.map(|next| EntryLocation::new(leader.replica, next, limit));
 
+    // The parent's log says nothing about the writes to a child that the standby lacks.
+    let complete_until = complete_until.filter(|_| missing_split.is_none());
     let watermark = complete_until.and_then(|time_ms| Watermark::new(&committed, time_ms));
     let data = pb::PartitionData {
         offer: Some(offer),
         history: Some((&committed.since(common)).into()),
         watermark_time: watermark.map_or(0, |watermark| watermark.time_ms),
+        missing_split,
         ..describe_table(leader.replica.store.table())
     };
     Ok((data, location))
+}
+
+/// Returns the partition's first split whose child a standby with `count` partitions lacks (S13).
+fn missing_split(leader: &Leader<'_>, count: u32, commit: Offset) -> Option<pb::MissingSplit> {
+    let store = &leader.replica.store;
+    let partitioning = store.table().partitioning();
+    let child = partitioning.with_count(count).key_space(leader.key.pid).child_half().pid;
+
+    // The entry has the original split point. A former standby may have had another one, or none.
+    let entry = store.splits().iter().find(|entry| entry.child() == child);
+    let own_point = leader.replica.core.view().and_then(|view| view.split_point(child));
+    let facts = SplitFacts {
+        is_defined: child.0 < partitioning.count(),
+        point: entry.and_then(|entry| entry.split_point).or(own_point.map(|point| point.offset)),
+        entry: entry.map(|entry| entry.offset),
+    };
+    facts.fetch_limit(commit).map(|limit| pb::MissingSplit { child: child.0, limit: limit.0 })
 }
 
 /// Returns the fields of a reply with which a standby checks that its table definition is current (X12).

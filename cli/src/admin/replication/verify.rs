@@ -110,16 +110,26 @@ impl Report {
         if row.diverged {
             return self.add_failure(names, None, &row.problem);
         }
-        let table = match standby.table(&row.db, &row.name).await {
-            Ok(table) => table,
-            Err(error) => return self.add_failure(names, None, &error.text),
-        };
 
-        for pid in 0..table.schema().partition_num {
-            match compare_with_retries(&table, standby, pid).await {
-                Ok(reply) => self.add_comparison(names, pid, reply),
-                Err(error) => self.add_failure(names, Some(pid), &error.text),
+        // Partitions may split meanwhile, so the table is opened again until it has no new ones.
+        let mut compared = 0;
+        loop {
+            let table = match standby.table(&row.db, &row.name).await {
+                Ok(table) => table,
+                Err(error) => return self.add_failure(names, None, &error.text),
+            };
+            let count = table.schema().partition_num;
+            if count <= compared {
+                return;
             }
+
+            for pid in compared..count {
+                match compare_with_retries(&table, standby, pid).await {
+                    Ok(reply) => self.add_comparison(names, pid, reply),
+                    Err(error) => self.add_failure(names, Some(pid), &error.text),
+                }
+            }
+            compared = count;
         }
     }
 

@@ -14,6 +14,7 @@
 //! * [`exchange`] sends and receives the states, which [`wire`] converts.
 //! * [`primary`] publishes the catalog, and ends switchovers, whose preconditions [`obstacles`] checks.
 //! * [`standby`] applies the catalog, and [`progress`] collects the reports of its tablets.
+//! * [`splits`] makes a standby's partitions split.
 //! * [`repair`] copies a table again, in either direction.
 //! * [`status`] describes the group for operators.
 
@@ -24,6 +25,7 @@ mod progress;
 #[cfg(test)]
 mod released;
 mod repair;
+mod splits;
 mod standby;
 mod status;
 pub(crate) mod wire;
@@ -283,6 +285,7 @@ pub(super) async fn run(control: Arc<Control>) {
     loop {
         let replication = control.with_sites(|_, _, replication| replication.clone());
         exchanges.reconcile(&control, replication.as_ref());
+        splits::request(&control);
         match replication {
             Some(replication) if replication.is_standby() => standby::pass(&control).await,
             Some(_) => primary::pass(&control).await,

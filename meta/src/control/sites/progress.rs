@@ -71,7 +71,10 @@ impl Progress {
             let is_newly_sealed = report.sealed && !was_sealed;
             let is_newly_repaired =
                 report.repaired != previous.map_or(0, |previous| previous.repaired);
-            is_awaited |= report.wants_reset || is_newly_sealed || is_newly_repaired;
+            let awaits_other_child =
+                report.awaited_child != previous.map_or(0, |previous| previous.awaited_child);
+            is_awaited |=
+                report.wants_reset || is_newly_sealed || is_newly_repaired || awaits_other_child;
 
             // A new leader starts without a watermark, although it has all committed entries (X8).
             if let Some(previous) = previous {

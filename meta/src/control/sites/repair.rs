@@ -121,8 +121,22 @@ impl SitesState {
             return Err(Refusal::new(Code::Behind, text));
         }
 
+        // A standby with fewer partitions splits for the repair, but partitions cannot be merged.
+        let stream = StreamId(source.stream);
+        let source_count = source.commits.len();
+        let count = state
+            .table_of_stream(stream)
+            .map_or(source_count, |table| table.partition_num as usize);
+        if count < source_count {
+            return Err(invalid(format!(
+                "the table has {source_count} partitions on {}, but only {count} on the primary: split it there \
+                 with stela table split, and then repeat the repair",
+                request.from
+            )));
+        }
+
         let held_table = source.held.as_ref().map(Table::try_from).transpose()?;
-        let partitions = requested_partitions(request, source.commits.len(), held_table.is_some())?;
+        let partitions = requested_partitions(request, count, held_table.is_some())?;
         if let Some(pid) = partitions.iter().find(|pid| source.unserved.contains(&pid.0)) {
             let text = format!(
                 "partition {pid} has no serving leader on {}: run stela doctor there, or name the other partitions",
@@ -131,7 +145,6 @@ impl SitesState {
             return Err(Refusal::new(Code::Behind, text));
         }
 
-        let stream = StreamId(source.stream);
         let restored = held_table
             .map(|held_table| restored_table(state, stream, &held_table, place))
             .transpose()?;

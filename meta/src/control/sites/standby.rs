@@ -176,7 +176,13 @@ impl SitesState {
                 // The message's `held` field carries the held table's definition, and `problem` carries the conflict.
                 let own_definition = Table { before: Vec::new(), ..table.clone() };
                 progress.held = Some((&own_definition).into());
-                progress.problem = describe_conflict(*conflict).to_owned();
+                progress.problem = match source {
+                    Some(source) if source.partition_num < table.partition_num => format!(
+                        "the primary lacks a split: it has {} partitions, and the standby has {}",
+                        source.partition_num, table.partition_num
+                    ),
+                    _ => describe_conflict(*conflict).to_owned(),
+                };
                 progress.diverged = true;
             } else if let Some(pids) = diverged.get(&stream) {
                 let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();

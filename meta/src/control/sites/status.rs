@@ -10,11 +10,12 @@ use stela_proto::nameserver as pb;
 use stela_proto::standby::{Site, TableProgress};
 use stela_standby::generation::ClusterId;
 use stela_standby::role::Mode;
+use stela_standby::split::inherited_commits;
 use stela_types::ids::{PartitionKey, StreamId, TableId};
 use stela_types::schema::Table;
 use stela_types::wire;
 
-use super::{Control, SitesState};
+use super::{Control, SitesState, splits};
 use crate::control::volatile_state::VolatileState;
 
 /// While a standby lags by less than this, the size of its latest entries is used to estimate the bytes that it lacks.
@@ -243,6 +244,21 @@ fn table_row(
     }
 }
 
+/// Relates a standby's progress to the primary's table, which may have another number of partitions.
+fn with_missing_partitions(reported: &TableProgress, table: &Table, time: u64) -> TableProgress {
+    let count = reported.commits.len();
+    let commits = inherited_commits(table.partitioning(), &reported.commits);
+    let entries = commits.iter().skip(count).copied().fold(reported.entries, u64::saturating_add);
+    let mut progress = TableProgress { commits, entries, ..reported.clone() };
+
+    if progress.problem.is_empty() {
+        let lag_ms =
+            (progress.complete_until != 0).then(|| time.saturating_sub(progress.complete_until));
+        progress.problem = splits::describe_lag(table, count, lag_ms).unwrap_or_default();
+    }
+    progress
+}
+
 /// Adds the visible tables and their total lag to a standby's row.
 fn add_tables<'a>(
     row: &mut pb::SiteRow,
@@ -256,6 +272,8 @@ fn add_tables<'a>(
         if progress.held.is_some() {
             continue;
         }
+
+        let progress = &with_missing_partitions(progress, table, time);
 
         // The standby's own estimate stops growing while it cannot reach the primary, so the backlog is also estimated
         // from the number of missing entries. Without a watermark, the entire table counts as missing.

@@ -35,7 +35,7 @@ impl Step<'_> {
         }
     }
 
-    fn update_divergence(&mut self, change: impl FnOnce(&mut Divergence)) {
+    pub(super) fn update_divergence(&mut self, change: impl FnOnce(&mut Divergence)) {
         let mut divergence = self.state.divergence();
         change(&mut divergence);
         if divergence == Divergence::default() {

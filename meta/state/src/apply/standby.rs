@@ -10,7 +10,7 @@ use stela_types::schema::Table;
 use super::{Step, stale};
 use crate::object::Key;
 use crate::op::OpKind;
-use crate::replication::{CatalogVersion, MirrorChange, REPLICATION};
+use crate::replication::{CatalogVersion, MirrorChange, REPLICATION, WATERMARKS};
 use crate::reply::Reply;
 use crate::state::{Leadership, MAX_HISTORY_EPOCHS};
 
@@ -85,6 +85,7 @@ impl Step<'_> {
         let local = self.replicated_table(table.stream)?;
         if table.columns.len() < local.columns.len()
             || table.indexes.len() < local.indexes.len()
+            || table.partition_num != local.partition_num
             || table.tid != local.tid
         {
             return Err(stale("the standby has a newer definition"));
@@ -116,6 +117,29 @@ impl Step<'_> {
         self.changed.insert(Key::Table(tid));
         self.forget_divergence(stream);
         Ok(())
+    }
+
+    /// Extends a parent's repair and stored watermark to the child that has just split off, which has the same entries.
+    pub(super) fn inherit_replication(&mut self, parent: PartitionKey, child: PartitionKey) {
+        let stream = self.state.tables.get(&parent.tid).and_then(|table| table.stream);
+        let Some(stream) = stream else { return };
+
+        if self.state.awaits_repair(parent) {
+            self.update_divergence(|divergence| {
+                if let Some(repair) = divergence.repairs.get_mut(&stream) {
+                    repair.partitions.insert(child.pid);
+                }
+            });
+        }
+
+        // The child's inherited count adds to the table's rollbacks, although no entry was lost.
+        if let Some(partition) = self.state.partitions.get(&child)
+            && let Some(mut watermarks) = self.state.stored_watermarks()
+            && let Some((_, rollbacks)) = watermarks.tables.get_mut(&child.tid)
+        {
+            *rollbacks = rollbacks.wrapping_add(partition.uncleans_known());
+            self.store_setting(WATERMARKS, &watermarks);
+        }
     }
 
     /// Lets the leader of `epoch` remove committed entries (X7). As after an unclean election, it is then the only

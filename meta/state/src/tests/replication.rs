@@ -6,17 +6,19 @@ use proptest::prelude::*;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::surplus::Conflict;
 use stela_types::code::Code;
-use stela_types::ids::{PartitionId, PartitionKey, TabletId};
+use stela_types::eligibility::EntryId;
+use stela_types::ids::{Offset, PartitionId, PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl};
+use stela_types::split::SplitPoint;
 
 use super::{World, set, table};
-use crate::command::Command;
+use crate::command::{Command, SplitPartition};
 use crate::divergence::Repair;
 use crate::mirror::{self, Catalog, MirrorPlan, TableReadiness};
 use crate::op::OpStatus;
 use crate::order::{Alter, Order, TableRef};
-use crate::replication::{Membership, ReplicationChange, Site};
+use crate::replication::{Membership, MirrorChange, ReplicationChange, Site, Watermarks};
 use crate::state::CLUSTER_ID;
 
 const GROUP: u64 = 7;
@@ -407,4 +409,121 @@ fn table_that_a_primary_at_level_4_has_lost_is_saved() {
     follow(&mut standby, &primary, READY);
     primary.state.tables = tables;
     assert_eq!(follow(&mut standby, &primary, TableReadiness::default()).abandoned.len(), 1);
+}
+
+fn table_t(world: &World) -> &Table {
+    world.state.table("db", "t").unwrap()
+}
+
+/// Splits the next partition of `t`. A primary first starts the job, unless it is running.
+fn split_once(world: &mut World, target: u32) {
+    let table = table_t(world).clone();
+    if !world.state.follows_primary(&table) {
+        let order = Order::SplitTable { table: TableRef::Id(table.tid), partitions: target };
+        world.done(Command::Order(order));
+    }
+
+    let key = PartitionKey { tid: table.tid, pid: table.partitioning().next_parent().pid };
+    let parent = world.of(key);
+    let last = EntryId { epoch: parent.epoch, offset: Offset(table.partition_num.into()) };
+    let split = SplitPartition {
+        key,
+        expected: parent.version,
+        point: SplitPoint { child: PartitionId(table.partition_num), last },
+        target,
+        job: world.state.split_job(table.tid).map(|(id, _)| id),
+    };
+    world.done(Command::SplitPartition(split));
+}
+
+/// Returns the child that the standby creates next in `t`, if that is due.
+fn due_child(standby: &World, primary: &World, is_awaited: bool) -> Option<u32> {
+    let catalog = Catalog::of(&primary.state, &primary.state.replication().unwrap());
+    let request = mirror::next_split(&standby.state, &catalog, table_t(standby), is_awaited);
+    request.map(|request| request.child.0)
+}
+
+#[test]
+fn standby_splits_when_its_leader_asks_and_never_ahead_of_the_primary() {
+    let [mut primary, mut standby] = pair_with_table();
+    split_once(&mut primary, 4);
+    assert!(!follow(&mut standby, &primary, READY).is_current);
+    assert_eq!(due_child(&standby, &primary, false), None);
+    assert_eq!(due_child(&standby, &primary, true), Some(1));
+
+    let unsplit = Box::new(MirrorChange::Redefine(table_t(&standby).clone()));
+    split_once(&mut standby, 4);
+    assert!(follow(&mut standby, &primary, READY).is_current);
+    assert_eq!(due_child(&standby, &primary, true), None);
+
+    // A change that was planned before the split must not undo it.
+    let version = standby.state.replication().unwrap().mirrored.unwrap();
+    standby.refused(
+        Command::Replication(ReplicationChange::Mirror(version, unsplit)),
+        Code::StaleEpoch,
+    );
+}
+
+#[test]
+fn new_standby_copies_a_partly_split_table_once_it_is_at_level_5() {
+    let [mut primary, _] = pair_with_table();
+    let [_, mut standby] = pair();
+    split_once(&mut primary, 4);
+    assert_eq!(follow(&mut standby, &primary, READY).problems.len(), 1);
+
+    standby.done(Command::SetLevel { level: Level(5) });
+    assert!(follow(&mut standby, &primary, READY).is_current);
+    assert_eq!(table_t(&standby).partitioning(), table_t(&primary).partitioning());
+    assert!(table_t(&standby).is_splitting());
+}
+
+#[test]
+fn old_primary_holds_a_split_table_until_the_new_one_repeats_the_split() {
+    let [mut old, mut new] = pair_with_table();
+    split_once(&mut old, 4);
+    split_once(&mut old, 4);
+    new.done(Command::Replication(ReplicationChange::FailOver(generation(&new))));
+    observe(&mut old, &new);
+    assert!(follow(&mut old, &new, READY).held.into_values().eq([Conflict::Definition]));
+
+    for is_current in [false, true] {
+        split_once(&mut new, 4);
+        let plan = follow(&mut old, &new, READY);
+        assert_eq!((plan.followed.len(), plan.is_current), (1, is_current));
+    }
+}
+
+#[test]
+fn child_inherits_the_repair_and_the_watermark_of_its_parent() {
+    let [mut primary, mut standby] = pair_with_table();
+    split_once(&mut primary, 2);
+    let key = PartitionKey::new(1, 0);
+    let epoch = standby.of(key).epoch;
+    standby.done(Command::Replication(ReplicationChange::ResetPartition(key, epoch)));
+
+    let lineage = generation(&standby).lineage;
+    let tables = BTreeMap::from([(key.tid, (500, standby.state.rollbacks(key.tid)))]);
+    standby.done(Command::Replication(ReplicationChange::RecordWatermarks(Watermarks {
+        lineage,
+        tables,
+    })));
+
+    let stream = table_t(&standby).stream.unwrap();
+    let repair = Repair {
+        id: 1,
+        from: site(0).0,
+        partitions: [key.pid].into(),
+        is_forced: true,
+        filled_version: None,
+    };
+    standby.done(Command::Replication(ReplicationChange::BeginRepair {
+        stream,
+        repair,
+        restored: None,
+    }));
+    assert_eq!(due_child(&standby, &primary, false), Some(1));
+
+    split_once(&mut standby, 2);
+    assert!(standby.state.awaits_repair(PartitionKey::new(1, 1)));
+    assert_eq!(standby.state.watermarks(lineage), BTreeMap::from([(key.tid, 500)]));
 }
