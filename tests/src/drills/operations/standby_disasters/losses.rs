@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use stela_common::fs::Disk;
 use tokio::process::Command;
 
-use super::{await_line, await_rows, kill_all, put, shell};
+use super::{await_line, await_rows, kill_all, put, restore_disks, shell, snapshot_disks};
 use crate::cluster::{Cluster, stela};
-use crate::drills::compatibility::upgrade::states::copy_dir_recursively;
 use crate::site::{self, await_standbys, run_rejected};
 use crate::workload::{DB, create_table};
 
@@ -56,12 +54,8 @@ pub(super) async fn roll_back(east: &mut Cluster, west: &Cluster) -> Result<()> 
     shell(east, "create undone 0 1 1").await?;
     shell(east, "create recent latest:1 1 1").await?;
     await_standbys(east).await?;
-    kill_all(east)?;
-    for server in &east.servers {
-        copy_dir_recursively(&server.dir, &server.dir.with_extension("snapshot"))?;
-    }
+    snapshot_disks(east).await?;
 
-    east.launch_all().await?;
     shell(east, "create later 0 2 2").await?;
     shell(east, "setttl recent latest 9").await?;
     put(east, "orders", 1100..1200).await?;
@@ -70,12 +64,7 @@ pub(super) async fn roll_back(east: &mut Cluster, west: &Cluster) -> Result<()> 
     }
     await_standbys(east).await?;
 
-    kill_all(east)?;
-    for (index, server) in east.servers.iter().enumerate() {
-        east.wipe(index)?;
-        Disk::real().rename(&server.dir.with_extension("snapshot"), &server.dir)?;
-    }
-    east.launch_all().await?;
+    restore_disks(east).await?;
     // The primary's log becomes longer than the one that will replace it.
     for first in (1200..1300).step_by(10) {
         put(east, "orders", first..first + 10).await?;

@@ -1,17 +1,20 @@
 //! Takes a primary and its standbys through losses and degraded states. In [`losses`], the primary goes backwards. In
-//! [`degraded`], a standby is small, stuck, outdated or on another clock.
+//! [`degraded`], a standby is small, stuck, outdated or on another clock. [`splits`] is a drill of its own.
 //!
 //! Pass: no cluster gives up the last copy of a row, the commands that `stela doctor` prints bring every row back, and
 //! the status, `verify`, `switchover` and `failover` name what is wrong.
 
 mod degraded;
 mod losses;
+pub(crate) mod splits;
 
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, ensure};
+use stela_common::fs::Disk;
 
 use crate::cluster::{Cluster, Setup};
+use crate::drills::compatibility::upgrade::states::copy_dir_recursively;
 use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::site::{self, WAIT_TIMEOUT};
@@ -48,15 +51,41 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     Ok(verdict::conclude_all(plan, clusters, scenario))
 }
 
+fn small_setup(tablets: usize) -> Setup {
+    Setup { nameservers: 1, tablets, faults: true, ..Setup::default() }.with_generous_timeouts()
+}
+
 async fn start(tablets: usize) -> Result<Cluster> {
-    let setup = Setup { nameservers: 1, tablets, faults: true, ..Setup::default() };
-    let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+    start_with(&small_setup(tablets)).await
+}
+
+async fn start_with(setup: &Setup) -> Result<Cluster> {
+    let cluster = Cluster::start(setup).await?;
     await_supported_level(&cluster.client().await?).await?;
     Ok(cluster)
 }
 
 fn kill_all(cluster: &mut Cluster) -> Result<()> {
     (0..cluster.servers.len()).try_for_each(|server| cluster.kill(server))
+}
+
+/// Restarts all servers, and copies their directories while they are down.
+async fn snapshot_disks(cluster: &mut Cluster) -> Result<()> {
+    kill_all(cluster)?;
+    for server in &cluster.servers {
+        copy_dir_recursively(&server.dir, &server.dir.with_extension("snapshot"))?;
+    }
+    cluster.launch_all().await
+}
+
+/// Restarts all servers with the directories that [`snapshot_disks`] has copied.
+async fn restore_disks(cluster: &mut Cluster) -> Result<()> {
+    kill_all(cluster)?;
+    for (index, server) in cluster.servers.iter().enumerate() {
+        cluster.wipe(index)?;
+        Disk::real().rename(&server.dir.with_extension("snapshot"), &server.dir)?;
+    }
+    cluster.launch_all().await
 }
 
 /// Runs a command of `ns_client` until it succeeds.
