@@ -4,6 +4,10 @@
 //! there, even on another leader, gets each row once. If the log no longer has these entries, the request fails,
 //! because rows must never be skipped silently. A client may get a row twice only if it was put again with `if_absent`,
 //! and the replica has [forgotten](stela_engine::snapshot::skipped_puts) which of the two requests stored it.
+//!
+//! A reply ends at the next of the partition's [`splits`] that moves a watched key.
+
+mod splits;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -23,12 +27,13 @@ use stela_query::RowFilter;
 use stela_shard::replica::ReadPosition;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
+use stela_types::split::{KeySpace, SplitPoint};
 use stela_types::wire;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
 use super::lost::encode_delete;
-use super::read::{self, Read, ReplyMetadata, SessionRead, key_of, split_outcome};
+use super::read::{Read, ReplyMetadata, SessionRead, key_of, split_outcome};
 use super::read_latency::ReadKind;
 use super::read_scheduling::serve_read;
 use super::read_state::Reads;
@@ -70,7 +75,9 @@ pub(super) async fn serve_changes(
         }
         // A request without an offset only asks where the watch starts.
         let Some(after) = request.after else { return reply };
-        if !reply.rows.is_empty() || !reply.deletes.is_empty() || Instant::now() >= deadline {
+        let has_changes =
+            !reply.rows.is_empty() || !reply.deletes.is_empty() || reply.split.is_some();
+        if has_changes || Instant::now() >= deadline {
             return reply;
         }
 
@@ -101,6 +108,25 @@ pub(super) struct FoundChanges {
     offset: Offset,
     uncleans: u64,
     with_deletes: bool,
+    split: Option<pb::WatchedSplit>,
+    split_points: Vec<SplitPoint>,
+    /// The keys that the store has now, if a split has removed others.
+    kept_keys: Option<KeySpace>,
+}
+
+impl FoundChanges {
+    /// Returns whether a watched row can no longer be looked up, because a split has moved its first key.
+    fn has_moved(&self, row: &Row<'_>) -> bool {
+        let Some(kept_keys) = self.kept_keys else { return false };
+        row.dimensions.clone().next().is_some_and(|first| !kept_keys.contains(first.key))
+            && watched_key_and_ts(row, self.index, &self.keys).is_some()
+    }
+}
+
+/// Returns the error of a watch that cannot resume exactly where it ended. It must fail, rather than skip rows.
+fn history_gone(reason: &str) -> Refusal {
+    let text = format!("{reason}: read the table again, and watch from there");
+    Refusal::new(Code::HistoryGone, text)
 }
 
 /// Returns a row's key and timestamp in `index`, if the row is in that index and its key is watched.
@@ -125,13 +151,17 @@ impl SkippedRows {
     /// Determines which rows of the entry in `record` were skipped.
     ///
     /// If the replica no longer knows the outcome, a row that was stored and later deleted also counts as skipped.
-    fn of(replica: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
+    fn of(
+        replica: &LocalReplica,
+        record: &RecordRef,
+        changes: &FoundChanges,
+    ) -> Result<Self, Refusal> {
         if !entry::is_conditional_put(record.body()) {
             return Ok(Self::Known(Vec::new()));
         }
 
         let Some(stored_nothing) = replica.skipped_puts.was_skipped(record.offset()) else {
-            return Self::from_stored_rows(replica, record);
+            return Self::from_stored_rows(replica, record, changes);
         };
         if stored_nothing {
             return Ok(Self::Known(vec![ALL_ROWS]));
@@ -140,10 +170,17 @@ impl SkippedRows {
     }
 
     /// Infers the forgotten outcome of a conditional put from the rows that the store has now.
-    fn from_stored_rows(replica: &LocalReplica, record: &RecordRef) -> Result<Self, Refusal> {
+    fn from_stored_rows(
+        replica: &LocalReplica,
+        record: &RecordRef,
+        changes: &FoundChanges,
+    ) -> Result<Self, Refusal> {
         let entry = Entry::parse(record.body());
         let entry = entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;
         let Content::Rows(rows) = entry.content() else { return Ok(Self::Known(Vec::new())) };
+        if changes.kept_keys.is_some() && rows.clone().any(|row| changes.has_moved(&row)) {
+            return Err(history_gone("the outcome of a put before a split is forgotten"));
+        }
 
         // Each row is looked up by its first dimension, which is its key and timestamp in one index. If the snapshot
         // covers the entry, only views are captured here, and `contains` searches them later.
@@ -237,14 +274,14 @@ impl Read for pb::ChangesRequest {
             );
             return Err(Refusal::new(Code::TooLarge, text));
         }
-        for key in &self.keys {
-            read::check_key(replica, self.target(), self.index, key)?;
-        }
+        splits::check_current_keys(self, replica)?;
 
         let ReadPosition { unclean_elections: uncleans, offset: last } = replica.visible_position();
         let index = self.index as usize;
         let keys = self.keys.iter().cloned().collect();
         let filter = replica.store.filter(self.filter.as_deref())?;
+        let pid = key_of(self.target()).pid;
+        let has_split = !replica.store.splits().is_empty();
         let mut changes = FoundChanges {
             records: vec![],
             index,
@@ -253,16 +290,24 @@ impl Read for pb::ChangesRequest {
             offset: last,
             uncleans,
             with_deletes: self.with_deletes,
+            split: None,
+            split_points: Vec::new(),
+            kept_keys: has_split.then(|| replica.store.key_space(pid)),
         };
+        if self.after.is_none()
+            && let Some(view) = replica.core.view()
+        {
+            changes.split_points.clone_from(&view.split_points);
+        }
 
-        // A watch that cannot resume exactly where it ended must fail, rather than skip rows.
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
         if lost || after.next() < replica.entries.floor() {
             let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
-            let text = format!("{reason}: read the table again, and watch from there");
-            return Err(Refusal::new(Code::HistoryGone, text));
+            return Err(history_gone(reason));
         }
+
+        let next_split = splits::next_watched(self, replica)?;
         if after == last {
             return Ok(changes);
         }
@@ -274,7 +319,12 @@ impl Read for pb::ChangesRequest {
                 break;
             }
             changes.offset = record.offset();
-            let skipped = SkippedRows::of(replica, &record)?;
+            if let Some(entry) = next_split.filter(|entry| entry.offset == record.offset()) {
+                changes.split = Some(splits::describe(&entry, replica)?);
+                break;
+            }
+
+            let skipped = SkippedRows::of(replica, &record, &changes)?;
             changes.records.push((record, skipped));
         }
         Ok(changes)
@@ -328,6 +378,8 @@ impl Read for pb::ChangesRequest {
             uncleans: changes.uncleans,
             deletes,
             with_deletes: changes.with_deletes,
+            split: changes.split,
+            split_points: changes.split_points.into_iter().map(Into::into).collect(),
             ..Default::default()
         };
 
