@@ -71,15 +71,15 @@ public class Example {
   }
 
   void put(String key, long time, String value) throws InterruptedException {
-    int pid = partition(key, metadata.getTable().getPartitionNum());
     Dimension dimension = Dimension.newBuilder().setKey(ByteString.copyFromUtf8(key)).build();
     Row row =
         Row.newBuilder().setTime(time).addDimensions(dimension).setValue(ByteString.copyFromUtf8(value)).build();
     // A unique session id makes it safe to retry the request until its outcome is known.
-    PutRequest request =
-        PutRequest.newBuilder().setTarget(target(pid)).addRows(row).setOnce(true).setSession(newSessionId()).build();
+    // It is also safe after a split, because the new partition inherits the ids.
+    PutRequest.Builder request = PutRequest.newBuilder().addRows(row).setOnce(true).setSession(newSessionId());
     while (true) {
-      PutReply reply = TabletGrpc.newBlockingStub(leader(pid)).put(request);
+      int pid = partition(key, metadata.getTable());
+      PutReply reply = TabletGrpc.newBlockingStub(leader(pid)).put(request.setTarget(target(pid)).build());
       if (!shouldRetry(reply.getStatus())) {
         return;
       }
@@ -87,10 +87,10 @@ public class Example {
   }
 
   String get(String key) throws InterruptedException {
-    int pid = partition(key, metadata.getTable().getPartitionNum());
-    GetRequest request = GetRequest.newBuilder().setTarget(target(pid)).setKey(ByteString.copyFromUtf8(key)).build();
+    GetRequest.Builder request = GetRequest.newBuilder().setKey(ByteString.copyFromUtf8(key));
     while (true) {
-      GetReply reply = TabletGrpc.newBlockingStub(leader(pid)).get(request);
+      int pid = partition(key, metadata.getTable());
+      GetReply reply = TabletGrpc.newBlockingStub(leader(pid)).get(request.setTarget(target(pid)).build());
       if (!shouldRetry(reply.getStatus())) {
         return reply.getValue().toStringUtf8();
       }
@@ -98,7 +98,9 @@ public class Example {
   }
 
   Target target(int pid) {
-    return Target.newBuilder().setTid(metadata.getTable().getTid()).setPid(pid).build();
+    Common.Table definition = metadata.getTable();
+    return Target.newBuilder().setTid(definition.getTid()).setPid(pid).setPartitionNum(definition.getPartitionNum())
+        .build();
   }
 
   static long newSessionId() {
@@ -125,6 +127,7 @@ public class Example {
       case 173:
       case 174:
       case 178:
+      case 192: // The partition has split.
         Thread.sleep(50);
         refresh();
         return true;
@@ -141,9 +144,16 @@ public class Example {
   }
 
   /** Returns the partition of a key, as specified in README.md. */
-  static int partition(String key, int partitions) {
+  static int partition(String key, Common.Table definition) {
+    int count = definition.getPartitionNum();
+    int modulus = definition.getInitialPartitionNum() == 0 ? count : definition.getInitialPartitionNum();
+    while (modulus < count) {
+      modulus *= 2;
+    }
+
     long hash = murmur(key.getBytes(StandardCharsets.UTF_8), 0xe17a1465L);
-    return (int) Long.remainderUnsigned(Math.abs(hash), partitions);
+    int pid = (int) Long.remainderUnsigned(Math.abs(hash), modulus);
+    return pid < count ? pid : pid - modulus / 2;
   }
 
   static long murmur(byte[] key, long seed) {
