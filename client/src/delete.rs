@@ -2,7 +2,8 @@
 //!
 //! A row has one *entry* per index, in the partition of its key in that index. A partition can delete only its own
 //! entries, so the client first scans the rows and deletes their entries in other partitions, by key and value. The
-//! entries through which the rows were found are deleted last, so that a retry finds the rows again.
+//! entries through which the rows were found are deleted last, so that a retry finds the rows again. If their
+//! partition splits before that, the delete starts over, because the child has taken some of its entries.
 //!
 //! In an index without key escaping, different column values can encode to the same key. For such an *ambiguous* key,
 //! a *matcher* selects the intended rows. They are deleted individually, by time and value, so that no other row is
@@ -15,15 +16,16 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::Code;
 use stela_types::level::Level;
-use stela_types::route::partition_of;
 use stela_types::row;
 use stela_types::schema::{Table, limits};
+use stela_types::split::Partitioning;
 
 use crate::backoff::backoff;
 use crate::key::ExactKeyMatcher;
 use crate::metering::{Pacer, Reserved};
 use crate::read::ScanOptions;
-use crate::write::PartitionWrite;
+use crate::table::destination::Destination;
+use crate::write::{PartitionWrite, needs_rerouting};
 use crate::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 
 /// The format level from which a delete can have an idempotency key.
@@ -102,9 +104,10 @@ impl Client {
                 table_version,
                 ..Default::default()
             };
+            let destination = Destination::of_key(table.routes.partitioning(), key);
             self.write_with_id(
                 table,
-                (table.partition_of(key), PartitionWrite::Delete(request)),
+                (destination, PartitionWrite::Delete(request)),
                 key.len(),
                 Some(&id),
             )
@@ -141,14 +144,15 @@ impl Client {
             // Use the latest definition, so that rows are also deleted from indexes added since the table was opened.
             // The leader rejects a stale one.
             let definition = table.routes.definition();
+            let own = Destination::of_key(table.routes.partitioning(), key);
+            let plan = DeletePlan { definition: &definition, index, key, own, matcher, deletion };
             let deleted = match matcher {
-                None => {
-                    self.delete_with_definition(table, &definition, index, key, deletion, id).await
-                }
-                Some(_) => {
-                    self.scan_and_delete(table, &definition, index, key, matcher, deletion).await
-                }
+                None => self.delete_range(table, &plan, id).await,
+                Some(_) => self.scan_and_delete(table, &plan).await,
             };
+            if needs_rerouting(&deleted) {
+                continue;
+            }
 
             match deleted {
                 Err(WriteError::Refused(e))
@@ -167,22 +171,19 @@ impl Client {
         }
     }
 
-    /// Performs a delete using one version of the table definition.
-    async fn delete_with_definition(
+    /// Deletes the rows of an unambiguous key.
+    async fn delete_range(
         &self,
         table: &TableHandle,
-        definition: &Table,
-        index: u32,
-        key: &[u8],
-        deletion: Deletion,
+        plan: &DeletePlan<'_>,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
+        let DeletePlan { definition, index, key, own, deletion, .. } = *plan;
         if !deletion.only_there {
-            self.delete_from_other_partitions(table, definition, index, key, deletion).await?;
+            self.delete_from_other_partitions(table, plan).await?;
         }
 
         let key = Bytes::copy_from_slice(key);
-        let pid = table.partition_of(&key);
         let size = key.len();
         let request = pb::DeleteRequest {
             dimensions: vec![pb::Dimension { index, key }],
@@ -192,20 +193,18 @@ impl Client {
             table_version: definition.version(),
             ..Default::default()
         };
-        self.write_with_id(table, (pid, PartitionWrite::Delete(request)), size, id).await
+        self.write_with_id(table, (own, PartitionWrite::Delete(request)), size, id).await
     }
 
     /// Deletes the index entries of these rows from other partitions.
     async fn delete_from_other_partitions(
         &self,
         table: &TableHandle,
-        definition: &Table,
-        index: u32,
-        key: &[u8],
-        deletion: Deletion,
+        plan: &DeletePlan<'_>,
     ) -> Result<(), WriteError> {
+        let DeletePlan { definition, own, deletion, .. } = *plan;
         let spans_partitions =
-            definition.partition_num > 1 && definition.live_indexes().count() > 1;
+            own.partitioning.count() > 1 && definition.live_indexes().count() > 1;
         if !definition.has_schema() || !spans_partitions {
             return Ok(());
         }
@@ -217,22 +216,17 @@ impl Client {
             return Ok(());
         }
 
-        self.scan_and_delete(table, definition, index, key, None, deletion).await.map(drop)
+        self.scan_and_delete(table, plan).await.map(drop)
     }
 
-    /// Scans the rows of a key and deletes their entries in other partitions. If `matcher` is given, also deletes the
+    /// Scans the rows of a key and deletes their entries in other partitions. With a matcher, also deletes the
     /// matching rows in the key's own partition.
     async fn scan_and_delete(
         &self,
         table: &TableHandle,
-        definition: &Table,
-        index: u32,
-        key: &[u8],
-        matcher: Option<&ExactKeyMatcher>,
-        deletion: Deletion,
+        plan: &DeletePlan<'_>,
     ) -> Result<PutOutcome, WriteError> {
-        let plan =
-            DeletePlan { definition, index, own_pid: table.partition_of(key), matcher, deletion };
+        let DeletePlan { index, key, deletion, .. } = *plan;
         let et = deletion.oldest.unwrap_or(0);
         let mut range = Range::default().newest(deletion.newest.unwrap_or(0)).oldest(et);
         if deletion.oldest.is_none() {
@@ -260,7 +254,7 @@ impl Client {
                     }
                 }
                 for entries in [batch.other_indexes, batch.scanned_index] {
-                    outcome.add(self.delete_rows(table, definition.version(), entries).await?);
+                    outcome.add(self.delete_rows(table, plan, entries).await?);
                 }
             }
 
@@ -292,11 +286,13 @@ impl Client {
     async fn delete_rows(
         &self,
         table: &TableHandle,
-        table_version: u32,
+        plan: &DeletePlan<'_>,
         parts: EntriesByPartition,
     ) -> Result<PutOutcome, WriteError> {
+        let table_version = plan.definition.version();
         let mut outcome = PutOutcome::default();
         for (pid, mut rows) in parts {
+            let destination = Destination { pid, ..plan.own };
             // Sort the rows, because a tablet looks up those with the same key and time together.
             rows.sort_by(|a, b| (a.index, &a.key, a.ts).cmp(&(b.index, &b.key, b.ts)));
 
@@ -312,7 +308,8 @@ impl Client {
                 let request =
                     pb::DeleteRequest { rows: batch, table_version, ..Default::default() };
                 outcome.add(
-                    self.write(table, vec![(pid, PartitionWrite::Delete(request))], size).await?,
+                    self.write(table, vec![(destination, PartitionWrite::Delete(request))], size)
+                        .await?,
                 );
             }
         }
@@ -338,8 +335,9 @@ struct DeletePlan<'a> {
     definition: &'a Table,
     /// The index that is scanned.
     index: u32,
+    key: &'a [u8],
     /// The partition of the scanned key.
-    own_pid: u32,
+    own: Destination,
     /// Selects the rows if the encoded key is ambiguous.
     matcher: Option<&'a ExactKeyMatcher>,
     deletion: Deletion,
@@ -355,9 +353,10 @@ impl DeletePlan<'_> {
     /// Adds the entries of a row to a batch. Unless the key is ambiguous, its partition deletes its own entries.
     fn add_entries(&self, batch: &mut EntryBatch, ts: u64, value: &Bytes) {
         let is_ambiguous = self.matcher.is_some();
-        for (pid, entry) in index_entries(self.definition, self.index, ts, value) {
+        let entries = index_entries(self.definition, self.own.partitioning, self.index, ts, value);
+        for (pid, entry) in entries {
             batch.bytes += ENTRY_OVERHEAD_BYTES + entry.key.len();
-            let is_deleted_by_client = is_ambiguous || pid != self.own_pid;
+            let is_deleted_by_client = is_ambiguous || pid != self.own.pid;
             if is_ambiguous && entry.index == self.index {
                 batch.scanned_index.entry(pid).or_default().push(entry);
             } else if is_deleted_by_client && !self.deletion.only_there {
@@ -368,7 +367,13 @@ impl DeletePlan<'_> {
 }
 
 /// Returns the entries of a row in all indexes, each with its partition.
-fn index_entries(table: &Table, index: u32, ts: u64, value: &Bytes) -> Vec<(u32, pb::DeletedRow)> {
+fn index_entries(
+    table: &Table,
+    partitioning: Partitioning,
+    index: u32,
+    ts: u64,
+    value: &Bytes,
+) -> Vec<(u32, pb::DeletedRow)> {
     // A value that does not match the schema has no keys in other indexes.
     let Ok(values) = row::decode(&table.columns, value) else { return Vec::new() };
     let Some(scanned_index) = table.indexes.get(index as usize) else { return Vec::new() };
@@ -377,7 +382,7 @@ fn index_entries(table: &Table, index: u32, ts: u64, value: &Bytes) -> Vec<(u32,
         let index = u32::try_from(position).ok()?;
         let key = table.key(definition, &values);
         let ts = table.time_beside(definition, &values, (scanned_index, ts));
-        let partition = partition_of(&key, table.partition_num).0;
+        let partition = partitioning.partition_of(&key).0;
         Some((partition, pb::DeletedRow { index, key, ts, value: value.clone() }))
     });
     entries.collect()

@@ -372,7 +372,7 @@ impl Client {
             tables.get(&table.tid.0).filter(|handle| handle.is_reusable_for(&table))
         {
             handle.routes.record_level(level);
-            handle.routes.update(&site, table.tid.0, &row.partitions);
+            handle.routes.update(&site, row);
             return Ok(handle.clone());
         }
 

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
+use stela_types::ids::PartitionId;
 
-use crate::read::{ReadTarget, ScanOptions};
+use crate::read::{ReadTarget, ScanOptions, Scope};
+use crate::table::destination::Destination;
 use crate::write::PartitionWrite;
 use crate::{Client, Range, ReadFrom, TableHandle, WriteError};
 
@@ -49,14 +51,16 @@ impl Client {
     /// Reads a page of a partition's log as `request` describes it. The request's target is filled in.
     ///
     /// # Errors
-    /// Fails like [`get`](Self::get), or with [`HistoryGone`](crate::Code::HistoryGone) if the log was trimmed.
+    /// Fails like [`get`](Self::get), or with [`HistoryGone`](crate::Code::HistoryGone) if the log was trimmed. If
+    /// the handle learns that the keys have moved, the error is [`PartitionSplit`](crate::Code::PartitionSplit).
     pub async fn logged_entries(
         &self,
         table: &TableHandle,
         pid: u32,
         request: pb::ChangesRequest,
     ) -> Result<pb::ChangesReply, Refusal> {
-        let partition = ReadTarget { table, pid, index: request.index, key: &[], size: 0 };
+        let scope = Scope::KeySpace(table.routes.partitioning().key_space(PartitionId(pid)));
+        let partition = ReadTarget { table, scope, index: request.index, size: 0 };
         let call = |epoch| {
             let target = Some(pb::Target { epoch, ..partition.target() });
             pb::call::Kind::Changes(pb::ChangesRequest { target, ..request.clone() })
@@ -73,10 +77,12 @@ impl Client {
         table: &TableHandle,
         entry: pb::DeletedRow,
     ) -> Result<(), WriteError> {
-        let pid = table.partition_of(&entry.key);
+        let destination = Destination::of_key(table.routes.partitioning(), &entry.key);
         let size = entry.key.len() + entry.value.len();
         let table_version = table.routes.definition().version();
         let request = pb::DeleteRequest { rows: vec![entry], table_version, ..Default::default() };
-        self.write(table, vec![(pid, PartitionWrite::Delete(request))], size).await.map(drop)
+        self.write(table, vec![(destination, PartitionWrite::Delete(request))], size)
+            .await
+            .map(drop)
     }
 }

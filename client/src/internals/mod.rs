@@ -10,14 +10,16 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{self, Value};
 use stela_types::schema::Table;
+use stela_types::split::{KeySpace, Partitioning};
 use tokio_util::sync::CancellationToken;
 
 use crate::metering::Reserved;
 use crate::read::{
-    Answer, Get, Range, ReadFrom, ReadTarget, ScanOptions, Scanned, Selection, Traversed,
-    get_request, into_get_result, into_scan_result, read_target, reply_header, scan_request,
-    unexpected_reply,
+    Answer, Get, Range, ReadFrom, ScanOptions, Scanned, Selection, Traversed, get_request,
+    into_get_result, into_scan_result, read_target, reply_header, scan_request, unexpected_reply,
 };
+use crate::retry::attempts::target_of;
+use crate::table::destination::Destination;
 use crate::transport::call::OutgoingCall;
 use crate::write::PutMode;
 use crate::{
@@ -26,6 +28,12 @@ use crate::{
 };
 
 impl TableHandle {
+    /// Returns the last known assignment of keys to partitions. Unlike that of the schema, it follows splits.
+    #[must_use]
+    pub fn partitioning(&self) -> Partitioning {
+        self.routes.partitioning()
+    }
+
     /// Normalizes a key given as a string, formatting each value as its column stores it.
     ///
     /// # Errors
@@ -153,7 +161,7 @@ impl Client {
     pub async fn traverse_where(
         &self,
         table: &TableHandle,
-        pid: u32,
+        key_space: KeySpace,
         limit: u32,
         cursor: Bytes,
         newest: bool,
@@ -161,8 +169,9 @@ impl Client {
     ) -> Result<Traversed, Refusal> {
         let filter = table.row_filter(conditions, None).await?;
         let selection = Selection { newest, filter: filter.as_ref() };
-        let page =
-            self.traverse_page(table, pid, table.first_index(), limit, cursor, selection).await?;
+        let page = self
+            .traverse_page(table, key_space, table.first_index(), limit, cursor, selection)
+            .await?;
         table.refresh_if_wider(page.rows.iter().map(|(_, _, value)| value)).await;
         Ok(page)
     }
@@ -197,7 +206,7 @@ impl Client {
         let get = Get { ts, ..Get::default() };
         let request = get_request(&partition, index, key, get, ReadFrom::Any);
         into_get_result(
-            self.read_from_endpoint(&partition, endpoint, pb::call::Kind::Get(request)).await,
+            self.read_from_endpoint(table, key, endpoint, pb::call::Kind::Get(request)).await,
         )
     }
 
@@ -219,26 +228,36 @@ impl Client {
         let request =
             scan_request(&partition, index, key, range, ScanOptions::default(), ReadFrom::Any);
         into_scan_result(
-            self.read_from_endpoint(&partition, endpoint, pb::call::Kind::Scan(request)).await,
+            self.read_from_endpoint(table, key, endpoint, pb::call::Kind::Scan(request)).await,
         )
     }
 
     async fn read_from_endpoint<R: Answer>(
         &self,
-        partition: &ReadTarget<'_>,
+        table: &TableHandle,
+        key: &[u8],
         endpoint: &str,
-        kind: pb::call::Kind,
+        mut kind: pb::call::Kind,
     ) -> Result<R, Refusal> {
+        let destination = Destination::of_key(table.routes.partitioning(), key);
+        if let Some(target) = target_of(&mut kind) {
+            target.pid = destination.pid;
+            target.partition_num = destination.stated_count();
+        }
+
         let driver = &self.0.driver;
         let connection = driver.site().connection(endpoint);
         let deadline = Instant::now() + self.0.timeout;
-        let call = OutgoingCall { kind, size: partition.size, max_reply_bytes: 0 };
+        let call = OutgoingCall { kind, size: key.len(), max_reply_bytes: 0 };
         let answer = connection
             .call(driver.handle(), call, deadline, || Box::pin(std::future::pending()))
             .await;
 
         let kind = answer.map_err(|failure| Refusal::new(Code::RpcFailed, failure.text))?;
         let header = reply_header(&kind).ok_or_else(|| unexpected_reply(endpoint))?;
+        if header.outcome.as_ref().is_err_and(|error| error.code == Code::PartitionSplit) {
+            table.routes.refresh(&self.0);
+        }
         header.outcome?;
         R::take(kind).ok_or_else(|| unexpected_reply(endpoint))
     }

@@ -10,6 +10,7 @@ use stela_types::quota::retry_after;
 
 use super::{Point, PointWrite};
 use crate::backoff::backoff;
+use crate::table::destination::Destination;
 use crate::write::{PartRows, PartitionWrite, PendingWrite, PutMode};
 
 /// The size of a row in a request, besides its key and value.
@@ -36,6 +37,16 @@ impl Outcome {
     }
 }
 
+/// Records the ranges that a partition has skipped. They index its own request, whose points have these `positions`.
+fn mark_skipped(outcomes: &mut [Outcome], positions: &[usize], skipped: &[u32]) {
+    for [start, end] in skipped.as_chunks().0 {
+        let range = *start as usize..*end as usize;
+        for position in positions.get(range).unwrap_or_default() {
+            outcomes[*position] = Outcome::Skipped;
+        }
+    }
+}
+
 impl PointWrite<'_> {
     /// Returns the outcome of each point. `expected` has the version that each one replaces, or is empty.
     pub(super) async fn send(
@@ -45,9 +56,42 @@ impl PointWrite<'_> {
         mode: MergeMode,
         expected: &[u64],
     ) -> Vec<Outcome> {
+        let mut outcomes = vec![Outcome::Stored; points.len()];
+        let mut unsent: Vec<usize> = (0..points.len()).collect();
+        while !unsent.is_empty() {
+            let results = self.send_by_partition(index, points, mode, expected, &unsent).await;
+            unsent.clear();
+
+            for (positions, result) in results {
+                match result {
+                    Ok(skipped) => mark_skipped(&mut outcomes, &positions, &skipped),
+                    Err(error) if error.code == Code::PartitionSplit => unsent.extend(positions),
+                    Err(error) => {
+                        for position in positions {
+                            outcomes[position] = Outcome::Failed;
+                        }
+                        self.error.get_or_insert(error);
+                    }
+                }
+            }
+        }
+        outcomes
+    }
+
+    /// Sends the points at the `selected` positions. Returns the positions and the result of each partition.
+    async fn send_by_partition(
+        &self,
+        index: u32,
+        points: &[Point],
+        mode: MergeMode,
+        expected: &[u64],
+        selected: &[usize],
+    ) -> Vec<(Vec<usize>, Result<Vec<u32>, Refusal>)> {
+        let partitioning = self.table.routes.partitioning();
         let mut by_partition: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
-        for (position, point) in points.iter().enumerate() {
-            by_partition.entry(self.table.partition_of(&point.key)).or_default().push(position);
+        for &position in selected {
+            let pid = partitioning.partition_of(&points[position].key).0;
+            by_partition.entry(pid).or_default().push(position);
         }
 
         let mut writes = Vec::new();
@@ -65,37 +109,18 @@ impl PointWrite<'_> {
                 pb::Row { time, dimensions: vec![pb::Dimension { index, key }], value }
             };
             let rows = positions.iter().map(row).collect();
-            writes.push(self.send_to_partition(*pid, index, rows, merge));
+            let destination = Destination { pid: *pid, partitioning };
+            writes.push(self.send_to_partition(destination, index, rows, merge));
         }
-        let results = join_all(writes).await;
 
-        // Each partition reports positions within its own request, which are mapped back to those in `points`.
-        let mut outcomes = vec![Outcome::Stored; points.len()];
-        for (positions, result) in by_partition.values().zip(results) {
-            match result {
-                Ok(skipped) => {
-                    for [start, end] in skipped.as_chunks().0 {
-                        let range = *start as usize..*end as usize;
-                        for position in positions.get(range).unwrap_or_default() {
-                            outcomes[*position] = Outcome::Skipped;
-                        }
-                    }
-                }
-                Err(error) => {
-                    for position in positions {
-                        outcomes[*position] = Outcome::Failed;
-                    }
-                    self.error.get_or_insert(error);
-                }
-            }
-        }
-        outcomes
+        let results = join_all(writes).await;
+        by_partition.into_values().zip(results).collect()
     }
 
     /// Returns the start and the end of each range of skipped rows.
     async fn send_to_partition(
         &self,
-        pid: u32,
+        destination: Destination,
         index: u32,
         rows: Vec<pb::Row>,
         merge: pb::Merge,
@@ -113,8 +138,13 @@ impl PointWrite<'_> {
             merge: Some(Box::new(merge)),
         };
         let is_continuation = index != self.first_index;
-        let mut pending =
-            [PendingWrite { pid, part, once: None, is_continuation, skipped_rows: Vec::new() }];
+        let mut pending = [PendingWrite {
+            destination,
+            part,
+            once: None,
+            is_continuation,
+            skipped_rows: Vec::new(),
+        }];
 
         let client = &self.table.client;
         let mut tries = 0;

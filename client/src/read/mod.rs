@@ -1,7 +1,10 @@
 //! Reads. They are linearizable when served by the leader (R11), and can optionally be served by any replica (R35).
 //!
-//! Their parameters and results are defined in [`types`].
+//! Their parameters and results are defined in [`types`]. The [`scope`] of a read determines its partition, and a
+//! [`cursor`] continues a read of many keys across splits.
 
+mod cursor;
+mod scope;
 mod types;
 
 use std::sync::Arc;
@@ -13,6 +16,7 @@ use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
+use self::scope::restrict_to_leader;
 use crate::metering::ReplyAllowance;
 use crate::retry::attempts::{Attempts, RetryAction};
 use crate::retry::follower_reads::ReplicaChooser;
@@ -20,6 +24,8 @@ use crate::sending::Sending;
 use crate::transport::connection::TabletConnection;
 use crate::{Client, TableHandle};
 
+pub(crate) use self::cursor::KeySpaceCursor;
+pub(crate) use self::scope::Scope;
 pub use self::types::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
 pub(crate) use self::types::{PageEnd, ScanOptions, Selection};
 
@@ -46,13 +52,11 @@ impl ReadFrom {
     }
 }
 
-/// The partition and the index that a read goes to, and the size of the request in bytes.
+/// The rows and the index that a read covers, and the size of the request in bytes.
 pub(super) struct ReadTarget<'a> {
     pub(super) table: &'a TableHandle,
-    pub(super) pid: u32,
+    pub(super) scope: Scope<'a>,
     pub(super) index: u32,
-    /// The key that selects among equally good replicas. It is empty if the partition alone does.
-    pub(super) key: &'a [u8],
     pub(super) size: usize,
 }
 
@@ -274,26 +278,29 @@ impl Client {
                 _ => None,
             };
 
-            let mut attempts =
-                Attempts::new(&self.0, partition.table, partition.pid, deadline + wait);
+            let routes = &partition.table.routes;
+            let (pid, key) = partition.scope.affinity();
+            let mut attempts = Attempts::new(&self.0, partition.table, pid, deadline + wait);
             attempts.extend_timeout(wait);
             attempts.allow_reply(allowance.max_reply_bytes(), Duration::ZERO);
             let mut chooser = match from {
                 ReadFrom::Leader => None,
-                _ => ReplicaChooser::new(
-                    &self.0,
-                    &partition.table.routes,
-                    partition.pid,
-                    partition.key,
-                )
-                .map(Box::new),
+                _ => ReplicaChooser::new(&self.0, routes, pid, key).map(Box::new),
             };
 
             let mut tries = 0;
             let mut should_retry = true;
             while should_retry {
+                let Some(destination) = partition.scope.destination(routes.partitioning())? else {
+                    should_retry = Box::pin(attempts.on_unknown_split()).await;
+                    continue;
+                };
+                attempts.address(destination);
+
+                let needs_leader = from.has_foreign_token(destination);
                 let target = match from {
                     ReadFrom::Leader => attempts.target(),
+                    _ if needs_leader => attempts.target(),
                     _ => attempts.next_replica(tries, chooser.as_deref_mut()),
                 };
                 tries += 1;
@@ -302,8 +309,15 @@ impl Client {
                     continue;
                 };
 
+                let build_call = || {
+                    let mut call = request(epoch);
+                    if needs_leader {
+                        restrict_to_leader(&mut call);
+                    }
+                    call
+                };
                 should_retry =
-                    match attempts.attempt(&connection, request(epoch), partition.size).await {
+                    match attempts.attempt(&connection, build_call(), partition.size).await {
                         Err(failure) => attempts.on_no_response(&failure).await,
                         Ok(pb::answer::Kind::NeededBytes(needed)) => {
                             raise_allowance(&mut allowance, &mut attempts, needed).await?
@@ -315,6 +329,11 @@ impl Client {
                                 allowance.cover(&kind).await?;
                                 return Ok((connection, kind));
                             };
+
+                            if refusal.code == Code::PartitionSplit {
+                                should_retry = Box::pin(attempts.on_split(destination)).await;
+                                continue;
+                            }
 
                             let action =
                                 attempts.retry_action_for(refusal.code, Some(partition.index));
@@ -352,13 +371,14 @@ pub(super) fn unexpected_reply(endpoint: &str) -> Refusal {
 }
 
 impl ReadTarget<'_> {
+    /// Returns a target in which each attempt sets the partition.
     pub(super) fn target(&self) -> pb::Target {
-        pb::Target { tid: self.table.tid(), pid: self.pid, epoch: 0 }
+        pb::Target { tid: self.table.tid(), pid: 0, epoch: 0, partition_num: 0 }
     }
 }
 
 pub(super) fn read_target<'a>(table: &'a TableHandle, index: u32, key: &'a [u8]) -> ReadTarget<'a> {
-    ReadTarget { table, pid: table.partition_of(key), index, key, size: key.len() }
+    ReadTarget { table, scope: Scope::Key(key), index, size: key.len() }
 }
 
 pub(super) fn get_request(

@@ -115,7 +115,7 @@ pub struct Scanned {
     pub commit: u64,
 }
 
-/// A page of the rows of one index in one partition, in a stable order.
+/// A page of the rows of one index in one partition. Their order is stable unless the partition splits.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Traversed {
     /// The key, the time (ms since 1970) and the stored bytes of each row.
@@ -141,6 +141,7 @@ pub enum ReadFrom {
     Leader,
     /// Any replica, even one that lags behind the leader.
     Any,
-    /// Any replica that has this write, and therefore all earlier writes to the partition (R35).
+    /// Any replica that has this write, and therefore all earlier writes to the partition (R35). If a split has
+    /// separated the token's partition from the one that is read, the leader serves the read.
     After(WriteToken),
 }

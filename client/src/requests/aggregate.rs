@@ -5,7 +5,6 @@ mod lookback;
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -17,12 +16,14 @@ use stela_query::{
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::{Index, Table, TimeUnit};
+use stela_types::split::KeySpace;
 use tokio::sync::watch;
 
 use super::{RowSelector, selector_methods};
 use crate::metering::{Pacer, Reserved};
-use crate::read::{self, ReadFrom, with_epoch};
+use crate::read::{self, KeySpaceCursor, ReadFrom, Scope, with_epoch};
 use crate::sending::Sending;
+use crate::table::destination::Destination;
 use crate::turn::Turn;
 use crate::{GivenKey, fields};
 
@@ -53,7 +54,8 @@ pub struct AggregateRows<'a, T> {
 
 /// The rows in one partition that a single sequence of requests aggregates.
 struct Source {
-    pid: u32,
+    /// The keys of the partition when the pass began.
+    key_space: KeySpace,
     /// The encoded key, or `None` for all keys.
     key: Option<Bytes>,
     /// An additional filter, for example to exclude other rows with the same encoded key.
@@ -276,12 +278,14 @@ impl<'a, T> AggregateRows<'a, T> {
     fn sources(&self, keys: Option<&[GivenKey]>) -> Result<Vec<Source>, Refusal> {
         let table = self.selector.table;
         let Some(keys) = keys else {
-            let all_keys = |pid| Source { pid, key: None, filter: self.matching.clone() };
-            return Ok((0..table.schema().partition_num).map(all_keys).collect());
+            let all_keys =
+                |key_space| Source { key_space, key: None, filter: self.matching.clone() };
+            return Ok(table.routes.key_spaces().into_iter().map(all_keys).collect());
         };
 
+        let partitioning = table.routes.partitioning();
         let source = |(key, filter): (Bytes, _)| Source {
-            pid: table.partition_of(&key),
+            key_space: Destination::of_key(partitioning, &key).key_space(),
             key: Some(key),
             filter,
         };
@@ -301,11 +305,9 @@ impl<'a, T> AggregateRows<'a, T> {
         let query = self.text.to_query(&schema.columns, source.filter)?;
         let mut answer = QueryResult::new(&query, &schema.columns);
 
-        let partition = read::ReadTarget { table, pid: source.pid, index, key: &[], size: 0 };
         let mut request = pb::AggregateRequest {
-            target: Some(partition.target()),
             index,
-            key: source.key,
+            key: source.key.clone(),
             start,
             end,
             question: Some(Box::new((&query).into())),
@@ -314,14 +316,24 @@ impl<'a, T> AggregateRows<'a, T> {
             ..read::aggregate_request(replicas)
         };
 
-        loop {
+        let mut position = KeySpaceCursor::new(source.key_space);
+        while let Some((key_space, cursor)) = position.next_page() {
+            let scope = source.key.as_deref().map_or(Scope::KeySpace(key_space), Scope::Key);
+            let partition = read::ReadTarget { table, scope, index, size: 0 };
+            request.target = Some(partition.target());
+            request.cursor = cursor;
+
             let call = |epoch| {
                 pb::call::Kind::Aggregate(with_epoch(&request, epoch, |copy| &mut copy.target))
             };
-            let reply: pb::AggregateReply = table
-                .client
-                .send_read_with_wait(&partition, replicas, Duration::ZERO, call)
-                .await?;
+            let reply: pb::AggregateReply =
+                match table.client.send_read(&partition, replicas, call).await {
+                    Err(error) if error.code == Code::PartitionSplit => {
+                        position.split();
+                        continue;
+                    }
+                    reply => reply?,
+                };
 
             // The reply's allowance also covers its decoded copy, unless the buckets are packed.
             let packed = &reply.packed_buckets;
@@ -334,16 +346,14 @@ impl<'a, T> AggregateRows<'a, T> {
 
             pass.merge(&mut answer, partials)?;
             reserved.resize(answer.bytes()).await?;
-            if reply.cursor.is_empty() {
-                return Ok((answer.into_partial_result(), reserved));
-            }
 
-            request.cursor = Bytes::copy_from_slice(&reply.cursor);
+            position.advance(&reply.cursor);
             drop(reply);
-            if reserved.is_metered() {
+            if reserved.is_metered() && !position.is_finished() {
                 turn.wait_if_large(answer.bytes()).await;
             }
         }
+        Ok((answer.into_partial_result(), reserved))
     }
 
     /// Merges the partial aggregates of all sources into `answer`, and resizes `reserved` to it.

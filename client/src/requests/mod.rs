@@ -228,13 +228,13 @@ impl TableHandle {
         filter: Option<RowFilter>,
     ) -> impl Stream<Item = Result<ScannedRow, Refusal>> + Send + '_ {
         let index = self.first_index();
-        let pages = stream::iter(0..self.schema().partition_num).flat_map(move |pid| {
+        let pages = stream::iter(self.routes.key_spaces()).flat_map(move |key_space| {
             let first = (Some(Bytes::new()), filter.clone());
             stream::try_unfold(first, move |(cursor, filter)| async move {
                 let Some(cursor) = cursor else { return Ok(None) };
                 let selection = Selection { newest, filter: filter.as_ref() };
                 let page =
-                    self.client.traverse_page(self, pid, index, 0, cursor, selection).await?;
+                    self.client.traverse_page(self, key_space, index, 0, cursor, selection).await?;
                 self.refresh_if_wider(page.rows.iter().map(|(_, _, value)| value)).await;
                 Ok::<_, Refusal>(Some((page.rows, (page.next, filter))))
             })

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Index, Table, TimeUnit};
 
-use crate::read::ReadFrom;
+use crate::read::{ReadFrom, Selection};
 use crate::{GivenKey, TableHandle};
 
 /// The number of rows that are read from a partition to find one with a time.
@@ -65,10 +65,12 @@ impl TableHandle {
     /// Returns the time of the first stored row that has one in this index.
     async fn sample_time(&self, index: &Index) -> Result<Option<u64>, Refusal> {
         let table = self.routes.definition();
-        for pid in 0..table.partition_num {
+        let first_index = self.first_index();
+        let all_rows = Selection::default();
+        for key_space in self.routes.key_spaces() {
             let page = self
                 .client
-                .traverse(self, pid, self.first_index(), SAMPLE_ROWS, Bytes::new())
+                .traverse_page(self, key_space, first_index, SAMPLE_ROWS, Bytes::new(), all_rows)
                 .await?;
             let time = |value: &Bytes| table.time(index, &self.decode(value).ok()?);
             if let Some(time) = page.rows.iter().find_map(|(_, _, value)| time(value)) {

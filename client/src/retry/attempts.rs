@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
 use crate::backoff::{DENIAL_RETRY_PERIOD, backoff};
+use crate::table::destination::{Destination, KeySpaceState};
 use crate::table::routing::Route;
 use crate::transport::call::{CallFailure, Deadline, OutgoingCall};
 use crate::transport::connection::TabletConnection;
@@ -26,6 +27,8 @@ const MIN_ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_SMALL_REPLY_BYTES: u64 = 512 << 10;
 /// The number of consecutive leader hints that are followed without a backoff.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
+/// In a table that splits, each delay is used this many times, so that the backoff adds little to a partition's pause.
+const TRIES_PER_SPLIT_BACKOFF: u32 = 4;
 
 /// What to do after a request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,7 +60,7 @@ pub(crate) fn retry_action(code: Code) -> RetryAction {
 }
 
 /// Returns the partition to which a call is addressed.
-fn target_of(call: &mut call::Kind) -> Option<&mut Target> {
+pub(crate) fn target_of(call: &mut call::Kind) -> Option<&mut Target> {
     match call {
         call::Kind::Put(request) => request.target.as_mut(),
         call::Kind::PutIfNewest(request) => request.put.as_mut()?.target.as_mut(),
@@ -72,11 +75,23 @@ fn target_of(call: &mut call::Kind) -> Option<&mut Target> {
     }
 }
 
+/// Returns the error of a request that depends on a split which the cluster in use does not report.
+pub(crate) fn missing_split_error(table: &TableHandle) -> Refusal {
+    let text = format!(
+        "table {} has {} partitions, but the request began with more: open the table again and start over",
+        table.name(),
+        table.routes.partitioning().count()
+    );
+    Refusal::new(Code::NotServing, text)
+}
+
 /// The retry state of one request to one partition.
 pub(crate) struct Attempts<'a> {
     shared: &'a Arc<Shared>,
     table: &'a TableHandle,
     pid: u32,
+    /// The partition count that the attempts state.
+    stated_count: u32,
     deadline: Instant,
     attempt_timeout: Duration,
     /// Whether the server may hold the request, in which case silence does not indicate a failure.
@@ -108,6 +123,7 @@ impl<'a> Attempts<'a> {
             shared,
             table,
             pid,
+            stated_count: 0,
             deadline,
             attempt_timeout: INITIAL_ATTEMPT_TIMEOUT,
             is_long_poll: false,
@@ -120,6 +136,12 @@ impl<'a> Attempts<'a> {
             route: None,
             last_error: None,
         }
+    }
+
+    /// Sends the following attempts to `destination`, whatever partition their calls name.
+    pub(crate) fn address(&mut self, destination: Destination) {
+        self.pid = destination.pid;
+        self.stated_count = destination.stated_count();
     }
 
     /// Extends the attempt timeout by `wait`, for requests that the server may hold that long.
@@ -186,11 +208,13 @@ impl<'a> Attempts<'a> {
         size: usize,
     ) -> impl Future<Output = Result<answer::Kind, CallFailure>> + Send {
         let driver = &self.shared.driver;
-        // The table has another ID in each cluster.
-        if let Some((_, tid)) = self.route.as_ref().and_then(|route| route.location.as_ref())
-            && let Some(target) = target_of(&mut kind)
-        {
-            target.tid = *tid;
+        if let Some(target) = target_of(&mut kind) {
+            target.pid = self.pid;
+            target.partition_num = self.stated_count;
+            // The table has another ID in each cluster.
+            if let Some((_, tid)) = self.route.as_ref().and_then(|route| route.location.as_ref()) {
+                target.tid = *tid;
+            }
         }
 
         let expiry = (Instant::now() + self.attempt_timeout).min(self.deadline);
@@ -305,6 +329,29 @@ impl<'a> Attempts<'a> {
         self.back_off().await
     }
 
+    /// Records that a tablet has reported the split of `destination`, and backs off unless the routes already have it.
+    /// Returns `false` if the deadline has passed or the table was dropped.
+    pub(crate) async fn on_split(&mut self, destination: Destination) -> bool {
+        let known = self.table.routes.partitioning();
+        if KeySpaceState::of(destination.key_space(), known) != KeySpaceState::Current {
+            return true;
+        }
+
+        let text = format!(
+            "partition {} of table {} has split, but no nameserver has reported the new partition",
+            self.pid,
+            self.table.name()
+        );
+        self.on_rejection(Refusal::new(Code::NotServing, text), "", 0).await
+    }
+
+    /// Backs off because the request depends on a split that the routes lack. Returns `false` if the deadline has
+    /// passed or the table was dropped.
+    pub(crate) async fn on_unknown_split(&mut self) -> bool {
+        self.last_error = Some(missing_split_error(self.table));
+        self.on_no_target().await
+    }
+
     /// Updates the route from the leader hint in the last attempt's reply. Returns whether the route changed.
     fn apply_leader_hint(&self, leader: &str, epoch: u64) -> bool {
         let Some(route) = &self.route else { return false };
@@ -346,7 +393,9 @@ impl<'a> Attempts<'a> {
             return false;
         }
 
-        let until = (now + backoff(self.tries)).min(self.deadline);
+        let has_split = self.table.routes.partitioning().has_split();
+        let step = if has_split { self.tries / TRIES_PER_SPLIT_BACKOFF } else { self.tries };
+        let until = (now + backoff(step)).min(self.deadline);
         self.tries += 1;
         self.redirects = 0;
         let _ = self.shared.driver.timeout_at(until, self.route_changes.changed()).await;

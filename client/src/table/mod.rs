@@ -1,5 +1,7 @@
 //! An open table: the [`versions`] of its schema, the [`routing`] to its partitions, and a [`session`] with each.
+//! A request remembers its [`destination`], because the partitions may split.
 
+pub(crate) mod destination;
 pub(crate) mod routing;
 pub(crate) mod session;
 mod versions;
@@ -10,14 +12,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
-use stela_types::route::partition_of;
 use stela_types::row::{self, RowError, Value};
 use stela_types::schema::{Index, Table, limits};
 use stela_types::table;
 use tokio::sync::Mutex;
 
 use self::routing::Routes;
-use self::session::Session;
+use self::session::Sessions;
 use self::versions::SchemaHistory;
 use crate::transport::in_flight::TableBudget;
 use crate::{Client, Shared};
@@ -53,15 +54,15 @@ impl Row {
     }
 }
 
-/// An open table, returned by [`Client::table`](crate::Client::table). It stays usable while partitions move. Once the
-/// table is dropped, requests fail with `TableNotFound`.
+/// An open table, returned by [`Client::table`](crate::Client::table). It stays usable while partitions move or split.
+/// Once the table is dropped, requests fail with `TableNotFound`.
 pub struct TableHandle {
     /// The client that opened the table, without its table cache, which would create a reference cycle.
     pub(super) client: Client,
     schema: SchemaHistory,
     table: table::Table,
     pub(super) routes: Arc<Routes>,
-    pub(super) sessions: Vec<Session>,
+    pub(super) sessions: Sessions,
     pub(super) in_flight: TableBudget,
     /// When a refresh last failed to find the extra columns of a row.
     last_failed_refresh: Mutex<Option<Instant>>,
@@ -75,7 +76,7 @@ const MAX_REUSED_DEFINITIONS: usize = 16;
 impl TableHandle {
     pub(super) fn new(shared: Arc<Shared>, schema: Table, routes: Routes) -> Self {
         let client = Client(shared, Arc::default());
-        let sessions = (0..schema.partition_num).map(|_| Session::new()).collect();
+        let sessions = Sessions::new(schema.partition_num);
         Self {
             client,
             table: (&schema).into(),
@@ -94,6 +95,9 @@ impl TableHandle {
     }
 
     /// Returns the latest known definition of the table. It is updated when columns or indexes are added.
+    ///
+    /// Its partition count stays as it was when the table was opened. Reading each of those partitions returns all
+    /// rows, even if they have split since.
     #[must_use]
     pub fn schema(&self) -> &Table {
         self.schema.newest()
@@ -185,10 +189,11 @@ impl TableHandle {
         self.schema().tid.0
     }
 
-    /// Returns the id of the partition that a key belongs to.
+    /// Returns the id of the partition that a key is last known to belong to. After a split, that may be a partition
+    /// which [`schema`](Self::schema) does not count.
     #[must_use]
     pub fn partition_of(&self, key: &[u8]) -> u32 {
-        partition_of(key, self.schema().partition_num).0
+        self.routes.partitioning().partition_of(key).0
     }
 
     /// Returns the endpoint (`host:port`) of the last known leader of a partition.

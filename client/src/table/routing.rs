@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! * The route of a partition never goes back to an earlier epoch.
+//! * The partition count decreases only if the client moves to another cluster.
 //! * At most one background refresh per table runs at a time, on the driver thread. Callers wait for a route change or
 //!   for their own backoff, never for a nameserver.
 
@@ -12,10 +13,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use stela_proto::{common, nameserver as pb};
 use stela_types::code::{Code, Refusal};
+use stela_types::ids::PartitionId;
 use stela_types::level::Level;
 use stela_types::locality::Zone;
 use stela_types::put_rows::PACKED_ROWS_LEVEL;
 use stela_types::schema::Table;
+use stela_types::split::{KeySpace, Partitioning};
 use tokio::sync::watch;
 
 use crate::Shared;
@@ -65,6 +68,11 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Returns the route of a partition whose replicas are not known yet.
+    fn unknown(site: &Arc<Site>, tid: u32) -> Arc<Self> {
+        Arc::new(Self { location: Some((site.clone(), tid)), ..Self::default() })
+    }
+
     /// Returns whether the replicas belong to this cluster.
     fn is_in(&self, site: &Arc<Site>) -> bool {
         self.location.as_ref().is_some_and(|(own, _)| Arc::ptr_eq(own, site))
@@ -100,7 +108,11 @@ pub(crate) struct Routes {
     db: String,
     name: String,
     routes: Mutex<Vec<Arc<Route>>>,
-    /// The newest definition that was received.
+    /// The partitioning when the table was opened.
+    first_partitioning: Partitioning,
+    /// The length of `routes`, which changes only under that lock.
+    partition_count: AtomicU32,
+    /// The newest definition that was received. Its partition count may be outdated.
     definition: Mutex<Arc<Table>>,
     /// The time of the last refresh.
     last_refresh: Mutex<Instant>,
@@ -119,12 +131,13 @@ pub(crate) struct Routes {
 
 impl Routes {
     pub(crate) fn new(site: &Arc<Site>, row: &pb::TableRow, table: &Table) -> Self {
-        let unknown =
-            Arc::new(Route { location: Some((site.clone(), table.tid.0)), ..Route::default() });
+        let count = table.partitioning().count();
         let routes = Self {
             db: table.db.clone(),
             name: table.name.clone(),
-            routes: Mutex::new(vec![unknown; table.partition_num as usize]),
+            routes: Mutex::new(vec![Route::unknown(site, table.tid.0); count as usize]),
+            first_partitioning: table.partitioning(),
+            partition_count: AtomicU32::new(count),
             definition: Mutex::new(Arc::new(table.clone())),
             last_refresh: Mutex::new(Instant::now()),
             last_success: tokio::sync::Mutex::default(),
@@ -135,7 +148,7 @@ impl Routes {
             refreshing: AtomicBool::new(false),
             changed: watch::Sender::new(0),
         };
-        routes.update(site, table.tid.0, &row.partitions);
+        routes.update(site, row);
         routes
     }
 
@@ -163,6 +176,19 @@ impl Routes {
     /// Returns the version of the newest known table definition.
     pub(crate) fn version(&self) -> u32 {
         self.definition.lock().version()
+    }
+
+    /// Returns the last known assignment of keys to partitions.
+    pub(crate) fn partitioning(&self) -> Partitioning {
+        let first = self.first_partitioning;
+        let count = self.partition_count.load(Ordering::Acquire);
+        if count == first.count() { first } else { first.with_count(count) }
+    }
+
+    /// Returns the last known key spaces, in the order of their partitions.
+    pub(crate) fn key_spaces(&self) -> Vec<KeySpace> {
+        let partitioning = self.partitioning();
+        (0..partitioning.count()).map(|pid| partitioning.key_space(PartitionId(pid))).collect()
     }
 
     pub(crate) fn route(&self, pid: u32) -> Arc<Route> {
@@ -196,8 +222,9 @@ impl Routes {
         self.changed.subscribe()
     }
 
-    /// Updates the routes from the reply of a nameserver of `site`, where the table has the ID `tid`.
-    pub(crate) fn update(&self, site: &Arc<Site>, tid: u32, rows: &[pb::PartitionRow]) {
+    /// Updates the routes from the reply of a nameserver of `site`.
+    pub(crate) fn update(&self, site: &Arc<Site>, reply: &pb::TableRow) {
+        let Some(table) = &reply.table else { return };
         let mut routes = self.routes.lock();
         if site.is_abandoned() {
             return;
@@ -206,11 +233,17 @@ impl Routes {
         // Epochs of different clusters cannot be compared, so the routes start over after a move to another cluster.
         let mut changed = routes.first().is_some_and(|route| !route.is_in(site));
         if changed {
-            routes
-                .fill(Arc::new(Route { location: Some((site.clone(), tid)), ..Route::default() }));
+            routes.clear();
         }
 
-        for row in rows {
+        let count = self.first_partitioning.with_count(table.partition_num).count();
+        if count as usize > routes.len() {
+            routes.resize(count as usize, Route::unknown(site, table.tid));
+            self.partition_count.store(count, Ordering::Release);
+            changed = true;
+        }
+
+        for row in &reply.partitions {
             let Some(route) = routes.get_mut(row.pid as usize).map(Arc::make_mut) else { continue };
             if row.epoch < route.epoch {
                 continue;
@@ -354,7 +387,7 @@ impl Routes {
         if let Ok(table) = Table::try_from(table) {
             self.update_definition(table);
         }
-        self.update(&site, table.tid, &row.partitions);
+        self.update(&site, row);
         Ok(())
     }
 }

@@ -8,6 +8,8 @@
 //! * A number belongs to one request, whose retries are identical. A session is abandoned if its first request was not
 //!   acknowledged or if the partition has forgotten it.
 
+use std::sync::OnceLock;
+
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -16,6 +18,28 @@ use crate::transport::connection_pin::ConnectionPin;
 /// How many numbers of one session a partition remembers.
 pub(crate) const DEDUP_RANGE: u64 = 64;
 const _: () = assert!(DEDUP_RANGE <= u64::BITS as u64, "each number in use needs a bit");
+
+/// The sessions of a table's partitions. They never move, because requests borrow them while the table splits.
+pub(crate) struct Sessions {
+    first: Box<[Session]>,
+    /// The sessions of the following partitions, which are created when one of them is used.
+    rest: OnceLock<Box<Sessions>>,
+}
+
+impl Sessions {
+    pub(crate) fn new(count: u32) -> Self {
+        Self { first: (0..count.max(1)).map(|_| Session::new()).collect(), rest: OnceLock::new() }
+    }
+
+    pub(crate) fn get(&self, pid: u32) -> &Session {
+        if let Some(session) = self.first.get(pid as usize) {
+            return session;
+        }
+
+        let count = self.first.len() as u32;
+        self.rest.get_or_init(|| Box::new(Self::new(2 * count))).get(pid - count)
+    }
+}
 
 /// The request ids of one client in one partition.
 pub(crate) struct Session {

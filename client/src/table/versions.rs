@@ -38,7 +38,7 @@ impl SchemaHistory {
     }
 
     /// Appends a definition if its columns, indexes or TTLs differ from the newest one. Returns whether it was
-    /// appended.
+    /// appended. It keeps the first partition count, on which a loop over the partitions relies.
     pub(crate) fn add(&self, table: &Table) -> bool {
         let indexes = |table: &Table| {
             table.live_indexes().map(|(id, index)| (id, index.ttl)).collect::<Vec<_>>()
@@ -52,7 +52,10 @@ impl SchemaHistory {
             if is_unchanged {
                 return false;
             }
-            if last.next.set(Box::new(Self::new(table.clone()))).is_ok() {
+
+            let Table { partition_num, split, .. } = self.table;
+            let next = Table { partition_num, split, ..table.clone() };
+            if last.next.set(Box::new(Self::new(next))).is_ok() {
                 return true;
             }
         }
@@ -79,7 +82,9 @@ mod tests {
         assert_eq!((first.columns.len(), versions.newest().columns.len()), (1, 2));
 
         table.indexes[0].deleted = true;
+        table.partition_num = 2;
         assert!(versions.add(&table));
+        assert_eq!(versions.newest().partition_num, 1);
         assert_eq!(versions.first().columns.len(), 1);
         assert_eq!(versions.count(), 3);
     }

@@ -6,6 +6,7 @@ mod fixture;
 mod follower_reads;
 mod level;
 mod quotas;
+mod splits;
 
 use std::time::{Duration, Instant};
 

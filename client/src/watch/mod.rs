@@ -1,11 +1,15 @@
 //! Watches a table for new rows, as they are committed.
 //!
-//! Each partition is long-polled for the rows after the last position.
+//! The [`assignment`] gives each [`partition`] its keys, which is then long-polled for the rows after the last
+//! position.
 //!
 //! **Invariants**
-//! * Each row is returned exactly once, and the rows of a key are returned in write order, even across leader changes.
+//! * Each row is returned exactly once, and the rows of a key are returned in write order, even across leader changes
+//!   and splits.
 //! * A token records what has been returned. A watch that resumes from it returns exactly the rows after it.
 
+mod assignment;
+mod partition;
 mod token;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -14,39 +18,31 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll};
+use futures::stream::{BoxStream, FuturesUnordered, SelectAll};
 use futures::{Stream, StreamExt, TryStreamExt as _};
-use prost::Message as _;
 use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
-use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 
+use self::assignment::Assignment;
+use self::partition::{
+    Batch, DECODED_SIZE_FACTOR, Split, Subscription, WatchedPartition, explain_missing_partition,
+    is_fatal,
+};
 use self::token::Position;
 use crate::key::ExactKeyMatcher;
 use crate::metering::Reserved;
-use crate::read::{ReadFrom, ReadTarget};
-use crate::retry::attempts::{RetryAction, retry_action};
+use crate::retry::attempts::Attempts;
 use crate::sending::Sending;
 use crate::{GivenKey, Key, TableHandle, fields};
 
 pub use self::token::WatchToken;
 
-/// How long a tablet waits for new rows before it returns an empty reply.
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// If the copies of a filter for all partitions are longer than this, the client applies it instead of the tablets,
-/// because every long poll would carry it.
-const MAX_SENT_FILTER_BYTES: usize = 256 << 10;
-/// The memory of a partition's long poll.
-const PARTITION_BYTES: usize = 4 << 10;
-/// The memory of a filter or a key, as a multiple of its encoded length.
-const DECODED_SIZE_FACTOR: usize = 16;
-
-/// The watched partitions with their encoded keys. An empty list selects all keys.
-type KeysByPartition = BTreeMap<u32, Vec<Bytes>>;
+/// The memory of a partition in a token and in its assignment.
+const TOKEN_PARTITION_BYTES: usize = 128;
 
 /// For each ambiguous encoded key, the matchers that select the watched rows. `None` selects all of its rows.
 type KeyMatchers = HashMap<Bytes, Vec<Option<ExactKeyMatcher>>>;
@@ -107,23 +103,20 @@ impl<'a, T> WatchRows<'a, T> {
         Self { after: Some(token), ..self }
     }
 
-    /// Encodes the keys, and groups them by partition. Without keys, every partition is watched.
-    fn resolve_keys(&self, index: u32) -> Result<(KeysByPartition, KeyMatchers), Refusal> {
+    /// Encodes the keys.
+    fn resolve_keys(&self, index: u32) -> Result<(Vec<Bytes>, KeyMatchers), Refusal> {
         let definition = self.table.routes.definition();
-        let mut keys = KeysByPartition::new();
+        let mut keys = Vec::new();
         let mut matchers = KeyMatchers::new();
         for key in &self.keys {
             let (key, matcher) =
                 key.normalized(&definition, index)?.encode_for_index(&definition, index);
-            keys.entry(self.table.partition_of(&key)).or_default().push(key.clone());
+            keys.push(key.clone());
             matchers.entry(key).or_default().push(matcher);
         }
 
         // A key without a matcher selects all rows with its encoding, so those need no check.
         matchers.retain(|_, matchers| matchers.iter().all(Option::is_some));
-        if keys.is_empty() {
-            keys = (0..self.table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
-        }
         Ok((keys, matchers))
     }
 
@@ -132,27 +125,26 @@ impl<'a, T> WatchRows<'a, T> {
         let index = table.find_index(self.index.as_deref()).await?;
         let (keys, matchers) = self.resolve_keys(index)?;
 
-        let filter = table.row_filter(&self.conditions, None).await?.map(Arc::new);
-        let filter_bytes = filter.as_ref().map_or(0, |filter| filter.to_wire().encoded_len());
-        let sends_filter = filter_bytes * keys.len() <= MAX_SENT_FILTER_BYTES;
+        let filter = table.row_filter(&self.conditions, None).await?;
+        let subscription = Subscription::new(table, index, filter);
 
-        // The keys and the copies of the filter stay in memory for as long as the watch.
-        let filter_copies = if sends_filter { keys.len() + 1 } else { 1 };
-        let key_bytes: usize = keys.values().flatten().map(|key| key.len() + 2).sum();
-        let encoded_bytes = filter_copies * filter_bytes + key_bytes;
+        // The keys and the filter stay in memory for as long as the watch.
+        let key_bytes: usize = keys.iter().map(|key| key.len() + 2).sum();
         let mut reserved = Reserved::default();
-        reserved.resize(keys.len() * PARTITION_BYTES + DECODED_SIZE_FACTOR * encoded_bytes).await?;
+        reserved.resize(DECODED_SIZE_FACTOR * (subscription.filter_bytes + key_bytes)).await?;
 
-        let partition = |(pid, keys)| WatchedPartition {
-            table,
-            pid,
-            index,
-            keys,
-            filter: filter.clone(),
-            sends_filter,
+        let mut poll_memory = Reserved::default();
+        let (partitions, positions) = match self.after {
+            Some(token) => {
+                let assignment = resume_assignment(table, &keys, &token).await?;
+                (create_polls(&subscription, assignment, &mut poll_memory).await?, token.positions)
+            }
+            None => find_current_ends(table, &subscription, &keys, &mut poll_memory).await?,
         };
-        let partitions: Vec<_> = keys.into_iter().map(partition).collect();
-        let token = initial_token(table, &partitions, self.after).await?;
+
+        // The cluster of an older table may have servers that cannot parse packed tokens.
+        let packed = table.schema().created > 0;
+        let token = WatchToken { tid: token_table_id(table), positions, packed };
 
         let mut batches = SelectAll::new();
         for partition in partitions {
@@ -166,7 +158,7 @@ impl<'a, T> WatchRows<'a, T> {
             ready: VecDeque::new(),
             buffered_bytes: 0,
             token: Arc::new(token),
-            _reserved: reserved,
+            reserved: vec![reserved, poll_memory],
             row_type: PhantomData,
         })
     }
@@ -181,164 +173,76 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for WatchRows<'a, T> {
     }
 }
 
-/// Returns the token at which a watch starts: `after` if it is given, and otherwise the current end of each partition.
-async fn initial_token(
+/// Creates the poll of each partition, and resizes `reserved` to them.
+async fn create_polls<'a>(
+    subscription: &Subscription<'a>,
+    assignment: Assignment,
+    reserved: &mut Reserved,
+) -> Result<Vec<WatchedPartition<'a>>, Refusal> {
+    let subscription = subscription.for_polls(assignment.len());
+    reserved.resize(assignment.len() * subscription.poll_bytes()).await?;
+
+    let poll = |(pid, keys)| WatchedPartition::new(subscription.clone(), pid, keys);
+    Ok(assignment.into_iter().map(poll).collect())
+}
+
+/// Returns the polls of a new watch, and the current end of each of their partitions.
+async fn find_current_ends<'a>(
     table: &TableHandle,
-    partitions: &[WatchedPartition<'_>],
-    after: Option<WatchToken>,
-) -> Result<WatchToken, Refusal> {
-    let positions = if let Some(token) = after {
-        let is_same_table = [table.tid(), token_table_id(table)].contains(&token.tid);
-        let pids = partitions.iter().map(|partition| &partition.pid);
-        if !is_same_table || !token.positions.keys().eq(pids) {
-            let text = "the token belongs to another table, or to a watch of other keys";
-            return Err(Refusal::new(Code::InvalidParameter, text));
+    subscription: &Subscription<'a>,
+    keys: &[Bytes],
+    reserved: &mut Reserved,
+) -> Result<(Vec<WatchedPartition<'a>>, BTreeMap<u32, Position>), Refusal> {
+    loop {
+        let partitioning = table.routes.partitioning();
+        let assignment = assignment::current(partitioning, keys);
+        let partitions = create_polls(subscription, assignment, reserved).await?;
+
+        let ends: Result<BTreeMap<u32, Position>, Refusal> = {
+            let requests = FuturesUnordered::new();
+            for partition in &partitions {
+                requests.push(partition.current_position(partitioning));
+            }
+            requests.try_collect().await
+        };
+        if !ends.as_ref().is_err_and(|error| error.code == Code::PartitionSplit) {
+            return Ok((partitions, ends?));
         }
-        token.positions
-    } else {
-        let requests = FuturesUnordered::new();
-        for partition in partitions {
-            requests.push(partition.current_position());
-        }
-        requests.try_collect().await?
+    }
+}
+
+/// Validates a token, and returns the assignment from which the watch resumes.
+async fn resume_assignment(
+    table: &TableHandle,
+    keys: &[Bytes],
+    token: &WatchToken,
+) -> Result<Assignment, Refusal> {
+    let is_same_table = [table.tid(), token_table_id(table)].contains(&token.tid);
+    let assignment = assignment::at_token(table.routes.partitioning(), keys, token);
+    let Some(assignment) = assignment.filter(|_| is_same_table) else {
+        let text = "the token belongs to another table, or to a watch of other keys";
+        return Err(Refusal::new(Code::InvalidParameter, text));
     };
 
-    // The cluster of an older table may have servers that cannot parse packed tokens.
-    Ok(WatchToken { tid: token_table_id(table), positions, packed: table.schema().created > 0 })
-}
-
-/// The long poll of one partition.
-struct WatchedPartition<'a> {
-    table: &'a TableHandle,
-    pid: u32,
-    index: u32,
-    keys: Vec<Bytes>,
-    filter: Option<Arc<RowFilter>>,
-    /// Whether the tablet applies the filter.
-    sends_filter: bool,
-}
-
-/// New rows of one partition.
-struct Batch {
-    pid: u32,
-    /// The rows, each with the position after it.
-    rows: Vec<(Position, pb::NewRow)>,
-    /// The position after all rows, including those that the tablet filtered out.
-    end: Position,
-}
-
-impl<'a> WatchedPartition<'a> {
-    /// Long-polls for the rows after a position. Without one, the reply reports the partition's current end.
-    async fn fetch_changes(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
-        let partition =
-            ReadTarget { table: self.table, pid: self.pid, index: self.index, key: &[], size: 0 };
-        let Position { offset, uncleans, .. } = after.unwrap_or_default();
-        let sent_filter = if self.sends_filter { self.filter.as_deref() } else { None };
-        let call = |epoch| {
-            pb::call::Kind::Changes(pb::ChangesRequest {
-                target: Some(pb::Target { epoch, ..partition.target() }),
-                index: self.index,
-                after: after.map(|_| offset),
-                uncleans,
-                keys: self.keys.clone(),
-                filter: sent_filter.map(RowFilter::to_wire),
-                wait_ms: u32::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(0),
-                with_deletes: false,
-            })
-        };
-
-        let reply = self
-            .table
-            .client
-            .send_read_with_wait(&partition, ReadFrom::Leader, LONG_POLL_TIMEOUT, call)
-            .await;
-        reply.map_err(|e| match e.code {
-            Code::Malformed => {
-                let text =
-                    "a tablet of the first release does not support watches: upgrade it first";
-                Refusal::new(Code::LevelTooLow, text)
-            }
-            _ => e,
-        })
-    }
-
-    /// Returns the partition's current end position, after which new rows appear.
-    async fn current_position(&self) -> Result<(u32, Position), Refusal> {
-        let pb::ChangesReply { offset, uncleans, .. } = self.fetch_changes(None).await?;
-        Ok((self.pid, Position { offset, rows: 0, uncleans }))
-    }
-
-    /// Streams the rows after a position, in batches.
-    fn batches(self, from: Position) -> BoxStream<'a, Result<Batch, Refusal>> {
-        // Each step yields an item and the state for the next one, which is `None` after a fatal error.
-        let next = |state: Option<(Self, Position)>| async move {
-            let (this, from) = state?;
-            loop {
-                let mut reply = match this.fetch_changes(Some(from)).await {
-                    Ok(reply) => reply,
-                    Err(error) if is_fatal(error.code) => return Some((Err(error), None)),
-                    Err(error) => return Some((Err(error), Some((this, from)))),
-                };
-
-                if !this.sends_filter
-                    && let Some(filter) = &this.filter
-                {
-                    reply.rows.retain(|row| filter.passes(&row.value));
-                }
-                this.table.refresh_if_wider(reply.rows.iter().map(|row| &row.value)).await;
-
-                // A poll that has made no progress is repeated without yielding a batch.
-                let batch = Batch::new(this.pid, from, reply);
-                if batch.end != from {
-                    let end = batch.end;
-                    return Some((Ok(batch), Some((this, end))));
-                }
-            }
-        };
-        stream::unfold(Some((self, from)), next).boxed()
-    }
-}
-
-/// Returns whether an error ends the watch. After other errors, the watch resumes once the partition has a leader
-/// again.
-fn is_fatal(code: Code) -> bool {
-    let is_retryable = code == Code::RpcFailed || retry_action(code) != RetryAction::Fail;
-    code == Code::TableNotFound || !is_retryable
-}
-
-impl Batch {
-    /// Gives each row of a reply the position after it, and drops the rows that `from` already covers.
-    fn new(pid: u32, from: Position, reply: pb::ChangesReply) -> Self {
-        let pb::ChangesReply { rows, offset, uncleans, .. } = reply;
-        let end = Position { offset, rows: 0, uncleans };
-
-        let mut new_rows = Vec::with_capacity(rows.len());
-        for row in rows {
-            // A log entry holds one write request. A position within it names the entry before it and a row count.
-            let offset = row.offset.saturating_sub(1);
-            let rows = u64::from(row.place) + 1;
-            let after = Position { offset, rows, uncleans };
-            // Skip the rows of the first request that were already returned.
-            if after.offset > from.offset || after.rows > from.rows {
-                new_rows.push((after, row));
-            }
+    // The token may come from a client that knows of more splits.
+    let last_pid = assignment.last_key_value().map_or(0, |(pid, _)| *pid);
+    let shared = &table.client.0;
+    let mut attempts = Attempts::new(shared, table, last_pid, Instant::now() + shared.timeout);
+    let mut reserved = Reserved::default();
+    while last_pid >= table.routes.partitioning().count() {
+        reserved.resize(assignment.len() * TOKEN_PARTITION_BYTES).await?;
+        if !attempts.on_unknown_split().await {
+            return Err(explain_missing_partition(table, last_pid, attempts.into_error()));
         }
-
-        // The position after a request's last row covers the whole request.
-        for i in 0..new_rows.len() {
-            let request_offset = new_rows[i].1.offset;
-            if new_rows.get(i + 1).is_none_or(|(_, next)| next.offset != request_offset) {
-                new_rows[i].0 = Position { offset: request_offset, rows: 0, uncleans };
-            }
-        }
-        Self { pid, rows: new_rows, end }
     }
+    Ok(assignment)
 }
 
 /// A step of a watch to the position `after` in one partition.
 struct Advance {
     pid: u32,
-    after: Position,
+    /// The position, or `None` if all watched keys have left the partition.
+    after: Option<Position>,
     /// The row to return, or `None` at the end of a batch.
     row: Option<pb::NewRow>,
 }
@@ -350,13 +254,33 @@ struct Advance {
 pub struct Watch<'a, T> {
     table: &'a TableHandle,
     matchers: KeyMatchers,
-    batches: SelectAll<BoxStream<'a, Result<Batch, Refusal>>>,
+    batches: SelectAll<BoxStream<'a, Result<Batch<'a>, Refusal>>>,
     /// Rows that have been received but not yet returned.
     ready: VecDeque<Advance>,
     buffered_bytes: usize,
     token: Arc<WatchToken>,
-    _reserved: Reserved,
+    reserved: Vec<Reserved>,
     row_type: PhantomData<fn() -> T>,
+}
+
+impl<'a, T> Watch<'a, T> {
+    /// Queues the rows of a batch. The rows of a child therefore follow all that its parent had before the split.
+    fn enqueue(&mut self, Batch { pid, rows, end, split }: Batch<'a>) {
+        for (after, row) in rows {
+            self.buffered_bytes += row.key.len() + row.value.len();
+            self.ready.push_back(Advance { pid, after: Some(after), row: Some(row) });
+        }
+
+        // No row is returned between the next two steps, so a token has both or neither.
+        let is_watched = split.as_ref().is_none_or(|split| split.is_parent_watched);
+        self.ready.push_back(Advance { pid, after: is_watched.then_some(end), row: None });
+        if let Some(split) = split {
+            let Split { child, start, reserved, .. } = *split;
+            self.ready.push_back(Advance { pid: child.pid, after: Some(start), row: None });
+            self.batches.push(child.batches(start));
+            self.reserved.push(reserved);
+        }
+    }
 }
 
 impl<T: DeserializeOwned> Watch<'_, T> {
@@ -386,7 +310,12 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
         loop {
             while let Some(Advance { pid, after, row }) = this.ready.pop_front() {
                 // The token is cloned only if the application still holds the previous one.
-                Arc::make_mut(&mut this.token).positions.insert(pid, after);
+                let positions = &mut Arc::make_mut(&mut this.token).positions;
+                match after {
+                    Some(position) => positions.insert(pid, position),
+                    None => positions.remove(&pid),
+                };
+
                 let Some(pb::NewRow { key, ts, value, .. }) = row else { continue };
                 this.buffered_bytes -= key.len() + value.len();
 
@@ -411,16 +340,7 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                     }
                     return Poll::Ready(Some(Err(e)));
                 }
-                Some(Ok(Batch { pid, rows, end })) => {
-                    this.buffered_bytes +=
-                        rows.iter().map(|(_, row)| row.key.len() + row.value.len()).sum::<usize>();
-                    this.ready.extend(rows.into_iter().map(|(after, row)| Advance {
-                        pid,
-                        after,
-                        row: Some(row),
-                    }));
-                    this.ready.push_back(Advance { pid, after: end, row: None });
-                }
+                Some(Ok(batch)) => this.enqueue(batch),
             }
         }
     }
@@ -458,29 +378,6 @@ mod tests {
             "5_-1.2.3.4",
         ] {
             assert!(bad.parse::<WatchToken>().is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn watch_resumes_after_any_row() {
-        let row = |offset, place, key: &'static str| pb::NewRow {
-            offset,
-            place,
-            key: key.into(),
-            ..Default::default()
-        };
-        // The row between the first two was not stored.
-        let all = [row(4, 0, "a"), row(4, 2, "b"), row(4, 3, "c"), row(6, 0, "d")];
-        let reply = |after: u64| {
-            let rows = all.iter().filter(|row| row.offset > after).cloned().collect();
-            pb::ChangesReply { rows, offset: 9, uncleans: 2, ..Default::default() }
-        };
-        let whole = Batch::new(1, at(3, 0), reply(3));
-        let places: Vec<Position> = whole.rows.iter().map(|(behind, _)| *behind).collect();
-        assert_eq!((places, whole.end), (vec![at(3, 1), at(3, 3), at(4, 0), at(6, 0)], at(9, 0)));
-        for (returned, (behind, _)) in whole.rows.iter().enumerate() {
-            let rest = Batch::new(1, *behind, reply(behind.offset));
-            assert_eq!(rest.rows, whole.rows[returned + 1..], "behind {behind:?}");
         }
     }
 }

@@ -2,11 +2,13 @@
 //! R33).
 //!
 //! A put is checked against the [`limits`] and [`split`] into parts, each with its [`rows`]. [`send`] sends the parts
-//! of puts and deletes, and [`partition`] retries each of them.
+//! of puts and deletes, and [`partition`] retries each of them. If a partition splits meanwhile, [`divide`] replaces
+//! its part.
 //!
 //! A future is as large as the largest one that it awaits, and each put allocates and copies one. The futures of rare
 //! cases are therefore boxed.
 
+mod divide;
 mod limits;
 mod partition;
 mod rows;
@@ -25,9 +27,11 @@ use self::send::{IdempotentIds, Stored};
 use self::split::split_by_partition;
 use crate::sending::Sending;
 use crate::table::added_since;
+use crate::table::destination::Destination;
 use crate::{Client, Row, TableHandle, WriteError};
 
 pub(crate) use self::limits::check_row_limits;
+pub(crate) use self::partition::needs_rerouting;
 pub(crate) use self::rows::PartRows;
 
 /// Identifies an acknowledged write in one partition. A read [`After`](crate::ReadFrom::After) it sees the write.
@@ -188,7 +192,25 @@ impl Client {
         rows: Vec<Row>,
         options: PutOptions,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
+        if options.newest.is_some() {
+            return Box::pin(self.compare_and_store(table, rows, options));
+        }
         Box::pin(self.store(table, rows, options))
+    }
+
+    /// Stores the row of a compare-and-put, and starts over if the partition of its first key splits before that.
+    async fn compare_and_store(
+        &self,
+        table: &TableHandle,
+        rows: Vec<Row>,
+        options: PutOptions,
+    ) -> Result<PutOutcome, WriteError> {
+        loop {
+            let outcome = self.store(table, rows.clone(), options.clone()).await;
+            if !needs_rerouting(&outcome) {
+                return outcome;
+            }
+        }
     }
 
     /// Validates the rows, splits them by partition, and writes the parts.
@@ -351,13 +373,13 @@ fn add_missing_keys(
 /// Removes the part of a compare-and-put that has its first key, and adds the comparison to it. That part is written
 /// first, because it decides whether the others are written.
 fn take_deciding_part(
-    parts: &mut Vec<(u32, PartitionWrite)>,
+    parts: &mut Vec<(Destination, PartitionWrite)>,
     first_index: Option<u32>,
     newest: Option<pb::ScanRow>,
-) -> (u32, PartitionWrite) {
+) -> (Destination, PartitionWrite) {
     let position = parts.iter().position(|(_, part)| part.has_index(first_index));
-    let (pid, part) = parts.swap_remove(position.unwrap_or(0));
-    (pid, part.if_newest(newest))
+    let (destination, part) = parts.swap_remove(position.unwrap_or(0));
+    (destination, part.if_newest(newest))
 }
 
 /// Returns the outcome of a compare-and-put whose deciding part is stored, given the result of its other parts.
@@ -378,7 +400,7 @@ fn join_with_deciding_part(
 
 /// A part of a write that its partition has not acknowledged yet.
 pub(crate) struct PendingWrite {
-    pub(crate) pid: u32,
+    pub(crate) destination: Destination,
     pub(crate) part: PartitionWrite,
     /// The request id that is derived from the idempotency key, if there is one.
     pub(crate) once: Option<u64>,

@@ -10,8 +10,9 @@ use stela_types::quota::retry_after;
 use stela_types::wire;
 
 use super::{PartitionWrite, PendingWrite, PutMode, WriteToken};
-use crate::retry::attempts::{Attempts, RetryAction};
+use crate::retry::attempts::{Attempts, RetryAction, missing_split_error};
 use crate::retry::rate_limit::RateLimitRetries;
+use crate::table::destination::{Destination, KeySpaceState};
 use crate::table::session::{Session, Slot};
 use crate::transport::connection_pin::{ConnectionPin, PinnedConnection};
 use crate::{Shared, TableHandle, WriteError};
@@ -29,7 +30,7 @@ fn build_request(
     again: bool,
     continuation: bool,
 ) -> pb::call::Kind {
-    let target = Some(pb::Target { tid: table.tid(), pid, epoch });
+    let target = Some(pb::Target { tid: table.tid(), pid, epoch, partition_num: 0 });
     let (session, seq) = id.session_and_seq();
 
     match part {
@@ -98,6 +99,12 @@ fn may_be_in_log(code: Code) -> bool {
     matches!(code, Code::TableIsFollower | Code::LeaseExpired | Code::WriteDataFailed)
 }
 
+/// Returns whether a write was not applied because the keys of its partition have changed. The routes then have the
+/// change, so routing the write again makes progress.
+pub(crate) fn needs_rerouting<T>(result: &Result<T, WriteError>) -> bool {
+    matches!(result, Err(WriteError::Refused(refusal)) if refusal.code == Code::PartitionSplit)
+}
+
 /// Retries the write to one partition until its outcome is known. Returns its token, and whether all rows existed.
 pub(super) async fn write_part(
     shared: &Arc<Shared>,
@@ -107,13 +114,14 @@ pub(super) async fn write_part(
     is_bulk: bool,
     deadline: Instant,
 ) -> Result<(WriteToken, bool), WriteError> {
-    let PendingWrite { pid, ref mut part, once, is_continuation, ref mut skipped_rows } = *pending;
-    let Some(session) = table.sessions.get(pid as usize) else {
-        return Err(WriteError::Refused(Code::PidNotFound.into()));
-    };
+    let PendingWrite { destination, ref mut part, once, is_continuation, ref mut skipped_rows } =
+        *pending;
+    let pid = destination.pid;
+    let session = table.sessions.get(pid);
 
     let pinned = pin_connection(shared, &session.connection_pin, is_bulk, deadline).await?;
     let mut attempts = Attempts::new(shared, table, pid, deadline);
+    attempts.address(destination);
     let id = match once {
         Some(once) => WriteId::Once(once),
         None => WriteId::Slot(acquire_request_id(shared, session, deadline).await?),
@@ -132,7 +140,12 @@ pub(super) async fn write_part(
         }
         finder.check_unambiguous().map_err(|refusal| write.error(refusal))?;
 
-        let Some((connection, epoch)) = attempts.target() else {
+        // The route is chosen first, so that it cannot belong to a cluster whose partitions were not checked.
+        let target = attempts.target();
+        if table.routes.partitioning().count() != destination.partitioning.count() {
+            write.check_destination(table, destination)?;
+        }
+        let Some((connection, epoch)) = target else {
             should_retry = Box::pin(attempts.on_no_target()).await;
             continue;
         };
@@ -158,6 +171,13 @@ pub(super) async fn write_part(
             *skipped_rows = reply.skipped_rows;
             return Ok(acknowledgement);
         };
+
+        // This rejection also proves that no earlier attempt was or will be applied (S11).
+        if refusal.code == Code::PartitionSplit {
+            write.maybe_applied = false;
+            should_retry = Box::pin(attempts.on_split(destination)).await;
+            continue;
+        }
         should_retry = Box::pin(write.on_rejection(&mut attempts, part, refusal, &reply)).await?;
     }
     Err(write.error(attempts.into_error()))
@@ -186,6 +206,25 @@ impl<'a> WriteState<'a> {
             maybe_applied: false,
             abandoned_sessions: 0,
             rate_limit,
+        }
+    }
+
+    /// Fails unless the next attempt may still go to `destination`.
+    fn check_destination(
+        &self,
+        table: &TableHandle,
+        destination: Destination,
+    ) -> Result<(), WriteError> {
+        let has_shared_id = matches!(self.id, WriteId::Once(_));
+        match KeySpaceState::of(destination.key_space(), table.routes.partitioning()) {
+            KeySpaceState::Current => Ok(()),
+            // Only the parent knows the outcome of the earlier attempts.
+            KeySpaceState::Split if self.maybe_applied => Ok(()),
+            // A larger partition would mistake the second of two parts with a shared id for a retry.
+            KeySpaceState::Unknown if self.maybe_applied || has_shared_id => {
+                Err(self.error(missing_split_error(table)))
+            }
+            _ => Err(WriteError::Refused(Code::PartitionSplit.into())),
         }
     }
 

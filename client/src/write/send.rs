@@ -1,4 +1,5 @@
-//! Sends the parts of a write concurrently, resends those that a quota has rejected, and merges their outcomes.
+//! Sends the parts of a write concurrently, resends those that a quota or a split has rejected, and merges their
+//! outcomes.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -8,18 +9,20 @@ use parking_lot::Mutex;
 use stela_types::code::Code;
 use stela_types::route::murmur64;
 
-use super::partition::write_part;
+use super::partition::{needs_rerouting, write_part};
 use super::{PartitionWrite, PendingWrite, PutOutcome, WriteToken};
 use crate::retry::rate_limit::{RateLimitRetries, longest_delay};
 use crate::sending::Sending;
+use crate::table::destination::Destination;
 use crate::{Client, TableHandle, WriteError};
 
 /// Derives request ids from an idempotency key, so that a retry by another process uses the same ids. Each id depends
-/// on the key and on the number of earlier requests to the same partition.
+/// on the key and on the number of earlier requests to the same partition or its ancestors, whose ids it inherits.
 #[derive(Debug)]
 pub(super) struct IdempotentIds {
     id: String,
-    sent: Mutex<HashMap<u32, u64>>,
+    /// The number of requests by partition and modulus.
+    sent: Mutex<HashMap<(u32, u32), u64>>,
 }
 
 impl IdempotentIds {
@@ -27,12 +30,20 @@ impl IdempotentIds {
         Self { id, sent: Mutex::default() }
     }
 
-    fn next(&self, pid: u32) -> u64 {
+    fn next(&self, destination: Destination) -> u64 {
+        let pid = destination.pid;
+        let mut modulus = destination.key_space().modulus;
         let mut sent = self.sent.lock();
-        let sent = sent.entry(pid).or_default();
-        *sent += 1;
+        *sent.entry((pid, modulus)).or_default() += 1;
+
+        let mut number = 0;
+        while modulus >= destination.partitioning.initial() {
+            number += sent.get(&(pid % modulus, modulus)).copied().unwrap_or(0);
+            modulus /= 2;
+        }
+
         // 0 is "no request id" on the wire.
-        murmur64(self.id.as_bytes(), *sent).max(1)
+        murmur64(self.id.as_bytes(), number).max(1)
     }
 }
 
@@ -50,7 +61,7 @@ impl Client {
     pub(crate) fn write<'a>(
         &'a self,
         table: &'a TableHandle,
-        parts: Vec<(u32, PartitionWrite)>,
+        parts: Vec<(Destination, PartitionWrite)>,
         size: usize,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
         Box::pin(self.write_partitions(table, parts, size, None, Stored::Nothing))
@@ -60,7 +71,7 @@ impl Client {
     pub(crate) async fn write_with_id(
         &self,
         table: &TableHandle,
-        part: (u32, PartitionWrite),
+        part: (Destination, PartitionWrite),
         size: usize,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
@@ -74,16 +85,16 @@ impl Client {
     pub(super) async fn write_partitions(
         &self,
         table: &TableHandle,
-        parts: Vec<(u32, PartitionWrite)>,
+        parts: Vec<(Destination, PartitionWrite)>,
         size: usize,
         once: Option<&IdempotentIds>,
         before: Stored,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
-        let to_pending = |(pid, part)| PendingWrite {
-            pid,
+        let to_pending = |(destination, part)| PendingWrite {
+            destination,
             part,
-            once: once.map(|ids| ids.next(pid)),
+            once: once.map(|ids| ids.next(destination)),
             is_continuation: before == Stored::OtherParts,
             skipped_rows: Vec::new(),
         };
@@ -94,6 +105,10 @@ impl Client {
         let mut stored = Vec::new();
         while let Some(sent) = self.send_parts(table, &mut pending, size, deadline).await {
             results = sent;
+            if results.iter().any(needs_rerouting) {
+                Box::pin(self.follow_splits(table, &mut pending, &mut results, size, deadline))
+                    .await;
+            }
 
             // A rate limit is waited out. Parts that only the storage quota has rejected are resent once, as
             // continuations, so that the write does not stay partly stored.
@@ -128,6 +143,39 @@ impl Client {
             results.splice(..0, stored);
         }
         merge_outcomes(results)
+    }
+
+    /// Replaces the parts whose partitions have split, and their results, by those for the new partitions.
+    async fn follow_splits(
+        &self,
+        table: &TableHandle,
+        parts: &mut Vec<PendingWrite>,
+        results: &mut Vec<Result<(WriteToken, bool), WriteError>>,
+        size: usize,
+        deadline: Instant,
+    ) {
+        loop {
+            let known = table.routes.partitioning();
+            let mut replacements = Vec::new();
+            for (part, result) in std::mem::take(parts).into_iter().zip(std::mem::take(results)) {
+                if needs_rerouting(&result)
+                    && let Some(divided) = part.divide(known)
+                {
+                    replacements.extend(divided);
+                } else {
+                    parts.push(part);
+                    results.push(result);
+                }
+            }
+            if replacements.is_empty() {
+                return;
+            }
+
+            let sent = self.send_parts(table, &mut replacements, size, deadline).await;
+            let all_busy = || vec![Err(WriteError::Refused(Code::Busy.into())); replacements.len()];
+            results.extend(sent.unwrap_or_else(all_busy));
+            parts.append(&mut replacements);
+        }
     }
 
     /// Sends the parts concurrently. Returns their results in order, or `None` if the in-flight budget stays exhausted.
@@ -191,4 +239,24 @@ fn merge_outcomes(
     Err(WriteError::Unknown(format!(
         "{error} (partitions that have acknowledged their part: {stored})"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::split::Partitioning;
+
+    use super::*;
+
+    #[test]
+    fn a_child_continues_the_ids_of_its_parent() {
+        let destination =
+            |pid, count| Destination { pid, partitioning: Partitioning::new(3, count) };
+        let ids = IdempotentIds::new("id".into());
+        let [first, second] = [1, 2].map(|number| murmur64(b"id", number));
+
+        assert_eq!(ids.next(destination(1, 3)), first);
+        assert_eq!(ids.next(destination(1, 12)), second);
+        assert_eq!(ids.next(destination(10, 12)), second);
+        assert_eq!(ids.next(destination(11, 12)), first);
+    }
 }

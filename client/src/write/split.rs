@@ -8,6 +8,7 @@ use stela_types::schema::Table;
 
 use super::rows::{PartRowsBuilder, should_pack};
 use super::{PartitionWrite, PutMode};
+use crate::table::destination::Destination;
 use crate::{Row, TableHandle};
 
 /// The properties that the dimensions of a row must share to be sent together.
@@ -27,12 +28,13 @@ pub(super) fn split_by_partition(
     rows: Vec<Row>,
     ack: pb::AckLevel,
     mode_for_index: impl Fn(u32) -> PutMode,
-) -> Vec<(u32, PartitionWrite)> {
+) -> Vec<(Destination, PartitionWrite)> {
+    let partitioning = table.routes.partitioning();
     let group_of = |(index, key): &(u32, Bytes)| {
         let mode = mode_for_index(*index);
         let is_separate = mode != PutMode::Always && is_added_index(definition, *index);
         DimensionGroup {
-            pid: table.partition_of(key),
+            pid: partitioning.partition_of(key).0,
             mode,
             separate_index: is_separate.then_some(*index),
         }
@@ -40,7 +42,8 @@ pub(super) fn split_by_partition(
     let version = definition.version();
     let to_part = |pid: u32, mode: PutMode, builder: PartRowsBuilder| {
         let rows = builder.finish();
-        (pid, PartitionWrite::Rows { rows, ack, mode, version, newest: None, merge: None })
+        let part = PartitionWrite::Rows { rows, ack, mode, version, newest: None, merge: None };
+        (Destination { pid, partitioning }, part)
     };
     let is_packed = table.routes.accepts_packed_rows() && should_pack(&rows);
 

@@ -112,6 +112,7 @@ pub(crate) fn status(code: Code) -> StatusCode {
         | Code::NotEnoughInSync
         | Code::Quarantined
         | Code::Behind
+        | Code::PartitionSplit
         | Code::IndexFilling
         | Code::LevelTooLow => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_REQUEST,

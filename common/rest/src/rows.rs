@@ -13,6 +13,8 @@ use serde::Serialize;
 use serde_json::Value;
 use stela_client::metering::Reserved;
 use stela_client::{CountRows, Key as _, ScanRows, TableHandle};
+use stela_types::ids::PartitionId;
+use stela_types::split::Partitioning;
 
 pub(super) use self::params::RowParams;
 use self::params::{AGGREGATE_MARKER, EndBound, RANGE_PARAMETERS};
@@ -179,8 +181,9 @@ async fn aggregates(table: &TableHandle, params: &RowParams) -> Result {
 }
 
 /// The position of a read of all keys, which its page token holds.
-#[derive(Default)]
 struct TablePosition {
+    /// The partitions when the read began. Each of them includes those that have split off since.
+    partitioning: Partitioning,
     pid: u32,
     cursor: Bytes,
     /// The last key is needed because tablets of the first release also return its older rows.
@@ -188,16 +191,40 @@ struct TablePosition {
 }
 
 impl TablePosition {
-    fn parse(token: &str) -> Option<Self> {
+    fn first(partitioning: Partitioning) -> Self {
+        Self { partitioning, pid: 0, cursor: Bytes::new(), last_key: Bytes::new() }
+    }
+
+    /// Parses a token of a table with the partitioning `known`. The token has a count only if the table had split.
+    fn parse(token: &str, known: Partitioning) -> Option<Self> {
         let parts: Vec<&str> = token.split('.').collect();
-        let [pid, cursor, last_key] = parts[..] else { return None };
+        let (pid, cursor, last_key, count) = match parts[..] {
+            [pid, cursor, last_key] => (pid, cursor, last_key, known.initial()),
+            [pid, cursor, last_key, count] => (pid, cursor, last_key, count.parse().ok()?),
+            _ => return None,
+        };
+        let partitioning = known.with_count(count);
+        if partitioning.count() != count {
+            return None;
+        }
+
         let decode = |text| BASE64_URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from);
-        Some(Self { pid: pid.parse().ok()?, cursor: decode(cursor)?, last_key: decode(last_key)? })
+        Some(Self {
+            partitioning,
+            pid: pid.parse().ok()?,
+            cursor: decode(cursor)?,
+            last_key: decode(last_key)?,
+        })
     }
 
     fn into_token(self) -> String {
         let encode = |bytes| BASE64_URL_SAFE_NO_PAD.encode(bytes);
-        format!("{}.{}.{}", self.pid, encode(self.cursor), encode(self.last_key))
+        let token = format!("{}.{}.{}", self.pid, encode(self.cursor), encode(self.last_key));
+        if self.partitioning.has_split() {
+            format!("{token}.{}", self.partitioning.count())
+        } else {
+            token
+        }
     }
 }
 
@@ -211,20 +238,24 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
     }
 
     let invalid_page = || Failure::invalid("'page' is not from an answer to the same request");
-    let TablePosition { mut pid, mut cursor, mut last_key } = match &params.page {
-        None => TablePosition::default(),
-        Some(token) => TablePosition::parse(token).ok_or_else(invalid_page)?,
+    let TablePosition { partitioning, mut pid, mut cursor, mut last_key } = match &params.page {
+        None => TablePosition::first(table.partitioning()),
+        Some(token) => {
+            TablePosition::parse(token, table.partitioning()).ok_or_else(invalid_page)?
+        }
     };
 
     let client = gateway.regular.client().await?;
     let (mut writer, limit) = start_page(table, params);
-    let partitions = table.schema().partition_num;
+    let partitions = partitioning.count();
     let mut bytes = 0;
     while writer.rows() < limit && bytes < MAX_PAGE_BYTES && pid < partitions {
         let max_rows = u32::try_from(limit - writer.rows()).unwrap_or(0).min(MAX_TRAVERSE_ROWS);
         let conditions = &params.query.conditions;
-        let page =
-            client.traverse_where(table, pid, max_rows, cursor, params.newest, conditions).await?;
+        let key_space = partitioning.key_space(PartitionId(pid));
+        let page = client
+            .traverse_where(table, key_space, max_rows, cursor, params.newest, conditions)
+            .await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
             if params.newest {
@@ -244,7 +275,8 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
         cursor = page.next.unwrap_or_default();
     }
 
-    let next = (pid < partitions).then(|| TablePosition { pid, cursor, last_key }.into_token());
+    let next = (pid < partitions)
+        .then(|| TablePosition { partitioning, pid, cursor, last_key }.into_token());
     Ok(writer.finish(next))
 }
 

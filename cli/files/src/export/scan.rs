@@ -22,7 +22,10 @@ const FIRST_VALUE_COLUMN: usize = 2;
 pub(super) async fn write_all(handle: &TableHandle, sink: &mut RowSink<'_>) -> Result<()> {
     let table = sink.table;
     let mut last_progress = Instant::now();
-    for pid in 0..table.partition_num {
+
+    // The table may have split since the handle was opened, whose partitions then include their children.
+    let partitions = handle.schema().partition_num;
+    for pid in 0..partitions {
         let read_error = |error: Refusal| anyhow!("partition {pid} cannot be read: {}", error.text);
         let request = handle.scan_columns().select(scanned_columns(table)).partitions([pid]);
         let mut scan = request.await.map_err(read_error)?;
@@ -34,8 +37,8 @@ pub(super) async fn write_all(handle: &TableHandle, sink: &mut RowSink<'_>) -> R
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
                 last_progress = Instant::now();
                 stela_terminal::eprint_status(&format!(
-                    "{} rows, {pid} of {} partitions",
-                    sink.written, table.partition_num
+                    "{} rows, {pid} of {partitions} partitions",
+                    sink.written
                 ));
             }
         }

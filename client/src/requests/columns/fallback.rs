@@ -25,7 +25,7 @@ impl<'a> Source<'a> {
         };
 
         plan.selector.table.refresh_if_wider(rows.iter().map(|(_, _, value)| value)).await;
-        build_batches(self.pid, projection, &rows, limit)
+        build_batches(self.key_space.pid.0, projection, &rows, limit)
     }
 
     async fn traverse(&mut self, plan: &Plan<'a>) -> Result<Vec<ScannedRow>, Refusal> {
@@ -33,8 +33,10 @@ impl<'a> Source<'a> {
         let filter = plan.projection.filter().filter(|_| table.routes.level() >= FILTER_LEVEL);
         let selection = Selection { newest: false, filter };
         let cursor = self.cursor.clone();
-        let mut page =
-            table.client.traverse_page(table, self.pid, plan.index, 0, cursor, selection).await?;
+        let mut page = table
+            .client
+            .traverse_page(table, self.key_space, plan.index, 0, cursor, selection)
+            .await?;
 
         self.is_finished = page.next.is_none();
         self.cursor = page.next.unwrap_or_default();

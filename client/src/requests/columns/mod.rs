@@ -61,7 +61,7 @@ pub struct ScanField {
 /// Rows of one partition, by column.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanBatch {
-    /// The id of the partition.
+    /// The id of the partition. Rows that a split has moved may still be listed under their earlier one.
     pub partition: u32,
     /// The number of rows, which is at least 1.
     pub rows: usize,
@@ -88,8 +88,8 @@ pub struct ScanColumns<'a> {
 impl TableHandle {
     /// Reads the table as batches of columns, which takes much less CPU time than reading its [`rows`](Self::rows).
     ///
-    /// Each row that exists throughout the scan is returned once, even if leaders change. Rows that are written
-    /// concurrently may be missed. Within a partition, the rows of a key are adjacent and newest first.
+    /// Each row that exists throughout the scan is returned once, even if leaders change or partitions split. Rows that
+    /// are written concurrently may be missed. Within a partition, the rows of a key are adjacent and newest first.
     ///
     /// ```no_run
     /// # use futures::TryStreamExt as _;
@@ -134,7 +134,8 @@ impl ScanColumns<'_> {
         Self { keys: Some(keys.into_iter().map(|key| key.given()).collect()), ..self }
     }
 
-    /// Includes only the rows in these partitions, so that several workers can share a table.
+    /// Includes only the rows in these partitions, so that several workers can share a table. The ids are those of the
+    /// handle's [`schema`](TableHandle::schema), so all workers must have opened the table with the same count.
     pub fn partitions(self, ids: impl IntoIterator<Item = u32>) -> Self {
         Self { partitions: Some(ids.into_iter().collect()), ..self }
     }

@@ -9,20 +9,25 @@ use stela_proto::tablet as pb;
 use stela_query::Condition;
 use stela_query::scan::{FULL_BATCH_BYTES, MAX_KEYS_PER_REQUEST, Projection};
 use stela_types::code::{Code, Refusal};
+use stela_types::ids::PartitionId;
+use stela_types::split::KeySpace;
 use stela_types::wire::Malformed;
 
 use super::plan::Plan;
 use super::{ScanBatch, ScanColumns};
-use crate::read::{ReadTarget, scan_columns_request, with_epoch};
+use crate::read::{KeySpaceCursor, ReadTarget, Scope, scan_columns_request, with_epoch};
 use crate::requests::ScanRows;
+use crate::table::destination::Destination;
 
-/// The position of a scan in one partition.
-#[derive(Default)]
+/// The position of a scan in one partition, and in those that split off from it.
 pub(super) struct Source<'a> {
-    pub(super) pid: u32,
+    pub(super) key_space: KeySpace,
     /// The unfinished keys, each with the filter that excludes colliding keys. It is empty in a scan of all keys.
     pub(super) keys: VecDeque<(Bytes, Option<Condition>)>,
+    /// The position in the first key, or else an encoded [`KeySpaceCursor`].
     pub(super) cursor: Bytes,
+    /// The partition count for which the keys of each partition are adjacent.
+    grouped_for: u32,
     /// The rest of the first key, if the [fallback](super::fallback) has begun it.
     pub(super) key_scan: Option<ScanRows<'a, ()>>,
     pub(super) is_finished: bool,
@@ -59,7 +64,11 @@ impl<'a> Source<'a> {
     /// Returns a source for each partition that may have rows of a scan, in the order of their ids.
     pub(super) fn all_of(request: &ScanColumns<'a>) -> Result<VecDeque<Self>, Refusal> {
         let table = request.selector.table;
-        let count = table.schema().partition_num;
+        let partitioning = match request.partitions {
+            Some(_) => table.schema().partitioning(),
+            None => table.routes.partitioning(),
+        };
+        let count = partitioning.count();
         if let Some(pid) = request.partitions.iter().flatten().find(|pid| **pid >= count) {
             let text = format!(
                 "table {} has no partition {pid}: the id must be below {count}",
@@ -72,14 +81,22 @@ impl<'a> Source<'a> {
         let is_selected = |pid: &u32| {
             !is_empty && request.partitions.as_ref().is_none_or(|ids| ids.contains(pid))
         };
-        let source = |pid| Self { pid, ..Self::default() };
+        let source = |pid| Self {
+            key_space: partitioning.key_space(PartitionId(pid)),
+            keys: VecDeque::new(),
+            cursor: Bytes::new(),
+            grouped_for: count,
+            key_scan: None,
+            is_finished: false,
+            max_rows: None,
+        };
         let Some(keys) = &request.keys else {
             return Ok((0..count).filter(is_selected).map(source).collect());
         };
 
         let mut sources = BTreeMap::<u32, Self>::new();
         for (key, filter) in request.selector.resolve_keys(keys)? {
-            let pid = table.partition_of(&key);
+            let pid = partitioning.partition_of(&key).0;
             if is_selected(&pid) {
                 sources.entry(pid).or_insert_with(|| source(pid)).keys.push_back((key, filter));
             }
@@ -111,51 +128,105 @@ impl<'a> Source<'a> {
         projection: &Projection,
         limit: usize,
     ) -> Result<SourcePage, Refusal> {
-        let table = plan.selector.table;
-        let replicas = plan.selector.replicas;
-        let mut request = pb::ScanColumnsRequest {
+        let limit = limit.min(self.max_rows.unwrap_or(limit));
+        let request = pb::ScanColumnsRequest {
             index: plan.index,
-            keys: self.next_keys(),
             start: plan.start,
             end: plan.end,
             projection: Some(projection.to_wire()),
-            limit: u32::try_from(limit.min(self.max_rows.unwrap_or(limit))).unwrap_or(u32::MAX),
-            cursor: self.cursor.clone(),
-            ..scan_columns_request(replicas)
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
+            ..scan_columns_request(plan.selector.replicas)
         };
-        let partition = ReadTarget {
-            table,
-            pid: self.pid,
-            index: plan.index,
-            key: &[],
-            size: request.encoded_len(),
+        let reply = if self.keys.is_empty() {
+            self.read_all_keys(plan, request).await?
+        } else {
+            self.read_listed_keys(plan, request).await?
         };
-        request.target = Some(partition.target());
 
-        let call = |epoch| {
-            pb::call::Kind::ScanColumns(with_epoch(&request, epoch, |copy| &mut copy.target))
-        };
-        let reply: pb::ScanColumnsReply =
-            table.client.send_read(&partition, replicas, call).await?;
-        if reply.rows > request.limit {
-            return Err(Malformed("rows").into());
-        }
-
-        self.keys.drain(..request.keys.len().min(reply.finished_keys as usize));
-        self.cursor = Bytes::copy_from_slice(&reply.cursor);
         self.is_finished = self.keys.is_empty() && self.cursor.is_empty();
         let row_bytes = reply.encoded_len().checked_div(reply.rows as usize);
         self.max_rows = row_bytes.map(|row_bytes| 1 + FULL_BATCH_BYTES / row_bytes.max(1));
 
         let mut page = SourcePage::default();
-        page.push(self.pid, projection, reply)?;
+        page.push(self.key_space.pid.0, projection, reply)?;
         Ok(page)
     }
 
+    async fn read_all_keys(
+        &mut self,
+        plan: &Plan<'a>,
+        mut request: pb::ScanColumnsRequest,
+    ) -> Result<pb::ScanColumnsReply, Refusal> {
+        let mut position = KeySpaceCursor::decode(self.key_space, self.cursor.clone())?;
+        loop {
+            let (key_space, cursor) = position.next_page().ok_or(Malformed("cursor"))?;
+            request.cursor = cursor;
+
+            let Some(reply) = send(plan, key_space, &mut request).await? else {
+                position.split();
+                continue;
+            };
+            position.advance(&reply.cursor);
+            self.cursor = position.encode(self.key_space).unwrap_or_default();
+            return Ok(reply);
+        }
+    }
+
+    async fn read_listed_keys(
+        &mut self,
+        plan: &Plan<'a>,
+        mut request: pb::ScanColumnsRequest,
+    ) -> Result<pb::ScanColumnsReply, Refusal> {
+        request.cursor = self.cursor.clone();
+        loop {
+            let partitioning = plan.selector.table.routes.partitioning();
+            let key_space = Destination::of_key(partitioning, &self.keys[0].0).key_space();
+            if self.grouped_for != partitioning.count() {
+                // The sort is stable, so the key of the cursor stays first.
+                self.keys.make_contiguous().sort_by_cached_key(|(key, _)| {
+                    let pid = partitioning.partition_of(key);
+                    (pid != key_space.pid, pid)
+                });
+                self.grouped_for = partitioning.count();
+            }
+            request.keys = self.next_keys(key_space);
+
+            let Some(reply) = send(plan, key_space, &mut request).await? else { continue };
+            self.keys.drain(..request.keys.len().min(reply.finished_keys as usize));
+            self.cursor = Bytes::copy_from_slice(&reply.cursor);
+            return Ok(reply);
+        }
+    }
+
     /// Returns the keys of the next request. A key with a filter of its own is sent alone.
-    fn next_keys(&self) -> Vec<Bytes> {
+    fn next_keys(&self, key_space: KeySpace) -> Vec<Bytes> {
         let candidates = self.keys.iter().take(MAX_KEYS_PER_REQUEST);
-        let count = candidates.take_while(|(_, filter)| filter.is_none()).count();
+        let count = candidates
+            .take_while(|(key, filter)| filter.is_none() && key_space.contains(key))
+            .count();
         self.keys.iter().take(count.max(1)).map(|(key, _)| key.clone()).collect()
+    }
+}
+
+/// Sends a request to the partition with this key space. Returns `None` if that has split.
+async fn send(
+    plan: &Plan<'_>,
+    key_space: KeySpace,
+    request: &mut pb::ScanColumnsRequest,
+) -> Result<Option<pb::ScanColumnsReply>, Refusal> {
+    let table = plan.selector.table;
+    let scope = Scope::KeySpace(key_space);
+    let partition = ReadTarget { table, scope, index: plan.index, size: request.encoded_len() };
+    request.target = Some(partition.target());
+
+    let request = &*request;
+    let call =
+        |epoch| pb::call::Kind::ScanColumns(with_epoch(request, epoch, |copy| &mut copy.target));
+    let reply: Result<pb::ScanColumnsReply, _> =
+        table.client.send_read(&partition, plan.selector.replicas, call).await;
+    match reply {
+        Ok(reply) if reply.rows > request.limit => Err(Malformed("rows").into()),
+        Err(error) if error.code == Code::PartitionSplit => Ok(None),
+        reply => reply.map(Some),
     }
 }
