@@ -271,6 +271,7 @@ mod tests {
         for (line, variable, is_ignored) in [
             ("table show t --nameservers=a:1", "STELA_DB", true),
             ("table list --nameservers=a:1", "STELA_DATABASE", true),
+            ("table split t --partitions=2 --db=b --nameservers=a:1", "STELA_DB", false),
             ("table merge t --db=b --nameservers=a:1", "STELA_DB", false),
         ] {
             let args: Vec<OsString> = line.split(' ').map(Into::into).collect();

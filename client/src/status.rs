@@ -53,6 +53,7 @@ pub(super) fn unsupported_method_error(call: &str, status: &tonic::Status) -> Op
         "show_placement" => "placement reports",
         "set_table_defaults" => "defaults for tables",
         "plan_job" => "dry runs",
+        "split_table" => "partition splits",
         "show_timeline" => "a timeline",
         "set_quota" | "show_quotas" => "quotas",
         "show_replication" | "change_replication" => "replication between clusters",

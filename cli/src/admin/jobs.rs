@@ -1,5 +1,5 @@
 //! `stela ops recoverdata|scaleout|scalein|pre-upgrade|post-upgrade`: starts jobs over many partitions, which the
-//! leading nameserver runs. `list`, `show` and `cancel` manage them.
+//! leading nameserver runs. `list`, `show` and `cancel` manage them, and also the jobs of `stela table split`.
 //!
 //! Invariant: the CLI only sends requests. If it exits, the job continues, and `show --wait` can resume waiting for it.
 
@@ -10,6 +10,7 @@ use anyhow::{Result, bail};
 use stela_client::Admin;
 use stela_proto::nameserver::JobRow;
 
+use super::placement::table_name;
 use super::{Cluster, block_on, dry_run, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
@@ -25,7 +26,7 @@ pub(crate) struct JobArgs {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
 }
 
 /// The arguments of commands that start a job, or only show its moves.
@@ -58,14 +59,23 @@ pub(crate) fn start(
         let admin = client.admin();
         let started = admin.start_job(kind, endpoints, allow_single_replica).await;
         let id = started.map_err(with_prefix(&format!("{kind} was not started")))?.job;
-
-        if start.wait {
-            return wait(&admin, id, &start.cluster).await;
-        }
-        start.cluster.print_answer(&Answer::done(format!(
-            "{kind} is job {id}; stela ops show {id} --wait shows its progress"
-        )))
+        report_start(&admin, kind, id, start).await
     })
+}
+
+/// Prints the ID of a job that has just started or, with `--wait`, shows its progress until it finishes.
+pub(super) async fn report_start(
+    admin: &Admin,
+    kind: &str,
+    id: u64,
+    args: &JobArgs,
+) -> Result<ExitCode> {
+    if args.wait {
+        return wait(admin, id, &args.cluster).await;
+    }
+    args.cluster.print_answer(&Answer::done(format!(
+        "{kind} is job {id}; stela ops show {id} --wait shows its progress"
+    )))
 }
 
 /// Shows the job `id`, or [`ALL_JOBS`]. With `until_ended`, shows the job's progress until it finishes.
@@ -115,14 +125,30 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
         }
 
         // Progress is printed only when it changes.
-        let progress =
-            format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why);
+        let progress = if job.split.is_some() {
+            format!("split (job {id}): {}", describe(job))
+        } else {
+            format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why)
+        };
         if progress != last_progress {
             crate::eprint_status(&progress);
             last_progress = progress;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the reason for a job's status. For a split, it is preceded by the table and the progress.
+pub(super) fn describe(job: &JobRow) -> String {
+    let Some(split) = &job.split else { return job.why.clone() };
+
+    let table = table_name(&split.db, &split.name);
+    let cause = if split.automatic { " (started by split_size_mb)" } else { "" };
+    let progress = format!(
+        "{table} has {} of {} partitions{cause}",
+        split.partitions, split.target_partitions
+    );
+    if job.why.is_empty() { progress } else { format!("{progress}; {}", job.why) }
 }
 
 fn table(jobs: &[JobRow]) -> Table {
@@ -151,7 +177,7 @@ fn table(jobs: &[JobRow]) -> Table {
             Cell::number(job.failed),
             timestamp(job.start_time),
             timestamp(job.end_time),
-            Cell::text(&job.why),
+            Cell::text(describe(job)),
         ]);
     }
     table

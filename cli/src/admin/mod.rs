@@ -32,6 +32,7 @@ mod recover;
 pub(crate) mod replication;
 mod row_history;
 mod size;
+mod split;
 pub(crate) mod table;
 mod time;
 mod timeline;

@@ -7,7 +7,7 @@ use stela_client::Client;
 use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 use stela_types::schema::Options;
 
-use super::{Cluster, block_on, catalog, check_indexes, merge, with_prefix};
+use super::{Cluster, block_on, catalog, check_indexes, merge, split, with_prefix};
 use crate::environment::EXPLICIT_DB;
 use crate::options;
 use crate::print::Answer;
@@ -84,6 +84,14 @@ rewrites the whole table, one replica at a time, while it keeps serving requests
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Multiply the partitions of a table while it serves requests
+    #[command(after_help = "\
+The partitions split one after another and stay on their tablets, until balancing or stela ops scaleout moves them. \
+A split cannot be undone: stela ops cancel works only until the first partition has split. Upgrade the table's \
+clients to version 0.5 first.
+
+Example: stela table split shop.orders --partitions 32 --wait --nameservers 10.0.0.1:6527")]
+    Split(split::Args),
     /// Find the rows that are missing from some of a table's indexes, and repair them
     #[command(after_help = "\
 The indexes of a row are in different partitions, so a failover or an unclean election can leave it in only some of them. \
@@ -119,6 +127,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Merge { target, partition, cluster } => {
                 merge::run(&target, partition, &cluster).await
             }
+            Command::Split(args) => split::run(&args).await,
             Command::CheckIndexes(args) => check_indexes::run(&args).await,
             Command::Show { target, cluster } => {
                 let client = cluster.connect().await?;

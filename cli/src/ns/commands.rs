@@ -79,7 +79,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "create table",
         &[
             "create table_meta_file_path",
-            "create table_name ttl partition_num replica_num [colname:coltype:index] [ack=all|leader] [sync=commit|interval:ms] [min_insync=n] [read=permit|confirm] [replace=time] [min_insync_zones=n] [leader_zone=zone]",
+            "create table_name ttl partition_num replica_num [colname:coltype:index] [ack=all|leader] [sync=commit|interval:ms] [min_insync=n] [read=permit|confirm] [replace=time] [min_insync_zones=n] [leader_zone=zone] [split_size_mb=n]",
         ],
         &[
             "create ./table_meta.txt",

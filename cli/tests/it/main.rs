@@ -32,6 +32,8 @@ mod roles;
 mod secure_bootstrap;
 mod servers;
 mod settings;
+mod split;
+mod split_clients;
 mod sql;
 mod standby_backups;
 mod standby_clients;

@@ -177,7 +177,8 @@ impl NewTable {
         self
     }
 
-    /// Sets the number of partitions that keys are distributed over. It cannot be changed later.
+    /// Sets the number of partitions that keys are distributed over. A [split](crate::Admin::split_table) can
+    /// multiply it later.
     pub fn partitions(mut self, number: u32) -> Self {
         self.partitions = Some(number);
         self.unspecified.remove(defaults::PARTITIONS);

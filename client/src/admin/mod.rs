@@ -1,11 +1,12 @@
 //! Administrative requests to the nameservers. [`manage`] offers the common ones with the client's own types, and
-//! [`level`] keeps new table options from nameservers that would ignore them.
+//! [`level`] keeps new table options from nameservers that would ignore them. [`split`] splits tables.
 //!
 //! Invariant: a retry uses the same request id, so the request is applied at most once. The nameservers remember only
 //! the last reply for each client number, so concurrent requests use different client numbers.
 
 mod level;
 pub(crate) mod manage;
+mod split;
 
 use std::collections::HashMap;
 use std::sync::Arc;

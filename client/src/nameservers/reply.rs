@@ -46,6 +46,7 @@ reply!(
     ShowPlacementReply,
     ShowTimelineReply,
     PlanJobReply,
+    SplitTableReply,
     ShowQuotasReply,
     ChangeReplicationReply,
     ShowReplicationReply,

@@ -12,6 +12,7 @@ async fn methods_that_an_old_nameserver_lacks_fail_with_level_too_low() {
         admin.show_placement().await.unwrap_err(),
         admin.plan_job("scaleout", &[]).await.unwrap_err(),
         admin.set_quota("db", Some(1), None).await.unwrap_err(),
+        admin.split_table("db", "t", 2).await.unwrap_err(),
         admin.show_quotas().await.unwrap_err(),
     ] {
         assert_eq!(error.code, Code::LevelTooLow, "{error}");

@@ -81,7 +81,16 @@ mod flag {
 }
 
 mod table_option {
-    option_tests!(ack, sync, min_insync, read, replace, min_insync_zones, leader_zone);
+    option_tests!(
+        ack,
+        sync,
+        min_insync,
+        read,
+        replace,
+        min_insync_zones,
+        leader_zone,
+        split_size_mb
+    );
 }
 
 mod ttl {

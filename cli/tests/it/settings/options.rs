@@ -196,6 +196,25 @@ pub fn leader_zone() {
     wait_until("the leaders have moved to zone b", || leaders(&cluster, "changed") == [0, 4]);
 }
 
+/// A table whose partition exceeds `split_size_mb` doubles. One with the same rows and a higher limit does not.
+pub fn split_size_mb() {
+    let cluster = Cluster::start(1);
+    let value = "v".repeat(16 << 10);
+    let rows: Vec<String> =
+        (0..80).map(|n| format!(r#"{{"key": "k{n}", "value": "{value}"}}"#)).collect();
+    for table in [CONTROL, "changed"] {
+        cluster.command(&format!("create {table} 0 1 1 split_size_mb=2"));
+        cluster.http("POST", &format!("/tables/{table}/rows"), &rows.join("\n"));
+    }
+
+    // Each change of the metadata wakes the planner, which otherwise checks the sizes only once a minute.
+    wait_until("the table has split", || {
+        cluster.stela(&["table", "set", "changed", "split_size_mb=1"]);
+        cluster.replicas("changed").len() == 2
+    });
+    assert_eq!(cluster.replicas(CONTROL).len(), 1);
+}
+
 /// With `read=permit` the leader still answers just after its follower was paused. With `read=confirm` it waits.
 pub fn read() {
     let cluster = cluster_with("read=confirm", 2);

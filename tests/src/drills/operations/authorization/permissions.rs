@@ -25,7 +25,7 @@ pub(super) enum Permission {
 }
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-pub(super) const CALLS: [(&str, Permission, &str); 107] = [
+pub(super) const CALLS: [(&str, Permission, &str); 108] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -37,6 +37,7 @@ pub(super) const CALLS: [(&str, Permission, &str); 107] = [
     ("nameserver.Nameserver/SetTable", InDb(3), "db"),
     ("nameserver.Nameserver/SetTableDefaults", InDb(3), "db"),
     ("nameserver.Nameserver/AlterTable", InDb(3), "table.db"),
+    ("nameserver.Nameserver/SplitTable", InDb(3), "db"),
     ("nameserver.Nameserver/Undrop", InDb(3), "table.db"),
     ("nameserver.Nameserver/ShowTablet", Global(1), ""),
     ("nameserver.Nameserver/ShowOpStatus", Global(1), ""),

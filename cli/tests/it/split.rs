@@ -1,0 +1,93 @@
+//! `stela table split`, and the other commands on a split table.
+
+use serde_json::{Value, json};
+use stela_types::route::partition_of;
+
+use crate::process::run;
+use crate::settings::cluster::{Cluster, rows, tables, wait_until};
+
+const KEYS: usize = 64;
+
+/// Asserts that both a split and its dry run fail with this text.
+#[track_caller]
+fn assert_rejected(cluster: &Cluster, table: &str, partitions: &str, text: &str) {
+    for mode in ["--dry-run", "--wait"] {
+        let outcome =
+            cluster.try_stela(&["table", "split", table, "--partitions", partitions, mode]);
+        assert!(
+            outcome.status == 1 && outcome.err.contains(text),
+            "{partitions} {mode}: {outcome:?}"
+        );
+    }
+}
+
+/// Waits until the nameserver finds the table `t` healthy enough to split.
+fn wait_until_splittable(cluster: &Cluster, partitions: &str) {
+    let dry_run = ["table", "split", "t", "--partitions", partitions, "--dry-run"];
+    wait_until("the table can split", || cluster.try_stela(&dry_run).status == 0);
+}
+
+/// Runs a command of the first tablet's shell, and returns its output.
+fn tablet_command(cluster: &Cluster, command: &str) -> String {
+    let endpoint = format!("--endpoint={}", cluster.tablet_endpoint(0));
+    run(&["--role=client", &endpoint, "--interactive=false", &format!("--cmd={command}")]).out
+}
+
+#[test]
+fn the_commands_find_every_row_once_after_a_split() {
+    let cluster = Cluster::start(1);
+    cluster.command("create t 0 1 1 a:string:index b:string:index");
+    let row = |n| json!({"a": format!("a{n}"), "b": format!("b{n}")});
+    let batch: Value = (0..KEYS).map(row).collect();
+    cluster.http("POST", "/tables/t/rows", &batch.to_string());
+    wait_until_splittable(&cluster, "4");
+
+    let preview = cluster.stela(&["table", "split", "t", "--partitions=4", "--dry-run"]);
+    let [tablets, totals] = tables::<2>(&preview);
+    assert_eq!(tablets[0]["endpoint"], cluster.tablet_endpoint(0));
+    assert_eq!(totals[0]["partitions"], 1);
+    assert_eq!(totals[0]["target_partitions"], 4);
+    assert!(rows(&cluster.stela(&["ops", "list"])).is_empty());
+
+    let split = cluster.stela(&["table", "split", "t", "--partitions=4", "--wait"]);
+    assert!(split.out.contains("t has 4 of 4 partitions"), "{split:?}");
+    assert_eq!(cluster.led_by(0, "t"), 4);
+    assert_eq!(rows(&cluster.command("preview t")).len(), KEYS);
+    cluster.stela(&["table", "check-indexes", "t"]);
+
+    let replicas = rows(&cluster.command("showtable t"));
+    let tid = &replicas[0]["tid"];
+    let mut keys = (0..KEYS).map(|n| format!("a{n}"));
+    let moved_key = keys.find(|key| partition_of(key.as_bytes(), 4).0 == 1).unwrap();
+    for (command, pid, expected) in [
+        ("count", 0, "count: 0"),
+        ("count", 1, "count: 1"),
+        ("delete", 1, "Delete ok"),
+        ("count", 1, "count: 0"),
+    ] {
+        let output = tablet_command(&cluster, &format!("{command} {tid} {pid} {moved_key}"));
+        assert!(output.contains(expected), "{command} in {pid}: {output}");
+    }
+}
+
+#[test]
+fn an_impossible_split_is_rejected_before_anything_changes() {
+    let cluster = Cluster::start(1);
+    cluster.command("create t 0 2 1");
+    wait_until_splittable(&cluster, "4");
+
+    for partitions in ["0", "1", "3", "6"] {
+        assert_rejected(&cluster, "t", partitions, "power of two");
+    }
+    assert_rejected(&cluster, "t", "131072", "65536");
+    assert_rejected(&cluster, "none", "4", "none");
+
+    cluster.command("create replacing 0 1 1 a:string:index b:string:index replace=time");
+    assert_rejected(&cluster, "replacing", "2", "replace=time");
+
+    cluster.command("create openmldb_import 0 1 1");
+    assert_rejected(&cluster, "t", "4", "OpenMLDB");
+
+    assert!(rows(&cluster.stela(&["ops", "list"])).is_empty());
+    assert_eq!(cluster.replicas("t").len(), 2);
+}
