@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use super::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
 use super::quoting::quoted;
+use crate::admin::jobs::ALL_JOBS;
 
 /// The delay before a server that seems slow is sampled again.
 const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
@@ -81,6 +82,7 @@ pub(super) struct Facts {
     pub(super) tablets: Vec<pb::TabletRow>,
     pub(super) tables: Vec<pb::TableRow>,
     pub(super) ops: Vec<pb::OpRow>,
+    pub(super) jobs: Vec<pb::JobRow>,
     /// The placement of servers and tables, unless the leading nameserver is too old to report it or did not respond.
     pub(super) placement: Option<pb::ShowPlacementReply>,
     /// The error of the request for `placement`, unless the nameserver is too old for it.
@@ -198,11 +200,12 @@ impl Facts {
             Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
 
-        let (members, tablets, tables, ops, levels, placement, quotas, replication) = tokio::join!(
+        let (members, tablets, tables, ops, jobs, levels, placement, quotas, replication) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
             Box::pin(admin.show_table("", "", true)),
             admin.show_op_status("", "", None),
+            Box::pin(admin.show_jobs(ALL_JOBS)),
             admin.show_level(),
             Box::pin(admin.show_placement()),
             Box::pin(admin.show_quotas()),
@@ -227,6 +230,7 @@ impl Facts {
             facts.accept("the tablets", tablets).unwrap_or_default();
         facts.tables = facts.accept("the tables", tables).unwrap_or_default().tables;
         facts.ops = facts.accept("the operations", ops).unwrap_or_default().ops;
+        facts.jobs = facts.accept("the jobs", jobs).unwrap_or_default().jobs;
         facts.quotas = facts.accept("the quotas", quotas).unwrap_or_default().quotas;
         facts.replication = facts.accept("the replication", replication).unwrap_or_default();
         let placement_error =

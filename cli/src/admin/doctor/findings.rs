@@ -5,6 +5,7 @@
 //! [`cluster`] checks other cluster-wide state. [`quorum`] explains missing facts, [`writes`] finds stalled servers,
 //! [`network`] finds tablets that are cut off, and [`repairs`] finds rows that only another cluster has. [`leaderless`]
 //! chooses the remedies for partitions that are not served, and [`start`] suggests how to start a server.
+//! [`splits`] finds tables that need more partitions, and stalled splits.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
 //! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
@@ -18,6 +19,7 @@ mod quorum;
 mod repairs;
 mod replication;
 mod servers;
+mod splits;
 mod start;
 mod tables;
 #[cfg(test)]
@@ -100,7 +102,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 62] = [
+const ROWS: [&str; 65] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -117,6 +119,8 @@ const ROWS: [&str; 62] = [
     "few-files",
     "few-insync-zones",
     "few-nameservers",
+    "few-partitions",
+    "large-partitions",
     "leader-zone-missing",
     "leaders-unreachable",
     "lease-expired",
@@ -148,6 +152,7 @@ const ROWS: [&str; 62] = [
     "single-disk",
     "site-unreachable",
     "slow-disk",
+    "split-stalled",
     "standby",
     "standby-diverged",
     "standby-has-rows",
@@ -219,6 +224,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     }
 
     capacity::check_quotas(facts, &mut findings);
+    splits::check(facts, &mut findings);
     repairs::check(facts, &mut findings);
     replication::check(facts, &mut findings);
     cluster::cluster(facts, &mut findings);

@@ -45,7 +45,7 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 42] = [
+const COVERED_ELSEWHERE: [(&str, &str); 45] = [
     ("leaders-unreachable", "cli, doctor/findings"),
     ("tablets-cut-off", "cli, doctor/findings"),
     ("buffers-full", "cli, doctor/findings"),
@@ -76,6 +76,9 @@ const COVERED_ELSEWHERE: [(&str, &str); 42] = [
     ("tablet-drained", "cli, doctor/findings"),
     ("few-insync-zones", "cli, doctor/findings"),
     ("leader-zone-missing", "cli, doctor/findings"),
+    ("few-partitions", "cli, doctor/findings"),
+    ("large-partitions", "cli, doctor/findings"),
+    ("split-stalled", "cli, doctor/findings"),
     ("long-move", "cli, doctor/findings"),
     ("low-on-space", "cli, doctor/findings"),
     ("misplaced-replicas", "cli, doctor/findings"),
