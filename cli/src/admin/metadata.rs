@@ -253,15 +253,23 @@ async fn find_orphans(
             let table = schema.table.context("a tablet sends no definition")?;
             let table = Definition::try_from(&table)?;
 
-            let created = table.created_index;
-            let new =
-                OrphanedReplicas { table, is_in_metadata: false, partitions: BTreeMap::new() };
-            let table = orphans.entry(row.tid).or_insert(new);
-            if table.table.created_index != created {
+            let found = orphans.entry(row.tid).or_insert_with(|| OrphanedReplicas {
+                table: table.clone(),
+                is_in_metadata: false,
+                partitions: BTreeMap::new(),
+            });
+            if found.table.created_index != table.created_index {
                 // This replica belongs to another table that had the same id.
                 continue;
             }
-            let (epoch, endpoints) = table.partitions.entry(row.pid).or_default();
+
+            // The metadata or another tablet may predate a split, and the count never decreases (S1).
+            if table.partition_num > found.table.partition_num {
+                found.table.partition_num = table.partition_num;
+                found.table.split = table.split;
+            }
+
+            let (epoch, endpoints) = found.partitions.entry(row.pid).or_default();
             *epoch = row.epoch.max(*epoch);
             endpoints.push(endpoint.clone());
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use stela_client::{Client, TableHandle};
-use stela_types::route::murmur64;
+use stela_types::route::{murmur64, partition_of};
 use stela_types::row::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -154,6 +154,8 @@ impl Writer {
     /// reach the ledger in the order of their times.
     fn owns(&self, metric: &str) -> bool {
         let lane = murmur64(metric.as_bytes(), 1) % u64::from(WRITERS_PER_PARTITION);
-        self.table.partition_of(metric.as_bytes()) == self.pid && lane == u64::from(self.lane)
+        // The writers keep their metrics if the table splits, because the handle's count does not change.
+        let pid = partition_of(metric.as_bytes(), self.table.schema().partition_num);
+        pid.0 == self.pid && lane == u64::from(self.lane)
     }
 }

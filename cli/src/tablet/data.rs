@@ -5,6 +5,7 @@ use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::schema::Table;
 
 use super::{Session, parse_partition, table};
 use crate::print::Answer;
@@ -48,10 +49,12 @@ async fn count_rows(
     pid: u32,
     args: CountArgs<'_>,
 ) -> Result<u64, Refusal> {
+    let table = table::definition(session, tid, pid).await?;
+    let index = index_of(&table, args.index)?;
     let request = pb::CountRequest {
-        target: Some(pb::Target { tid, pid, epoch: 0 }),
+        target: Some(target_of(&table, pid, args.key)?),
         key: Bytes::copy_from_slice(args.key.as_bytes()),
-        index: index_of(session, tid, pid, args.index).await?,
+        index,
         filter_expired: args.filter,
         // Count on this replica, even if it is a follower.
         from: pb::ReadFrom::Any.into(),
@@ -117,27 +120,33 @@ async fn delete_rows(
     key: &str,
     index: Option<&str>,
 ) -> Result<(), Refusal> {
-    let index = index_of(session, tid, pid, index).await?;
+    let table = table::definition(session, tid, pid).await?;
+    let index = index_of(&table, index)?;
+    let target = target_of(&table, pid, key)?;
+
     let key = Bytes::copy_from_slice(key.as_bytes());
     let request = pb::DeleteRequest {
         // A tablet rejects a sender that does not know its newest index. This command addresses only one partition,
         // whatever indexes there are, so it claims the highest version.
         table_version: u32::MAX,
-        target: Some(pb::Target { tid, pid, epoch: 0 }),
+        target: Some(target),
         dimensions: vec![pb::Dimension { index, key }],
         ..Default::default()
     };
     session.call_tablet(async |mut client| client.delete(request).await).await.map(drop)
 }
 
+/// Addresses a partition. A key that has left it in a split is treated like any other partition's key.
+fn target_of(table: &Table, pid: u32, key: &str) -> Result<pb::Target, Refusal> {
+    let partitioning = table.partitioning();
+    if partitioning.has_split() && partitioning.partition_of(key.as_bytes()).0 != pid {
+        return Err(Code::WrongPartition.into());
+    }
+    Ok(pb::Target { tid: table.tid.0, pid, epoch: 0, partition_num: table.partition_num })
+}
+
 /// Returns the number of the index with this name, or of the default index.
-async fn index_of(
-    session: &Session,
-    tid: u32,
-    pid: u32,
-    name: Option<&str>,
-) -> Result<u32, Refusal> {
-    let table = table::definition(session, tid, pid).await?;
+fn index_of(table: &Table, name: Option<&str>) -> Result<u32, Refusal> {
     let position = match name {
         Some(name) => table.index(name),
         None => table.first_index(),

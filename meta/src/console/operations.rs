@@ -81,6 +81,16 @@ fn endpoints(state: &State, tablets: impl Iterator<Item = TabletId>) -> Vec<Stri
         .collect()
 }
 
+/// Describes how far a job has come.
+fn job_progress(state: &State, job: &Job) -> String {
+    if let Some(split) = &job.split
+        && let Some(table) = state.tables.get(&split.tid)
+    {
+        return format!("{} of {} partitions", table.partition_num, split.target);
+    }
+    format!("{} operations done, {} failed", job.done, job.failed)
+}
+
 impl Recorded<'_> {
     fn status(self) -> OpStatus {
         match self {
@@ -120,8 +130,10 @@ impl Recorded<'_> {
             Self::Job(id, job) => Operation {
                 id,
                 kind: job.kind.word().into(),
+                db: job.split.as_ref().map(|split| split.db.clone()).unwrap_or_default(),
+                table: job.split.as_ref().map(|split| split.name.clone()).unwrap_or_default(),
                 tablets: endpoints(state, job.tablets.iter().copied()),
-                task: format!("{} operations done, {} failed", job.done, job.failed),
+                task: job_progress(state, job),
                 age_s,
                 reason: job.reason.clone(),
                 ..Operation::default()

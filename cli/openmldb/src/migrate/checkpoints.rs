@@ -17,8 +17,8 @@ use stela_files::rate_quota::retry_rate_limited;
 
 use super::level;
 
-/// The checkpoint table. It is dropped when every table is complete.
-pub(super) const CHECKPOINT_TABLE: &str = "openmldb_import";
+/// The checkpoint table. It is dropped when every table is complete. No split starts while it exists.
+pub(super) const CHECKPOINT_TABLE: &str = stela_types::split::MIGRATION_TABLE;
 /// The number of rows fetched per request.
 const PAGE_ROWS: u32 = 1000;
 

@@ -18,6 +18,7 @@ const OPERATION_LABELS = {
   kReLoadTableOP: "Let the only replica lead again",
   kUpdatePartitionStatusOP: "Hold the only replica back",
   kAddIndexOP: "Fill a new index",
+  kSplitPartitionOP: "Split a partition",
   kBackupOP: "Back up the cluster",
 };
 

@@ -32,6 +32,7 @@ export function recordSample(data) {
 }
 
 function ratesBetween(before, after, seconds) {
+  const sum = (numbers) => numbers.reduce((total, n) => total + n, 0);
   const rates = new Map();
   const old = new Map(before.tables.rows.map((table) => [key(table), table]));
   const add = (name, entries) => rates.set(name, (rates.get(name) ?? 0) + entries / seconds);
@@ -41,10 +42,13 @@ function ratesBetween(before, after, seconds) {
     const previous = old.get(key(table));
     // The entry count of a recreated table restarts at 0.
     if (!previous || previous.entries === null || table.entries === null || table.entries < previous.entries) continue;
-    add(key(table), table.entries - previous.entries);
-    add("all", table.entries - previous.entries);
-
     const written = table.map.offsets.map((offset, pid) => Math.max(0, offset - (previous.map.offsets[pid] ?? offset)));
+    // A partition that a split has just created starts at its parent's offset, and those entries are not new.
+    const hasSplit = sum(table.partitions) > sum(previous.partitions);
+    const total = hasSplit ? sum(written) : table.entries - previous.entries;
+    add(key(table), total);
+    add("all", total);
+
     partitions.set(key(table), written.map((entries) => entries / seconds));
     for (const [pid, entries] of written.entries()) {
       const leader = after.tablets.rows[table.map.replicas[pid][0]];

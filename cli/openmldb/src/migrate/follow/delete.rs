@@ -130,9 +130,10 @@ pub(super) async fn keys_of_partition(
     range: &DeleteRange,
     pid: u32,
 ) -> Result<Vec<Bytes>> {
-    let partitions = table.schema().partition_num;
+    // The table was created with the partitions of OpenMLDB, but may have split since.
+    let source_partitions = table.schema().partitioning().initial();
     let mut keys = BTreeSet::new();
-    for part in 0..partitions {
+    for part in 0..table.schema().partition_num {
         let mut cursor = Bytes::new();
         loop {
             let page = client.traverse(table, part, table.first_index(), PAGE_ROWS, cursor).await?;
@@ -145,7 +146,7 @@ pub(super) async fn keys_of_partition(
 
                 // OpenMLDB encodes keys differently, so a row may be in another partition there.
                 let source_key = openmldb_key(table.schema(), &table.decode(&value)?);
-                if partition_of(&source_key, partitions).0 == pid {
+                if partition_of(&source_key, source_partitions).0 == pid {
                     keys.insert(key);
                 }
             }
