@@ -276,6 +276,7 @@ class Client(BlockingExecution):
         * ``min_insync_zones``: 1 or more. A write is acknowledged only once it is durable in this many zones.
 
         ``leader_zone`` names the preferred zone of the table's leaders. Both zone options require format level 4.
+        With ``split_size_mb``, the table doubles its partitions once most of them exceed that size (format level 5).
         """
         fields, index_definitions = _table_definition(columns or {}, indexes)
         ttl = None if ttl_minutes is None and ttl_rows is None else (ttl_minutes or 0, ttl_rows or 0)

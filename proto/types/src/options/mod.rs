@@ -267,6 +267,25 @@ table_options! {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         change_field: leader_zone,
     }
+
+    /// The table doubles its partitions once most of them exceed this size in MiB, or never if it is 0. Other values
+    /// require format level 5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    split_size_mb: u32 = 0 => {
+        level: Level(5),
+        scope: Scope::Replicated,
+        syntax: "N",
+        help: &[("N", "double the partitions once most of them exceed N MiB; 0 (the default) never does")],
+        example: "4096",
+        is_case_sensitive: false,
+        parse: |text| text.parse().map_err(|_| "split_size_mb=N with a size in MiB, or 0 for no automatic splits"),
+        format: |size| size.to_string(),
+        encode: |size| size,
+        decode: |&size| Some(size),
+        table_field: split_size_mb,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        change_field: split_size_mb,
+    }
 }
 
 fn one() -> u32 {
@@ -276,6 +295,10 @@ fn one() -> u32 {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_one(number: &u32) -> bool {
     *number == 1
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn parse_positive(text: &str) -> Option<u32> {

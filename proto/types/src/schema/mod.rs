@@ -231,6 +231,28 @@ pub struct Table {
     /// The sources of the columns that line protocol has created. Set from format level 5.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub column_sources: ColumnSources,
+    /// The state of [splits](crate::split), or `None` until the first partition has split. Set from format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<SplitCounts>,
+}
+
+/// The partition counts between which a table splits or has split.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SplitCounts {
+    /// The number of partitions with which the table was created.
+    pub initial: u32,
+    /// The number of partitions at the end of the latest split, which is unfinished while the table has fewer.
+    pub target: u32,
+}
+
+impl SplitCounts {
+    /// Returns whether the target is the initial count multiplied by a power of two, and within the limit.
+    #[must_use]
+    pub fn is_valid(self) -> bool {
+        self.target <= limits::PARTITIONS
+            && self.target.checked_rem(self.initial) == Some(0)
+            && (self.target / self.initial).is_power_of_two()
+    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -321,6 +343,7 @@ impl Table {
             before: vec![],
             stream: None,
             ttl_changed: 0,
+            split: None,
             column_sources: ColumnSources::new(),
         }
     }
@@ -442,10 +465,14 @@ impl Table {
         self.declared_level().max(if escaped { Level(3) } else { Level::FIRST })
     }
 
-    /// Returns the format level that the table's options, TTLs and time units require.
+    /// Returns the format level that the table's options, TTLs, time units and splits require.
     #[must_use]
     pub fn declared_level(&self) -> Level {
-        self.indexes.iter().map(Index::level).fold(self.options.level(), Level::max)
+        let split_level = if self.split.is_some() { Level(5) } else { Level::FIRST };
+        self.indexes
+            .iter()
+            .map(Index::level)
+            .fold(self.options.level().max(split_level), Level::max)
     }
 
     /// Returns `index` with the unit that another index declares for the same time column, unless it declares its own.

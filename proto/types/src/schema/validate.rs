@@ -104,6 +104,11 @@ pub enum SchemaError {
     /// With `replace=time`, these two indexes have different time columns.
     #[error("replace=time needs the same time in all indexes, but {0} and {1} have different ones")]
     ReplaceWithDifferentTimes(String, String),
+    /// No sequence of splits leads from the initial partition count through the current one to the target.
+    #[error(
+        "partition_num must be between its initial and target values, whose ratio must be a power of two"
+    )]
+    SplitCounts,
 }
 
 impl From<SchemaError> for Refusal {
@@ -141,6 +146,11 @@ impl Table {
         check_name("table", &self.name)?;
         if self.partition_num == 0 || self.partition_num > limits::PARTITIONS {
             return Err(SchemaError::PartitionCount);
+        }
+        if let Some(split) = self.split
+            && !(split.is_valid() && (split.initial..=split.target).contains(&self.partition_num))
+        {
+            return Err(SchemaError::SplitCounts);
         }
         if self.replica_num == 0 {
             return Err(SchemaError::NoReplicas);
