@@ -101,7 +101,7 @@ fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
         "ShowTable" => RequiredAccess::Database(Reader, "db"),
         "UseDb" => RequiredAccess::Database(Reader, "name"),
         "CreateTable" => RequiredAccess::Database(Operator, "table.db"),
-        "DropTable" | "SetTable" | "SetTableDefaults" => RequiredAccess::Database(Operator, "db"),
+        "DropTable" | "SetTable" | "SetTableDefaults" | "SplitTable" => RequiredAccess::Database(Operator, "db"),
         "AlterTable" | "Undrop" => RequiredAccess::Database(Operator, "table.db"),
         "ShowTablet" | "ShowOpStatus" | "ConfGet" | "Candidates" | "ShowJobs" | "ShowLevel"
         | "Members" | "ShowPlacement" | "PlanJob" | "ShowTimeline" => RequiredAccess::Cluster(Reader),

@@ -230,13 +230,16 @@ fn has_relevant_changes(control: &Control, since: u64) -> bool {
 /// no Raft round.
 async fn run_pass(control: &Arc<Control>) -> Result<Duration, OutcomeUnknown> {
     let started_at = Instant::now();
-    let (has_commands, has_drains) = control.update_volatile(|volatile, state| {
+    let (has_commands, has_orders) = control.update_volatile(|volatile, state| {
         let has_commands = volatile.begin_pass(state, wall_ms(), Millis::now());
-        (has_commands, volatile.drains().next().is_some())
+        (
+            has_commands,
+            volatile.drains().next().is_some() || !volatile.split_preparations.is_empty(),
+        )
     });
     let planning_time = started_at.elapsed();
 
-    if has_drains {
+    if has_orders {
         control.drain_wakeup.send_replace(());
     }
     if !has_commands || control.group.confirm().await.is_err() {
@@ -311,6 +314,9 @@ fn log_outcomes(control: &Control, commands: &[Command], replies: &[Reply], inde
             }
             (Command::Elect(elect), None) => {
                 tracing::info!(index, partition = %elect.key, leader = control.endpoint_of(elect.leader), "elected");
+            }
+            (Command::SplitPartition(split), None) => {
+                tracing::info!(index, partition = %split.key, child = %split.point.child, "a partition has split");
             }
             (Command::EndOp { op, status: OpStatus::Failed, why: reason }, None) => {
                 tracing::warn!(index, %op, why = reason, "an operation has failed");

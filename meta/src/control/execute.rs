@@ -139,6 +139,7 @@ fn required_calls(state: &State) -> Vec<RequiredCall> {
             | OpKind::Migrate
             | OpKind::ReLoadTable
             | OpKind::UpdatePartitionStatus
+            | OpKind::SplitPartition
             | OpKind::Backup => continue,
         };
         calls.push(RequiredCall { op: id, key: *key, endpoint: state.endpoint(tablet), call });

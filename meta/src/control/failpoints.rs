@@ -58,6 +58,10 @@ fn step_name(state: &State, command: &Command) -> Option<String> {
         Command::DropTable { .. } => "DropTable.drop".into(),
         Command::ConfirmDropped { .. } => "DropTable.confirm".into(),
         Command::Order(order) => format!("{}.order", operation_name(order)?),
+        Command::SplitPartition(_) => "kSplitPartitionOP.elect".into(),
+        Command::EndJob { job, .. } if state.jobs.get(job)?.split.is_some() => {
+            "kSplitPartitionOP.end".into()
+        }
         Command::StartOp { op } => format!("{}.start", kind(op)?),
         Command::RemoveReplica { op } => format!("{}.remove-replica", kind(op)?),
         Command::EndOp { op, .. } => format!("{}.end", kind(op)?),
@@ -91,6 +95,7 @@ fn operation_name(order: &Order) -> Option<&'static str> {
         Order::OfflineEndpoint { .. } => "kOfflineReplicaOP",
         Order::RecoverEndpoint { .. } | Order::RecoverTable { .. } => "kRecoverTableOP",
         Order::MakeSnapshot { .. } => "kMakeSnapshotOP",
+        Order::SplitTable { .. } => "kSplitPartitionOP",
         _ => return None,
     })
 }

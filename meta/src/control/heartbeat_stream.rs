@@ -19,7 +19,7 @@ use stela_common::clock::{Millis, wall_ms};
 use stela_common::log::Position;
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::observed::{Phase, Report};
-use stela_meta_state::plan::Drain;
+use stela_meta_state::plan::{Drain, SplitPreparation};
 use stela_meta_state::state::State;
 use stela_proto::common::ReplicationRole;
 use stela_proto::heartbeat as pb;
@@ -221,6 +221,18 @@ impl VolatileState {
         };
         drains.map(encode).collect()
     }
+
+    /// Returns the splits for which a tablet must prepare (S2). Every message repeats them as long as they apply.
+    #[must_use]
+    pub fn split_preparations_of(&self, tablet: TabletId) -> Vec<pb::PrepareSplit> {
+        let orders = self.split_preparations.iter().filter(|order| order.tablet == tablet);
+        let encode = |order: &SplitPreparation| pb::PrepareSplit {
+            tid: order.key.tid.0,
+            pid: order.key.pid.0,
+            child: order.child.0,
+        };
+        orders.map(encode).collect()
+    }
 }
 
 /// Returns whether this is the tablet's registered incarnation, and the tablet has not been displaced.
@@ -349,7 +361,7 @@ impl HeartbeatSession {
                 Ok(()) = applied.changed(), if !has_more => self.send_changes(sender).await?,
                 Ok(()) = drain_wakeup.changed(), if !has_more => {
                     drain_wakeup.borrow_and_update();
-                    if !self.drains().is_empty() {
+                    if !self.drains().is_empty() || !self.split_preparations().is_empty() {
                         self.send_next_update(sender).await?;
                     }
                 }
@@ -430,6 +442,10 @@ impl HeartbeatSession {
 
     fn drains(&self) -> Vec<pb::Drain> {
         self.control.volatile.lock().drains_of(self.tablet)
+    }
+
+    fn split_preparations(&self) -> Vec<pb::PrepareSplit> {
+        self.control.volatile.lock().split_preparations_of(self.tablet)
     }
 
     fn next_update(&mut self) -> TabletUpdate {
@@ -519,6 +535,7 @@ impl HeartbeatSession {
             status: wire::ok(),
             hint: String::new(),
             drains: self.drains(),
+            split_preparations: self.split_preparations(),
             nameservers,
             access,
             cluster_id: self.control.group.store().read(|state| state.cluster_id().to_owned()),
@@ -636,6 +653,8 @@ fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKe
         unproven: replica.unproven,
         start: if is_serving_leader { replica.epoch_start.map(Offset) } else { None },
         eligible_version: Version(replica.eligible_version),
+        modulus: replica.modulus,
+        prepared_child: replica.prepared_child,
         records: replica.record_cnt,
         keys: replica.key_cnt,
         memory: replica.memory,

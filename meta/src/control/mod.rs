@@ -103,7 +103,7 @@ pub struct Control {
     active: watch::Sender<Option<ActiveController>>,
     /// Notified when the planner may have something to do.
     planner_wakeup: watch::Sender<()>,
-    /// Notified when drain requests must be sent to tablets.
+    /// Notified when drains or split preparations must be sent to tablets.
     drain_wakeup: watch::Sender<()>,
     probes: ProbeCache,
     calls: execute::InFlightCalls,

@@ -48,7 +48,9 @@ impl NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let table =
             Table::try_from(request.get_ref().table.as_ref().ok_or(wire::Malformed("table"))?)?;
-        let table = Table { hidden, ..table };
+        // Only a table that is restored with its rows has been split before.
+        let split = table.split.filter(|_| hidden.is_some());
+        let table = Table { hidden, split, ..table };
         let unspecified = Unspecified::from_names(&request.get_ref().unspecified);
 
         // An invalid definition is invalid for every retry too, so it can be rejected here.

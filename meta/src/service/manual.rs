@@ -80,6 +80,7 @@ impl NameserverService {
                 end_time: job.end,
                 done: job.done,
                 failed: job.failed,
+                split: super::split::progress(job),
                 left: if job.status.is_final() {
                     0
                 } else {

@@ -4,7 +4,7 @@
 //!   controller.
 //! * [`create`], [`defaults`]: new tables. [`table_changes`]: changes that the tablets must apply before the reply.
 //! * [`orders`]: operator commands. [`replicas`]: those that remove or hold a replica. [`manual`]: manual elections and
-//!   table options. [`members`]: Raft membership. [`access`]: users and their roles.
+//!   table options. [`members`]: Raft membership. [`access`]: users and their roles. [`split`]: partition splits.
 //! * [`listings`], [`show`], [`placement`], [`quotas`], [`timeline`]: reports. [`metadata`]: exporting the metadata.
 //! * [`replication`]: operator commands for replication between clusters. [`mod@sites`]: requests from other clusters.
 //! * [`mod@registry`]: requests from tablets to the active controller.
@@ -26,6 +26,7 @@ mod replicas;
 mod replication;
 mod show;
 mod sites;
+mod split;
 mod table_changes;
 mod timeline;
 

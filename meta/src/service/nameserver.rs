@@ -526,6 +526,19 @@ impl Nameserver for NameserverService {
         Ok(read_response(forecast, |reply| &mut reply.status))
     }
 
+    async fn split_table(
+        &self,
+        request: Request<pb::SplitTableRequest>,
+    ) -> Result<Response<pb::SplitTableReply>, Status> {
+        let send_request = |mut peer: Peer, request| async move { peer.split_table(request).await };
+        let outcome = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(request)) => self.start_split(request).await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        Ok(read_response(outcome, |reply| &mut reply.status))
+    }
+
     async fn show_timeline(
         &self,
         request: Request<pb::ShowTimelineRequest>,

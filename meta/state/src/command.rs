@@ -15,6 +15,7 @@ use stela_types::level::Level;
 use stela_types::locality::Locality;
 use stela_types::position::Position;
 use stela_types::schema::{OptionChanges, Table};
+use stela_types::split::{SPLIT_LEVEL, SplitPoint};
 use stela_types::wire::Member;
 
 use crate::event::TIMELINE_LEVEL;
@@ -346,6 +347,15 @@ pub enum Command {
         /// The duration of the loss.
         duration_ms: u64,
     },
+    /// Starts a job that finishes a partly split table, or that doubles one whose partitions exceed `split_size_mb`.
+    StartSplit {
+        /// The table.
+        tid: TableId,
+        /// The number of partitions at the end of the job.
+        target: u32,
+    },
+    /// Splits a partition whose leader has surrendered (S3).
+    SplitPartition(SplitPartition),
 }
 
 impl Command {
@@ -390,6 +400,7 @@ impl Command {
             Self::SetTableDefaults { .. } => DEFAULTS_LEVEL,
             Self::Explained { command, .. } => TIMELINE_LEVEL.max(command.level()),
             Self::NoteNameservers { .. } | Self::NoteQuorumLoss { .. } => TIMELINE_LEVEL,
+            Self::StartSplit { .. } | Self::SplitPartition(_) => SPLIT_LEVEL,
             Self::Replication(change) => change.level(),
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,
@@ -551,6 +562,21 @@ impl Elect {
     ) -> Self {
         Self { key, expected, leader, incarnation, auto: true, surrendered: None, unclean: None }
     }
+}
+
+/// Elects the surrendered leader of a partition again, and creates the partition's child in the same epoch (S3).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SplitPartition {
+    /// The parent.
+    pub key: PartitionKey,
+    /// The version of the parent on which the decision was based.
+    pub expected: Version,
+    /// The child, and the last entry of the leader, which the proposer knows to be committed.
+    pub point: SplitPoint,
+    /// The number of partitions at the end of the table's split.
+    pub target: u32,
+    /// The job, or `None` if a standby follows its primary (S13).
+    pub job: Option<JobId>,
 }
 
 /// A proposal for a new in-sync set (R7, R8).

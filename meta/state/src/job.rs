@@ -3,10 +3,10 @@
 //! Invariants: a job describes a desired state, and its next step follows from the metadata ([`crate::plan`]). It
 //! therefore continues under the next controller, and interrupting the operator's CLI leaves nothing half-done. A job
 //! acts only through operations and never changes the `auto_failover` setting. At most one job is open at a time,
-//! except that `recoverdata` may run beside another one (R22b).
+//! except that `recoverdata` may run beside another one (R22b), and that each table may have its own split.
 
 use serde::{Deserialize, Serialize};
-use stela_types::ids::{PartitionKey, TabletId, Version};
+use stela_types::ids::{PartitionKey, TableId, TabletId, Version};
 
 use crate::op::OpStatus;
 
@@ -23,6 +23,8 @@ pub enum JobKind {
     PreUpgrade,
     /// Moves back the leaders that a `pre-upgrade` moved.
     PostUpgrade,
+    /// Multiplies the partitions of a table.
+    Split,
 }
 
 impl JobKind {
@@ -35,10 +37,11 @@ impl JobKind {
             Self::ScaleIn => "scalein",
             Self::PreUpgrade => "pre-upgrade",
             Self::PostUpgrade => "post-upgrade",
+            Self::Split => "split",
         }
     }
 
-    /// Returns the kind with the given name.
+    /// Returns the kind with the given name, unless it is `split`, which has its own request.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         [Self::RecoverData, Self::ScaleOut, Self::ScaleIn, Self::PreUpgrade, Self::PostUpgrade]
@@ -55,6 +58,25 @@ pub struct MovedLeader {
     /// The tablet that received a temporary extra replica.
     #[serde(default)]
     pub extra: Option<TabletId>,
+}
+
+/// The table and the goal of a `split` job.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SplitJob {
+    /// The table.
+    pub tid: TableId,
+    /// The database of the table. It is kept when the table is dropped.
+    pub db: String,
+    /// The name of the table.
+    pub name: String,
+    /// The number of partitions at the start of the job.
+    pub start_count: u32,
+    /// The number of partitions at the end of the job.
+    pub target: u32,
+    /// The value of `split_size_mb` that has started the job automatically, or 0.
+    pub size_limit_mb: u32,
+    /// When the job started or last split a partition, in Unix seconds.
+    pub progress_time: u64,
 }
 
 /// A job.
@@ -89,4 +111,14 @@ pub struct Job {
     pub reason: String,
     /// The Raft index of the last change.
     pub version: Version,
+    /// The parameters of a `split`. Set from level 5 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<SplitJob>,
+}
+
+impl Job {
+    /// Returns whether the job is open and keeps other jobs from starting. A split runs beside any other job.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        !self.status.is_final() && self.kind != JobKind::Split
+    }
 }

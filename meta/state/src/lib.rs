@@ -13,7 +13,7 @@
 //!    [`observed`]: the tablets' reports, which are not replicated.
 //! 3. **Rules.** [`eligibility`]: replicas outside the in-sync set that may lead. [`queue`]: the operations that may
 //!    start. [`divergence`] and [`replication`]: replication between clusters. [`recovery`]: the state after a loss of
-//!    quorum. [`mutations`]: deliberate violations of the rules, for the simulation.
+//!    quorum. [`split`]: when a table may split. [`mutations`]: deliberate violations of the rules, for the simulation.
 //! 4. **Commands.** [`order`]: operator commands. [`command`]: all commands of the Raft log.
 //! 5. **Policies.** [`placement`]: where replicas and leaders go. [`mirror`]: how a standby follows its primary.
 //! 6. **Transitions.** [`timeline`]: derives events from commands. [`apply`]: applies commands. [`check`]: verifies the
@@ -44,6 +44,7 @@ pub mod recovery;
 pub mod replication;
 pub mod reply;
 pub mod roster;
+mod split;
 pub mod state;
 pub mod timeline;
 

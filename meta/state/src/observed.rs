@@ -1,13 +1,13 @@
 //! The inputs of the planner and the placement policy that are not part of the state.
 //!
 //! Invariant: these inputs are not replicated. They only choose among electable replicas, rule some of them out, or
-//! make the planner wait. The exceptions are the log ends (R15), and the proofs that a leader from outside the in-sync
-//! set needs (R48, R50).
+//! make the planner wait. The exceptions are the log ends (R15, S3), and the proofs that a leader from outside the
+//! in-sync set needs (R48, R50).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_types::ids::{
-    Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
+    Epoch, Incarnation, JobId, Offset, OpId, PartitionId, PartitionKey, TableId, TabletId, Version,
 };
 use stela_types::locality::Locality;
 
@@ -84,6 +84,8 @@ pub struct Observed {
     pub links: BTreeMap<TabletId, BTreeSet<TabletId>>,
     /// Replicas that were elected and have not served since (R23).
     pub passed_over: BTreeMap<(PartitionKey, TabletId), PassedOver>,
+    /// The splits by which a standby follows its primary (S13).
+    pub split_requests: BTreeMap<TableId, SplitRequest>,
 }
 
 impl Observed {
@@ -120,6 +122,15 @@ impl Observed {
             (*key, partition, report)
         })
     }
+}
+
+/// The split that a standby's table needs before it can receive further entries (S13).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SplitRequest {
+    /// The missing partition. The request is ignored unless it is the table's next one.
+    pub child: PartitionId,
+    /// The number of partitions at the end of the primary's split.
+    pub target: u32,
 }
 
 /// The phase of a tablet that waits for other tablets.
@@ -235,6 +246,10 @@ pub struct Report {
     pub start: Option<Offset>,
     /// The version of the partition in which the replica is eligible and has the entry at the commit limit (R48), or 0.
     pub eligible_version: Version,
+    /// The modulus of the keys in the replica's store (S1), or 0 if the table has not split.
+    pub modulus: u32,
+    /// The child for whose split the replica is prepared (S2), or 0.
+    pub prepared_child: u32,
     /// Entries of the first index; for display.
     pub records: u64,
     /// Keys of the first index; for display.

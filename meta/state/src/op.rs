@@ -75,6 +75,8 @@ pub enum OpKind {
     AddIndex,
     /// The entire cluster is backed up. This operation belongs to no partition.
     Backup,
+    /// A partition has split. This operation is only recorded, and never queued.
+    SplitPartition,
 }
 
 impl OpKind {
@@ -94,6 +96,7 @@ impl OpKind {
             Self::UpdatePartitionStatus => "kUpdatePartitionStatusOP",
             Self::AddIndex => "kAddIndexOP",
             Self::Backup => "kBackupOP",
+            Self::SplitPartition => "kSplitPartitionOP",
         }
     }
 
@@ -113,7 +116,7 @@ impl OpKind {
     #[must_use]
     pub fn first_task(self) -> Task {
         match self {
-            Self::ChangeLeader => Task::SelectLeader,
+            Self::ChangeLeader | Self::SplitPartition => Task::SelectLeader,
             Self::OfflineReplica | Self::DelReplica => Task::DelReplica,
             Self::ReAddReplica | Self::ReLoadTable => Task::LoadTable,
             Self::RecoverTable => Task::RecoverTable,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use stela_types::ids::{Epoch, JobId, OpId, TableId};
 use stela_types::level::Level;
 use stela_types::schema::{Column, ColumnSources, Index, Table, Ttl, WIDE_TABLES_LEVEL};
+use stela_types::split::SPLIT_LEVEL;
 
 use crate::job::JobKind;
 use crate::op::OpStatus;
@@ -235,6 +236,13 @@ pub enum Order {
         /// The new name, or empty to keep the old one.
         name: String,
     },
+    /// `stela table split`.
+    SplitTable {
+        /// The table.
+        table: TableRef,
+        /// The number of partitions at the end of the split.
+        partitions: u32,
+    },
 }
 
 impl Order {
@@ -243,6 +251,7 @@ impl Order {
     pub fn level(&self) -> Level {
         match self {
             Self::Forget { .. } | Self::Undrop { .. } => Level(2),
+            Self::SplitTable { .. } => SPLIT_LEVEL,
             Self::Adopt { table, .. } => Level(2).max(table.level()),
             Self::Alter { change: Alter::AddIndex(index), .. } => index.level(),
             Self::Alter { change: Alter::AddColumns(..), .. } => WIDE_TABLES_LEVEL,

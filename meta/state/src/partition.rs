@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use stela_types::eligibility::Eligibility;
 use stela_types::ids::{Epoch, Incarnation, Offset, OpId, PartitionKey, TabletId, Version};
 use stela_types::level::Level;
+use stela_types::split::SplitPoint;
 use stela_types::wire::{Member, View};
 
 /// The maximum number of epochs in a partition's history.
@@ -80,6 +81,13 @@ pub struct Partition {
     /// limit (R48). Set from level 5 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub confirmed_eligible: Vec<TabletId>,
+    /// The split that has created this partition, if any, and then its own splits (S3). Set from level 5 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub split_points: Vec<SplitPoint>,
+    /// The unclean elections and resets of its ancestors, which the tokens of their readers include. Set from level 5
+    /// on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub inherited_uncleans: u64,
 }
 
 /// A planned switch in progress (R12).
@@ -222,9 +230,34 @@ impl Partition {
     /// only have sent lower counts.
     #[must_use]
     pub fn uncleans_known(&self) -> u64 {
-        let own = self.began_again.map_or(0, |index| index.0) + self.uncleans + self.resets;
+        let own = self.began_again.map_or(0, |index| index.0)
+            + self.inherited_uncleans
+            + self.uncleans
+            + self.resets;
         // Each cluster counts on its own, so a failover must exceed every count that another one has sent.
         own.saturating_add(self.failovers.saturating_mul(UNCLEANS_PER_FAILOVER))
+    }
+
+    /// Returns the child of a partition that has just started the epoch of its split (S3).
+    pub(crate) fn child(&self, point: SplitPoint) -> Self {
+        // No operator has chosen the child's leader, so the balancer may move it.
+        let leadership = self.history.last().map(|current| Leadership { spread: true, ..*current });
+        Self {
+            replicas: self.replicas.clone(),
+            epoch: self.epoch,
+            leader: self.leader,
+            leader_incarnation: self.leader_incarnation,
+            in_sync: self.in_sync.clone(),
+            version: self.version,
+            history: leadership.into_iter().collect(),
+            failovers: self.failovers,
+            may_lose_tail: self.may_lose_tail,
+            began_again: self.began_again,
+            eligibility: self.eligibility.clone(),
+            split_points: vec![point],
+            inherited_uncleans: self.inherited_uncleans + self.uncleans + self.resets,
+            ..Self::default()
+        }
     }
 
     /// Returns the view of this partition without the zones of its replicas.
@@ -249,6 +282,7 @@ impl Partition {
                 .collect(),
             zones: Vec::new(),
             eligibility: self.eligibility.clone(),
+            split_points: self.split_points.clone(),
         }
     }
 }

@@ -98,6 +98,8 @@ pub struct VolatileState {
     jobs: BTreeMap<JobId, (plan::JobProgress, Millis)>,
     health: HealthHistory,
     drains: Vec<Drain>,
+    /// The replicas that must prepare for a split, as of the last plan (S2).
+    pub(super) split_preparations: Vec<plan::SplitPreparation>,
     /// The number of partitions that each joining or stopping tablet waited for in the last pass.
     pending_partitions: BTreeMap<TabletId, (Phase, u32)>,
     /// The time of each tablet's last heartbeat.
@@ -138,6 +140,7 @@ impl VolatileState {
             jobs: BTreeMap::new(),
             health: HealthHistory::default(),
             drains: Vec::new(),
+            split_preparations: Vec::new(),
             pending_partitions: BTreeMap::new(),
             last_heard: BTreeMap::new(),
             started_at: now,

@@ -104,6 +104,7 @@ impl VolatileState {
         let (mut commands, obstacles) = plan::plan_and_explain::<R>(state, &self.observed);
         commands.retain(|command| match command {
             Command::Elect(elect) => !self.manual_elections.is_in_progress(elect.key),
+            Command::SplitPartition(split) => !self.manual_elections.is_in_progress(split.key),
             _ => true,
         });
 
@@ -116,6 +117,7 @@ impl VolatileState {
         }
 
         self.drains = plan::drains(state, &self.observed);
+        self.split_preparations = plan::split_preparations(state, &self.observed);
         self.pending_partitions = plan::pending_partitions(state, &self.observed);
         self.update_blocked(obstacles, now);
         self.idle = commands.is_empty().then_some(inputs);

@@ -1,10 +1,10 @@
 //! Stores what the tablets report. A report that may change a decision increments the revision, which invalidates the
 //! last plan.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stela_common::clock::{Millis, ms};
-use stela_meta_state::observed::{Phase, Report};
+use stela_meta_state::observed::{Phase, Report, SplitRequest};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Version};
@@ -177,6 +177,14 @@ impl VolatileState {
         self.revision != revision
     }
 
+    /// Replaces the splits by which a standby follows its primary (S13). Returns whether they have changed.
+    pub fn request_splits(&mut self, requests: BTreeMap<TableId, SplitRequest>) -> bool {
+        let has_changed = requests != self.observed.split_requests;
+        self.observed.split_requests = requests;
+        self.revision += u64::from(has_changed);
+        has_changed
+    }
+
     /// Returns the last report of a replica, if it came from the registered incarnation.
     #[must_use]
     pub fn report_of(&self, state: &State, key: PartitionKey, tablet: TabletId) -> Option<&Report> {
@@ -242,4 +250,6 @@ fn may_change_decision(a: &Report, b: &Report) -> bool {
         || a.surrendered != b.surrendered
         || a.start != b.start
         || a.eligible_version != b.eligible_version
+        || a.modulus != b.modulus
+        || a.prepared_child != b.prepared_child
 }

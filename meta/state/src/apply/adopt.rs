@@ -4,7 +4,7 @@
 //! Invariants: as after a recovery ([`crate::recovery`]), no replica is trusted. A partition waits until all of its
 //! replicas have reported, and the one with the longest log leads (R15). An adopted table keeps its id and creation
 //! index, by which its tablets identify it. In a known table, only partitions that are waiting for adoption are
-//! changed.
+//! changed, and those are added that later splits have created.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +27,7 @@ impl Step<'_> {
         let tid = table.tid;
         let existing = self.state.tables.get(&tid);
         if existing.is_some_and(|existing| existing.created_index == table.created_index) {
+            self.adopt_children(table, partitions)?;
             return self.adopt_replicas(tid, partitions);
         }
 
@@ -66,6 +67,51 @@ impl Step<'_> {
             self.changed.insert(Key::Partition(key));
         }
         Ok(Reply::Created(tid))
+    }
+
+    /// Adds the partitions into which a known table has split since its state was saved.
+    fn adopt_children(
+        &mut self,
+        found: &Table,
+        partitions: &[AdoptedReplicas],
+    ) -> Result<(), Refusal> {
+        let tid = found.tid;
+        let known = self.state.tables.get(&tid).ok_or(Code::TableNotFound)?;
+        if found.split.is_none() || found.partition_num <= known.partition_num {
+            return Ok(());
+        }
+
+        let was_recovered =
+            self.state.partitions_of(tid).any(|(_, partition)| partition.began_again.is_some());
+        let is_descendant = found.partitioning().initial() == known.partitioning().initial();
+        if !was_recovered || !is_descendant || partitions.len() != found.partition_num as usize {
+            let text =
+                format!("table {} cannot have split into the listed partitions", known.full_name());
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+        let grown =
+            Table { partition_num: found.partition_num, split: found.split, ..known.clone() };
+        grown.validate()?;
+
+        // All endpoints are resolved before anything is stored, because an unknown one rejects the whole order.
+        let mut children = Vec::new();
+        for (pid, replicas) in (0..).zip(partitions) {
+            self.tablets_of(replicas)?;
+            if pid >= known.partition_num {
+                children.push((
+                    PartitionKey::new(tid.0, pid),
+                    self.adopted_partition(found, replicas)?,
+                ));
+            }
+        }
+
+        for (key, child) in children {
+            self.state.partitions.insert(key, child);
+            self.changed.insert(Key::Partition(key));
+        }
+        self.note_sync_option(&grown);
+        self.redefine(grown);
+        Ok(())
     }
 
     /// Returns a partition of an adopted table, in which no replica is trusted.

@@ -76,6 +76,7 @@ impl Step<'_> {
         if table.filling().is_some() {
             return Err(Code::OpExists.into());
         }
+        self.state.check_not_splitting(table)?;
 
         // Without a schema, the new index keys of existing rows are unknown.
         let added = Added { version: table.version() + 1, filling: table.has_schema() };

@@ -11,13 +11,13 @@
 //! its tail and nothing else (R15). The proposer determines which log is the longest.
 
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId, Version};
 use stela_types::level::Level;
 use stela_types::wire::Member;
 
 use super::{Outcome, Step, check_version, stale};
 use crate::command::Elect;
-use crate::mutations::Mutations;
+use crate::mutations::{Mutations, NoMutations};
 use crate::object::Key;
 use crate::op::{Op, OpKind};
 use crate::reply::Reply;
@@ -54,6 +54,24 @@ impl Step<'_> {
             self.record(OpKind::OfflineReplica, elect.key, tablet, elect.auto);
         }
         Ok(Reply::Version(self.version()))
+    }
+
+    /// Starts a new epoch under the leader that has just surrendered. If an operator chose it, that stays on record.
+    pub(super) fn reelect_leader(
+        &mut self,
+        key: PartitionKey,
+        expected: Version,
+    ) -> Result<(), Refusal> {
+        let partition = self.partition(key)?;
+        let leader = (partition.leader, partition.leader_incarnation);
+        let surrendered = Some(partition.leader);
+        let elect = Elect { auto: false, surrendered, ..Elect::automatic(key, expected, leader) };
+        self.check_election::<NoMutations>(&elect)?;
+
+        let in_sync = self.next_in_sync::<NoMutations>(partition, &elect);
+        let is_rebalancing = !partition.is_leader_chosen();
+        self.start_epoch(&elect, in_sync, is_rebalancing);
+        Ok(())
     }
 
     /// Returns the operation of the partition's planned switch.

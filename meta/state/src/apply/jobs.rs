@@ -1,8 +1,8 @@
 //! Starts, advances and ends jobs.
 //!
-//! Invariants: at most one job is open, except that `recoverdata` may run beside another one (R22b). A job acts through
-//! operations. When it ends, its queued operations are canceled and its running operations continue to completion. At
-//! most [`MAX_RETAINED_JOBS`] jobs are retained.
+//! Invariants: apart from splits, at most one job is open, except that `recoverdata` may run beside another one (R22b).
+//! A job acts through operations. When it ends, its queued operations are canceled and its running operations continue
+//! to completion. Beyond [`MAX_RETAINED_JOBS`], a new job displaces the finished ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::{Outcome, Step};
 use crate::command::Work;
 use crate::job::{Job, JobKind, MovedLeader};
 use crate::object::Key;
-use crate::op::{OpKind, OpStatus};
+use crate::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::reply::Reply;
 use crate::state::{MAX_RETAINED_JOBS, Partition, State, Tablet};
@@ -29,7 +29,7 @@ impl Step<'_> {
     ) -> Outcome {
         let has_precedence =
             kind == JobKind::RecoverData && self.state.level >= RECOVERY_PRECEDENCE_LEVEL;
-        let conflicts = |job: &Job| !job.status.is_final() && (job.kind == kind || !has_precedence);
+        let conflicts = |job: &Job| job.is_exclusive() && (job.kind == kind || !has_precedence);
         if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| conflicts(job)) {
             // Released versions of `recoverdata.sh` match on "goes on".
             let text = format!("job {id} ({}) goes on; stela ops show {id}", job.kind.word());
@@ -44,25 +44,36 @@ impl Step<'_> {
             self.release_all();
         }
 
-        self.state.counters.job += 1;
-        let id = JobId(self.state.counters.job);
-        let job = Job {
+        let job = Job { tablets, allow_single_replica, moved, reason, ..self.new_job(kind) };
+        Ok(self.insert_job(job))
+    }
+
+    /// Returns a job without parameters that starts now.
+    pub(super) fn new_job(&self, kind: JobKind) -> Job {
+        Job {
             kind,
-            tablets,
-            allow_single_replica,
+            tablets: Vec::new(),
+            allow_single_replica: false,
             status: OpStatus::Doing,
-            moved,
+            moved: Vec::new(),
             done: 0,
             failed: 0,
             start: (self.now / 1000).max(1),
             end: 0,
-            reason,
+            reason: String::new(),
             version: self.version(),
-        };
+            split: None,
+        }
+    }
+
+    /// Stores a new job, and returns the reply with its ID.
+    pub(super) fn insert_job(&mut self, job: Job) -> Reply {
+        self.state.counters.job += 1;
+        let id = JobId(self.state.counters.job);
         self.state.jobs.insert(id, job);
         self.changed.insert(Key::Job(id));
         self.prune_jobs();
-        Ok(Reply::Job(id))
+        Reply::Job(id)
     }
 
     /// Updates which tablets are leaving when a scaling job starts.
@@ -209,11 +220,13 @@ impl Step<'_> {
     }
 
     pub(super) fn cancel_job(&mut self, id: JobId) -> Outcome {
+        self.check_cancelable(id)?;
+
         let scale_in: Vec<TabletId> = match self.state.jobs.get(&id) {
             Some(job) if job.kind == JobKind::ScaleIn => job.tablets.clone(),
             _ => Vec::new(),
         };
-        self.end_job(id, OpStatus::Canceled, "by an operator")?;
+        self.end_job(id, OpStatus::Canceled, CANCELED_BY_OPERATOR)?;
 
         for tablet_id in scale_in {
             if let Some(tablet) = self.state.tablets.get_mut(&tablet_id) {
@@ -258,7 +271,7 @@ impl State {
         let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
         // `scalein` takes one or more endpoints, and the other kinds a fixed number.
         let expected = match kind {
-            JobKind::RecoverData | JobKind::ScaleOut => 0,
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::Split => 0,
             JobKind::ScaleIn => tablets.len().max(1),
             JobKind::PreUpgrade | JobKind::PostUpgrade => 1,
         };
@@ -300,6 +313,7 @@ impl State {
                     None => refused("no pre-upgrade of that endpoint is on record".to_owned()),
                 }
             }
+            JobKind::Split => refused("a split needs a table: use stela table split".to_owned()),
             JobKind::RecoverData | JobKind::ScaleOut | JobKind::PreUpgrade => Ok(Vec::new()),
         }
     }

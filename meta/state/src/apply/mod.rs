@@ -33,6 +33,7 @@ mod register;
 mod replica;
 mod replication;
 mod session;
+mod split;
 mod standby;
 mod switch;
 mod tablet;
@@ -192,6 +193,8 @@ impl Step<'_> {
             }
             Command::Online { tablet, incarnation } => self.online(*tablet, *incarnation),
             Command::Elect(elect) => self.elect::<R>(elect),
+            Command::StartSplit { tid, target } => self.start_split(*tid, *target),
+            Command::SplitPartition(split) => self.split_partition(split),
             Command::Switch { key, target } => self.switch(*key, *target),
             Command::EndSwitch { key, op, why: reason } => self.end_switch(*key, *op, reason),
             Command::SetTable { db, name, changes } => {

@@ -178,9 +178,11 @@ impl Step<'_> {
             OpKind::DelReplica => self.drop_replica(op.key, op.tablet).map(|()| {
                 self.set_task(id, Task::DropTable);
             }),
-            OpKind::MakeSnapshot | OpKind::ReAddReplica | OpKind::AddIndex | OpKind::Backup => {
-                Ok(())
-            }
+            OpKind::MakeSnapshot
+            | OpKind::ReAddReplica
+            | OpKind::AddIndex
+            | OpKind::Backup
+            | OpKind::SplitPartition => Ok(()),
         };
 
         if let Err(reason) = started {

@@ -58,6 +58,7 @@ impl Step<'_> {
             Order::Forget { endpoint } => self.forget_tablet(endpoint),
             Order::Undrop { table, name } => self.undrop(table, name),
             Order::Adopt { table, partitions } => self.adopt(table, partitions),
+            Order::SplitTable { table, partitions } => self.split_table(table, *partitions),
         }
     }
 

@@ -27,6 +27,7 @@ use crate::state::{
 /// Returns the first violated invariant.
 pub fn state(state: &State) -> Result<(), InvariantViolation> {
     catalog(state)?;
+    super::split::state(state)?;
 
     let mut switches = BTreeSet::new();
     for (key, partition) in &state.partitions {
@@ -338,12 +339,14 @@ fn ops_and_jobs(state: &State) -> Result<(), InvariantViolation> {
     holds!(open == queued, "{open} ops have not ended, and {queued} are queued");
 
     let open_kinds: Vec<JobKind> =
-        state.jobs.values().filter(|job| !job.status.is_final()).map(|job| job.kind).collect();
+        state.jobs.values().filter(|job| job.is_exclusive()).map(|job| job.kind).collect();
     let open_jobs = open_kinds.len();
+    // Any number of tables may split concurrently, so their jobs can exceed the limit.
+    let limited_jobs = state.jobs.values().filter(|job| job.kind != JobKind::Split).count();
     let recovers_beside = state.level >= RECOVERY_PRECEDENCE_LEVEL
         && matches!(open_kinds[..], [other, JobKind::RecoverData] if other != JobKind::RecoverData);
     holds!(
-        (open_jobs <= 1 || recovers_beside) && state.jobs.len() <= MAX_RETAINED_JOBS,
+        (open_jobs <= 1 || recovers_beside) && limited_jobs <= MAX_RETAINED_JOBS,
         "{open_jobs} of {} jobs go on",
         state.jobs.len()
     );

@@ -19,6 +19,7 @@ macro_rules! holds {
 
 // The modules follow the macro so that it is in their scope.
 mod consistency;
+mod split;
 mod transition;
 
 pub use self::consistency::state;

@@ -29,6 +29,7 @@ pub fn step(before: &State, after: &State) -> Result<(), InvariantViolation> {
     holds!(after.controller.epoch >= before.controller.epoch, "the controller epoch went back");
 
     counters(before, after)?;
+    super::split::step(before, after)?;
     for (key, old) in &before.partitions {
         partition_step(before, after, *key, old)?;
     }

@@ -81,7 +81,9 @@ impl Layout<'_> {
         let useful = self.tablets[from].replicas.iter().filter_map(|index| {
             let partition = &self.partitions[*index];
             let gain = self.gain(*index, from, to.tablet, tolerance)?;
-            let is_allowed = !(partition.pinned && partition.leader == from)
+            let is_pinned = partition.pinned && partition.leader == from;
+            let is_allowed = !is_pinned
+                && !self.table_of(*index).awaits_split
                 && self.is_acceptable(*index, from, to, Purpose::Relief)
                 && self.can_release(*index, from, Purpose::Relief);
             is_allowed.then_some((*index, gain))

@@ -140,7 +140,7 @@ fn upgrading_tablets(state: &State) -> BTreeSet<TabletId> {
                 upgrading.extend(job.tablets.iter().filter(|id| !has_restarted(id)))
             }
             JobKind::PostUpgrade => upgrading.retain(|tablet| !job.tablets.contains(tablet)),
-            JobKind::RecoverData | JobKind::ScaleOut | JobKind::ScaleIn => {}
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::ScaleIn | JobKind::Split => {}
         }
     }
     upgrading

@@ -95,6 +95,8 @@ pub(super) struct TableModel {
     pub(super) min_zones: usize,
     /// Whether the table is being restored, so that nothing of it may move.
     pub(super) restoring: bool,
+    /// Whether automatic balancing must wait for the table's split, which each copy would delay.
+    pub(super) awaits_split: bool,
 }
 
 pub(super) struct PartitionModel {
@@ -220,6 +222,9 @@ impl<'a> Layout<'a> {
             replication_factor: table.replica_num as usize,
             min_zones: table.options.min_insync_zones as usize,
             restoring: matches!(table.hidden, Some(Hidden::Restoring(_))),
+            awaits_split: self.initiator == Initiator::Cluster
+                && table.hidden.is_none()
+                && table.is_splitting(),
         });
     }
 

@@ -105,7 +105,7 @@ impl Pass<'_> {
             JobKind::ScaleIn => job.tablets.iter().any(|id| partition.replica(*id).is_some()),
             JobKind::PreUpgrade => self.needs_handover(job, partition),
             JobKind::PostUpgrade => job.tablets.iter().any(|id| partition.replica(*id).is_some()),
-            JobKind::RecoverData | JobKind::ScaleOut => false,
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::Split => false,
         })
     }
 

@@ -78,7 +78,7 @@ pub fn dry_run(
     let before = layout.survival();
     pass.forecast(&mut layout, kind, &tablets, max_moves);
 
-    let open_jobs = state.jobs.iter().filter(|(_, job)| !job.status.is_final());
+    let open_jobs = state.jobs.iter().filter(|(_, job)| job.is_exclusive());
     let open_jobs = open_jobs.map(|(id, job)| {
         format!(
             "job {id} ({}) is still running: wait for it with stela ops show {id} --wait",

@@ -61,6 +61,11 @@ impl Pass<'_> {
                 continue;
             }
 
+            if let Some(split) = self.split_command(key) {
+                self.commands.push(split);
+                continue;
+            }
+
             self.confirm_eligible::<R>(key, partition);
             let Some(elect) = self.election::<R>(key, partition, &leader_counts) else {
                 self.distrust::<R>(key, partition);

@@ -43,7 +43,11 @@ pub fn progress(state: &State, observed: &Observed, job: &Job) -> JobProgress {
     let remaining_steps = match job.kind {
         JobKind::RecoverData => remaining(state, observed, job),
         // These jobs make progress through operations only.
-        JobKind::ScaleOut | JobKind::ScaleIn | JobKind::PreUpgrade | JobKind::PostUpgrade => 0,
+        JobKind::ScaleOut
+        | JobKind::ScaleIn
+        | JobKind::PreUpgrade
+        | JobKind::PostUpgrade
+        | JobKind::Split => 0,
     };
     JobProgress { remaining_steps, finished_ops: job.done + job.failed }
 }
@@ -69,6 +73,10 @@ impl Pass<'_> {
 
     /// Returns the command that continues or ends a job, or `None` if the job has to wait.
     fn advance(&self, id: JobId, job: &Job) -> Option<Command> {
+        if let Some(split) = &job.split {
+            return self.end_split_job(id, split);
+        }
+
         let may_copy =
             matches!(job.kind, JobKind::ScaleOut | JobKind::ScaleIn | JobKind::PreUpgrade);
         if may_copy && self.observed.awaits_reports {
@@ -126,7 +134,8 @@ impl Pass<'_> {
             JobKind::RecoverData
             | JobKind::ScaleIn
             | JobKind::PreUpgrade
-            | JobKind::PostUpgrade => self.remaining(job) == 0,
+            | JobKind::PostUpgrade
+            | JobKind::Split => self.remaining(job) == 0,
         }
     }
 
@@ -152,6 +161,7 @@ impl Pass<'_> {
                 .map(|(key, partition)| self.unrecovered_replicas(*key, partition))
                 .sum(),
             JobKind::ScaleOut => self.scale_out_moves(MAX_COUNTED_MOVES),
+            JobKind::Split => self.remaining_splits(job),
             JobKind::ScaleIn => {
                 let replicas_to_move = |partition: &Partition| {
                     partition
@@ -226,6 +236,8 @@ impl Pass<'_> {
         match job.kind {
             // The cluster recovers automatically. Held replicas were released when the job started.
             JobKind::RecoverData => Vec::new(),
+            // A split queues no operations.
+            JobKind::Split => Vec::new(),
             JobKind::ScaleOut | JobKind::ScaleIn => {
                 let mut layout = layout();
                 let is_idle =
@@ -269,6 +281,7 @@ impl Pass<'_> {
     /// Describes the remaining work of a running job.
     fn describe_remaining(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
+            (_, JobKind::Split) => self.describe_split(job),
             (0, _) => "the last operations are finishing".into(),
             (count, JobKind::RecoverData) => self.not_recovered(count),
             (count, JobKind::ScaleIn) => format!("{count} replicas left to move"),
@@ -284,6 +297,7 @@ impl Pass<'_> {
     /// Describes why a job cannot make progress, and the remedy.
     fn describe_stall(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
+            (_, JobKind::Split) => self.describe_split(job),
             (0, _) => "the last operations are finishing".into(),
             (count, JobKind::RecoverData) => self.not_recovered(count),
             (count, JobKind::ScaleIn) => {

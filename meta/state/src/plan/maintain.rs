@@ -6,7 +6,7 @@
 //! * Leaders leave a slow or nearly full tablet immediately, and the replicas of a lost tablet are rebuilt. All other
 //!   moves need `auto_balance`.
 //! * Repair and balancing wait until the cluster has been stable for some time.
-//! * While a job is open, only urgent leader moves are made.
+//! * While a job other than a split is open, only urgent leader moves are made.
 
 use stela_types::level::Level;
 
@@ -30,7 +30,7 @@ impl Pass<'_> {
         }
 
         // A layout covers all partitions, so it is built only if there may be something to move.
-        let job = state.jobs.values().find(|job| !job.status.is_final()).map(|job| job.kind);
+        let job = state.jobs.values().find(|job| job.is_exclusive()).map(|job| job.kind);
         // Only the scaling jobs never move a leader to an impaired tablet.
         let evacuates = matches!(job, None | Some(JobKind::ScaleOut | JobKind::ScaleIn))
             && !observed.switch_failed

@@ -22,6 +22,8 @@ mod ops;
 mod purge;
 mod replica_safety;
 mod scaling;
+mod split;
+mod split_start;
 mod stale_replicas;
 mod switch;
 mod wait;
@@ -37,6 +39,8 @@ pub use self::jobs::{JobProgress, progress, remaining, waits_for};
 pub use self::lifecycle::pending_partitions;
 pub use self::purge::expired;
 pub use self::replica_safety::{may_remove_replicas, removal_blocker};
+pub use self::split::{SplitPreparation, split_preparations};
+pub use self::split_start::{SplitPlan, SplitSpace, plan_split};
 pub use self::switch::{Drain, drains};
 pub use self::wait::{logs, obstacles};
 use crate::command::Command;
@@ -74,6 +78,7 @@ pub fn plan_and_explain<R: Mutations>(
 
     pass.advance_ops();
     pass.advance_jobs();
+    pass.start_split();
     pass.maintain();
 
     pass.commands.extend(locality_updates(state, observed));

@@ -167,6 +167,7 @@ impl Pass<'_> {
             OpKind::MakeSnapshot
             | OpKind::AddIndex
             | OpKind::Backup
+            | OpKind::SplitPartition
             | OpKind::ChangeLeader
             | OpKind::ReLoadTable => None,
             // These operations finish as soon as they start.

@@ -100,6 +100,7 @@ fn removal_scope<'a>(state: &State, order: &'a Order) -> Option<RemovalScope<'a>
         | Order::CancelJob(_)
         | Order::Forget { .. }
         | Order::Adopt { .. }
+        | Order::SplitTable { .. }
         | Order::Undrop { .. } => return None,
     };
     Some(RemovalScope { tid, pids, endpoints })

@@ -5,7 +5,7 @@
 //! since, so when the leader's tablet fails, only reports that were sent after the failure can mark a replica as
 //! untrusted. Entries that an unclean election has discarded are ignored.
 
-use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::ids::{Epoch, PartitionKey, TabletId};
 use stela_types::level::Level;
 
 use super::Pass;
@@ -28,6 +28,10 @@ impl Pass<'_> {
             return false;
         }
 
+        if self.lacks_split_point(key, partition, id) {
+            return true;
+        }
+
         // An unclean election may have discarded the entries of earlier epochs.
         let Some(&(epoch, offset)) = self.observed.committed.get(&key) else { return false };
         if epoch < partition.last_unclean {
@@ -36,6 +40,18 @@ impl Pass<'_> {
 
         let Some(report) = self.report(key, id) else { return true };
         report.unproven && (report.last_epoch, report.offset) < (epoch, offset)
+    }
+
+    /// Returns whether the replica of a child may lack entries that were committed in its parent (S8).
+    fn lacks_split_point(&self, key: PartitionKey, partition: &Partition, id: TabletId) -> bool {
+        let origin = partition.split_points.first().filter(|point| point.child == key.pid);
+        let Some(point) = origin.filter(|_| partition.last_unclean == Epoch(0)) else {
+            return false;
+        };
+
+        self.report(key, id).is_none_or(|report| {
+            report.offset < point.last.offset || report.last_epoch < point.last.epoch
+        })
     }
 
     /// Distrusts a member or an eligible replica of a leaderless partition if it certainly lacks committed entries.

@@ -19,13 +19,17 @@ pub struct Drain {
     pub epoch: Epoch,
 }
 
-/// Returns the leaders to drain now: those that are stopping or have a planned switch, and whose successor is ready.
-/// Like commands, drains are level-triggered, so repeating one is harmless.
+/// Returns the leaders to drain now: those that are stopping or have a planned switch, and whose successor is ready,
+/// and those whose partition is about to split. Like commands, drains are level-triggered,
+/// so repeating one is harmless.
 #[must_use]
 pub fn drains(state: &State, observed: &Observed) -> Vec<Drain> {
     let pass = Pass::new(state, observed);
+    let splitting = pass.prepared_parents();
     let ready = state.partitions.iter().filter(|(key, partition)| {
-        (pass.can_switch(**key, partition) || pass.must_hand_over(**key, partition))
+        (pass.can_switch(**key, partition)
+            || pass.must_hand_over(**key, partition)
+            || splitting.contains(key))
             && pass.is_led(**key, partition)
     });
     ready

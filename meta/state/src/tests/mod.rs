@@ -27,6 +27,7 @@ mod registration;
 mod released;
 mod replica_safety;
 mod replication;
+mod split;
 mod stale_replicas;
 mod timeline;
 

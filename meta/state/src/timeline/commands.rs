@@ -4,7 +4,7 @@ use stela_types::ids::{JobId, PartitionKey, TableId};
 use stela_types::wire::Member;
 
 use super::{REQUESTED, partitions, servers, settings, standbys};
-use crate::command::{ChangeInSync, Command, Elect};
+use crate::command::{ChangeInSync, Command, Elect, SplitPartition};
 use crate::event::{Event, EventKind, TIMELINE_LEVEL};
 use crate::object::{Changed, Key};
 use crate::op::OpStatus;
@@ -40,6 +40,7 @@ impl<'a> Recorder<'a> {
         let former_in_sync = match command {
             Command::Elect(Elect { key, .. })
             | Command::ChangeInSync(ChangeInSync { key, .. })
+            | Command::SplitPartition(SplitPartition { key, .. })
             | Command::Distrust { key, .. } => {
                 state.partitions.get(key).map(|partition| (*key, partition.in_sync.clone()))
             }
@@ -134,6 +135,25 @@ fn command_events(state: &State, command: &Command, cause: Option<&str>, now: u6
             return restored.keys().map(|tid| event.clone().with_table_id(state, *tid)).collect();
         }
 
+        Command::StartSplit { tid, target } => {
+            let is_resumed = state.tables.get(tid).is_some_and(|table| table.is_splitting());
+            let reason = if is_resumed {
+                "the table is partly split"
+            } else {
+                "most partitions exceed split_size_mb"
+            };
+            Some(split_start(*target, reason).with_table_id(state, *tid))
+        }
+        Command::SplitPartition(split) => {
+            let reason = if split.job.is_some() {
+                "part of split"
+            } else {
+                "the primary's partition has split"
+            };
+            let event = Event::new(EventKind::Move, "partition split in two", reason);
+            Some(event.with_table_id(state, split.key.tid).with_partition(split.key))
+        }
+
         Command::Order(order) => order_event(state, order),
         Command::EndJob { job, status, why } => job_end(state, *job, *status, why),
 
@@ -208,6 +228,9 @@ fn order_event(state: &State, order: &Order) -> Option<Event> {
                 requested(EventKind::Move, &text).with_server(first)
             }
         },
+        Order::SplitTable { table, partitions } => {
+            split_start(*partitions, REQUESTED).with_table_ref(state, table)
+        }
         Order::CancelJob(job) => return job_end(state, *job, OpStatus::Canceled, REQUESTED),
 
         // These orders act through operations.
@@ -236,16 +259,23 @@ fn alteration(change: &Alter) -> Event {
     }
 }
 
+fn split_start(target: u32, reason: &str) -> Event {
+    Event::new(EventKind::Move, format!("split into {target} partitions started"), reason)
+}
+
 fn job_end(state: &State, id: JobId, status: OpStatus, reason: &str) -> Option<Event> {
     let job = state.jobs.get(&id)?;
     let text = format!("{} {}", job.kind.word(), partitions::outcome(status));
     let reason = if reason.is_empty() { "no work is left" } else { reason };
     let server = job.tablets.first().map(|tablet| state.endpoint(*tablet)).unwrap_or_default();
-    Some(
-        Event::new(EventKind::Move, text, reason)
-            .with_server(server)
-            .warning_if(status == OpStatus::Failed),
-    )
+    let event = Event::new(EventKind::Move, text, reason)
+        .with_server(server)
+        .warning_if(status == OpStatus::Failed);
+
+    Some(match &job.split {
+        Some(split) => event.with_table(&split.db, &split.name),
+        None => event,
+    })
 }
 
 fn catalog_event(text: impl Into<String>) -> Event {

@@ -141,7 +141,7 @@ pub(super) fn operation(
         OpKind::Migrate => (EventKind::Move, "moving a replica from"),
         OpKind::AddReplica => (EventKind::Move, "adding a replica on"),
         OpKind::DelReplica => (EventKind::Move, "removing a replica from"),
-        OpKind::Backup => return None,
+        OpKind::Backup | OpKind::SplitPartition => return None,
         _ if !is_aborted => return None,
         OpKind::ChangeLeader | OpKind::ReLoadTable => {
             (EventKind::Election, "a leader switch involving")

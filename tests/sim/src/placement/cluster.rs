@@ -102,6 +102,9 @@ impl Cluster {
         let replies = self.state.apply_tracked(index, &batch, &mut changed);
         for (command, reply) in commands.iter().zip(&replies) {
             self.trace(format_args!("{command:?} -> {reply:?}"));
+            if let (Command::SplitPartition(split), Reply::Version(_)) = (command, reply) {
+                self.divide_workload(split);
+            }
         }
         self.controller.observe_changes(&self.state, &changed);
 
@@ -166,6 +169,7 @@ impl Cluster {
         self.follow_metadata();
         self.delete_removed_replicas();
         self.advance_copies();
+        self.prepare_splits();
 
         for tablet in self.tablets.values_mut() {
             tablet.measure(self.now);

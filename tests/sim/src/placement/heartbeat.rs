@@ -90,6 +90,8 @@ fn report(key: PartitionKey, replica: &Replica) -> pb::ReplicaReport {
         leading: replica.is_leading,
         serving: replica.is_leading,
         surrendered: replica.surrendered.0,
+        modulus: replica.modulus,
+        prepared_child: replica.prepared_child,
         epoch_start: replica.is_leading.then_some(0),
         memory: usage.memory,
         disk: usage.disk,

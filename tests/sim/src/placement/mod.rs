@@ -26,6 +26,7 @@ mod oracle;
 mod replication;
 mod report;
 mod run;
+mod split;
 mod tablet;
 #[cfg(test)]
 mod tests;

@@ -25,7 +25,7 @@ impl Cluster {
                 };
                 let replica = tablet.replicas.entry(*key).or_insert_with(|| Replica {
                     workload: self.workloads.get(key).copied().unwrap_or_default(),
-                    // Only the replicas of a new table are in sync from the start.
+                    // Only the replicas of a new partition are in sync from the start.
                     copied_per_mille: partition.member(id).map_or(0, |_| COMPLETE_PER_MILLE),
                     ..Replica::default()
                 });
@@ -37,6 +37,8 @@ impl Cluster {
                 if (replica.epoch, replica.is_leading) != (partition.epoch, is_leading) {
                     replica.epoch = partition.epoch;
                     replica.is_leading = is_leading;
+                    replica.modulus =
+                        self.state.tables[&key.tid].partitioning().key_space(key.pid).modulus;
                     replica.is_reported = false;
                 }
             }

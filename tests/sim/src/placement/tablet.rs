@@ -33,6 +33,10 @@ pub struct Replica {
     pub is_leading: bool,
     /// The last epoch in which the replica surrendered its leadership.
     pub surrendered: Epoch,
+    /// The modulus of the replica's keys.
+    pub modulus: u32,
+    /// The child for whose split the replica is prepared, or 0.
+    pub prepared_child: u32,
     /// Whether the controller has the replica's current report.
     pub is_reported: bool,
 }

@@ -1,20 +1,46 @@
 //! The commands of level 5, and a history that applies them.
 
 use stela_types::eligibility::{Eligibility, EligibilityChange, EntryId};
-use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, Version};
+use stela_types::ids::{Epoch, Incarnation, JobId, Offset, PartitionId, PartitionKey, Version};
+use stela_types::split::SplitPoint;
 
 use super::super::{World, table};
 use super::history::world_at;
 use super::{key, tablet};
-use crate::command::{ChangeInSync, Command};
+use crate::command::{ChangeInSync, Command, SplitPartition};
 use crate::event::{Event, EventKind};
+use crate::job::SplitJob;
 use crate::object::{Key, Object};
 use crate::state::{DEFAULT_MIN_INSYNC, MAJORITY};
 use crate::tests::columns::{add_columns, table_with_columns};
 use crate::tests::defaults::{create_with_ttl, set_default};
+use crate::tests::split::{split_size, split_table};
 use crate::tests::timeline::{explained, note_nameservers};
 
 const COMMIT_LIMIT: EntryId = EntryId { epoch: Epoch(1), offset: Offset(1 << 33) };
+pub(super) const SPLIT_POINT: SplitPoint = SplitPoint { child: PartitionId(1), last: COMMIT_LIMIT };
+
+pub(super) fn split_job() -> SplitJob {
+    SplitJob {
+        tid: key().tid,
+        db: "db1".into(),
+        name: "t1".into(),
+        start_count: 4,
+        target: 8,
+        size_limit_mb: 4096,
+        progress_time: 1_700_000_050,
+    }
+}
+
+fn split_partition(key: PartitionKey, expected: Version) -> Command {
+    Command::SplitPartition(SplitPartition {
+        key,
+        expected,
+        point: SPLIT_POINT,
+        target: 2,
+        job: Some(JobId(1)),
+    })
+}
 
 pub(super) fn eligibility() -> Eligibility {
     Eligibility {
@@ -73,6 +99,8 @@ pub(super) fn commands() -> Vec<(&'static str, Command)> {
         ("", explained(Command::TakeOver { node: super::node() }, "a cause")),
         ("", note_nameservers(&[true, false])),
         ("", note_quorum_loss()),
+        ("", Command::StartSplit { tid: key().tid, target: 16 }),
+        ("", split_partition(key(), expected)),
     ]
 }
 
@@ -112,5 +140,10 @@ pub(super) fn history() -> World {
     world.done(note_nameservers(&[true, false]));
     world.done(explained(Command::TakeOver { node: super::node() }, "a cause"));
     world.done(note_quorum_loss());
+
+    world.done(split_size(4096));
+    world.done(Command::StartSplit { tid, target: 2 });
+    world.done(split_table(2));
+    world.done(split_partition(key, world.of(key).version));
     world
 }

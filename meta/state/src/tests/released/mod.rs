@@ -41,7 +41,8 @@ fn commands() -> Variants<Command> {
         2: SetLevel Maintain Purge EndRestore NoteBackup ChangeAccess;
         3: NoteSynced Distrust;
         4: SetLocality SetQuota Replication;
-        5: ConfirmEligible ConfirmFenced SetTableDefaults CreateDegradedTable Explained NoteNameservers NoteQuorumLoss;
+        5: ConfirmEligible ConfirmFenced SetTableDefaults CreateDegradedTable Explained NoteNameservers NoteQuorumLoss
+           StartSplit SplitPartition;
     })
 }
 
@@ -50,6 +51,7 @@ fn orders() -> Variants<Order> {
         1: AddReplica DelReplica Migrate ChangeLeader OfflineEndpoint RecoverEndpoint RecoverTable SetAlive SetPartition
            MakeSnapshot Alter SetSdkEndpoint CancelOp DeleteOps StartJob CancelJob;
         2: Forget Undrop Adopt;
+        5: SplitTable;
     })
 }
 
@@ -139,9 +141,10 @@ fn command_fields_match_the_released_encoding() {
         1: ChangeLeader OfflineReplica ReAddReplica RecoverTable MakeSnapshot AddReplica DelReplica Migrate ReLoadTable
            UpdatePartitionStatus AddIndex;
         2: Backup;
+        5: SplitPartition;
     });
     words!(OpStatus { 1: Inited Doing Done Failed Canceled; });
-    words!(JobKind { 1: RecoverData ScaleOut ScaleIn PreUpgrade PostUpgrade; });
+    words!(JobKind { 1: RecoverData ScaleOut ScaleIn PreUpgrade PostUpgrade; 5: Split; });
     words!(Doubt { 1: Tail Lost Damage Disk; });
     words!(ColumnType { 1: Bool SmallInt Int BigInt Float Double Varchar Date Timestamp; });
     words!(TtlKind { 1: Absolute Latest AbsAndLat AbsOrLat; });

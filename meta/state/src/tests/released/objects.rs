@@ -41,6 +41,7 @@ pub(super) fn table(level: u32) -> Table {
         tid: TableId(70_000),
         stream: (level >= 4).then_some(stela_types::ids::StreamId(u64::MAX - 2)),
         ttl_changed: if level >= 5 { 1_700_000_000_009 } else { 0 },
+        split: (level >= 5).then_some(stela_types::schema::SplitCounts { initial: 4, target: 16 }),
         column_sources: (level >= 5)
             .then(|| {
                 (
@@ -71,6 +72,7 @@ pub(super) fn table(level: u32) -> Table {
             replace: if level >= 3 { Replace::Time } else { Replace::Nothing },
             min_insync_zones: if level >= 4 { 2 } else { 1 },
             leader_zone: if level >= 4 { locality().zone } else { Zone::NONE },
+            split_size_mb: if level >= 5 { 4096 } else { 0 },
         },
         created_index: 300,
         added_columns: 1,
@@ -145,6 +147,12 @@ fn partition(all: bool, level: u32) -> Partition {
             Default::default()
         },
         confirmed_eligible: if all && level >= 5 { vec![tablet(2)] } else { Vec::new() },
+        split_points: if all && level >= 5 {
+            vec![super::level_5::SPLIT_POINT]
+        } else {
+            Vec::new()
+        },
+        inherited_uncleans: if all && level >= 5 { 2 } else { 0 },
     }
 }
 
@@ -195,7 +203,7 @@ pub(super) fn op(all: bool) -> Op {
     }
 }
 
-fn job(all: bool) -> Job {
+fn job(all: bool, level: u32) -> Job {
     Job {
         kind: if all { JobKind::PreUpgrade } else { JobKind::ScaleOut },
         tablets: if all { vec![tablet(1)] } else { Vec::new() },
@@ -214,6 +222,7 @@ fn job(all: bool) -> Job {
         end: if all { 1_700_000_100 } else { 0 },
         reason: if all { "it leads nothing".into() } else { String::new() },
         version: Version(501),
+        split: (all && level >= 5).then(super::level_5::split_job),
     }
 }
 
@@ -252,8 +261,8 @@ pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
         ("", Key::Removal(key()), Object::Removal(BTreeMap::from([(tablet(2), removal)]))),
         ("", Key::Op(OpId(300)), Object::Op(Op { maintains: level >= 3, ..op(true) })),
         ("plain", Key::Op(OpId(301)), Object::Op(op(false))),
-        ("", Key::Job(JobId(1)), Object::Job(job(true))),
-        ("plain", Key::Job(JobId(2)), Object::Job(job(false))),
+        ("", Key::Job(JobId(1)), Object::Job(job(true, level))),
+        ("plain", Key::Job(JobId(2)), Object::Job(job(false, level))),
         ("", Key::Config("auto_failover".into()), Object::Config(setting)),
         ("", Key::Session(u64::MAX), Object::Session(session(Reply::Created(TableId(5))))),
         ("refused", Key::Session(1), Object::Session(session(refused))),

@@ -90,6 +90,7 @@ pub(super) fn orders(level: u32) -> Vec<(&'static str, Order)> {
             },
         ),
         ("", Order::CancelJob(JobId(2))),
+        ("", Order::SplitTable { table: table(), partitions: 16 }),
         ("", Order::Forget { endpoint: endpoint() }),
         ("", Order::Undrop { table: table(), name: "t2".into() }),
         (

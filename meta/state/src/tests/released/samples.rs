@@ -56,6 +56,7 @@ fn set_table(all: bool, level: u32) -> Command {
             read: all.then_some(Read::Confirm),
             min_insync_zones: (all && level >= 4).then_some(2),
             leader_zone: (all && level >= 4).then(|| objects::locality().zone),
+            split_size_mb: (all && level >= 5).then_some(4096),
         },
     }
 }

@@ -4,6 +4,7 @@ mod capacity;
 mod jobs;
 mod leaders;
 mod oracle;
+mod split;
 mod spread;
 
 use std::collections::BTreeMap;

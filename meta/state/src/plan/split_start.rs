@@ -1,0 +1,190 @@
+//! Decides whether a split may start, and starts those that need no operator.
+//!
+//! A dry run, an operator's order and an automatic split all pass the same checks.
+
+use std::collections::BTreeMap;
+
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::schema::Table;
+
+use super::Pass;
+use crate::command::Command;
+use crate::observed::{Observed, Report};
+use crate::op::{CANCELED_BY_OPERATOR, OpStatus};
+use crate::state::{Partition, State};
+
+const MIB: u64 = 1 << 20;
+/// The size up to which tablets normally merge runs.
+const MAX_RUN_BYTES: u64 = 4 << 30;
+/// The disk space for the directory and the manifest of a new replica.
+const NEW_REPLICA_BYTES: u64 = 16 << 10;
+/// No automatic split starts while this many tables are splitting.
+const MAX_CONCURRENT_SPLITS: usize = 4;
+
+/// The size of a table that is about to split, and the space that this needs.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SplitPlan {
+    /// The size of the live rows, without replication.
+    pub data_bytes: u64,
+    /// The size of the live rows in the largest partition.
+    pub largest_partition_bytes: u64,
+    /// The disk space of each tablet that has a replica of the table.
+    pub space: BTreeMap<TabletId, SplitSpace>,
+}
+
+/// The disk space of one tablet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SplitSpace {
+    /// The space that the split needs temporarily.
+    pub needed_bytes: u64,
+    /// The free space above the reserve, if the tablet has reported it.
+    pub available_bytes: Option<u64>,
+}
+
+/// Checks that a table may split into `target` partitions, and returns the sizes involved.
+///
+/// # Errors
+/// Fails if the count, the table or the state of the cluster rules the split out. [`Code::NotServing`] means that all
+/// replicas of a partition are in sync, but none has reported that it serves.
+pub fn plan_split(
+    state: &State,
+    observed: &Observed,
+    table: &Table,
+    target: u32,
+) -> Result<SplitPlan, Refusal> {
+    Pass::new(state, observed).plan_split(table, target)
+}
+
+impl Pass<'_> {
+    /// Starts a job for one table that is partly split or has outgrown its partitions.
+    pub(super) fn start_split(&mut self) {
+        let mut candidates = self.state.tables.values().filter(|table| {
+            (table.is_splitting() || table.options.split_size_mb > 0)
+                && table.hidden.is_none()
+                && self.state.split_job(table.tid).is_none()
+        });
+        let start = candidates.find_map(|table| {
+            let doubled = || self.needs_doubling(table).then_some(2 * table.partition_num);
+            let target = self.state.split_target(table).or_else(doubled)?;
+            self.plan_split(table, target).ok()?;
+            Some(Command::StartSplit { tid: table.tid, target })
+        });
+        self.commands.extend(start);
+    }
+
+    /// Returns whether more than half of the partitions exceed `split_size_mb`. The largest one does not decide,
+    /// because no number of splits shrinks a partition with one huge key.
+    fn needs_doubling(&self, table: &Table) -> bool {
+        let limit_bytes = u64::from(table.options.split_size_mb) * MIB;
+        let oversized = self.state.partitions_of(table.tid).filter(|(pid, _)| {
+            let key = PartitionKey { tid: table.tid, pid: *pid };
+            self.serving_report(key).is_some_and(|report| report.live_bytes() > limit_bytes)
+                && self.has_applied_splits(table, key)
+        });
+
+        self.state.auto_failover()
+            && 2 * oversized.count() > table.partition_num as usize
+            && self.state.split_jobs().count() < MAX_CONCURRENT_SPLITS
+            && !self.was_doubling_canceled(table)
+    }
+
+    /// Returns whether an operator has canceled the automatic split of this table at its current count and size limit.
+    fn was_doubling_canceled(&self, table: &Table) -> bool {
+        let jobs = self.state.jobs.values();
+        let canceled = jobs
+            .filter(|job| job.status == OpStatus::Canceled && job.reason == CANCELED_BY_OPERATOR);
+        canceled.filter_map(|job| job.split.as_ref()).any(|split| {
+            split.tid == table.tid
+                && split.start_count == table.partition_num
+                && split.size_limit_mb == table.options.split_size_mb
+        })
+    }
+
+    fn plan_split(&self, table: &Table, target: u32) -> Result<SplitPlan, Refusal> {
+        self.state.check_split(table, target)?;
+        let plan = self.measure_split(table, target);
+
+        // A split that has started waits for its obstacles instead.
+        if self.state.split_target(table).is_none() {
+            for (pid, partition) in self.state.partitions_of(table.tid) {
+                self.check_healthy(PartitionKey { tid: table.tid, pid }, partition)?;
+            }
+            self.check_space(&plan)?;
+        }
+        Ok(plan)
+    }
+
+    fn measure_split(&self, table: &Table, target: u32) -> SplitPlan {
+        let children_per_partition =
+            u64::from(target.div_ceil(table.partition_num)).saturating_sub(1);
+        let mut plan = SplitPlan::default();
+        let mut largest_run_bytes = 0;
+
+        for (pid, partition) in self.state.partitions_of(table.tid) {
+            let report = self.report(PartitionKey { tid: table.tid, pid }, partition.leader);
+            let data_bytes = report.map_or(0, Report::live_bytes);
+            plan.data_bytes = plan.data_bytes.saturating_add(data_bytes);
+            plan.largest_partition_bytes = plan.largest_partition_bytes.max(data_bytes);
+
+            let file_bytes = report.map_or(0, |report| report.disk);
+            largest_run_bytes = file_bytes.min(MAX_RUN_BYTES).max(largest_run_bytes);
+            for replica in &partition.replicas {
+                let space = plan.space.entry(replica.tablet).or_default();
+                space.needed_bytes += children_per_partition * NEW_REPLICA_BYTES;
+            }
+        }
+
+        // A tablet rewrites one shared run at a time, and only if twice its size is free.
+        for (tablet, space) in &mut plan.space {
+            space.needed_bytes += 2 * largest_run_bytes;
+            space.available_bytes = self.available_disk_bytes(*tablet);
+        }
+        plan
+    }
+
+    /// Checks that a partition serves, and that its replicas are in sync. The target of a running copy is exempt.
+    fn check_healthy(&self, key: PartitionKey, partition: &Partition) -> Result<(), Refusal> {
+        let unhealthy = |code, problem: &str| {
+            let text = format!(
+                "partition {} is not healthy: {problem}; see stela doctor, and try again",
+                key.pid
+            );
+            Err(Refusal::new(code, text))
+        };
+
+        for tablet in partition.replicas.iter().map(|replica| replica.tablet) {
+            let is_new =
+                self.state.running_ops(partition).any(|(_, op)| op.copies_to() == Some(tablet));
+            let is_in_sync =
+                self.state.is_electable(partition, tablet) && !self.is_quarantined(key, tablet);
+            if !is_new && !is_in_sync {
+                let problem =
+                    format!("its replica on {} is offline or not in sync", self.endpoint(tablet));
+                return unhealthy(Code::TabletNotHealthy, &problem);
+            }
+        }
+        if self.serving_report(key).is_none() {
+            return unhealthy(Code::NotServing, "it has no serving leader");
+        }
+        Ok(())
+    }
+
+    fn check_space(&self, plan: &SplitPlan) -> Result<(), Refusal> {
+        for (tablet, space) in &plan.space {
+            if let Some(available_bytes) =
+                space.available_bytes.filter(|bytes| *bytes < space.needed_bytes)
+            {
+                let text = format!(
+                    "the split needs {} MiB of disk space on {}, which has {} MiB above its reserve: free some space, \
+                     or add a tablet and run stela ops scaleout",
+                    space.needed_bytes.div_ceil(MIB),
+                    self.endpoint(*tablet),
+                    available_bytes / MIB
+                );
+                return Err(Refusal::new(Code::DiskFull, text));
+            }
+        }
+        Ok(())
+    }
+}

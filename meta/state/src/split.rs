@@ -1,0 +1,164 @@
+//! The conditions in the metadata under which a table may split.
+//!
+//! The planner and the state machine share them, so a leader never surrenders for a split that would be rejected.
+
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{JobId, TableId};
+use stela_types::schema::{SplitCounts, Table, limits};
+use stela_types::split::{MIGRATION_TABLE, SPLIT_LEVEL};
+
+use crate::job::SplitJob;
+use crate::state::State;
+
+impl State {
+    /// Returns the open `split` jobs.
+    pub(crate) fn split_jobs(&self) -> impl Iterator<Item = (JobId, &SplitJob)> {
+        let open = self.jobs.iter().filter(|(_, job)| !job.status.is_final());
+        open.filter_map(|(id, job)| Some((*id, job.split.as_ref()?)))
+    }
+
+    /// Returns the open job that splits a table.
+    pub(crate) fn split_job(&self, tid: TableId) -> Option<(JobId, &SplitJob)> {
+        self.split_jobs().find(|(_, split)| split.tid == tid)
+    }
+
+    /// Returns the partition count at the end of the table's unfinished split, if it has one.
+    pub(crate) fn split_target(&self, table: &Table) -> Option<u32> {
+        let begun = table.split.filter(|_| table.is_splitting()).map(|split| split.target);
+        begun.or_else(|| self.split_job(table.tid).map(|(_, split)| split.target))
+    }
+
+    /// Returns whether the table follows that of another cluster.
+    pub(crate) fn follows_primary(&self, table: &Table) -> bool {
+        table.stream.is_some()
+            && self.replication().is_some_and(|replication| replication.is_standby())
+    }
+
+    /// Checks that a split to `target` partitions may start, or has started already.
+    pub(crate) fn check_split(&self, table: &Table, target: u32) -> Result<(), Refusal> {
+        if self.level < SPLIT_LEVEL {
+            let text = format!(
+                "a split needs format level {SPLIT_LEVEL}, but level {} is active: upgrade all servers and let the \
+                 level rise (see stela cluster level)",
+                self.level
+            );
+            return Err(Refusal::new(Code::LevelTooLow, text));
+        }
+        self.check_table_writable(table)?;
+        if self.split_target(table) == Some(target) {
+            return Ok(());
+        }
+
+        self.check_not_splitting(table)?;
+        check_target(table, target)?;
+        self.check_not_rewritten(table)?;
+        if self.table("", MIGRATION_TABLE).is_some() {
+            let text = format!(
+                "a migration from OpenMLDB is running or was interrupted: finish it, or drop the table \
+                 {MIGRATION_TABLE}"
+            );
+            return Err(Refusal::new(Code::OpExists, text));
+        }
+        Ok(())
+    }
+
+    /// Fails if the table has an unfinished split.
+    pub(crate) fn check_not_splitting(&self, table: &Table) -> Result<(), Refusal> {
+        let Some(target) = self.split_target(table) else { return Ok(()) };
+        let text = format!(
+            "table {} is being split into {target} partitions: wait for that job (see stela ops list)",
+            table.full_name()
+        );
+        Err(Refusal::new(Code::OpExists, text))
+    }
+
+    /// Returns the table's definition after its next partition has split, or the reason why that must wait. Only a
+    /// standby splits without a job.
+    pub(crate) fn after_next_split(
+        &self,
+        table: &Table,
+        target: u32,
+        job: Option<JobId>,
+    ) -> Result<Table, Refusal> {
+        match job {
+            Some(id) => self.check_job_may_split(table, id)?,
+            None if self.follows_primary(table) => {}
+            None => {
+                return Err(Refusal::new(Code::InvalidParameter, "the table follows no primary"));
+            }
+        }
+
+        let split = Some(SplitCounts { initial: table.partitioning().initial(), target });
+        let grown = Table { partition_num: table.partition_num + 1, split, ..table.clone() };
+        grown.validate()?;
+        Ok(grown)
+    }
+
+    fn check_job_may_split(&self, table: &Table, id: JobId) -> Result<(), Refusal> {
+        let job = self.split_job(table.tid).filter(|(open, _)| *open == id);
+        let (_, split) = job.ok_or(Code::OpNotOpen)?;
+        if table.hidden.is_some() {
+            return Err(Code::TableNotFound.into());
+        }
+        if split.size_limit_mb > 0 && !self.auto_failover() {
+            let text = format!(
+                "auto_failover is off: turn it on, or continue with stela table split TABLE --partitions {}",
+                split.target
+            );
+            return Err(Refusal::new(Code::AutoFailoverEnabled, text));
+        }
+
+        self.check_table_writable(table)?;
+        self.check_not_rewritten(table)
+    }
+
+    /// Fails if the table is replicated, and this cluster is a standby or in a switchover (S13).
+    fn check_table_writable(&self, table: &Table) -> Result<(), Refusal> {
+        match table.stream.and_then(|_| self.replication()) {
+            Some(replication) => replication.check_writable(),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails during a backfill or a repair, because they work through a fixed list of partitions.
+    fn check_not_rewritten(&self, table: &Table) -> Result<(), Refusal> {
+        if let Some((_, index)) = table.filling() {
+            let text = format!(
+                "index {} is being filled: wait until showopstatus shows that it is done",
+                index.name
+            );
+            return Err(Refusal::new(Code::IndexFilling, text));
+        }
+        if table.stream.is_some_and(|stream| self.divergence().repairs.contains_key(&stream)) {
+            let text = "the table is being repaired from another cluster: wait for the repair, or cancel it";
+            return Err(Refusal::new(Code::OpExists, text));
+        }
+        Ok(())
+    }
+}
+
+/// Checks that doublings lead to `target`, and that the table's definition allows so many partitions.
+fn check_target(table: &Table, target: u32) -> Result<(), Refusal> {
+    let count = table.partition_num;
+    let invalid = |reason: String| {
+        let text = format!(
+            "cannot split table {} from {count} into {target} partitions: {reason}",
+            table.full_name()
+        );
+        Refusal::new(Code::InvalidParameter, text)
+    };
+
+    if target.max(2 * count) > limits::PARTITIONS {
+        return Err(invalid(format!("a table has at most {} partitions", limits::PARTITIONS)));
+    }
+    let counts = SplitCounts { initial: count, target };
+    if target == count || !counts.is_valid() {
+        return Err(invalid(format!(
+            "the count must be multiplied by a power of two, for example to {}",
+            2 * count
+        )));
+    }
+
+    let grown = Table { partition_num: target, split: None, ..table.clone() };
+    grown.check().map_err(invalid)
+}
