@@ -67,6 +67,10 @@ pub struct BackupChunk {
     /// For a snapshot, the runs that hold its rows. Runs are immutable, so successive snapshots share their chunks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub runs: Vec<BackupChunk>,
+    /// The partition that wrote the snapshot or the log, if it precedes the split that created this partition. It then
+    /// also has the keys of other partitions. Recorded from format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ancestor: Option<u32>,
 }
 
 impl From<&BackupChunk> for pb::BackupPiece {
@@ -82,6 +86,7 @@ impl From<&BackupChunk> for pb::BackupPiece {
             since: chunk.since,
             until: chunk.until,
             body: chunk.body,
+            ancestor: chunk.ancestor,
             run: chunk.run,
             runs: chunk.runs.iter().map(Into::into).collect(),
         }
@@ -101,6 +106,7 @@ impl From<pb::BackupPiece> for BackupChunk {
             since: chunk.since,
             until: chunk.until,
             body: chunk.body,
+            ancestor: chunk.ancestor,
             run: chunk.run,
             runs: chunk.runs.into_iter().map(Into::into).collect(),
         }

@@ -9,7 +9,8 @@
 //!    later time. A standby first gets a few seconds to receive the writes up to that time.
 //! 4. Check that all chunks exist, and write `backup.json` to complete the backup.
 //!
-//! [`upload`] sends the requests of steps 2 and 3, and [`finish`] implements step 4.
+//! [`upload`] sends the requests of steps 2 and 3, [`children`] adds the partitions that splits create, and
+//! [`finish`] implements step 4.
 //!
 //! A *pass* is one round of uploads over all partitions. A partition's *base* is what the location already has of it.
 //! The *scope* is the cluster, a database or a table. The *lease* is a file that reserves the folder for one process.
@@ -17,6 +18,7 @@
 //! A dropped table is backed up one last time, so that any point in time before the drop can be restored. Tables that
 //! are created during the backup are included.
 
+mod children;
 mod finish;
 mod upload;
 
@@ -31,6 +33,7 @@ use stela_types::code::Refusal;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
+use self::children::KnownSplits;
 use crate::catalog::{self, BackupFolder};
 use crate::chunk::BackupChunk;
 use crate::completeness::Watermarks;
@@ -97,6 +100,12 @@ struct PartitionTask {
     needs_snapshot: bool,
     /// Whether the latest pass uploaded a snapshot.
     wrote_snapshot: bool,
+    /// The splits that the leader has reported in this pass.
+    known_splits: Option<KnownSplits>,
+    /// Whether this pass ends before the split that creates the partition, so that it has nothing to upload.
+    precedes_split: bool,
+    /// The stored runs of the parent, which a new child may share.
+    parent_runs: Vec<BackupChunk>,
 }
 
 /// The state of a running backup.
@@ -273,6 +282,9 @@ impl PartitionTask {
             previous_time: 0,
             needs_snapshot: false,
             wrote_snapshot: false,
+            known_splits: None,
+            precedes_split: false,
+            parent_runs: Vec::new(),
         }
     }
 }
@@ -398,6 +410,7 @@ impl BackupCoordinator<'_> {
             }
             task.needs_snapshot = task.stored.chunks.is_empty() || is_log_too_long(&task.stored);
         }
+        children::replace_shared_chunks(&mut tasks);
         Ok(tasks)
     }
 

@@ -11,7 +11,7 @@
 //!   `backup.json`.
 //! * [`create`] backs up a running cluster, and [`lease`] tracks an unfinished backup. [`restore`] restores a backup as
 //!   new tables. [`point_in_time`] determines the tables and their definitions at a given time, and [`users`] restores
-//!   the access policy.
+//!   the access policy. [`split`] relates the chunks of a split partition to those of its parent.
 //! * [`catalog`] lists, verifies and deletes backups. [`test_restore`] runs a test restore. [`records`] records the
 //!   latest backup and test restore in the cluster's settings.
 //!
@@ -42,6 +42,7 @@ mod released;
 pub mod restore;
 mod selection;
 mod source;
+mod split;
 mod staged_file;
 mod start;
 mod tablets;

@@ -104,6 +104,15 @@ pub fn scope(db: Option<&str>, table: Option<&str>) -> String {
 }
 
 impl TableBackup {
+    /// Iterates over all files of the table. A file that the partitions of a split share appears once.
+    pub fn chunks(&self) -> impl Iterator<Item = &BackupChunk> {
+        let mut seen = BTreeSet::new();
+        let mut chunks: Vec<&BackupChunk> =
+            self.partitions.iter().flat_map(PartitionBackup::all_chunks).collect();
+        chunks.retain(|&chunk| seen.insert(&chunk.path));
+        chunks.into_iter()
+    }
+
     /// Returns whether a snapshot of the table has runs.
     pub(crate) fn has_runs(&self) -> bool {
         self.partitions
@@ -291,7 +300,7 @@ impl Backup {
 
     /// Returns all chunks that the backup depends on, including runs.
     pub fn chunks(&self) -> impl Iterator<Item = &BackupChunk> {
-        self.tables.iter().flat_map(|table| &table.partitions).flat_map(PartitionBackup::all_chunks)
+        self.tables.iter().flat_map(TableBackup::chunks)
     }
 
     /// Returns whether the scope of the backup includes the given scope.
@@ -351,6 +360,8 @@ pub(crate) mod tests {
         let mut written = backup("b", &[]);
         written.tables[0].partitions[0].chunks =
             vec![snapshot("old", vec![run(0), run(1)]), snapshot("new", vec![run(2), run(1)])];
+        let child = written.tables[0].partitions[0].copy_for_child(0);
+        written.tables[0].partitions.push(child);
         assert_eq!((written.chunks().count(), written.bytes()), (5, 5));
 
         let dir = tempfile::tempdir().unwrap();

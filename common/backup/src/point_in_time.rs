@@ -10,6 +10,7 @@ use stela_types::schema::{Hidden, Index, Table};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::selection::RestoreOptions;
 use crate::source::TABLE_HISTORY_LEVEL;
+use crate::split::undo_later_splits;
 
 /// The tables and chunks that make up the state at a point in time.
 #[derive(Debug)]
@@ -284,7 +285,7 @@ fn build_plan(
     let mut first_error = None;
     for saved in &backup.tables {
         let Some(mut table) = selection.selected_definition(saved, &backup) else { continue };
-        let partitions = match required_partitions(saved, &backup, selection) {
+        let mut partitions = match required_partitions(saved, &backup, selection) {
             Ok(partitions) => partitions,
             Err(error) => {
                 omissions.push(error.to_string());
@@ -292,6 +293,7 @@ fn build_plan(
                 continue;
             }
         };
+        undo_later_splits(&mut table, &mut partitions);
 
         // Without a history, the earlier backups are the only evidence of the table's definition.
         if until.is_some() && lacks_history(&saved.table, &backup, before) {

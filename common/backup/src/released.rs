@@ -78,6 +78,7 @@ fn partition(level: u32) -> PartitionBackup {
         last: 300,
         until: NOW - 1,
         body: 1 << 20,
+        ancestor: (level >= 5).then_some(0),
         ..BackupChunk::default()
     };
     let log = BackupChunk {

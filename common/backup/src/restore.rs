@@ -590,9 +590,12 @@ impl RestoreCoordinator<'_> {
         endpoint: &str,
     ) -> Result<Member, Refusal> {
         let partition = &table.partitions[pid];
+        let pid = u32::try_from(pid).unwrap_or(u32::MAX);
         let request = pb::RestoreRequest {
             tid: table.tid,
-            pid: u32::try_from(pid).unwrap_or(u32::MAX),
+            pid,
+            source_pid: pid,
+            initial_partition_num: table.table.split.map_or(0, |split| split.initial),
             created_index: table.created_index,
             pieces: partition.chunks.iter().map(Into::into).collect(),
             until: self.until.unwrap_or(0),

@@ -13,7 +13,6 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Options, Table};
 
-use crate::chunk::BackupChunk;
 use crate::create::BackupProgress;
 use crate::location::{BackupLocation, Error};
 use crate::manifest::{Backup, TableBackup};
@@ -81,15 +80,18 @@ async fn restore_all_partitions(
                 let bytes = bytes.fetch_add(new_bytes, Ordering::Relaxed) + new_bytes;
                 progress(BackupProgress { done: summary.partitions, partitions, bytes });
             };
-            let rows = restore_partition(
-                &tablets,
-                location,
-                &pending,
-                &chunks,
-                partition.memory,
-                &on_read,
-            )
-            .await;
+            let request = pb::RestoreRequest {
+                tid: pending.tid,
+                pid: 0,
+                source_pid: u32::try_from(pid).unwrap_or(u32::MAX),
+                initial_partition_num: saved.table.split.map_or(0, |split| split.initial),
+                created_index: pending.created_index,
+                pieces: chunks.iter().map(Into::into).collect(),
+                rehearsal: true,
+                memory: partition.memory,
+                ..Default::default()
+            };
+            let rows = restore_partition(&tablets, location, &pending, &request, &on_read).await;
             // If this request fails, the cluster removes the hidden table later.
             let _ = client.admin().give_up_restore(pending.tid).await;
 
@@ -120,6 +122,7 @@ fn scratch_table(saved: &TableBackup, pid: usize) -> TableBackup {
         name: format!("rehearsal-{}-{pid}", saved.table.tid),
         db: String::new(),
         partition_num: 1,
+        split: None,
         replica_num: 1,
         options: Options::default(),
         ..saved.table.clone()
@@ -132,21 +135,11 @@ async fn restore_partition(
     tablets: &TabletConnections,
     location: &BackupLocation,
     pending: &RestoringTable,
-    chunks: &[BackupChunk],
-    memory: u64,
+    request: &pb::RestoreRequest,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<u64, Refusal> {
     let endpoint = pending.replicas.first().and_then(|replicas| replicas.first());
     let endpoint = endpoint.ok_or_else(|| Refusal::new(Code::TooFewTablets, "it has no tablet"))?;
-    let request = pb::RestoreRequest {
-        tid: pending.tid,
-        pid: 0,
-        created_index: pending.created_index,
-        pieces: chunks.iter().map(Into::into).collect(),
-        rehearsal: true,
-        memory,
-        ..Default::default()
-    };
 
     let mut since = Instant::now();
     loop {

@@ -3,6 +3,7 @@
 //! ```text
 //! incoming/<tid>_<pid>_<random>.restored            a snapshot without runs, or a run that is being downloaded
 //! incoming/<tid>_<pid>_<random>.manifest.restored   a manifest with runs
+//! incoming/<tid>_<pid>_<random>.scratch/            the intermediate files of a split partition
 //! incoming/<tid>_<pid>_<id>.run                     a run that is ready to be installed
 //! ```
 //!
@@ -10,21 +11,25 @@
 //! after the manifest is durable. Rebuilds use the same names, so after a crash the manifest identifies the runs of a
 //! restore.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use stela_backup::chunk::{self, BackupChunk};
 use stela_backup::{BackupLocation, Error};
 use stela_common::fs::{self, Disk, SyncReason};
 use stela_engine::snapshot::write::copy;
-use stela_engine::snapshot::{Header, SnapshotFile, files};
+use stela_engine::snapshot::{
+    Header, IndexRuns, RunFile, Snapshot, SnapshotFile, files, manifest, new_run_id,
+};
 use stela_types::ids::PartitionKey;
 
 use crate::node::Node;
 
 const DOWNLOAD_SUFFIX: &str = ".restored";
 const MANIFEST_SUFFIX: &str = ".manifest.restored";
+const SCRATCH_SUFFIX: &str = ".scratch";
 const WRITE_BLOCK_BYTES: u64 = 1 << 20;
 
 /// The downloaded files of a snapshot. Dropping it removes those that have not been installed.
@@ -35,10 +40,11 @@ pub(super) struct SnapshotDownload {
 }
 
 impl SnapshotDownload {
-    /// Downloads the snapshot `chunk` with its runs, and transforms its header with `header`. The size of each run is
-    /// added to `bytes_read`.
+    /// Downloads the snapshot `chunk` with its runs into `dir`, and transforms its header with `header`. The size of
+    /// each run is added to `bytes_read`.
     pub(super) async fn fetch(
         node: &Node,
+        dir: PathBuf,
         key: PartitionKey,
         location: &BackupLocation,
         chunk: &BackupChunk,
@@ -46,12 +52,9 @@ impl SnapshotDownload {
         bytes_read: &AtomicU64,
     ) -> Result<Self, Error> {
         let disk = node.files.disk();
-        let dir = node.files.incoming_dir();
-        let random_path =
-            |suffix: &str| dir.join(format!("{key}_{:016x}{suffix}", rand::random::<u64>()));
         let suffix = if chunk.runs.is_empty() { DOWNLOAD_SUFFIX } else { MANIFEST_SUFFIX };
         let mut download =
-            Self { disk: disk.clone(), snapshot: random_path(suffix), runs: Vec::new() };
+            Self { disk: disk.clone(), snapshot: random_path(&dir, key, suffix), runs: Vec::new() };
 
         // The manifest comes first, so that it identifies the runs after a crash.
         let write_snapshot = {
@@ -73,7 +76,7 @@ impl SnapshotDownload {
             final_paths.push(files::run_of_partition(&dir, key, run.run.ok_or_else(missing_id)?));
 
             let disk = disk.clone();
-            let path = random_path(DOWNLOAD_SUFFIX);
+            let path = random_path(&dir, key, DOWNLOAD_SUFFIX);
             download.runs.push(path.clone());
             chunk::read(location, run, move |from| write_run(&disk, &path, from)).await?;
             bytes_read.fetch_add(run.content, Ordering::Relaxed);
@@ -86,6 +89,37 @@ impl SnapshotDownload {
             *path = final_path;
         }
         Ok(download)
+    }
+
+    /// Writes a manifest for runs in a [`ScratchDir`], and moves them among the incoming files.
+    pub(super) fn from_runs(
+        node: &Node,
+        header: Header,
+        indexes: &[IndexRuns],
+    ) -> io::Result<Self> {
+        let disk = node.files.disk();
+        let dir = node.files.incoming_dir();
+        let key = header.key;
+        let snapshot = random_path(&dir, key, MANIFEST_SUFFIX);
+        let mut download = Self { disk: disk.clone(), snapshot, runs: Vec::new() };
+        manifest::write(disk, &download.snapshot, header, indexes)?;
+        disk.sync_dir(&dir, SyncReason::Replace)?;
+
+        for layer in indexes.iter().flat_map(IndexRuns::layers) {
+            let path = files::run_of_partition(&dir, key, layer.file.id());
+            disk.rename(layer.file.file().path(), &path)?;
+            download.runs.push(path);
+        }
+        Ok(download)
+    }
+
+    /// Opens the snapshot with its runs.
+    pub(super) fn open(&self) -> io::Result<Snapshot> {
+        let file = SnapshotFile::open(&self.disk, &self.snapshot)?;
+        let dir = self.snapshot.parent().unwrap_or(&self.snapshot);
+        let runs =
+            file.open_runs(&self.disk, |id| files::run_of_partition(dir, file.header().key, id))?;
+        Ok(Snapshot::new(file, runs))
     }
 
     /// Returns the path of the snapshot file.
@@ -101,6 +135,50 @@ impl Drop for SnapshotDownload {
             let _ = self.disk.remove_file(path);
         }
     }
+}
+
+/// A directory for intermediate files. Dropping it removes them.
+pub(super) struct ScratchDir {
+    node: Arc<Node>,
+    path: PathBuf,
+}
+
+impl ScratchDir {
+    pub(super) fn create(node: &Arc<Node>, key: PartitionKey) -> io::Result<Self> {
+        let path = random_path(&node.files.incoming_dir(), key, SCRATCH_SUFFIX);
+        fs::create_dir_all(node.files.disk(), &path)?;
+        Ok(Self { node: node.clone(), path })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Writes a run, whose content `fill` produces. Fails as soon as the tablet stops.
+    pub(super) fn write_run(
+        &self,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<RunFile> {
+        let on_write = |_: usize| {
+            if self.node.stop.is_cancelled() {
+                return Err(io::Error::other("the tablet is stopping"));
+            }
+            Ok(())
+        };
+        let id = new_run_id();
+        RunFile::write(self.node.files.disk(), &files::run(&self.path, id), id, &on_write, fill)
+    }
+}
+
+impl Drop for ScratchDir {
+    fn drop(&mut self) {
+        // Best effort: leftovers are removed at the next start.
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+fn random_path(dir: &Path, key: PartitionKey, suffix: &str) -> PathBuf {
+    dir.join(format!("{key}_{:016x}{suffix}", rand::random::<u64>()))
 }
 
 /// Returns a path for a temporary file among the incoming ones, which the next start removes.
@@ -143,6 +221,8 @@ pub(crate) fn remove_restore_leftovers(node: &Node) -> io::Result<()> {
 
         if name.ends_with(DOWNLOAD_SUFFIX) {
             fs::remove(disk, &path)?;
+        } else if name.ends_with(SCRATCH_SUFFIX) {
+            fs::remove_dir_all(&path)?;
         }
     }
     Ok(())

@@ -1,13 +1,19 @@
 //! Writes partitions to a backup location, and restores replicas from it.
 //!
 //! [`mod@save`] backs up the leader's snapshot and log. [`mod@restore`] fills an empty replica of a table that is being
-//! restored: [`download`] fetches the snapshot for it, and [`append`] adds the later entries to its log.
+//! restored: [`download`] fetches the snapshot for it, and [`append`] adds the later entries to its log, which
+//! [`log_chunk`] decodes. After a split, [`ancestors`] builds the snapshot from the chunks of earlier partitions, and
+//! [`compact`] removes the rows of other partitions from its runs.
 
+mod ancestors;
 mod append;
+mod compact;
 mod download;
+mod log_chunk;
 mod restore;
 mod save;
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,8 +22,13 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use stela_backup::location::Settings;
 use stela_backup::{BackupLocation, Error};
+use stela_engine::snapshot::Header;
+use stela_engine::snapshot::manifest::Manifest;
+use stela_engine::snapshot::skipped_puts::SkippedPuts;
 use stela_proto::tablet as pb;
+use stela_shard::dedup::DedupSnapshot;
 use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +40,8 @@ pub(crate) use self::save::serve as save;
 
 /// The interval at which progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The epoch of all restored entries. The first leader gets a higher epoch.
+const RESTORE_EPOCH: Epoch = Epoch(1);
 
 fn backup_failed(error: &Error) -> Refusal {
     Refusal::new(Code::BackupFailed, error.to_string())
@@ -43,6 +56,36 @@ fn open_location(location: pb::BackupPlace) -> Result<BackupLocation, Refusal> {
     let settings = Settings(location.settings.into_iter().collect());
     let opened = BackupLocation::open(&location.url, settings.or_environment(&location.url));
     Ok(opened.map_err(|error| backup_failed(&error))?.with_known_reachable(location.answered))
+}
+
+/// Adapts a header to the restored table, by replacing the original's identity, epochs, request IDs and log position.
+fn restored_header(old: Header, key: PartitionKey, created_index: u64) -> Header {
+    Header {
+        id: rand::random(),
+        key,
+        created_index,
+        last_epoch: RESTORE_EPOCH,
+        epoch: RESTORE_EPOCH,
+        epochs: [(RESTORE_EPOCH, Offset(1))].into_iter().collect(),
+        dedup: DedupSnapshot::empty_at(old.offset),
+        replay_from: Default::default(),
+        uncleans: 0,
+        manifest: old
+            .manifest
+            .map(|manifest| Manifest { skipped_puts: SkippedPuts::after(old.offset), ..manifest }),
+        ..old
+    }
+}
+
+/// Runs a step of a restore that waits for the disk.
+async fn run_blocking<T: Send + 'static>(
+    step: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Refusal> {
+    let outcome = tokio::task::spawn_blocking(step).await;
+    let outcome = outcome.unwrap_or_else(|error| Err(io::Error::other(error)));
+    outcome.map_err(|error| {
+        Refusal::new(Code::BackupFailed, format!("cannot restore a split partition: {error}"))
+    })
 }
 
 /// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.

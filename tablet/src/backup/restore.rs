@@ -9,7 +9,7 @@
 //! * An interrupted attempt resumes after the last entry in the log.
 //! * The final reply is sent once all data is durable and readable.
 
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,35 +17,31 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use stela_backup::chunk::{self, BackupChunk};
 use stela_backup::{BackupLocation, Error};
-use stela_common::log::{self, Kind};
-use stela_engine::entry::{Content, Entry, accepted_at, without_request_id};
+use stela_engine::entry::{Content, Entry};
 use stela_engine::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use stela_engine::read::traverse::PageRequest;
-use stela_engine::snapshot::Header;
-use stela_engine::snapshot::manifest::Manifest;
-use stela_engine::snapshot::skipped_puts::SkippedPuts;
 use stela_proto::common::Member;
 use stela_proto::tablet as pb;
-use stela_shard::dedup::DedupSnapshot;
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionId, PartitionKey};
 use stela_types::level::Level;
 use stela_types::schema::Hidden;
+use stela_types::split::{Partitioning, SPLIT_LEVEL};
 use stela_types::wire;
 use tonic::Status;
 
+use super::ancestors::InheritedChunks;
 use super::append::LogRestore;
+use super::compact::compact_if_sparse;
 use super::download::SnapshotDownload;
-use super::{backup_failed, open_location, run_with_progress, unreadable_error};
+use super::log_chunk::read_batches;
+use super::{
+    RESTORE_EPOCH, backup_failed, open_location, restored_header, run_blocking, run_with_progress,
+    unreadable_error,
+};
 use crate::background::{Maintenance, resource_limits};
 use crate::node::Node;
 use crate::replica::LocalReplica;
-
-/// The epoch of all restored entries. The first leader gets a higher epoch.
-const RESTORE_EPOCH: Epoch = Epoch(1);
-/// Approximate size of each batch of appended entries.
-const APPEND_BATCH_BYTES: usize = 4 << 20;
-const MAX_RECORD_BYTES: usize = 64 << 20;
 
 pub(crate) fn serve(
     maintenance: Arc<Maintenance>,
@@ -67,19 +63,36 @@ async fn restore(
     let node = &maintenance.node;
     let key = PartitionKey::new(request.tid, request.pid);
     let location = open_location(request.place.unwrap_or_default())?;
-    let chunks = request.pieces.into_iter().map(BackupChunk::from);
-    let (snapshots, logs): (Vec<BackupChunk>, Vec<BackupChunk>) =
-        chunks.partition(|chunk| chunk.rows);
+    let chunks: Vec<BackupChunk> = request.pieces.into_iter().map(BackupChunk::from).collect();
 
     // A test restore must not bring the tablet close to its memory or disk limit.
     if request.rehearsal {
         // The rows need disk space twice: in the snapshot and in the log.
-        let chunks = snapshots.iter().flat_map(BackupChunk::with_runs).chain(&logs);
-        let bytes = chunks.map(|chunk| chunk.content).fold(0, u64::saturating_add);
+        let files = chunks.iter().flat_map(BackupChunk::with_runs);
+        let bytes = files.map(|chunk| chunk.content).fold(0, u64::saturating_add);
         resource_limits::check_capacity(node, request.memory, bytes.saturating_mul(2))?;
     }
 
+    let (inherited, own): (Vec<BackupChunk>, Vec<BackupChunk>) =
+        chunks.into_iter().partition(|chunk| chunk.ancestor.is_some());
+    let (snapshots, logs): (Vec<BackupChunk>, Vec<BackupChunk>) =
+        own.into_iter().partition(|chunk| chunk.rows);
+
     // Chunks that an earlier attempt has restored are skipped.
+    if !inherited.is_empty()
+        && restorable_last_offset(node, key, request.created_index)? == Offset(0)
+    {
+        require_level(node, SPLIT_LEVEL)?;
+        let inherited = InheritedChunks {
+            chunks: inherited,
+            partitioning: Partitioning::new(request.initial_partition_num, 0),
+            pid: PartitionId(request.source_pid),
+            until: request.until,
+        };
+        if let Some(seed) = inherited.build_seed(node, key, &location, &done).await? {
+            maintenance.install_restored(key, seed.path().to_owned(), is_awaiting_restore).await?;
+        }
+    }
     for chunk in snapshots {
         if chunk.last > restorable_last_offset(node, key, request.created_index)?.0 {
             install(&maintenance, key, request.created_index, &location, &chunk, &done).await?;
@@ -200,25 +213,17 @@ async fn install(
         require_level(node, RUNS_LEVEL)?;
     }
 
-    // The rows move to another table, so the original's identity, epochs, request IDs and log position are replaced.
-    let header = move |old: Header| Header {
-        id: rand::random(),
-        key,
-        created_index,
-        last_epoch: RESTORE_EPOCH,
-        epoch: RESTORE_EPOCH,
-        epochs: [(RESTORE_EPOCH, Offset(1))].into_iter().collect(),
-        dedup: DedupSnapshot::empty_at(old.offset),
-        replay_from: Default::default(),
-        uncleans: 0,
-        manifest: old
-            .manifest
-            .map(|manifest| Manifest { skipped_puts: SkippedPuts::after(old.offset), ..manifest }),
-        ..old
-    };
+    let dir = node.files.incoming_dir();
+    let header = move |old| restored_header(old, key, created_index);
+    let download = SnapshotDownload::fetch(node, dir, key, location, chunk, header, done).await;
+    let mut download = download.map_err(|error| backup_failed(&error))?;
 
-    let download = SnapshotDownload::fetch(node, key, location, chunk, header, done).await;
-    let download = download.map_err(|error| backup_failed(&error))?;
+    let table = node.shard(key).partitions.get(&key).map(|replica| replica.store.table().clone());
+    if let Some(table) = table.filter(|table| table.split.is_some()) {
+        let node = node.clone();
+        download = run_blocking(move || compact_if_sparse(&node, &table, download)).await?;
+    }
+
     maintenance
         .install_restored(key, download.path().to_owned(), is_awaiting_restore)
         .await
@@ -237,71 +242,24 @@ async fn append_log_chunk(
     let log_restore = log_restore.clone();
     let accepts_rules = require_level(node, EXPIRY_RULES_LEVEL);
     let appended = chunk::read(location, chunk, move |from| {
-        let mut batch: Vec<(Offset, Bytes)> = Vec::new();
-        let mut bytes = 0;
-        let append = |batch: &mut Vec<(Offset, Bytes)>| {
-            let appended = log_restore.append(RESTORE_EPOCH, &std::mem::take(batch));
-            appended.map_err(|refusal| io::Error::other(Error::Rejected(refusal.text)))
-        };
-
-        while let Some(raw) = read_raw_record(from)? {
-            let record = match log::parse(&raw).next() {
-                Some(Ok(record)) if record.kind == Kind::Entry => record,
-                _ => {
-                    let text = "the backup contains a corrupt log record";
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-                }
-            };
-            if until != 0 && accepted_at(record.body) > until {
-                break;
-            }
+        read_batches(from, until, |batch| {
             if let Err(too_low) = &accepts_rules
-                && has_expiry_rules(record.body)
+                && batch.iter().any(|(_, body)| has_expiry_rules(body))
             {
                 return Err(io::Error::other(Error::Rejected(too_low.text.clone())));
             }
 
-            // The request IDs belong to sessions with the original table, so they are not restored.
-            bytes += raw.len();
-            batch.push((record.offset, without_request_id(record.body)));
-            if bytes >= APPEND_BATCH_BYTES {
-                done.fetch_add(bytes as u64, Ordering::Relaxed);
-                append(&mut batch)?;
-                bytes = 0;
-            }
-        }
-        append(&mut batch)
+            done.fetch_add(
+                batch.iter().map(|(_, body)| body.len() as u64).sum(),
+                Ordering::Relaxed,
+            );
+            let appended = log_restore.append(RESTORE_EPOCH, batch);
+            appended.map_err(|refusal| io::Error::other(Error::Rejected(refusal.text)))
+        })
     });
     appended.await.map_err(|error| backup_failed(&error))
 }
 
 fn has_expiry_rules(body: &[u8]) -> bool {
     Entry::parse(body).is_ok_and(|entry| matches!(entry.content(), Content::ExpiryRules(_)))
-}
-
-/// Reads the next raw record. Returns `None` at the end of the input.
-fn read_raw_record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
-    // A record begins with its length, which includes this prefix. The input may end only before a record.
-    let mut prefix = [0; 4];
-    let mut filled = 0;
-    while filled < prefix.len() {
-        match from.read(&mut prefix[filled..])? {
-            0 if filled == 0 => return Ok(None),
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            count => filled += count,
-        }
-    }
-
-    let len = u32::from_le_bytes(prefix) as usize;
-    if !(prefix.len()..=MAX_RECORD_BYTES).contains(&len) {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a log record in the backup has an invalid length",
-        ));
-    }
-
-    let mut raw = vec![0; len];
-    raw[..4].copy_from_slice(&prefix);
-    from.read_exact(&mut raw[4..])?;
-    Ok(Some(raw))
 }

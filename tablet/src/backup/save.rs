@@ -4,6 +4,7 @@
 //! * Only the leader writes, and only committed entries. They include every write acknowledged before the request.
 //! * The backup uses the active snapshot and never creates one. The log has all later entries.
 //! * A run that the location already has is not uploaded again. The snapshot's chunk refers to the existing file.
+//! * A log chunk ends at each split point, so that the child can share the chunks before it.
 //! * All data is verified before it is written, so corrupt bytes never get a fresh checksum.
 
 use std::io;
@@ -25,6 +26,7 @@ use stela_shard::replica::ReadPosition;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Hidden;
+use stela_types::split::SplitPoint;
 use stela_types::wire;
 use tokio::time::Instant;
 use tonic::Status;
@@ -65,6 +67,10 @@ struct BackupPlan {
     after: Offset,
     /// Whether the backup starts over, which makes earlier chunks obsolete.
     starts_over: bool,
+    /// The table's partition count.
+    partition_num: u32,
+    /// The split points that are in the log.
+    split_points: Vec<SplitPoint>,
     /// Keeps the log from being deleted while it is read.
     _pin: Option<Pin>,
 }
@@ -90,7 +96,25 @@ impl BackupPlan {
             None if is_incremental => (after, false),
             None => (Offset(0), true),
         };
-        Self { snapshot, after, starts_over, _pin: None }
+
+        // The view of a split may arrive before the table's definition.
+        let mut split_points =
+            replica.core.view().map_or_else(Vec::new, |view| view.split_points.clone());
+        let counts = split_points.iter().map(|point| point.child.0.saturating_add(1));
+        let partition_num = counts.fold(replica.store.table().partition_num, u32::max);
+
+        // An unclean election may have replaced the entries that a child continues.
+        split_points.retain(|SplitPoint { last, .. }| {
+            last.offset <= replica.last()
+                && replica.entries.epochs.epoch_at(last.offset) == last.epoch
+        });
+        Self { snapshot, after, starts_over, partition_num, split_points, _pin: None }
+    }
+
+    /// Returns the last entry up to `to` that a log chunk may have if it starts at `first`.
+    fn chunk_end(&self, first: Offset, to: Offset) -> Offset {
+        let offsets = self.split_points.iter().map(|point| point.last.offset);
+        offsets.filter(|offset| *offset >= first).fold(to, Offset::min)
     }
 }
 
@@ -153,7 +177,9 @@ async fn save(
 
     let mut last = chunks.iter().map(|chunk| Offset(chunk.last)).fold(plan.after, Offset::max);
     let mut next = plan.after.next();
-    while let Some(log) = task.write_log_chunk(next, to, request.until).await? {
+    while let Some(log) =
+        task.write_log_chunk(next, plan.chunk_end(next, to), request.until).await?
+    {
         last = last.max(Offset(log.last));
         next = Offset(log.last).next();
         chunks.push(log);
@@ -171,6 +197,8 @@ async fn save(
         time: task.node.time.now(),
         rows: task.rows_at(last),
         memory: task.memory(),
+        partition_num: plan.partition_num,
+        split_points: plan.split_points.iter().copied().map(Into::into).collect(),
     })
 }
 
@@ -192,6 +220,20 @@ async fn check_lease(
         location.url(),
         node.config.endpoint
     );
+    Err(Refusal::new(Code::BackupFailed, text))
+}
+
+/// Rejects a caller that would save a split table without its new partitions, or without the keys of each.
+fn check_caller_knows_splits(
+    replica: &LocalReplica,
+    request: &pb::BackupRequest,
+) -> Result<(), Refusal> {
+    let states_count = request.target.is_some_and(|target| target.partition_num != 0);
+    if states_count || replica.store.table().split.is_none() {
+        return Ok(());
+    }
+
+    let text = "this version of stela cannot back up a table whose partitions have split: use the version that the servers run";
     Err(Refusal::new(Code::BackupFailed, text))
 }
 
@@ -220,6 +262,7 @@ impl PartitionBackupTask {
         loop {
             let shard = self.node.shard(self.key);
             let replica = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
+            check_caller_knows_splits(replica, request)?;
             let plan = BackupPlan::new(replica, request, to, uncleans);
             if plan.after >= to {
                 return Ok(plan);

@@ -82,8 +82,7 @@ pub(super) fn tables(backup: &Backup) -> Table {
     let mut table =
         Table::new(&["database", "name", "partitions", "replicas", "size", "any_since"]);
     for saved in backup.visible_tables() {
-        let chunks = saved.partitions.iter().flat_map(|partition| partition.all_chunks());
-        let bytes = chunks.map(|chunk| chunk.bytes).sum();
+        let bytes = saved.chunks().map(|chunk| chunk.bytes).sum();
 
         // A table can be restored only to a time that all of its partitions cover.
         let mut first = saved.partitions.iter().map(|partition| partition.earliest_restorable());

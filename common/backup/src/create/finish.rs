@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Table;
+use stela_types::split::SPLIT_LEVEL;
 
 use super::{BackupCoordinator, PartitionTask, taken_over_error};
 use crate::chunk::RUNS_LEVEL;
@@ -13,7 +14,7 @@ use crate::lease::BackupLease;
 use crate::location::Error;
 use crate::manifest::{Backup, TableBackup};
 use crate::source::{self, SCHEDULE_SETTING, TABLE_HISTORY_LEVEL};
-use crate::{catalog, probe};
+use crate::{catalog, probe, split};
 
 impl BackupCoordinator<'_> {
     /// Writes the metadata and the manifest, which completes the backup.
@@ -52,6 +53,8 @@ impl BackupCoordinator<'_> {
         // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
         let has_runs = tables.iter().any(TableBackup::has_runs);
         let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };
+        let has_splits = tables.iter().any(|saved| saved.table.split.is_some());
+        let level = if has_splits { level.max(SPLIT_LEVEL) } else { level };
         let backup = Backup {
             format: Backup::format(),
             name: self.lease.name.clone(),
@@ -120,8 +123,10 @@ impl BackupCoordinator<'_> {
             }
         }
 
-        // A table that was dropped during the backup and lacks partitions is omitted entirely.
-        tables.retain(|saved| saved.partitions.len() == saved.table.partition_num as usize);
+        // A partition that has split since its upload was saved with all its keys.
+        for saved in &mut tables {
+            split::set_partition_count(&mut saved.table, saved.partitions.len());
+        }
         Ok(tables)
     }
 

@@ -11,6 +11,7 @@ use stela_types::level::Level;
 use stela_types::schema::Table;
 use stela_types::wire;
 
+use super::children::{KnownSplits, Waves};
 use super::{BackupCoordinator, BackupProgress, PartitionTask, RETRY_DELAY};
 use crate::chunk::BackupChunk;
 use crate::completeness::{COMPLETENESS_LEVEL, Watermarks};
@@ -43,17 +44,24 @@ impl BackupCoordinator<'_> {
         watermarks: &Watermarks,
     ) -> Result<Vec<PartitionTask>, Error> {
         self.done.store(0, Ordering::Relaxed);
-        self.partitions.store(tasks.len(), Ordering::Relaxed);
+        let mut waves = Waves::new(tasks, until == 0);
 
-        let uploads = futures::stream::iter(tasks).map(|task| async {
-            let written = self.back_up_partition(task, until, watermarks).await;
-            self.done.fetch_add(1, Ordering::Relaxed);
-            self.report_progress();
-            written
-        });
-        let written: Vec<Option<PartitionTask>> =
-            uploads.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
-        Ok(written.into_iter().flatten().collect())
+        while let Some(wave) = waves.next_wave() {
+            self.partitions.store(waves.partitions(), Ordering::Relaxed);
+            let uploads = futures::stream::iter(wave).map(|task| async {
+                let written = self.back_up_partition(task, until, watermarks).await;
+                self.done.fetch_add(1, Ordering::Relaxed);
+                self.report_progress();
+                written
+            });
+
+            let written: Vec<Option<PartitionTask>> =
+                uploads.buffered(MAX_CONCURRENT_PARTITIONS).try_collect().await?;
+            for task in written.into_iter().flatten() {
+                waves.finish(task);
+            }
+        }
+        Ok(waves.into_finished())
     }
 
     fn report_progress(&self) {
@@ -72,6 +80,10 @@ impl BackupCoordinator<'_> {
         until: u64,
         watermarks: &Watermarks,
     ) -> Result<Option<PartitionTask>, Error> {
+        if task.precedes_split {
+            return Ok(Some(task));
+        }
+
         let mut failing_since = Instant::now();
         // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
         let is_dropped = task.table.hidden.is_some();
@@ -188,7 +200,12 @@ impl BackupCoordinator<'_> {
             ..location_message(self.location, &storage_reached)
         };
         let request = pb::BackupRequest {
-            target: Some(pb::Target { tid: task.table.tid.0, pid: task.pid, epoch: 0 }),
+            target: Some(pb::Target {
+                tid: task.table.tid.0,
+                pid: task.pid,
+                epoch: 0,
+                partition_num: task.table.partition_num,
+            }),
             place: Some(location),
             after: task.stored.last,
             after_epoch: task.stored.epoch,
@@ -197,7 +214,13 @@ impl BackupCoordinator<'_> {
             log: self.options.log,
             until,
             bytes_s: self.options.bytes_s,
-            stored_runs: task.stored.runs().into_iter().map(Into::into).collect(),
+            stored_runs: task
+                .stored
+                .runs()
+                .into_iter()
+                .chain(&task.parent_runs)
+                .map(Into::into)
+                .collect(),
             accepts_runs: true,
         };
 
@@ -248,6 +271,9 @@ impl PartitionTask {
         }
         self.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
         self.stored.chunks.extend(reply.pieces.into_iter().map(BackupChunk::from));
+
+        let points = reply.split_points.into_iter().map(Into::into).collect();
+        self.known_splits = Some(KnownSplits { count: reply.partition_num, points });
 
         self.stored.last = reply.last;
         self.stored.epoch = reply.last_epoch;
