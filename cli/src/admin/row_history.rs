@@ -3,6 +3,8 @@
 //! A table's content does not show whether an absent row was lost or deleted, so the commands that write rows again
 //! consult the logs first.
 
+pub(super) mod lineage;
+
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
@@ -10,6 +12,8 @@ use stela_client::{Client, TableHandle};
 use stela_engine::entry::hash;
 use stela_proto::tablet::{ChangesReply, ChangesRequest, LostDelete};
 use stela_types::code::{Code, Refusal};
+
+use self::lineage::LogSpan;
 
 /// A row in one index.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -22,7 +26,7 @@ pub(super) struct Entry {
     pub(super) value: Bytes,
 }
 
-/// The events in a partition's log that concern one entry.
+/// The events in the logs that concern one entry.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct History {
     pub(super) puts: u64,
@@ -32,14 +36,33 @@ pub(super) struct History {
     pub(super) has_delete_everywhere: bool,
     /// Whether the log showed all puts and deletes after the requested offset.
     pub(super) is_complete: bool,
+    /// Whether the history starts at the divergence. Otherwise it spans the whole retained log.
+    pub(super) starts_at_divergence: bool,
 }
 
-/// Returns the history of each entry. `start` returns the offset after which a partition's log is searched.
+/// The last entry that a saved replica shared with its partition.
+#[derive(Clone, Copy)]
+pub(super) struct Divergence {
+    pub(super) pid: u32,
+    pub(super) offset: u64,
+}
+
+impl Divergence {
+    /// Returns the position of the span with this entry, or `None` if the keys were in another partition then.
+    pub(super) fn position_in(self, spans: &[LogSpan]) -> Option<usize> {
+        let position = spans.iter().position(|span| span.pid == self.pid)?;
+        let has_moved_earlier =
+            spans.get(position + 1).is_some_and(|child| child.after < self.offset);
+        (!has_moved_earlier).then_some(position)
+    }
+}
+
+/// Returns the history of each entry, across splits. For the keys of a diverged replica, it starts at the divergence.
 pub(super) async fn read(
     client: &Client,
     table: &TableHandle,
     entries: Vec<Entry>,
-    start: impl Fn(u32) -> u64,
+    divergence: Option<Divergence>,
 ) -> Result<HashMap<Entry, History>, Refusal> {
     // The entries of one index in one partition share a single pass over its log.
     let mut searches: BTreeMap<(u32, u32), Search> = BTreeMap::new();
@@ -50,15 +73,25 @@ pub(super) async fn read(
 
     let mut histories = HashMap::new();
     for ((pid, index), mut search) in searches {
-        let request = ChangesRequest { index, with_deletes: true, ..ChangesRequest::default() };
-        let end = client.logged_entries(table, pid, request).await?;
-        let log = IndexLog { client, table, pid, index, end };
-        let is_complete = log.replay(start(pid), &mut search).await?;
+        let spans = lineage::read(client, table, pid, index).await?;
+        let start = divergence
+            .and_then(|divergence| Some((divergence.position_in(&spans)?, divergence.offset)));
+        let starts_at_divergence = start.is_some();
+        let (first_span, mut offset) = start.unwrap_or_default();
+
+        let mut has_all_spans = true;
+        for span in &spans[first_span..] {
+            let log = IndexLog { client, table, index, span };
+            has_all_spans &= log.replay(offset, &mut search).await?;
+            offset = span.last;
+        }
 
         for ((key, time), values) in search.entries {
+            // A split during the search may have moved the key to a log that was not read.
+            let is_complete = has_all_spans && table.partition_of(&key) == pid;
             for (value, history) in values {
                 let entry = Entry { index, key: key.clone(), time, value };
-                histories.insert(entry, History { is_complete, ..history });
+                histories.insert(entry, History { is_complete, starts_at_divergence, ..history });
             }
         }
     }
@@ -123,22 +156,25 @@ impl Search {
 struct IndexLog<'a> {
     client: &'a Client,
     table: &'a TableHandle,
-    pid: u32,
     index: u32,
-    /// The position of the log when the search started.
-    end: ChangesReply,
+    span: &'a LogSpan,
 }
 
 impl IndexLog<'_> {
     /// Records the changes after an offset, and returns whether the log showed all of them.
     async fn replay(&self, mut offset: u64, search: &mut Search) -> Result<bool, Refusal> {
-        let mut is_complete = self.end.with_deletes && offset <= self.end.offset;
-        while offset < self.end.offset {
-            let Some(page) = self.read_after(offset).await? else {
+        let mut is_complete =
+            self.span.is_intact && self.span.end.with_deletes && offset <= self.span.last;
+        while offset < self.span.last {
+            let Some(mut page) = self.read_after(offset).await? else {
                 is_complete = false;
                 offset = self.first_readable_after(offset).await?;
                 continue;
             };
+
+            // After the split point, a parent's entries no longer concern the keys of its child.
+            page.rows.retain(|row| row.offset <= self.span.last);
+            page.deletes.retain(|entry| entry.offset <= self.span.last);
 
             is_complete &= page.with_deletes;
             offset = page.offset;
@@ -149,7 +185,7 @@ impl IndexLog<'_> {
 
     /// Finds the start of the retained log by bisection.
     async fn first_readable_after(&self, mut trimmed: u64) -> Result<u64, Refusal> {
-        let mut readable = self.end.offset;
+        let mut readable = self.span.last;
         while trimmed + 1 < readable {
             let middle = trimmed.midpoint(readable);
             match self.read_after(middle).await? {
@@ -165,11 +201,11 @@ impl IndexLog<'_> {
         let request = ChangesRequest {
             index: self.index,
             after: Some(offset),
-            uncleans: self.end.uncleans,
+            uncleans: self.span.end.uncleans,
             with_deletes: true,
             ..ChangesRequest::default()
         };
-        match self.client.logged_entries(self.table, self.pid, request).await {
+        match self.client.logged_entries(self.table, self.span.pid, request).await {
             Err(refusal) if refusal.code == Code::HistoryGone => Ok(None),
             page => page.map(Some),
         }

@@ -190,6 +190,47 @@ fn check_abandoned_table(east: &Cluster, west: &Cluster, expected: &[String]) {
 }
 
 #[test]
+fn a_file_from_before_a_split_is_compared_with_the_logs_of_all_generations() {
+    const KEYS: usize = 12;
+    let lines = |prefix: &str, value: &str| -> Vec<String> {
+        (0..KEYS).map(|n| format!("{prefix}{n},{value}")).collect()
+    };
+
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create t 0 1 1 replace=time");
+    replicate(&east, &west);
+    put(&east, "t", "key,value", &lines("mine", "old"));
+    wait_until("the standby has the rows", || content(&west, "t").len() == KEYS);
+
+    stop(&mut west);
+    let lost_rows = ["mine", "early", "late", "erased"].map(|prefix| lines(prefix, "east"));
+    put(&east, "t", "key,value", &lost_rows.concat());
+    stop(&mut east);
+    restart(&mut west);
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    wait_until("the new primary serves", || content(&west, "t").len() == KEYS);
+    restart(&mut east);
+    wait_until("the lost writes are saved", || !files(&east, "t").is_empty());
+    let file = &files(&east, "t")[0];
+
+    // Only the parent's log has the first conflicts and the deletes, and the later conflicts are in all logs.
+    put(&west, "t", "key,value", &lines("early", "west"));
+    for n in 0..KEYS {
+        west.command(&format!("delete t erased{n}"));
+    }
+    west.stela(&["table", "split", "t", "--partitions=4", "--wait"]);
+    put(&west, "t", "key,value", &lines("late", "west"));
+
+    insert(&east, file, &[], 1, &format!("{KEYS} rows conflict with deletes"));
+    let table = content(&west, "t");
+    assert_eq!(table.len(), 3 * KEYS);
+    assert!(table.iter().all(|row| row.contains("east") == row.starts_with("mine")), "{table:?}");
+}
+
+#[test]
 fn lost_fields_are_merged_into_their_point() {
     let write = |cluster: &Cluster, fields: &str| {
         let line = format!("m {fields} {TIME}");

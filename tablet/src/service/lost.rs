@@ -264,7 +264,7 @@ fn encode_entry((offset, epoch, entry): LostEntry<'_>, origin: Option<&Origin>) 
             encoded.everywhere = Some(deletes.everywhere);
             encoded.deletes = deletes.filter_map(encode_delete).collect();
         }
-        Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) => {}
+        Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) | Content::Split(_) => {}
     }
     encoded
 }

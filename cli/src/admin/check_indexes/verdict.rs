@@ -40,7 +40,7 @@ pub(super) enum Verdict {
 /// Returns the verdict for each gap, or `None` if the TTL explains it.
 pub(super) async fn decide(indexes: &Indexes, gaps: &[Gap]) -> Result<Vec<Option<Verdict>>> {
     let entries = gaps.iter().flat_map(|gap| [gap.absent.clone(), gap.present.clone()]).collect();
-    let histories = row_history::read(&indexes.client, &indexes.table, entries, |_| 0).await?;
+    let histories = row_history::read(&indexes.client, &indexes.table, entries, None).await?;
 
     // A row is tied if it competes with rows of the same time for the last position that the TTL keeps.
     let checks = futures::stream::iter(gaps).map(|gap| indexes.may_have_expired(&gap.absent));

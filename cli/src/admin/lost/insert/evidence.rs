@@ -8,12 +8,12 @@ use super::mapping::MappedRow;
 use super::target::Target;
 use crate::admin::lost::file::SavedFile;
 use crate::admin::lost::replay::IndexEntry;
-use crate::admin::row_history::{self, Entry, History};
+use crate::admin::row_history::{self, Divergence, Entry, History};
 
 /// The histories of some saved rows in the table. The default has no evidence about any row.
 #[derive(Default)]
 pub(super) struct Evidence {
-    /// The histories that start at the divergence, which is known only for the file's own partition.
+    /// The histories that start at the divergence, which is known only for the keys of the file's own partition.
     since_divergence: HashMap<Entry, History>,
     /// The other histories, which span the whole retained log.
     others: HashMap<Entry, History>,
@@ -30,14 +30,14 @@ impl Evidence {
             entries.extend(row.entries.iter().map(|(entry, _)| with_value(entry, &row)));
         }
 
-        let divergence = |pid| file.divergence().filter(|_| pid == file.listing.pid);
-        let start = |pid| divergence(pid).unwrap_or(0);
-        let histories = row_history::read(&target.client, &target.handle, entries, start).await;
+        let divergence =
+            file.divergence().map(|offset| Divergence { pid: file.listing.pid, offset });
+        let histories =
+            row_history::read(&target.client, &target.handle, entries, divergence).await;
         let histories = histories.context("the table's log cannot be read")?;
 
-        let (since_divergence, others) = histories
-            .into_iter()
-            .partition(|(entry, _)| divergence(target.handle.partition_of(&entry.key)).is_some());
+        let (since_divergence, others) =
+            histories.into_iter().partition(|(_, history)| history.starts_at_divergence);
         Ok(Self { since_divergence, others })
     }
 

@@ -73,7 +73,7 @@ pub(super) async fn run(
     if options.create {
         unopened.create(&file.table).await?;
     }
-    let target = unopened.open(cluster.request_timeout()).await?;
+    let target = unopened.open().await?;
 
     // A row that the table once shared with the file may be absent because it was deleted on purpose.
     let is_same_table = continues_saved_table(&target.table, &file, options);

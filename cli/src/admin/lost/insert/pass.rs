@@ -7,7 +7,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use stela_client::Row;
 use stela_proto::tablet::LostKind;
 use stela_types::point;
-use stela_types::route::partition_of;
 
 use super::evidence::Evidence;
 use super::mapping::{MappedRow, Mapping};
@@ -146,7 +145,7 @@ impl Pass<'_> {
         let existing = reads.buffer_unordered(CONCURRENT_READS).try_collect().await;
         let mut existing: Existing = existing.context("the table cannot be read")?;
         if rows.iter().any(|(_, row)| self.replaced_entry(&existing, row).is_some()) {
-            self.unchanged.catch_up(&target.handle, target.connect_timeout).await;
+            self.unchanged.catch_up(target).await;
         }
 
         for (saved, row) in &mut rows {
@@ -329,7 +328,7 @@ impl Pass<'_> {
         let SavedFile { table, listing, .. } = self.file;
         let is_repeated = |index: &u32| {
             let mut earlier = row.keys.iter().filter(|key| key.entry.index < *index);
-            earlier.any(|key| partition_of(&key.entry.key, table.partition_num).0 == listing.pid)
+            earlier.any(|key| table.partitioning().partition_of(&key.entry.key).0 == listing.pid)
         };
         let is_snapshot = listing.kind() == LostKind::Snapshot;
         let index = row.keys.first().map(|key| key.entry.index).filter(|_| is_snapshot);

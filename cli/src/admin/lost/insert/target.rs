@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -81,13 +81,13 @@ impl UnopenedTarget {
         }
     }
 
-    pub(super) async fn open(self, connect_timeout: Duration) -> Result<Target> {
+    pub(super) async fn open(self) -> Result<Target> {
         let handle = self.client.table(&self.db, &self.name).await;
         let handle = handle.map_err(with_prefix(&format!("table {}", self.name)))?;
         let table = handle.schema().clone();
         let merges = handle.merges_points() && table.options.replace.is_nothing();
         let layout = stela_types::point::layout_of(&table).filter(|_| merges);
-        Ok(Target { table, layout, client: self.client, handle, connect_timeout })
+        Ok(Target { table, layout, client: self.client, handle })
     }
 }
 
@@ -149,8 +149,6 @@ pub(super) struct Target {
     pub table: Table,
     /// The layout of the identity, if the table can have several points with one key and time.
     pub layout: Option<Vec<u8>>,
-    /// The timeout for direct connections to the tablets.
-    pub connect_timeout: Duration,
 }
 
 impl Target {

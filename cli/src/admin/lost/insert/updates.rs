@@ -2,19 +2,19 @@
 //!
 //! Rows do not record when they were written, so the answer comes from the partition's log. If the log has the last put
 //! that the saved replica shared with it, and no later put of a key and time, the row there precedes every saved entry.
+//! If a split has moved the key since, the log of its new partition must have no such put either.
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use stela_client::TableHandle;
 use stela_engine::entry::hash;
-use stela_proto::tablet::{ChangesRequest, LostFile, LostSharedPut, NewRow, Target};
-use stela_types::wire;
+use stela_proto::tablet::{ChangesRequest, LostFile, LostSharedPut, NewRow};
 
-use crate::admin::lost::connect;
+use super::target::Target;
 use crate::admin::lost::replay::{IndexEntry, SavedRow};
+use crate::admin::row_history::Divergence;
+use crate::admin::row_history::lineage::{self, LogSpan};
 
 /// The keys and times of some saved rows that the table has not written since the histories diverged.
 #[derive(Default)]
@@ -22,8 +22,8 @@ pub(super) struct UnchangedRows {
     rows: HashSet<(Bytes, u64)>,
     pid: u32,
     shared_put: LostSharedPut,
-    /// The request that continues reading the log.
-    next: Option<ChangesRequest>,
+    /// The request that continues reading the log of each partition.
+    next: BTreeMap<u32, ChangesRequest>,
 }
 
 impl UnchangedRows {
@@ -31,18 +31,18 @@ impl UnchangedRows {
         let Some(shared_put) = file.shared_put else { return Self::default() };
         let keys = rows.iter().flat_map(|row| &row.keys).filter(|key| key.entry.index == 0);
         let rows = keys.map(|key| (key.entry.key.clone(), key.entry.ts)).collect();
-        Self { rows, pid: file.pid, shared_put, next: None }
+        Self { rows, pid: file.pid, shared_put, next: BTreeMap::new() }
     }
 
     /// Returns whether a row was unchanged at the last [`catch_up`](Self::catch_up).
     pub(super) fn contains(&self, entry: &IndexEntry) -> bool {
-        self.next.is_some() && self.rows.contains(&(entry.key.clone(), entry.ts))
+        !self.next.is_empty() && self.rows.contains(&(entry.key.clone(), entry.ts))
     }
 
-    /// Reads the log to its current end. If that fails, any row may have changed.
-    pub(super) async fn catch_up(&mut self, table: &TableHandle, connect_timeout: Duration) {
+    /// Reads the logs to their current ends. If that fails, any row may have changed.
+    pub(super) async fn catch_up(&mut self, target: &Target) {
         if !self.rows.is_empty()
-            && let Err(error) = self.read_log(table, connect_timeout).await
+            && let Err(error) = self.read_logs(target).await
         {
             stela_terminal::eprint_status(&format!(
                 "cannot tell which rows of the table are older: {error}"
@@ -51,31 +51,52 @@ impl UnchangedRows {
         }
     }
 
-    async fn read_log(&mut self, table: &TableHandle, connect_timeout: Duration) -> Result<()> {
-        let endpoint = table.leader(self.pid).context("the partition has no leader")?;
-        let mut leader = connect(&endpoint, connect_timeout)?;
-        let target = Some(Target { tid: table.tid(), pid: self.pid, epoch: 0 });
-        let probe = ChangesRequest { target, ..Default::default() };
-        let end = leader.changes(probe.clone()).await?.into_inner();
-        wire::outcome(end.status.as_ref())?;
+    async fn read_logs(&mut self, target: &Target) -> Result<()> {
+        let Target { client, handle, .. } = target;
+        let partitioning = handle.partitioning();
+        let owners: BTreeSet<u32> =
+            self.rows.iter().map(|(key, _)| partitioning.partition_of(key).0).collect();
 
+        let divergence = Divergence { pid: self.pid, offset: self.shared_put.offset };
+        for pid in owners {
+            let spans = lineage::read(client, handle, pid, 0).await?;
+            let first_span =
+                divergence.position_in(&spans).context("its log has another history")?;
+            for span in &spans[first_span..] {
+                ensure!(span.is_intact, "its log has another history");
+                self.read_span(target, span).await?;
+            }
+        }
+        ensure!(handle.partitioning() == partitioning, "it has split meanwhile");
+        Ok(())
+    }
+
+    async fn read_span(&mut self, target: &Target, span: &LogSpan) -> Result<()> {
         // Reading starts at the shared put itself, whose fingerprint shows whether the log has the same history.
-        let after = Some(self.shared_put.offset.saturating_sub(1));
-        let first = ChangesRequest { after, uncleans: end.uncleans, ..probe };
+        let after = if span.pid == self.pid {
+            self.shared_put.offset.saturating_sub(1)
+        } else {
+            span.after
+        };
+        let first = ChangesRequest {
+            after: Some(after),
+            uncleans: span.end.uncleans,
+            ..Default::default()
+        };
         loop {
-            let request = self.next.as_ref().unwrap_or(&first).clone();
-            let reply = leader.changes(request.clone()).await?.into_inner();
-            wire::outcome(reply.status.as_ref())
-                .context("its log cannot be read from the divergence")?;
-            let shares_history =
-                self.next.is_some() || reply.rows.first().map(fingerprint) == Some(self.shared_put);
+            let request = self.next.get(&span.pid).unwrap_or(&first).clone();
+            let reply =
+                target.client.logged_entries(&target.handle, span.pid, request.clone()).await;
+            let reply = reply.context("its log cannot be read from the divergence")?;
+            let shares_history = !self.next.is_empty()
+                || reply.rows.first().map(fingerprint) == Some(self.shared_put);
             ensure!(shares_history, "its log has another history");
 
             for row in reply.rows.into_iter().filter(|row| row.offset > self.shared_put.offset) {
                 self.rows.remove(&(row.key, row.ts));
             }
-            self.next = Some(ChangesRequest { after: Some(reply.offset), ..request });
-            if reply.offset >= end.offset {
+            self.next.insert(span.pid, ChangesRequest { after: Some(reply.offset), ..request });
+            if reply.offset >= span.last {
                 return Ok(());
             }
         }
