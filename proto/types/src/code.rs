@@ -132,6 +132,9 @@ codes! {
     /// The cluster is a standby, or is handing over to one, and rejects changes to replicated tables. The message names
     /// the primary.
     Standby = 191, "this cluster is a standby and rejects writes";
+    /// The partition has split since the caller read the table's definition. The request was not applied, and neither
+    /// was an earlier attempt with the same request ID.
+    PartitionSplit = 192, "the partition has split: open the table again";
     /// The nameserver is not the leader and cannot reach the leader.
     NotLeader = 300, "nameserver is not leader";
     /// A manual command is rejected because `auto_failover` is enabled.

@@ -25,6 +25,7 @@ pub mod quota;
 pub mod route;
 pub mod row;
 pub mod schema;
+pub mod split;
 pub mod standby;
 pub mod summary;
 pub mod survival;

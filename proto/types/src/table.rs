@@ -214,6 +214,7 @@ impl From<&Table> for schema::Table {
         Self {
             stream: None,
             ttl_changed: 0,
+            split: None,
             column_sources: schema::ColumnSources::new(),
             tid: table.tid,
             db: table.db.clone(),

@@ -8,15 +8,16 @@ use stela_proto::nameserver as ns;
 
 pub use crate::code::Malformed;
 use crate::code::{Code, Refusal};
-use crate::eligibility::Eligibility;
+use crate::eligibility::{Eligibility, EntryId};
 use crate::history::{Before, IndexBefore};
 use crate::ids::{
     Epoch, Incarnation, PartitionId, PartitionKey, StreamId, TableId, TabletId, Version,
 };
 use crate::schema::{
-    Added, Column, ColumnSource, ColumnSources, ColumnType, Hidden, Index, Options, Table, Ttl,
-    TtlKind,
+    Added, Column, ColumnSource, ColumnSources, ColumnType, Hidden, Index, Options, SplitCounts,
+    Table, Ttl, TtlKind,
 };
+use crate::split::SplitPoint;
 
 /// Returns the status of a successful request.
 #[must_use]
@@ -137,9 +138,17 @@ pub struct View {
     pub zones: Vec<u32>,
     /// The replicas outside the in-sync set that may still lead (R46).
     pub eligibility: Eligibility,
+    /// The split that has created this partition, if any, and then its own splits (S3).
+    pub split_points: Vec<SplitPoint>,
 }
 
 impl View {
+    /// Returns the last entry that `child` shares with its parent. One of the two must be this partition.
+    #[must_use]
+    pub fn split_point(&self, child: PartitionId) -> Option<EntryId> {
+        self.split_points.iter().find(|point| point.child == child).map(|point| point.last)
+    }
+
     /// Returns the number of distinct zones of the given replicas. It is at least 1, because replicas without a zone
     /// are in some zone too.
     #[must_use]
@@ -190,6 +199,7 @@ impl From<&View> for pb::Partition {
             eligible: view.eligibility.replicas.iter().map(|tablet| tablet.0).collect(),
             commit_limit: view.eligibility.commit_limit.map(Into::into),
             awaits_fencing: view.eligibility.awaits_fencing,
+            split_points: view.split_points.iter().copied().map(Into::into).collect(),
         }
     }
 }
@@ -223,6 +233,7 @@ impl TryFrom<&pb::Partition> for View {
                 commit_limit: partition.commit_limit.map(Into::into),
                 awaits_fencing: partition.awaits_fencing,
             },
+            split_points: partition.split_points.iter().copied().map(Into::into).collect(),
         })
     }
 }
@@ -348,6 +359,8 @@ impl From<&Table> for pb::Table {
             stream: table.stream.map_or(0, |stream| stream.0),
             ttl_changed: table.ttl_changed,
             column_sources: encode_sources(&table.column_sources),
+            initial_partition_num: table.split.map_or(0, |split| split.initial),
+            target_partition_num: table.split.map_or(0, |split| split.target),
             ..table.options.to_wire()
         }
     }
@@ -381,6 +394,10 @@ impl TryFrom<&pb::Table> for Table {
             stream: (table.stream != 0).then_some(StreamId(table.stream)),
             ttl_changed: table.ttl_changed,
             column_sources: decode_sources(&table.column_sources)?,
+            split: (table.initial_partition_num != 0).then_some(SplitCounts {
+                initial: table.initial_partition_num,
+                target: table.target_partition_num,
+            }),
         })
     }
 }

@@ -13,7 +13,7 @@ use crate::service::MAX_PARKED_READS;
 use crate::write::MAX_WAITING_WRITES;
 
 fn put(key: &str, value: Bytes) -> Request {
-    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
     Request::Put(pb::PutRequest { target, rows: vec![row(key, 1, &value)], ..Default::default() })
 }
 
@@ -52,7 +52,8 @@ async fn reads_beyond_the_queue_limit_get_busy() {
 
     let service = running.service();
     let get = || {
-        let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+        let target =
+            Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
         let request = pb::GetRequest { target, key: "k".into(), ..Default::default() };
         let service = service.clone();
         async move { service.get(tonic::Request::new(request)).await }
@@ -89,7 +90,8 @@ async fn full_inbox_rejects_the_newest_write_of_the_largest_table() {
     let value = Bytes::from(vec![7; limits::VALUE]);
     let fitting = MAX_INBOX_BYTES / value.len() - 1;
     let mut bulk: Vec<_> = (0..fitting).map(|_| offer(&inbox, put("k", value.clone()))).collect();
-    let target = Some(pb::Target { tid: KEY.tid.0 + 1, pid: KEY.pid.0, epoch: 0 });
+    let target =
+        Some(pb::Target { tid: KEY.tid.0 + 1, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
     let other = pb::PutRequest { target, rows: vec![row("k", 1, &value)], ..Default::default() };
     let mut other = offer(&inbox, other.into());
     assert_eq!(code(&bulk.pop().unwrap().try_recv().unwrap()), Some(Code::Busy));
@@ -131,7 +133,7 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
 async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
     let key = Bytes::from_static(b"k");
     let count =
         pb::CountRequest { target, key, from: pb::ReadFrom::Any.into(), ..Default::default() };
@@ -190,7 +192,7 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
     let rows = || vec![row("k", 1, b"v")];
     let offset = running.request(KEY, (7, 1), rows()).await;
 
-    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0 });
+    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
     // Nothing drains this inbox.
     let admission = Admission::new(1);
     let retry = |seq| {

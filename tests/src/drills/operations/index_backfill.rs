@@ -434,7 +434,12 @@ async fn rows_on_tablet(
         for key in (0..keys).map(|key| format!("{prefix}{key}")) {
             let pid = table.partition_of(key.as_bytes());
             let request = tablet_pb::ScanRequest {
-                target: Some(tablet_pb::Target { tid: table.tid(), pid, epoch: 0 }),
+                target: Some(tablet_pb::Target {
+                    tid: table.tid(),
+                    pid,
+                    epoch: 0,
+                    partition_num: 0,
+                }),
                 key: key.clone().into(),
                 index,
                 from: tablet_pb::ReadFrom::Any.into(),
