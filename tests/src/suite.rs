@@ -52,6 +52,8 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         SlowLink | UnreadResponses | IncrementalBackup | WriteStalls | StandbyOverWan
         | Standbys | StandbyUpgrade => "",
         FailureDetector | SecondFailures | ManualRecovery | StandbyDisasters | WanLatency => "",
+        Split | SplitStandby | SplitBackup => "",
+        SplitCost => "--split-rows 2000000",
         KillDuringOperations => "--rounds 9",
         KillLeader | KillNameserver | KillBothLeaders | DiskFaults | ToggleFailover => "--rounds 3",
         PowerLoss | KillAll | DiskLoss | StaleDisk | KillDuringSnapshots => "--rounds 2",

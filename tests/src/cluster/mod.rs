@@ -287,7 +287,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the tablet's addresses are invalid.
-    pub fn add_tablet(&mut self, zone: &'static str) -> Result<usize> {
+    pub fn add_tablet(&mut self, zone: Option<&'static str>) -> Result<usize> {
         let index = self.servers.len();
         let number = self.servers_with_role(Role::Tablet).len();
         let [a, b, c] = self.ip;
@@ -306,7 +306,7 @@ impl Cluster {
             extra: ExtraSettings::default(),
             dir: self.root.path().join(&name),
             program: None,
-            zone: Some(zone),
+            zone,
             control: self.root.path().join(format!("{name}.faults")),
             process: Process::new(self.root.path().join(format!("{name}.log"))),
             retired: false,

@@ -165,6 +165,14 @@ pub enum Drill {
     /// an index is added to a table under load, and servers are killed during the backfill
     #[value(alias = "index")]
     IndexBackfill,
+    /// tables split from 4 to 32 partitions under all kinds of clients, and a server is killed at every step
+    Split,
+    /// the write pause and the disk space of a split, and a scaleout after it
+    SplitCost,
+    /// standbys follow a split through a switchover, a failover and an outage
+    SplitStandby,
+    /// a table is restored to times before, during and after its split
+    SplitBackup,
     /// several clients correct readings in a table with replace=time, while servers fail and an index is added
     #[value(alias = "corrections")]
     RowReplacement,
@@ -312,6 +320,7 @@ impl Drill {
                 | Self::WriteStalls
                 | Self::NoisyNeighbor
                 | Self::SlowCopy
+                | Self::SplitCost
         )
     }
 
@@ -382,6 +391,10 @@ impl Drill {
             Self::NoisyNeighbor => scale::noisy_neighbor::run(plan).await?,
             Self::WriteAmplification => scale::write_amplification::run(plan).await?,
             Self::IndexBackfill => operations::index_backfill::run(plan).await?,
+            Self::Split => operations::split::run(plan).await?,
+            Self::SplitCost => scale::split_cost::run(plan).await?,
+            Self::SplitStandby => operations::standby_disasters::splits::run(plan).await?,
+            Self::SplitBackup => operations::split_backup::run(plan).await?,
             Self::RowReplacement => faults::row_replacement::run(plan).await?,
             Self::DataRoundTrip => operations::data_round_trip::run(plan).await?,
             Self::AggregateQueries => faults::aggregate_queries::run(plan).await?,

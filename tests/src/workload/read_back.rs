@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use stela_client::{Client, Range, ReadFrom, TableHandle};
-use stela_types::route;
 
 use super::DB;
 use super::load::unpadded_value;
@@ -35,7 +34,7 @@ pub async fn read_back(
         let mut applied_partitions = BTreeSet::new();
         for key in tally.keys.iter().filter(|(_, table)| **table == table_index).map(|(key, _)| key)
         {
-            let pid = route::partition_of(key.as_bytes(), handle.schema().partition_num).0;
+            let pid = handle.partition_of(key.as_bytes());
             let partition = table_row.partitions.iter().find(|partition| partition.pid == pid);
             let replicas =
                 &partition.context("the nameserver does not list the partition")?.replicas;

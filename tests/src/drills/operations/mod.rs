@@ -21,6 +21,8 @@ pub(super) mod quorum_loss;
 pub(super) mod quotas;
 pub(super) mod random_commands;
 pub(super) mod runbook;
+pub(super) mod split;
+pub(super) mod split_backup;
 pub(super) mod standby_disasters;
 pub(super) mod standbys;
 pub(super) mod toggle_failover;

@@ -11,7 +11,7 @@ use crate::workload::run_job;
 
 /// Starts a new tablet in each of `zones`, and checks that `scaleout` gives it replicas.
 pub async fn scale_out(stage: &mut Stage, zones: &[&'static str]) -> Result<()> {
-    let added = zones.iter().map(|zone| stage.cluster.add_tablet(zone));
+    let added = zones.iter().map(|zone| stage.cluster.add_tablet(Some(zone)));
     let added = added.collect::<Result<Vec<usize>>>()?;
     stage.cluster.launch_all().await?;
     run_job(&stage.client, "scaleout", &[]).await?;
