@@ -29,6 +29,7 @@ impl Client {
         limit: u32,
         cursor: Bytes,
     ) -> Result<Traversed, Refusal> {
+        table.check_partition(pid)?;
         let key_space = table.schema().partitioning().key_space(PartitionId(pid));
         self.traverse_page(table, key_space, index, limit, cursor, Selection::default()).await
     }

@@ -196,6 +196,20 @@ impl TableHandle {
         self.routes.partitioning().partition_of(key).0
     }
 
+    /// Rejects a partition that the schema does not count. If it exists by now, its rows are read with its ancestor's.
+    pub(super) fn check_partition(&self, pid: u32) -> Result<(), Refusal> {
+        let count = self.schema().partition_num;
+        if pid < count {
+            return Ok(());
+        }
+
+        let text = format!(
+            "table {} was opened without partition {pid}: the id must be below {count}",
+            self.name()
+        );
+        Err(Refusal::new(Code::InvalidParameter, text))
+    }
+
     /// Returns the endpoint (`host:port`) of the last known leader of a partition.
     #[must_use]
     pub fn leader(&self, pid: u32) -> Option<String> {

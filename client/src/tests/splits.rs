@@ -88,6 +88,18 @@ async fn a_failed_comparison_writes_nothing_to_the_other_half() {
 }
 
 #[tokio::test]
+async fn a_child_is_not_traversed_in_addition_to_its_parent() {
+    let tablet = Tablet::start(|_| stored(1));
+    let row = table_row(&[&tablet.endpoint], &[&tablet.endpoint]);
+    let (client, table, nameserver) = client(row, TEST_TIMEOUT).await;
+    announce_split(&nameserver, &tablet, &tablet);
+    table.refresh().await.unwrap();
+
+    let error = client.traverse(&table, 1, 0, 0, "".into()).await.unwrap_err();
+    assert_eq!(error.code, Code::InvalidParameter);
+}
+
+#[tokio::test]
 async fn only_the_leader_serves_a_read_with_the_token_of_a_child() {
     let parent = Tablet::start(|call| {
         let Some(pb::call::Kind::Get(get)) = &call.kind else { return CallAction::Ignore };

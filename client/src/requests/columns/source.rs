@@ -69,12 +69,8 @@ impl<'a> Source<'a> {
             None => table.routes.partitioning(),
         };
         let count = partitioning.count();
-        if let Some(pid) = request.partitions.iter().flatten().find(|pid| **pid >= count) {
-            let text = format!(
-                "table {} has no partition {pid}: the id must be below {count}",
-                table.name()
-            );
-            return Err(Refusal::new(Code::InvalidParameter, text));
+        for pid in request.partitions.iter().flatten() {
+            table.check_partition(*pid)?;
         }
 
         let is_empty = request.end.is_some_and(|end| end <= request.start);
