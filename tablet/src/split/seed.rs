@@ -302,10 +302,21 @@ fn rebuild_parent(
         full.verify().map_err(|error| SnapshotError::corrupt(&error))?;
     }
 
+    let base = parent.rows.snapshot.as_ref().map_or(Offset(0), |snapshot| snapshot.header().offset);
     let mut loaded = parent.rows.fill(&node.log, parent.key, &|| !node.stop.is_cancelled());
     maintenance.check_not_stopping()?;
     if let Some(reason) = loaded.corruption {
-        return Err(SnapshotError::Unreadable(reason));
+        // A flush or a truncation may have released the entries meanwhile. Otherwise the parent is corrupt.
+        let is_unchanged = |replica: &LocalReplica| {
+            replica.store.base() == base && replica.entries.epochs == parent.epochs
+        };
+        let is_corrupt =
+            node.shard(parent.key).partitions.get(&parent.key).is_some_and(is_unchanged);
+        return Err(if is_corrupt {
+            SnapshotError::corrupt(&reason)
+        } else {
+            SnapshotError::Unreadable(reason)
+        });
     }
     loaded.store.set_expires(parent.expires);
 
