@@ -212,9 +212,12 @@ impl<V: Mutations> Replica<V> {
 
         // A replica leads only in an epoch that it has not entered before, so it never resumes one (R1).
         let is_new_epoch = epoch > stored_epoch || (V::RESUME_EPOCH && epoch == stored_epoch);
-        let is_complete = !base.lacks_split_point() || V::LEAD_WITHOUT_SPLIT_POINT;
-        if is_elected && is_new_epoch && is_complete && !base.is_quarantined() {
-            self.become_leader(epoch, ctx, out);
+        if is_elected && is_new_epoch && !base.is_quarantined() {
+            if base.lacks_split_point() && !V::LEAD_WITHOUT_SPLIT_POINT {
+                self.decline_election(epoch, ctx, out);
+            } else {
+                self.become_leader(epoch, ctx, out);
+            }
         } else if epoch > known_epoch {
             self.leave_epoch(epoch, ctx, out);
         }
@@ -239,6 +242,13 @@ impl<V: Mutations> Replica<V> {
         let mut leader = Leader::new::<V>(&self.base, ctx);
         leader.adopt_connections(former_connections.unwrap_or_default());
         self.role = Role::Leader(Box::new(leader));
+    }
+
+    /// Enters `epoch` without leading in it, which shows the meta group that the partition needs another election (S8).
+    fn decline_election(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
+        self.leave_epoch(epoch, ctx, out);
+        self.base.store_epoch(epoch, false, out);
+        self.role = Role::Follower(Follower::default());
     }
 
     /// Ends the current role because a higher epoch is known.

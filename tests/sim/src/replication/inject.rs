@@ -1,5 +1,7 @@
 //! Fault injection and healing.
 
+use stela_types::ids::PartitionKey;
+
 use super::clock::MS;
 use super::context::{Event, NAMESERVER, trace};
 use super::fault::{Fault, FaultEnd, Role};
@@ -337,6 +339,20 @@ impl World {
         }
     }
 
+    /// Restarts a tablet that is still the leader of a replica which it has found corrupt. Its registration makes that
+    /// replica untrusted, which the simulated operator needs for an unclean election.
+    fn restart_corrupt_leader(&mut self, node: usize) {
+        let is_corrupt_leader = |key: &PartitionKey| {
+            self.machines[node].has_corrupt_replica(*key)
+                && self.role(node, *key) == Some(Role::Candidate)
+        };
+        if self.context.profile.allow_total_loss
+            && self.context.live_partitions.iter().any(is_corrupt_leader)
+        {
+            self.stop(node);
+        }
+    }
+
     /// Ends all faults and restarts the processes that are down.
     pub fn heal(&mut self) {
         trace!(self.context, "==== all faults are over");
@@ -348,6 +364,8 @@ impl World {
         self.nameserver.set_auto_failover(!self.context.is_recovering_manually, &mut self.context);
 
         for node in 0..self.machines.len() {
+            self.restart_corrupt_leader(node);
+
             let machine = &mut self.machines[node];
             machine.extra_sync_ms = 0;
             machine.disk.full = false;

@@ -124,7 +124,7 @@ impl Nameserver {
             .state
             .partitions
             .iter()
-            .filter(|(_, partition)| self.is_stuck(partition, context))
+            .filter(|(key, partition)| self.is_stuck(**key, partition, context))
             .map(|(key, partition)| (*key, partition.version))
             .collect();
 
@@ -169,20 +169,23 @@ impl Nameserver {
 
         let unclean = Some("what each copy has".into());
         let chosen = Elect::automatic(key, expected, (leader, incarnation));
-        let elect = Elect { auto: false, unclean, ..chosen };
+        let elect =
+            Elect { auto: false, unclean, surrendered: self.declining_leader(key), ..chosen };
         self.submit(Command::Elect(elect), context);
     }
 
     /// Returns whether a partition needs an unclean election (R16): no member is electable although all its tablets are
-    /// healthy, and the former leader's lease cannot be valid.
-    fn is_stuck(&self, partition: &Partition, context: &Context) -> bool {
+    /// healthy, and the former leader's lease cannot be valid or it has declined its election.
+    fn is_stuck(&self, key: PartitionKey, partition: &Partition, context: &Context) -> bool {
         let none_electable = partition
             .in_sync
             .iter()
             .all(|member| !self.state.is_electable(partition, member.tablet));
         let all_healthy =
             partition.replicas.iter().all(|replica| self.state.is_healthy(replica.tablet));
-        none_electable && all_healthy && self.has_no_lease(partition, context)
+        let has_no_leader =
+            self.has_no_lease(partition, context) || self.declining_leader(key).is_some();
+        none_electable && all_healthy && has_no_leader
     }
 
     /// Returns whether the partition's leader has been replaced by a new incarnation, or has been silent for so long

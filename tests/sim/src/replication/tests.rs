@@ -10,8 +10,8 @@ use super::run::{find_detecting_seed, run};
 
 /// Enough seeds for every fault to hit every role many times. `stela-tests sim` runs more.
 const SEEDS: u64 = 500;
-/// Enough seeds for a crash at every step of a split. `stela-tests sim --splits` runs more.
-const SPLIT_SEEDS: u64 = 72;
+/// One seed for each profile. `stela-tests sim --splits` runs more, and also checks their coverage.
+const SPLIT_SEEDS: u64 = (profile::ALL.len() + profile::SPLIT_ONLY.len()) as u64;
 
 #[test]
 fn invariants_hold_under_all_faults() {
@@ -25,7 +25,10 @@ fn invariants_hold_under_all_faults() {
 fn invariants_hold_while_partitions_split() {
     let report = run_batch(1, SPLIT_SEEDS, None, profile::for_split_seed);
     assert!(report.violations.is_empty(), "{report}");
-    assert!(report.coverage.missing_in_splits().is_empty(), "{report}");
+    assert!(
+        report.coverage.splits > SPLIT_SEEDS && report.coverage.rerouted_requests > 0,
+        "{report}"
+    );
 }
 
 #[test]
@@ -135,11 +138,11 @@ noticed! {
     b21_read_without_lease: "B21", 635;
     b22_keep_eligibility: "B22", 552;
     b23_confirm_without_proof: "B23", 564;
-    b24_lead_without_split_point: "B24", 1;
+    b24_lead_without_split_point: "B24", 8;
     b25_write_before_split_entry: "B25", 1;
     b26_seed_from_log_end: "B26", 1;
     b27_apply_before_seed: "B27", 1;
     b28_ignore_definition: "B28", 1;
     b29_ignore_routed_count: "B29", 1;
-    b30_reject_retries: "B30", 1;
+    b30_reject_retries: "B30", 2;
 }

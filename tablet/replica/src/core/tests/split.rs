@@ -20,6 +20,7 @@ fn a_child_leads_only_with_the_split_point_or_after_an_unclean_election() {
         harness.decide(child_view(ME));
         assert_eq!(harness.replica.leads(), has_point, "{epochs:?}");
         assert_eq!(harness.replica.lacks_split_point(), !has_point, "{epochs:?}");
+        assert_eq!(harness.replica.epoch(), Epoch(3), "a declined election shows in the report");
 
         let epoch = Epoch(4);
         harness.decide(View { version: Version(2), epoch, last_unclean: epoch, ..child_view(ME) });

@@ -3,7 +3,7 @@
 use stela_meta_state::command::{Command, SplitPartition};
 use stela_meta_state::job::JobKind;
 use stela_meta_state::order::{Order, TableRef};
-use stela_types::ids::{JobId, PartitionKey};
+use stela_types::ids::{JobId, PartitionKey, TabletId};
 
 use super::TABLE;
 use crate::replication::clock::MS;
@@ -37,6 +37,17 @@ impl Nameserver {
         let mut jobs = self.state.jobs.iter();
         jobs.find(|(_, job)| job.kind == JobKind::Split && !job.status.is_final())
             .map(|(id, _)| *id)
+    }
+
+    /// Returns the elected leader of a child if it runs, but has entered its epoch without leading (S8).
+    pub fn declining_leader(&self, key: PartitionKey) -> Option<TabletId> {
+        let partition = self.state.partitions.get(&key)?;
+        let report = self.volatile.report_of(&self.state, key, partition.leader)?;
+        let is_child = partition.split_points.iter().any(|point| point.child == key.pid);
+        let has_declined = report.epoch == partition.epoch && !report.leading;
+
+        (is_child && has_declined && self.state.is_leader_running(partition))
+            .then_some(partition.leader)
     }
 
     /// Informs the oracles if the command has just created a child.
