@@ -269,8 +269,10 @@ fn locate_on_any_replica<R: Read>(
     }
 
     // The leader has all data that still exists. Writes acknowledged with `ack=leader` may have been lost (R34).
+    // Its followers may have applied more than it has, for example while it waits for a seed (S6).
     if replica.core.leads()
         && replica.has_applied_inherited_entries()
+        && replica.unapplied_entries() == 0
         && check_read_permit(shard, replica, since).is_ok()
     {
         return capture_view(target, request, Some(replica.core.epoch()));
