@@ -67,6 +67,10 @@ impl Pass<'_> {
         let trusted =
             partition.in_sync.iter().filter(|member| !member.untrusted).map(|member| member.tablet);
         let trusted = trusted.chain(partition.eligibility.replicas.iter().copied());
+
+        // A running leader cannot be distrusted, even if it has declined its election (S8).
+        let is_leader_running = self.state.is_leader_running(partition);
+        let trusted = trusted.filter(|id| *id != partition.leader || !is_leader_running);
         let mut stale =
             trusted.filter(|id| is_certain(id) && self.is_behind::<R>(key, partition, *id));
         if let Some(tablet) = stale.next()
