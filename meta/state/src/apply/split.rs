@@ -108,9 +108,15 @@ impl Step<'_> {
         let child_key = PartitionKey { pid: point.child, ..key };
         let child = self.partition(key)?.child(point);
         self.record_split(key, child.leader, job);
-        self.state.partitions.entry(key).and_modify(|parent| parent.split_points.push(point));
         self.state.partitions.insert(child_key, child);
         self.changed.insert(Key::Partition(child_key));
+
+        // An eligible replica may have uncommitted entries after the split point. As the parent's leader it would
+        // commit them, and the child would lack their rows. The child's replicas end at the split point.
+        if let Some(parent) = self.state.partitions.get_mut(&key) {
+            parent.revoke_all_eligibility();
+            parent.split_points.push(point);
+        }
 
         if grown.stream.is_some() {
             self.revise_catalog();

@@ -246,6 +246,7 @@ fn a_split_continues_without_a_replica_only_while_the_minimums_are_met() {
     world.offline(third);
     pass(&mut world);
     assert!(world.of(PartitionKey::new(key.tid.0, 1)).is_eligible(third));
+    assert!(!world.of(key).is_eligible(third), "it may have entries after the split point");
 
     world.offline(second);
     settle(&mut world);
@@ -276,6 +277,22 @@ fn a_child_keeps_read_tokens_valid_and_elects_no_replica_without_its_split_point
 
     pass(&mut world);
     assert_eq!(world.of(child).leader, unseeded);
+}
+
+#[test]
+fn a_running_leader_without_the_split_point_does_not_keep_the_others_trusted() {
+    let (mut world, key, tablets) = cluster();
+    world.done(split_table(2));
+    settle(&mut world);
+
+    let child = PartitionKey::new(key.tid.0, 1);
+    let mut observed = serving(&world);
+    for tablet in tablets {
+        let report = report_of(&mut observed, child, tablet);
+        *report = Report { offset: Offset(0), leading: false, serving: false, ..*report };
+    }
+    pass_as(&mut world, &observed);
+    assert!(world.of(child).doubt(tablets[1]).is_some());
 }
 
 #[test]
