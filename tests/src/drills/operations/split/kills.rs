@@ -1,34 +1,36 @@
-//! Kills a server at each failpoint of a split in turn, and restarts it.
+//! Kills a server at each failpoint of a split in turn, and restarts it. The next kill does not wait for the recovery.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use rand::seq::SliceRandom as _;
+use stela_client::Client;
 use stela_common::fs;
 
 use super::{FINAL_PARTITIONS, INITIAL_PARTITIONS};
+use crate::cluster::Cluster;
 use crate::drills::promise::Promise;
 use crate::drills::stage::Stage;
 use crate::faults::points;
 use crate::site;
 use crate::wait::until_ok;
-use crate::workload::{DB, create_table};
+use crate::workload::{DB, await_fully_replicated, create_table};
 
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(120);
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const SPLITS_PER_KILL: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The failpoints of a split, and how many kills there have been.
+/// The failpoints of a split, and how many servers each has killed.
 pub(super) struct Killer {
     dir: PathBuf,
-    failpoints: Vec<String>,
-    kills: usize,
+    kills: BTreeMap<String, usize>,
 }
 
 impl Killer {
     /// Splits a small table without faults, to learn which failpoints the servers pass.
-    pub(super) async fn discover(stage: &mut Stage, dir: &Path) -> Result<Self> {
+    pub(super) async fn discover(stage: &Stage, dir: &Path) -> Result<Self> {
         let table = create_table(&stage.client, "probe", 1, 3).await?;
         stage.client.put(&table, vec![table.plain("key", "value", 1)]).await?;
         stage.await_fully_replicated().await?;
@@ -42,76 +44,86 @@ impl Killer {
             "tablets or nameservers have no failpoints: {failpoints:?}"
         );
 
-        failpoints.shuffle(&mut stage.random);
-        Ok(Self { dir: dir.to_owned(), failpoints, kills: 0 })
+        let kills = failpoints.into_iter().map(|name| (name, 0)).collect();
+        Ok(Self { dir: dir.to_owned(), kills })
     }
 
-    /// Splits a table. One failpoint is armed whenever all servers are running.
+    /// Splits a table, and restarts each server that a failpoint kills.
     pub(super) async fn split(&mut self, stage: &mut Stage, table: &str) -> Result<()> {
-        let admin = stage.client.admin();
         let partitions = stage.client.table(DB, table).await?.schema().partition_num;
         ensure!(partitions == INITIAL_PARTITIONS, "the table has {partitions} partitions");
+        let mut failpoints: Vec<String> = self.kills.keys().cloned().collect();
+        failpoints.shuffle(&mut stage.random);
 
-        // A busy machine can briefly take a replica out of sync, and the split is then refused.
+        let started = Instant::now();
+        let scenario = async {
+            self.run_job(&stage.client, table, failpoints).await?;
+
+            // A failpoint whose file is gone has killed a server.
+            for (name, kills) in &mut self.kills {
+                *kills += usize::from(fs::remove_file(self.dir.join(name)).is_err());
+            }
+            await_fully_replicated(&stage.client, SPLIT_TIMEOUT).await.map(drop)
+        };
+        tokio::select! {
+            outcome = scenario => outcome?,
+            failure = restart_killed(&mut stage.cluster) => failure?,
+        }
+
+        println!("{table} has split in {:.1?}", started.elapsed());
+        stage.cluster.launch_all().await
+    }
+
+    /// Returns the criterion that every failpoint has killed a server.
+    pub(super) fn coverage(&self) -> Promise {
+        let summary = format!("servers were killed at every step: {:?}", self.kills);
+        Promise::new(summary, self.kills.values().all(|kills| *kills > 0))
+    }
+
+    /// Runs the job, and arms the failpoints one by one as it advances.
+    async fn run_job(
+        &self,
+        client: &Client,
+        table: &str,
+        mut failpoints: Vec<String>,
+    ) -> Result<()> {
+        for name in failpoints.extract_if(.., |name| name.contains(".order.")) {
+            points::arm(&self.dir, &name)?;
+        }
+
+        // The split is refused while a replica is out of sync.
+        let admin = client.admin();
         let job_id = until_ok("the split has started", SPLIT_TIMEOUT, async || {
             Ok(admin.split_table(DB, table, FINAL_PARTITIONS).await?.job)
         })
         .await?;
 
-        let started = Instant::now();
-        points::arm(&self.dir, self.failpoint())?;
-        loop {
-            if !points::is_armed(&self.dir, self.failpoint()) {
-                self.restart_victim(stage).await?;
-                points::arm(&self.dir, self.failpoint())?;
+        let mut unarmed = (0..).step_by(SPLITS_PER_KILL).zip(failpoints).peekable();
+        let job = until_ok("the job has ended", SPLIT_TIMEOUT, async || {
+            let job = admin.show_jobs(job_id).await?.jobs.pop().context("it is not listed")?;
+            while let Some((_, name)) = unarmed.next_if(|(splits, _)| *splits <= job.done) {
+                points::arm(&self.dir, &name)?;
             }
-
-            let job = admin.show_jobs(job_id).await?.jobs.pop().context("the job is not listed")?;
-            if job.end_time != 0 {
-                ensure!(job.status == "kDone", "the job did not succeed: {job:?}");
-                break;
-            }
-            ensure!(started.elapsed() < SPLIT_TIMEOUT, "the job is stuck: {job:?}");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-
-        // If the failpoint's file is gone, a server has reached it since the last check.
-        if fs::remove_file(self.dir.join(self.failpoint())).is_err() {
-            self.restart_victim(stage).await?;
-        }
-        println!("{table} has split in {:.1?}", started.elapsed());
-        stage.await_fully_replicated().await?;
-        Ok(())
-    }
-
-    /// Returns the criterion that every failpoint has killed a server.
-    pub(super) fn coverage(&self) -> Promise {
-        let summary = format!("{} kills cover all {} steps", self.kills, self.failpoints.len());
-        Promise::new(summary, self.kills >= self.failpoints.len())
-    }
-
-    fn failpoint(&self) -> &str {
-        &self.failpoints[self.kills % self.failpoints.len()]
-    }
-
-    /// Restarts the server that has reached the armed failpoint, and advances to the next one.
-    async fn restart_victim(&mut self, stage: &mut Stage) -> Result<()> {
-        let cluster = &mut stage.cluster;
-        let victim = until_ok("a server has exited", EXIT_TIMEOUT, async || {
-            let mut servers = 0..cluster.servers.len();
-            servers
-                .find(|index| matches!(cluster.reap(*index), Ok(true)))
-                .context("all are running")
+            ensure!(job.end_time != 0, "{job:?}");
+            Ok(job)
         })
         .await?;
+        ensure!(
+            job.status == "kDone" && unarmed.peek().is_none(),
+            "the job has ended early: {job:?}"
+        );
+        Ok(())
+    }
+}
 
-        let event =
-            format!("{} was killed at {}", cluster.servers[victim].endpoint, self.failpoint());
-        println!("{event}");
-        stage.history.note(&event);
-        self.kills += 1;
-
-        cluster.launch(victim)?;
-        cluster.await_ready(victim).await
+/// Restarts servers as they exit, and returns only on an error.
+async fn restart_killed(cluster: &mut Cluster) -> Result<()> {
+    loop {
+        for index in 0..cluster.servers.len() {
+            if cluster.reap(index)? {
+                cluster.launch(index)?;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use stela_common::clock::wall_ms;
+use stela_common::fs::{self, Disk};
 use stela_types::schema::Options;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -54,7 +55,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let standby = Cluster::start(&Setup { nameservers: 1, ..Setup::default() }).await?;
 
     let scenario = Box::pin(async {
-        let killer = Killer::discover(&mut stage, failpoint_dir.path()).await?;
+        let killer = Killer::discover(&stage, failpoint_dir.path()).await?;
         split_tables(&mut stage, &standby, killer, releases).await
     })
     .await;
@@ -107,6 +108,7 @@ async fn split_tables(
 
     // The command line accepts no interval below a minute.
     let backups = stage.cluster.root().join("backups").display().to_string();
+    fs::create_dir_all(&Disk::real(), &backups)?;
     let schedule = json!({ "to": backups, "every_s": 5, "keep": 0, "log": true });
     client.admin().conf_set("backup_schedule", &schedule.to_string()).await?;
     site::await_standbys(&stage.cluster).await?;

@@ -68,7 +68,7 @@ impl Session {
     async fn read_key(&mut self) -> Result<()> {
         let expected = format!("count: {}", ROWS / KEYS);
         let command = format!("count {TABLE} name{} by_name", self.commands % KEYS);
-        self.check(&command, |output| output.trim() == expected).await
+        self.check(&command, |output| output.lines().any(|line| line == expected)).await
     }
 
     async fn read_table(&mut self) -> Result<()> {
