@@ -20,6 +20,7 @@ use stela_client::{Client, ReadFrom};
 use self::tool::Tool;
 use crate::cluster::{Cluster, Role, Setup};
 use crate::drills::{Outcome, Plan};
+use crate::site;
 use crate::workload::{DB, create_table};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,11 +35,15 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let last = *cluster.servers_with_role(Role::Tablet).last().context("no tablet")?;
     cluster.kill(last)?;
     await_offline(&client, &cluster.servers[last].endpoint).await?;
-    create_table(&client, "t", 4, 3).await?;
+    create_table(&client, "t", 2, 3).await?;
     create_table(&client, "one", 2, 1).await?;
     cluster.launch(last)?;
     cluster.await_ready(last).await?;
     let rows = write_rows(&client).await?;
+
+    // The tool must also handle partitions that a split has created.
+    await_replicas_alive(&client).await?;
+    site::run(&cluster, &format!("table split {DB}.t --partitions 4 --wait")).await?;
 
     // With `auto_failover` off, restarted replicas are not recovered automatically, so `recoverdata` has to repair
     // them.
