@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The drills tier: every drill in its short form, optimized and timed, the upgrades from each release, and the
-# simulations of placement and of replication between clusters.
+# simulations of placement, of splits and of replication between clusters.
 source .ci/lib.sh
 need_rust
 need_program git git
@@ -12,6 +12,7 @@ step "compiling the release build"
 build_release
 
 part target/release/stela-tests placement --seeds 500
+part target/release/stela-tests sim --splits
 part target/release/stela-tests standby-sim
 part in_memory target/release/stela-tests suite
 

@@ -18,6 +18,11 @@ placement_simulation() {
     target/release/stela-tests placement --seeds 10000
 }
 
+split_simulation() {
+    build_release
+    target/release/stela-tests sim --splits --seeds 20000
+}
+
 planning_time() {
     build_release
     target/release/stela-tests placement --benchmark
@@ -110,7 +115,8 @@ workflow_lint() {
 
 parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
-    package_build long_storage_tests fuzzing placement_simulation planning_time cpu_regression long_drills
+    package_build long_storage_tests fuzzing placement_simulation split_simulation planning_time cpu_regression
+    long_drills
 )
 for name; do
     [[ $name != *' '* && " ${parts[*]} " = *" $name "* ]] || fail "'$name' is not a part. The parts are: ${parts[*]}"
