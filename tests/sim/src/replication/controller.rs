@@ -253,9 +253,11 @@ impl Nameserver {
             preparations: preparations.collect(),
         };
 
-        // `Fault::OldView` delivers this message again later.
+        // `Fault::OldView` delivers this message again later, possibly without the earlier one that has the definition.
         if !message.views.is_empty() {
-            self.last_messages.insert(node, (stream.tablet.1, message.clone()));
+            let partition_count = context.splits.partitioning().count();
+            let duplicate = ControllerMessage { partition_count, ..message.clone() };
+            self.last_messages.insert(node, (stream.tablet.1, duplicate));
         }
 
         let arrives = context.now + context.latency();

@@ -45,8 +45,7 @@ impl ShardContext<'_> {
         for (node, incarnation) in &message.addresses {
             self.process.addresses.insert(*node, *incarnation);
         }
-        self.directory.partition_count =
-            self.directory.partition_count.max(message.partition_count);
+        self.update_partition_count(message);
         for (tid, options) in &message.tables {
             self.update_table_options(*tid, *options);
         }

@@ -1,7 +1,5 @@
 //! Fault injection and healing.
 
-use stela_types::ids::PartitionKey;
-
 use super::clock::MS;
 use super::context::{Event, NAMESERVER, trace};
 use super::fault::{Fault, FaultEnd, Role};
@@ -339,16 +337,12 @@ impl World {
         }
     }
 
-    /// Restarts a tablet that is still the leader of a replica which it has found corrupt. Its registration makes that
+    /// Restarts a tablet that still has a replica which it found corrupt while running. Its registration makes that
     /// replica untrusted, which the simulated operator needs for an unclean election.
-    fn restart_corrupt_leader(&mut self, node: usize) {
-        let is_corrupt_leader = |key: &PartitionKey| {
-            self.machines[node].has_corrupt_replica(*key)
-                && self.role(node, *key) == Some(Role::Candidate)
-        };
-        if self.context.profile.allow_total_loss
-            && self.context.live_partitions.iter().any(is_corrupt_leader)
-        {
+    fn restart_if_corrupt(&mut self, node: usize) {
+        let machine = &self.machines[node];
+        let is_corrupt = machine.found_corrupt.iter().any(|key| machine.has_corrupt_replica(*key));
+        if is_corrupt && self.context.profile.allow_total_loss {
             self.stop(node);
         }
     }
@@ -364,7 +358,7 @@ impl World {
         self.nameserver.set_auto_failover(!self.context.is_recovering_manually, &mut self.context);
 
         for node in 0..self.machines.len() {
-            self.restart_corrupt_leader(node);
+            self.restart_if_corrupt(node);
 
             let machine = &mut self.machines[node];
             machine.extra_sync_ms = 0;

@@ -177,14 +177,15 @@ impl Nameserver {
     /// Returns whether a partition needs an unclean election (R16): no member is electable although all its tablets are
     /// healthy, and the former leader's lease cannot be valid or it has declined its election.
     fn is_stuck(&self, key: PartitionKey, partition: &Partition, context: &Context) -> bool {
+        let declining_leader = self.declining_leader(key);
         let none_electable = partition
             .in_sync
             .iter()
+            .filter(|member| Some(member.tablet) != declining_leader)
             .all(|member| !self.state.is_electable(partition, member.tablet));
         let all_healthy =
             partition.replicas.iter().all(|replica| self.state.is_healthy(replica.tablet));
-        let has_no_leader =
-            self.has_no_lease(partition, context) || self.declining_leader(key).is_some();
+        let has_no_leader = self.has_no_lease(partition, context) || declining_leader.is_some();
         none_electable && all_healthy && has_no_leader
     }
 

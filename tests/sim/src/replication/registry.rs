@@ -85,7 +85,7 @@ impl World {
             );
 
             machine.lost_data = false;
-            machine.found_corrupt.clear();
+            machine.found_corrupt.retain(|key| machine.disk.is_corrupt(*key));
             self.nameserver.nodes_with_data_loss.remove(&node);
             self.context.reached(Point::Registered, node);
 

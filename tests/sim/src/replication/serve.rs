@@ -67,7 +67,9 @@ impl ShardContext<'_> {
             // A leader has all surviving entries, so it may answer anyway. The client may have seen an `ack=leader`
             // write that has since been lost (R34).
             let env = self.process.shard.env();
-            let is_current_leader = replica.core.leads() && replica.has_applied_inherited_entries();
+            let is_current_leader = replica.core.leads()
+                && replica.has_applied_inherited_entries()
+                && replica.unapplied_entries() == 0;
             if !(is_current_leader && replica.core.may_read(self.now, self.now, &env).is_ok()) {
                 return self.reply_to_client(request, Outcome::Rejected(hint));
             }

@@ -137,7 +137,7 @@ pub struct Machine {
     pub clean: bool,
     /// Whether the machine has lost written data and no incarnation has registered since.
     pub lost_data: bool,
-    /// The partitions that were found corrupt since the last registration.
+    /// The partitions that a running process has found corrupt.
     pub found_corrupt: BTreeSet<PartitionKey>,
     /// The children whose rows were lost before their seed, and have not been replicated again.
     pub lost_seeds: BTreeSet<PartitionKey>,

@@ -231,6 +231,7 @@ impl World {
             Event::StaleMessage(node, generation, message) => {
                 if self.is_running(node, generation) && self.paused_until(node).is_none() {
                     self.machines[node].with_process(&mut self.context, |shard_context| {
+                        shard_context.update_partition_count(&message);
                         for (options, view) in &message.views {
                             if shard_context.process.shard.partitions.contains_key(&view.key) {
                                 shard_context.apply_view(*options, view.clone());

@@ -98,6 +98,12 @@ impl World {
             }
 
             let log = self.machines[node_of(partition.leader)].disk.written(*key);
+            if let Some(offset) = splits.find_revived_entry(key.pid, log) {
+                oracle.report_violation(format_args!(
+                    "{key}: entry {offset} follows a split point, but is older than the split"
+                ));
+            }
+
             let stored = splits.stored_keys(key.pid, log, log.last());
             let mut rows = BTreeSet::new();
             for (_, entry) in log.entries_from(Offset(1)) {

@@ -28,7 +28,7 @@ pub const TRIGGERS: &[FaultTrigger] = &[
     FaultTrigger::new(Point::Prepared, Fault::NameserverFailover, 15).delayed(50),
     FaultTrigger::new(Point::Switched, Fault::PowerCut, 100),
     FaultTrigger::new(Point::Switched, Fault::Blackout, 50),
-    FaultTrigger::new(Point::Switched, Fault::LogCorruption, 30),
+    FaultTrigger::new(Point::Switched, Fault::Kill, 30),
     FaultTrigger::new(Point::Switched, Fault::FullDisk, 50),
     FaultTrigger::new(Point::Switched, Fault::WrongSuspicion, 50),
     FaultTrigger::new(Point::Switched, Fault::NameserverFailover, 50),

@@ -43,18 +43,24 @@ impl Nameserver {
     pub fn declining_leader(&self, key: PartitionKey) -> Option<TabletId> {
         let partition = self.state.partitions.get(&key)?;
         let report = self.volatile.report_of(&self.state, key, partition.leader)?;
-        let is_child = partition.split_points.iter().any(|point| point.child == key.pid);
+        let point = partition.split_points.iter().find(|point| point.child == key.pid)?.last;
+        let lacks_point = partition.uncleans == 0
+            && (report.offset < point.offset || report.last_epoch < point.epoch);
         let has_declined = report.epoch == partition.epoch && !report.leading;
 
-        (is_child && has_declined && self.state.is_leader_running(partition))
+        (lacks_point && has_declined && self.state.is_leader_running(partition))
             .then_some(partition.leader)
     }
 
     /// Informs the oracles if the command has just created a child.
-    pub fn observe_split(&self, split: &SplitPartition, context: &mut Context) {
+    pub fn observe_split(&mut self, split: &SplitPartition, context: &mut Context) {
         let key = PartitionKey { pid: split.point.child, ..split.key };
         let is_new = key.pid.0 == context.splits.partitioning().count();
         let Some(child) = self.state.partitions.get(&key).filter(|_| is_new) else { return };
+
+        // The parent gives up the replicas outside its in-sync set, as a leader does with its next write (S3).
+        let eligible = child.eligibility.replicas.iter();
+        self.revocations.extend(eligible.map(|tablet| (split.key, node_of(*tablet))));
 
         context.oracle.start_child(split.key, key, split.point.last, child.uncleans);
         context.splits.record_split(split.point.last, child.epoch);

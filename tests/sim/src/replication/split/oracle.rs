@@ -58,6 +58,15 @@ impl SplitHistory {
         Some(split.point)
     }
 
+    /// Returns an entry of a parent that was written before a split, but follows its split point, so that the child
+    /// lacks it.
+    pub(super) fn find_revived_entry(&self, pid: PartitionId, log: &Log) -> Option<Offset> {
+        self.decided.iter().filter(|split| split.parent.pid == pid).find_map(|split| {
+            let offset = split.point.offset.next();
+            (log.entry(offset)?.epoch < split.epoch).then_some(offset)
+        })
+    }
+
     /// Returns the keys that a partition owns in an epoch.
     fn owned_keys(&self, pid: PartitionId, epoch: Epoch) -> KeySpace {
         let latest =

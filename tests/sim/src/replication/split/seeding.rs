@@ -60,6 +60,12 @@ impl ShardContext<'_> {
         true
     }
 
+    /// Adopts the table's partition count, which must precede the views of a message.
+    pub fn update_partition_count(&mut self, message: &ControllerMessage) {
+        self.directory.partition_count =
+            self.directory.partition_count.max(message.partition_count);
+    }
+
     /// Updates the state of the splits after all views of a message have been applied or held.
     pub fn update_splits(&mut self, message: &ControllerMessage) {
         let splits = &mut self.process.splits;
