@@ -117,7 +117,12 @@ impl Request {
     pub(crate) fn depends_on_key_space(&self, table: &Table) -> bool {
         let Self::Delete(delete) = self else { return false };
         let affects_other_indexes = !delete.only_there && table.live_indexes().count() > 1;
-        delete.rows.is_empty() && (delete.dimensions.is_empty() || affects_other_indexes)
+        if delete.rows.is_empty() {
+            return delete.dimensions.is_empty() || affects_other_indexes;
+        }
+
+        // Deleting these rows is the first step of such a deletion. A caller without a count could not finish it.
+        affects_other_indexes && self.target().partition_num == 0
     }
 
     #[inline]

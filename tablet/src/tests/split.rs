@@ -7,7 +7,7 @@ use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::code::Code;
 use stela_types::eligibility::EntryId;
 use stela_types::route::partition_of;
-use stela_types::schema::SplitCounts;
+use stela_types::schema::{Index, SplitCounts};
 use stela_types::split::{SPLIT_LEVEL, SplitPoint};
 
 use super::crash::check_every_crash_point;
@@ -218,6 +218,27 @@ async fn an_outdated_caller_gets_no_partial_result_even_after_a_metadata_rollbac
         assert_eq!(code(reply.status), expected);
 
         let delete = pb::DeleteRequest { target, ts: Some(5), ..Default::default() };
+        assert_eq!(code(running.submit(delete.into()).await.status), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_caller_without_a_count_cannot_begin_a_deletion_from_several_indexes() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = filled_parent(Disk::real(), dir.path(), false).await;
+    split_in_epoch(&running, 2).await;
+    let mut indexed = Table::clone(&table(2));
+    indexed.indexes.push(Index::new("second", &[]));
+    let tables = vec![Arc::new(indexed)];
+    assignments::apply(&running.applier, NameserverUpdate { tables, ..Default::default() })
+        .unwrap();
+
+    for (count, expected) in [(0, Code::PartitionSplit), (2, Code::Ok)] {
+        let key = keys_after_split(CHILD)[0].into();
+        let rows = vec![pb::DeletedRow { index: 0, key, ts: Some(1), value: "value".into() }];
+        let target = Some(target(CHILD, count));
+        let delete =
+            pb::DeleteRequest { target, rows, table_version: u32::MAX, ..Default::default() };
         assert_eq!(code(running.submit(delete.into()).await.status), expected);
     }
 }
