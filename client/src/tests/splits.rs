@@ -7,7 +7,7 @@ use stela_types::wire;
 
 use super::fixture::{client, ids, key, reject, stored, table_row};
 use super::{TEST_TIMEOUT, steps};
-use crate::{Code, ReadFrom, Row, WriteToken};
+use crate::{Code, Deletion, ReadFrom, Row, WriteToken};
 
 /// Makes the nameserver report that the only partition has split.
 fn announce_split(nameserver: &Nameserver, parent: &Tablet, child: &Tablet) {
@@ -85,6 +85,26 @@ async fn a_failed_comparison_writes_nothing_to_the_other_half() {
     assert!(client.put_if_newest(&table, row_of_both_halves(), None).await.unwrap().existed);
     assert_eq!(written_indexes(&parent).last(), Some(&vec![0]));
     assert!(written_indexes(&child).is_empty());
+}
+
+#[tokio::test]
+async fn a_retry_states_the_new_count_if_another_partition_has_split() {
+    let tablet = Tablet::start(|call| match &call.kind {
+        Some(pb::call::Kind::Delete(delete)) if delete.target.unwrap().partition_num == 3 => {
+            stored(1)
+        }
+        _ => reject(Code::PartitionSplit, "", 1),
+    });
+    let leaders = [tablet.endpoint.as_str(); 3];
+    let (client, table, nameserver) =
+        client(table_row(&leaders[..2], &leaders[..1]), TEST_TIMEOUT).await;
+    let mut row = table_row(&leaders, &leaders[..1]);
+    row.table.as_mut().unwrap().initial_partition_num = 2;
+    nameserver.metadata.lock().tables = vec![row];
+
+    let key = (0..).map(key).find(|key| table.partition_of(key) == 1).unwrap();
+    let outcome = client.delete(&table, 0, &key, Deletion::default()).await.unwrap();
+    assert_eq!(outcome.parts[0].pid, 1);
 }
 
 #[tokio::test]

@@ -143,7 +143,7 @@ pub(super) async fn write_part(
         // The route is chosen first, so that it cannot belong to a cluster whose partitions were not checked.
         let target = attempts.target();
         if table.routes.partitioning().count() != destination.partitioning.count() {
-            write.check_destination(table, destination)?;
+            attempts.address(write.updated_destination(table, destination)?);
         }
         let Some((connection, epoch)) = target else {
             should_retry = Box::pin(attempts.on_no_target()).await;
@@ -209,17 +209,20 @@ impl<'a> WriteState<'a> {
         }
     }
 
-    /// Fails unless the next attempt may still go to `destination`.
-    fn check_destination(
+    /// Returns the destination of the next attempt after the partition count has changed, or fails if the write must
+    /// not go to the same partition.
+    fn updated_destination(
         &self,
         table: &TableHandle,
         destination: Destination,
-    ) -> Result<(), WriteError> {
+    ) -> Result<Destination, WriteError> {
         let has_shared_id = matches!(self.id, WriteId::Once(_));
-        match KeySpaceState::of(destination.key_space(), table.routes.partitioning()) {
-            KeySpaceState::Current => Ok(()),
+        let partitioning = table.routes.partitioning();
+        match KeySpaceState::of(destination.key_space(), partitioning) {
+            // Some deletes need a count as soon as any partition has split.
+            KeySpaceState::Current => Ok(Destination { partitioning, ..destination }),
             // Only the parent knows the outcome of the earlier attempts.
-            KeySpaceState::Split if self.maybe_applied => Ok(()),
+            KeySpaceState::Split if self.maybe_applied => Ok(destination),
             // A larger partition would mistake the second of two parts with a shared id for a retry.
             KeySpaceState::Unknown if self.maybe_applied || has_shared_id => {
                 Err(self.error(missing_split_error(table)))
