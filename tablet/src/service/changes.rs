@@ -302,13 +302,22 @@ impl Read for pb::ChangesRequest {
 
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
-        if lost || after.next() < replica.entries.floor() {
+        let is_at_split = !lost && splits::is_next_entry(replica, after);
+        if lost || (after.next() < replica.entries.floor() && !is_at_split) {
             let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
             return Err(history_gone(reason));
         }
 
         let next_split = splits::next_watched(self, replica)?;
         if after == last {
+            return Ok(changes);
+        }
+
+        // The store remembers its split entries, so a watch passes them even on a replica that was copied since.
+        if is_at_split {
+            changes.offset = after.next();
+            let watched = next_split.filter(|entry| entry.offset == changes.offset);
+            changes.split = watched.map(|entry| splits::describe(&entry, replica)).transpose()?;
             return Ok(changes);
         }
 

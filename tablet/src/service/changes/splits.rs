@@ -33,10 +33,24 @@ pub(super) fn check_current_keys(
     }
 
     let target = request.target.unwrap_or_default();
-    if request.keys.is_empty() {
-        return replica.check_key_space(target);
+    let outcome = match &request.keys[..] {
+        [] => replica.check_key_space(target),
+        keys => {
+            keys.iter().try_for_each(|key| read::check_key(replica, target, request.index, key))
+        }
+    };
+    outcome.map_err(|error| with_known_code(request, error))
+}
+
+/// Replaces `PartitionSplit` for a client before version 0.5, whose watch would report any unknown code as an outdated
+/// tablet.
+fn with_known_code(request: &pb::ChangesRequest, error: Refusal) -> Refusal {
+    let knows_splits =
+        request.follows_splits || request.target.unwrap_or_default().partition_num != 0;
+    if knows_splits || error.code != Code::PartitionSplit {
+        return error;
     }
-    request.keys.iter().try_for_each(|key| read::check_key(replica, target, request.index, key))
+    Refusal::new(Code::WrongPartition, error.text)
 }
 
 /// Returns the first applied split after the request's offset that moves a watched key. It fails if one of them had
@@ -73,6 +87,11 @@ pub(super) fn next_watched(
         .find(|entry| entry.offset > after && moves_keys(entry)))
 }
 
+/// Returns whether the entry that follows `after` is an applied split entry.
+pub(super) fn is_next_entry(replica: &LocalReplica, after: Offset) -> bool {
+    replica.store.splits().iter().any(|entry| entry.offset == after.next())
+}
+
 /// Returns the position at which a watch continues in the child of a split.
 pub(super) fn describe(
     entry: &SplitEntry,
@@ -83,4 +102,19 @@ pub(super) fn describe(
     let split_point = entry.split_point.or_else(in_view);
     let after = split_point.ok_or_else(|| history_gone("the offset of a split is unknown"))?;
     Ok(pb::WatchedSplit { child: child.0, after: after.0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watch_of_an_older_client_gets_a_code_that_it_knows() {
+        for (follows_splits, code) in [(false, Code::WrongPartition), (true, Code::PartitionSplit)]
+        {
+            let request = pb::ChangesRequest { follows_splits, ..Default::default() };
+            let error = with_known_code(&request, Code::PartitionSplit.into());
+            assert_eq!(error, Refusal::new(code, Code::PartitionSplit.text()));
+        }
+    }
 }
