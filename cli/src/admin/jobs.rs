@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use stela_client::Admin;
 use stela_proto::nameserver::JobRow;
 
@@ -71,7 +71,10 @@ pub(super) async fn report_start(
     args: &JobArgs,
 ) -> Result<ExitCode> {
     if args.wait {
-        return wait(admin, id, &args.cluster).await;
+        let outcome = wait(admin, id, &args.cluster).await;
+        return outcome.map_err(|error| {
+            anyhow!("{kind} has started, but its progress cannot be shown: {error:#}")
+        });
     }
     args.cluster.print_answer(&Answer::done(format!(
         "{kind} is job {id}; stela ops show {id} --wait shows its progress"
