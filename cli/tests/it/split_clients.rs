@@ -48,8 +48,8 @@ async fn create_table(cluster: &Cluster) -> Arc<TableHandle> {
     open(cluster).await
 }
 
-fn split_into_four(cluster: &Cluster) {
-    let command = |mode| ["table", "split", "t", "--partitions=4", mode];
+fn split_into_eight(cluster: &Cluster) {
+    let command = |mode| ["table", "split", "t", "--partitions=8", mode];
     wait_until("the table can split", || cluster.try_stela(&command("--dry-run")).status == 0);
     cluster.stela(&command("--wait"));
 }
@@ -62,9 +62,9 @@ fn rows(serials: Range<u64>) -> Vec<(u64, u64, u64, String)> {
     serials.map(row).collect()
 }
 
-/// Returns a sensor that moves in both doublings.
+/// Returns a sensor that moves in every doubling.
 fn moving_sensor() -> u64 {
-    (0..KEYS).find(|sensor| partition_of(sensor.to_string().as_bytes(), 4).0 == 3).unwrap()
+    (0..KEYS).find(|sensor| partition_of(sensor.to_string().as_bytes(), 8).0 == 7).unwrap()
 }
 
 #[track_caller]
@@ -119,7 +119,7 @@ async fn scans_continue_across_splits() {
     let first_page = || cluster.http("GET", "/tables/t/rows?limit=20", "");
     let old_page = first_page();
 
-    split_into_four(&cluster);
+    split_into_eight(&cluster);
 
     traversed.extend(traversal.try_collect::<Vec<u64>>().await.unwrap());
     assert_complete_scan(traversed);
@@ -149,8 +149,10 @@ async fn writes_and_watches_continue_across_splits() {
     let key_token = table.watch::<Reading>().key(sensor).await.unwrap().token().clone();
     let old_write = table.put_all(&rows(0..OLD_ROWS)).once("old").await.unwrap();
     let mut watched = next_serials(&mut watch, 7).await;
+    let put_existing = || table.put(&row(sensor)).if_absent().once("existing");
+    assert!(put_existing().await.unwrap().existed);
 
-    split_into_four(&cluster);
+    split_into_eight(&cluster);
 
     // Each batch is sent once by the new partitioning and once by the old one.
     let new_table = open(&cluster).await;
@@ -160,6 +162,7 @@ async fn writes_and_watches_continue_across_splits() {
     }
     let count = table.count(sensor).read_from(ReadFrom::After(old_write.parts[0])).await;
     assert_eq!(count, Ok(ALL_ROWS / KEYS));
+    assert!(put_existing().await.unwrap().existed, "the retry has another outcome");
 
     watched.extend(next_serials(&mut watch, OLD_ROWS).await);
     let token = watch.token().to_string().parse().unwrap();
