@@ -162,6 +162,7 @@ async fn a_prepared_parent_shares_its_run_and_a_restart_does_not_seed_again() {
     assert_eq!(reports.iter().map(|report| report.modulus).collect::<Vec<_>>(), [2, 2]);
 
     assert_eq!(running.submit(put(CHILD, 3, &keys_after_split(CHILD))).await.offset, 3);
+    running.maintenance.make_snapshot(CHILD).await.unwrap();
     let before = [PARENT, CHILD].map(|key| stored_keys(&running.node, key));
     running.kill().await;
 
@@ -169,6 +170,9 @@ async fn a_prepared_parent_shares_its_run_and_a_restart_does_not_seed_again() {
     assignments::apply(&running.applier, election(&running.node, 2, 3)).unwrap();
     until_split(&running.node).await;
     assert_eq!([PARENT, CHILD].map(|key| stored_keys(&running.node, key)), before);
+    let inherited_outcome =
+        running.node.shard(CHILD).partitions[&CHILD].skipped_puts.was_skipped(Offset(2));
+    assert_eq!(inherited_outcome, Some(false));
 }
 
 #[tokio::test]

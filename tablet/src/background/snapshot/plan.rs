@@ -10,6 +10,7 @@ use stela_engine::snapshot::{Header, Snapshot};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
+use stela_types::wire::View;
 
 use super::{SnapshotError, SnapshotKind};
 use crate::background::Maintenance;
@@ -198,11 +199,22 @@ fn check_may_snapshot(replica: &LocalReplica, allow_corrupt: bool) -> Result<(),
     Ok(())
 }
 
+/// Returns whether a replica's log may start at a split point. A child has no earlier entries, but retries still need
+/// the outcomes that it has inherited.
+fn log_may_start_at_split(replica: &LocalReplica) -> bool {
+    let trimmed = replica.entries.last_trimmed();
+    let has_point =
+        |view: &View| view.split_points.iter().any(|point| point.last.offset == trimmed);
+    replica.store.table().split.is_some() && replica.core.view().is_none_or(has_point)
+}
+
 /// Returns the manifest that follows the active snapshot of a replica, without its runs.
 fn next_manifest(replica: &LocalReplica, offset: Offset) -> Manifest {
     let active = replica.store.snapshot().and_then(|snapshot| snapshot.header().manifest.as_ref());
     let mut skipped_puts = replica.skipped_puts.clone();
-    skipped_puts.forget_up_to(replica.entries.last_trimmed());
+    if !log_may_start_at_split(replica) {
+        skipped_puts.forget_up_to(replica.entries.last_trimmed());
+    }
     skipped_puts.truncate(offset);
     let sequence = active.map_or(0, |manifest| manifest.sequence).saturating_add(1);
     Manifest { sequence, indexes: Vec::new(), skipped_puts }
