@@ -111,7 +111,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
             // A table that only waited for this command has nothing to report.
             let OrphanedReplicas { table, is_in_metadata, partitions } = orphans;
             let copies: usize = partitions.values().map(|(_, endpoints)| endpoints.len()).sum();
-            if is_in_metadata && copies == 0 && adopted.is_ok() {
+            if is_in_metadata && partitions.is_empty() && adopted.is_ok() {
                 continue;
             }
 
@@ -214,9 +214,11 @@ async fn find_orphans(
 
     // A table with a partition that is not served is adopted even if it has no orphaned replica.
     let mut orphans: BTreeMap<u32, OrphanedReplicas> = BTreeMap::new();
+    let mut known: BTreeMap<u32, Definition> = BTreeMap::new();
     let mut listed_replicas: BTreeSet<(u32, u32, String)> = BTreeSet::new();
     for row in &tables {
         let Some(table) = &row.table else { continue };
+        known.insert(table.tid, Definition::try_from(table)?);
         let waits = row.partitions.iter().any(|partition| !partition.serving);
         if waits {
             let table = Definition::try_from(table)?;
@@ -232,30 +234,39 @@ async fn find_orphans(
             );
         }
     }
-    let tids = tables.iter().filter_map(|row| Some(row.table.as_ref()?.tid));
+    let tids = known.keys().copied();
     let served: BTreeSet<u32> = tids.filter(|tid| !orphans.contains_key(tid)).collect();
 
-    // A replica is orphaned if the metadata does not list it, unless its table is fully served.
+    // A replica is orphaned if the metadata does not list it, unless its partition is known and its table is fully
+    // served. One replica of every other table is inspected too, because its definition may reveal a split.
     for endpoint in tablets {
         let mut tablet = connect_when_reachable(endpoint, REACHABILITY_TIMEOUT).await?;
         let failed = || format!("{endpoint} does not answer");
         let statuses = tablet.get_table_status(GetTableStatusRequest::default()).await;
+        let mut inspected = BTreeSet::new();
         for row in statuses.with_context(failed)?.into_inner().rows {
-            if served.contains(&row.tid)
-                || listed_replicas.contains(&(row.tid, row.pid, endpoint.clone()))
-            {
+            let known_table = known.get(&row.tid);
+            let known_count = known_table.map_or(0, |table| table.partition_num);
+            let is_accounted_for = (served.contains(&row.tid) && row.pid < known_count)
+                || listed_replicas.contains(&(row.tid, row.pid, endpoint.clone()));
+            if is_accounted_for && !inspected.insert(row.tid) {
                 continue;
             }
 
             let request = TableSchemaRequest { tid: row.tid, pid: row.pid };
             let schema = tablet.table_schema(request).await.with_context(failed)?.into_inner();
+            let has_split =
+                schema.table.as_ref().is_some_and(|table| table.partition_num > known_count);
+            if is_accounted_for && !has_split {
+                continue;
+            }
             wire::outcome(schema.status.as_ref()).map_err(with_prefix(endpoint))?;
             let table = schema.table.context("a tablet sends no definition")?;
             let table = Definition::try_from(&table)?;
 
             let found = orphans.entry(row.tid).or_insert_with(|| OrphanedReplicas {
-                table: table.clone(),
-                is_in_metadata: false,
+                table: known_table.unwrap_or(&table).clone(),
+                is_in_metadata: known_table.is_some(),
                 partitions: BTreeMap::new(),
             });
             if found.table.created_index != table.created_index {
@@ -271,7 +282,9 @@ async fn find_orphans(
 
             let (epoch, endpoints) = found.partitions.entry(row.pid).or_default();
             *epoch = row.epoch.max(*epoch);
-            endpoints.push(endpoint.clone());
+            if !is_accounted_for {
+                endpoints.push(endpoint.clone());
+            }
         }
     }
     Ok(orphans)

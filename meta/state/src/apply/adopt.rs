@@ -27,8 +27,7 @@ impl Step<'_> {
         let tid = table.tid;
         let existing = self.state.tables.get(&tid);
         if existing.is_some_and(|existing| existing.created_index == table.created_index) {
-            self.adopt_children(table, partitions)?;
-            return self.adopt_replicas(tid, partitions);
+            return self.adopt_into_known_table(table, partitions);
         }
 
         let is_id_taken = existing.is_some() || self.state.tombstones.contains_key(&tid);
@@ -69,16 +68,12 @@ impl Step<'_> {
         Ok(Reply::Created(tid))
     }
 
-    /// Adds the partitions into which a known table has split since its state was saved.
-    fn adopt_children(
-        &mut self,
-        found: &Table,
-        partitions: &[AdoptedReplicas],
-    ) -> Result<(), Refusal> {
+    /// Adds replicas to a known table, and the partitions into which it has split since its state was saved.
+    fn adopt_into_known_table(&mut self, found: &Table, partitions: &[AdoptedReplicas]) -> Outcome {
         let tid = found.tid;
         let known = self.state.tables.get(&tid).ok_or(Code::TableNotFound)?;
         if found.split.is_none() || found.partition_num <= known.partition_num {
-            return Ok(());
+            return self.adopt_replicas(tid, partitions);
         }
 
         let was_recovered =
@@ -93,25 +88,41 @@ impl Step<'_> {
             Table { partition_num: found.partition_num, split: found.split, ..known.clone() };
         grown.validate()?;
 
-        // All endpoints are resolved before anything is stored, because an unknown one rejects the whole order.
+        // The children are built before anything is stored, because an unknown endpoint rejects the whole order.
         let mut children = Vec::new();
-        for (pid, replicas) in (0..).zip(partitions) {
-            self.tablets_of(replicas)?;
-            if pid >= known.partition_num {
-                children.push((
-                    PartitionKey::new(tid.0, pid),
-                    self.adopted_partition(found, replicas)?,
-                ));
-            }
+        for (pid, replicas) in (0..).zip(partitions).skip(known.partition_num as usize) {
+            let child = if replicas.endpoints.is_empty() {
+                self.lost_child(found, pid)?
+            } else {
+                self.adopted_partition(found, replicas)?
+            };
+            children.push((PartitionKey::new(tid.0, pid), child));
         }
 
+        let reply = self.adopt_replicas(tid, partitions)?;
         for (key, child) in children {
             self.state.partitions.insert(key, child);
             self.changed.insert(Key::Partition(key));
         }
         self.note_sync_option(&grown);
         self.redefine(grown);
-        Ok(())
+        Ok(reply)
+    }
+
+    /// Returns a child of which no replica was found. It gets empty replicas on the tablets of its first ancestor, and
+    /// has no leader until an operator decides (R16). The next adoption can still add a tablet that has returned.
+    fn lost_child(&self, table: &Table, pid: u32) -> Result<Partition, Refusal> {
+        let ancestor_pid = pid % table.partitioning().initial();
+        let ancestor = self.partition(PartitionKey::new(table.tid.0, ancestor_pid))?;
+        let endpoints = ancestor.replicas.iter().map(|replica| self.state.endpoint(replica.tablet));
+        let replicas = AdoptedReplicas { epoch: ancestor.epoch, endpoints: endpoints.collect() };
+
+        let mut child = self.adopted_partition(table, &replicas)?;
+        child.copies_unknown = true;
+        for replica in &mut child.replicas {
+            replica.doubt = Some(Doubt::Disk);
+        }
+        Ok(child)
     }
 
     /// Returns a partition of an adopted table, in which no replica is trusted.

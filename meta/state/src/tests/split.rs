@@ -16,6 +16,7 @@ use crate::op::OpStatus;
 use crate::order::{AdoptedReplicas, Alter, Order, TableRef};
 use crate::plan::{drains, plan, plan_split, split_preparations, waits_for};
 use crate::reply::Reply;
+use crate::state::Doubt;
 
 const JOB: JobId = JobId(1);
 const MIB: u64 = 1 << 20;
@@ -334,6 +335,22 @@ fn adoption_adds_the_partitions_of_lost_splits() {
     world.done(adopt);
     assert_eq!((definition(&world).partition_num, definition(&world).split), (2, found.split));
     assert!(world.of(PartitionKey::new(key.tid.0, 1)).epoch > Epoch(2));
+}
+
+#[test]
+fn a_child_without_any_replica_is_adopted_and_left_to_an_operator() {
+    let (mut world, key, [leader, ..]) = cluster();
+    let saved = world.state.clone();
+    world.done(split_table(2));
+    pass(&mut world);
+    let table = definition(&world).clone();
+    let partitions = vec![AdoptedReplicas { epoch: Epoch(0), endpoints: Vec::new() }; 2];
+
+    world.state = saved.recovered(1_000, world.now);
+    world.done(Command::Order(Order::Adopt { table, partitions }));
+    let child = world.of(PartitionKey::new(key.tid.0, 1));
+    assert!(child.copies_unknown && !world.of(key).copies_unknown);
+    assert_eq!(child.doubt(leader), Some(Doubt::Disk));
 }
 
 #[test]
