@@ -27,6 +27,8 @@ pub(crate) struct UnseededChild {
     pub(crate) view: View,
     /// Whether its seed is being written.
     is_seeding: bool,
+    /// Whether an attempt to seed it has failed.
+    has_failed: bool,
 }
 
 impl UnseededChild {
@@ -77,7 +79,10 @@ impl SplitAssignments {
     pub(crate) fn hold_view(&self, table: Arc<Table>, view: View) {
         let mut state = self.state.lock();
         let Some(child) = state.unseeded.get_mut(&view.key) else {
-            state.unseeded.insert(view.key, UnseededChild { table, view, is_seeding: false });
+            state.unseeded.insert(
+                view.key,
+                UnseededChild { table, view, is_seeding: false, has_failed: false },
+            );
             return;
         };
 
@@ -119,11 +124,25 @@ impl SplitAssignments {
         (key.pid.0 < state.known(&child.table).count()).then(|| child.clone())
     }
 
-    /// Records whether the seed of a child is being written.
-    pub(crate) fn set_seeding(&self, key: PartitionKey, is_seeding: bool) {
+    /// Records that the seed of a child is being written.
+    pub(crate) fn begin_seeding(&self, key: PartitionKey) {
         if let Some(child) = self.state.lock().unseeded.get_mut(&key) {
-            child.is_seeding = is_seeding;
+            child.is_seeding = true;
         }
+    }
+
+    /// Records that the seed of a child could not be written.
+    pub(crate) fn record_failure(&self, key: PartitionKey) {
+        if let Some(child) = self.state.lock().unseeded.get_mut(&key) {
+            child.is_seeding = false;
+            child.has_failed = true;
+        }
+    }
+
+    /// Counts the unseeded children whose seed has, or has not, failed.
+    pub(crate) fn count_unseeded(&self, has_failed: bool) -> u64 {
+        self.state.lock().unseeded.values().filter(|child| child.has_failed == has_failed).count()
+            as u64
     }
 
     /// Returns whether a seed that is being written is still wanted. It is not after the replica has been dropped, even

@@ -44,7 +44,9 @@ impl ReplicaTotals {
         for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
             totals.replicas.insert(state, 0);
         }
-        totals.replicas.insert("seeding", node.splits.unseeded_keys().len() as u64);
+        for (state, has_failed) in [("seeding", false), ("seed_failed", true)] {
+            totals.replicas.insert(state, node.splits.count_unseeded(has_failed));
+        }
 
         for shard in node.shards() {
             let now = Millis::now();

@@ -112,7 +112,7 @@ pub(super) fn begin(
     let source =
         if is_abandoned { SeedSource::Empty } else { choose_source(node, &child, attempts)? };
 
-    node.splits.set_seeding(key, true);
+    node.splits.begin_seeding(key);
     attempts.is_running = true;
     Some(source)
 }
@@ -202,7 +202,7 @@ pub(super) fn create_child(
         }
         Err(error) if node.splits.is_seeding(key) => {
             tracing::warn!(%key, %error, "cannot seed the replica of a new partition; will retry");
-            node.splits.set_seeding(key, false);
+            node.splits.record_failure(key);
         }
         // The replica has been dropped.
         Err(_) => {}

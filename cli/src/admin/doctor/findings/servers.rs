@@ -127,6 +127,17 @@ fn check_capacity(endpoint: &str, metrics: &ServerMetrics, findings: &mut Findin
         }
     }
 
+    let unseeded = get("stela_tablet_replicas{state=\"seed_failed\"}");
+    if unseeded > 0.0 {
+        findings.add(
+            "split-stalled",
+            Level::Bad,
+            format!("{endpoint} cannot create {unseeded} replicas of a split"),
+            "No row is lost, but both halves of such a partition may be unavailable.",
+            "search the tablet's log for 'cannot seed' and remove the cause: the split resumes automatically",
+        );
+    }
+
     let corrupt = get("stela_tablet_replicas{state=\"damaged\"}");
     if corrupt > 0.0 {
         findings
