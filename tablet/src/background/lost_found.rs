@@ -75,6 +75,11 @@ impl IntactReplica {
     }
 }
 
+/// Returns whether an error means that the file system has no hard links.
+pub(crate) fn lacks_hard_links(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied)
+}
+
 /// A batch of records that is saved as one file.
 struct RecordBatch {
     first: Offset,
@@ -141,7 +146,6 @@ impl Maintenance {
             self.node.record_divergence(origin, key, &replica.offset_index, common);
             origin.shares_no_rows = replica.has_only_markers_up_to(common, &origin.table);
         }
-        let origin = origin.as_ref();
 
         // Divergent entries that the log no longer has exist only in the snapshot.
         let first_in_log = replica.offset_index.first().unwrap_or(replica.last.next());
@@ -149,7 +153,19 @@ impl Maintenance {
         if first_in_log > first
             && let Some(snapshot) = &replica.snapshot
         {
-            self.save_snapshot_files(key, snapshot.files().map(|file| file.path()), origin)?;
+            self.save_snapshot_files(
+                key,
+                snapshot.files().map(|file| file.path()),
+                origin.as_ref(),
+            )?;
+
+            // A child's log lacks the entries before its split point (S5), so its snapshot is saved even after a recent
+            // divergence. The entries that follow a known divergence are still only this replica's.
+            if let Some(origin) = &mut origin {
+                let is_child = origin.table.partitioning().parent_of(key.pid).is_some();
+                origin.shares_no_rows |= is_child && common > Offset(0);
+            }
+
             // Each row is saved once, unless the tablet may return to a version that reads only the records.
             if self.node.level() >= ORIGIN_LEVEL {
                 next = next.max(snapshot.header().offset.next());
@@ -176,7 +192,7 @@ impl Maintenance {
                 last_record.epoch(),
                 (next, last_record.offset()),
                 &raw,
-                origin,
+                origin.as_ref(),
             )?;
             next = last_record.offset().next();
         }
@@ -299,17 +315,16 @@ impl Maintenance {
             self.node.files.set_origin(&name, origin)?;
         }
 
+        // A serving leader still needs its files, so they must not be moved.
+        let is_serving =
+            |replica: &LocalReplica| replica.core.serving() && !replica.health.is_suspended();
+        let may_move = !self.node.shard(key).partitions.get(&key).is_some_and(is_serving);
         match disk.link(path, &saved_path) {
             // An earlier attempt created the link; snapshot names are never reused.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             // Some file systems have no hard links. After a rename, a crash before the replica is deleted leaves it
             // without its snapshot, and thus corrupt.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied
-                ) =>
-            {
+            Err(error) if may_move && lacks_hard_links(&error) => {
                 disk.rename(path, &saved_path)?;
             }
             linked => linked?,

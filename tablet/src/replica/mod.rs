@@ -92,6 +92,8 @@ pub struct LocalReplica {
     pub(crate) work: WorkCounter,
     /// The order to prepare for a split, while there is one.
     pub(crate) split_preparation: Option<SplitPreparation>,
+    /// The last epoch in which this leader has secured the rows that its repeated splits remove.
+    pub(crate) child_rows_saved_in: Epoch,
     loading: Option<Arc<LoadingProgress>>,
 }
 
@@ -197,6 +199,7 @@ impl LocalReplica {
             remote: RemoteState::default(),
             work: WorkCounter::default(),
             split_preparation: None,
+            child_rows_saved_in: Epoch(0),
             loading: None,
         }
     }

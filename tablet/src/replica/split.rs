@@ -6,6 +6,7 @@ use stela_shard::split::{Misrouted, Ownership};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionId;
 use stela_types::route;
+use stela_types::split::KeySpace;
 
 use super::LocalReplica;
 
@@ -39,6 +40,15 @@ impl LocalReplica {
     pub(crate) fn may_lack_split_point(&self, pid: PartitionId) -> bool {
         let is_child = self.store.table().split.is_some_and(|counts| pid.0 >= counts.initial);
         is_child && (self.core.view().is_none() || self.core.lacks_split_point())
+    }
+
+    /// Returns whether a leader must secure its rows before it splits the key space `parent`. After an unclean election
+    /// that has lost the split entry, the child may have lost these rows too.
+    pub(crate) fn must_save_child_rows(&self, parent: KeySpace) -> bool {
+        let Some(view) = self.core.view() else { return false };
+        let point = view.split_point(parent.child_half().pid);
+        point.is_some_and(|point| view.last_unclean > point.epoch)
+            && self.child_rows_saved_in != self.core.epoch()
     }
 
     /// Checks that both the table's definition and the store assign a key to this replica (S9).

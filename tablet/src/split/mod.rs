@@ -5,10 +5,13 @@
 //!    knows all of it.
 //! 3. The task in [`progress`] writes the child's [`seed`] (S5), and lets the parent append and apply its split entry
 //!    (S4, S6).
+//!
+//! If an unclean election makes a parent repeat its split, [`salvage`] first saves the rows that no local child takes.
 
 mod counts;
 mod preparation;
 mod progress;
+mod salvage;
 mod seed;
 
 pub(crate) use self::counts::{keep_partition_count, on_update_complete};

@@ -12,10 +12,12 @@ use stela_shard::outputs::commit;
 use stela_types::ids::PartitionKey;
 use tokio::task::JoinSet;
 
+use super::salvage::{StaleParent, secure_rows};
 use super::seed::{self, SeedAttempts};
 use crate::background::Maintenance;
 use crate::node::{Node, ShardContext};
 use crate::write::prepare_append;
+use crate::write::replicated_leader::prepare_write;
 
 /// How often to check the parents for which children are waiting.
 const SEED_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -29,6 +31,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
     let node = &maintenance.node;
     let mut children: BTreeMap<PartitionKey, SeedAttempts> = BTreeMap::new();
     let mut running: JoinSet<(PartitionKey, bool)> = JoinSet::new();
+    let mut salvage = JoinSet::new();
 
     loop {
         children.retain(|key, attempts| attempts.is_running || node.splits.awaits_seed(*key));
@@ -42,13 +45,18 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
                     .spawn_blocking(move || (key, seed::create_child(&maintenance, key, source)));
             }
         }
-        advance_parents(node);
+
+        let stale_parents = advance_parents(node);
+        if !stale_parents.is_empty() && salvage.is_empty() {
+            salvage.spawn(secure_rows(maintenance.clone(), stale_parents));
+        }
 
         let interval = if children.is_empty() { IDLE_POLL_INTERVAL } else { SEED_POLL_INTERVAL };
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = node.signals.split.notified() => {}
             () = tokio::time::sleep(interval) => {}
+            Some(_) = salvage.join_next() => {}
             Some(Ok((key, has_succeeded))) = running.join_next() => {
                 if has_succeeded {
                     children.remove(&key);
@@ -61,15 +69,18 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
 }
 
 /// Applies the split entries that no longer wait for a seed (S6), and appends those that leaders owe (S4).
-fn advance_parents(node: &Node) {
+/// Returns the leaders whose rows must be secured first.
+fn advance_parents(node: &Node) -> Vec<StaleParent> {
+    let mut stale_parents = Vec::new();
     for tid in node.splits.split_tables() {
         node.with_each_shard(|context| {
             for key in context.shard.keys_of_table(tid) {
                 resume_applying(context, key);
-                append_owed_splits(context, key);
+                stale_parents.extend(append_owed_splits(context, key));
             }
         });
     }
+    stale_parents
 }
 
 fn resume_applying(context: &mut ShardContext<'_>, key: PartitionKey) {
@@ -86,16 +97,23 @@ fn resume_applying(context: &mut ShardContext<'_>, key: PartitionKey) {
     context.shard.mark_report_changed(key);
 }
 
-fn append_owed_splits(context: &mut ShardContext<'_>, key: PartitionKey) {
-    let Some(replica) = context.shard.partitions.get_mut(&key) else { return };
+/// Appends the split entries that a leader owes, or returns the leader if its rows must be secured first.
+fn append_owed_splits(context: &mut ShardContext<'_>, key: PartitionKey) -> Option<StaleParent> {
+    let replica = context.shard.partitions.get_mut(&key)?;
     let is_serving = replica.core.serving() && !replica.health.is_suspended();
 
     // An inherited entry may be the split entry.
-    if is_serving
-        && replica.has_applied_inherited_entries()
-        && replica.owed_split(replica.ownership(key.pid)).is_some()
-    {
-        // The next round retries.
-        let _ = prepare_append(context.node, replica, key, &mut context.work);
+    if !is_serving || !replica.has_applied_inherited_entries() {
+        return None;
     }
+    let key_space = replica.owed_split(replica.ownership(key.pid))?;
+    if replica.must_save_child_rows(key_space) {
+        // A leader that copies its entries from another cluster appends no split entry.
+        prepare_write(context.node, replica, key, &mut context.work).ok()?;
+        return Some(StaleParent { key, epoch: replica.core.epoch(), key_space });
+    }
+
+    // The next round retries.
+    let _ = prepare_append(context.node, replica, key, &mut context.work);
+    None
 }

@@ -267,6 +267,23 @@ async fn the_parent_keeps_all_rows_until_the_update_is_complete() {
 }
 
 #[tokio::test]
+async fn an_uncleanly_elected_parent_saves_the_rows_that_no_local_child_takes() {
+    for (local_partitions, last_unclean, is_saved) in [(1, 3, true), (2, 3, false), (1, 0, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let running = filled_parent(Disk::real(), dir.path(), false).await;
+        let mut update = election(&running.node, 2, 3);
+        update.views.truncate(local_partitions);
+        update.views[0].1.last_unclean = Epoch(last_unclean);
+        assignments::apply(&running.applier, update).unwrap();
+
+        let has_split = |parent: &LocalReplica| !parent.store.splits().is_empty();
+        until_replica(&running.node, PARENT, "the parent has split", has_split).await;
+        let saved_files = fs::read_dir(running.node.files.lost_and_found()).unwrap_or_default();
+        assert_eq!(!saved_files.is_empty(), is_saved);
+    }
+}
+
+#[tokio::test]
 async fn a_failed_seed_is_retried() {
     let dir = tempfile::tempdir().unwrap();
     let (running, recorder) = stuck_split(dir.path()).await;

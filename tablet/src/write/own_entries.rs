@@ -76,6 +76,10 @@ pub(crate) fn prepare_append(
 
     replicated_leader::prepare_write(node, replica, key, work)?;
     while let Some(parent) = replica.owed_split(replica.ownership(key.pid)) {
+        if replica.must_save_child_rows(parent) {
+            return Err(Code::NotServing.into());
+        }
+
         let point = replica.core.view().and_then(|view| view.split_point(parent.child_half().pid));
         let offset = replica.core.last().next();
         let entry = SplitEntry { parent, offset, split_point: point.map(|point| point.offset) };
