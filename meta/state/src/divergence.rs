@@ -154,6 +154,13 @@ impl State {
         self.tables.values().find(|table| table.stream == Some(stream))
     }
 
+    /// Returns whether the table's repair lists partitions that a split has yet to create. It copies nothing until then.
+    #[must_use]
+    pub fn repair_awaits_split(&self, stream: StreamId, repair: &Repair) -> bool {
+        let table = self.table_of_stream(stream);
+        table.zip(repair.partitions.last()).is_some_and(|(table, pid)| pid.0 >= table.partition_num)
+    }
+
     /// Returns whether a repair has yet to replace this partition.
     #[must_use]
     pub fn awaits_repair(&self, key: PartitionKey) -> bool {

@@ -3,10 +3,11 @@
 //! The planner and the state machine share them, so a leader never surrenders for a split that would be rejected.
 
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{JobId, TableId};
+use stela_types::ids::{JobId, StreamId, TableId};
 use stela_types::schema::{SplitCounts, Table, limits};
 use stela_types::split::{MIGRATION_TABLE, SPLIT_LEVEL};
 
+use crate::divergence::Repair;
 use crate::job::SplitJob;
 use crate::state::State;
 
@@ -23,7 +24,8 @@ impl State {
     }
 
     /// Returns the partition count at the end of the table's unfinished split, if it has one.
-    pub(crate) fn split_target(&self, table: &Table) -> Option<u32> {
+    #[must_use]
+    pub fn split_target(&self, table: &Table) -> Option<u32> {
         let begun = table.split.filter(|_| table.is_splitting()).map(|split| split.target);
         begun.or_else(|| self.split_job(table.tid).map(|(_, split)| split.target))
     }
@@ -60,6 +62,26 @@ impl State {
             return Err(Refusal::new(Code::OpExists, text));
         }
         Ok(())
+    }
+
+    /// Returns the target of the split that must start for a repair, if the table lacks some of its partitions (X17).
+    pub(crate) fn split_for_repair(
+        &self,
+        stream: StreamId,
+        repair: &Repair,
+    ) -> Result<Option<u32>, Refusal> {
+        let Some((table, last)) = self.table_of_stream(stream).zip(repair.partitions.last()) else {
+            return Ok(None);
+        };
+        let count = self.split_target(table).unwrap_or(table.partition_num);
+        if last.0 < count {
+            return Ok(None);
+        }
+
+        let factor = (last.0.min(limits::PARTITIONS) / count + 1).next_power_of_two();
+        let target = count * factor;
+        self.check_split(table, target)?;
+        Ok(Some(target))
     }
 
     /// Fails if the table has an unfinished split.
@@ -129,7 +151,10 @@ impl State {
             );
             return Err(Refusal::new(Code::IndexFilling, text));
         }
-        if table.stream.is_some_and(|stream| self.divergence().repairs.contains_key(&stream)) {
+        if let Some(stream) = table.stream
+            && let Some(repair) = self.divergence().repairs.get(&stream)
+            && !self.repair_awaits_split(stream, repair)
+        {
             let text = "the table is being repaired from another cluster: wait for the repair, or cancel it";
             return Err(Refusal::new(Code::OpExists, text));
         }

@@ -231,7 +231,7 @@ fn prompt(request: &RepairTable, target: &SiteRow, elections: &[Election]) -> St
         target.alias, request.from
     );
     if target.is_primary {
-        text.push_str(" A partition rejects writes while it is copied.");
+        text.push_str(" A partition rejects writes while it is copied. The table first splits if it has fewer partitions.");
     }
     if !elections.is_empty() {
         text.push_str(&format!(

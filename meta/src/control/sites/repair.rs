@@ -51,7 +51,12 @@ impl Control {
     /// Returns the running repairs for the tablets. They are read from the metadata, so that no tablet learns of a
     /// later election, or of a restored table, before them.
     pub(in crate::control) fn repair_orders(&self) -> Vec<heartbeat::RepairOrder> {
-        let repairs = self.group.store().read(State::divergence).repairs;
+        let repairs = self.group.store().read(|state| {
+            let mut repairs = state.divergence().repairs;
+            repairs.retain(|stream, repair| !state.repair_awaits_split(*stream, repair));
+            repairs
+        });
+
         let mut orders = Vec::new();
         for (stream, repair) in repairs {
             let sites = self.sites.state.lock();
@@ -121,22 +126,23 @@ impl SitesState {
             return Err(Refusal::new(Code::Behind, text));
         }
 
-        // A standby with fewer partitions splits for the repair, but partitions cannot be merged.
+        // The cluster with fewer partitions splits for the repair. Only a held table stays unchanged meanwhile.
         let stream = StreamId(source.stream);
         let source_count = source.commits.len();
         let count = state
             .table_of_stream(stream)
             .map_or(source_count, |table| table.partition_num as usize);
-        if count < source_count {
+        if count < source_count && source.held.is_none() {
             return Err(invalid(format!(
-                "the table has {source_count} partitions on {}, but only {count} on the primary: split it there \
-                 with stela table split, and then repeat the repair",
+                "the table has {source_count} partitions on {}, but only {count} on the primary: wait until stela \
+                 replication status --tables shows it as diverged, or until stela lost list there shows its rows",
                 request.from
             )));
         }
 
         let held_table = source.held.as_ref().map(Table::try_from).transpose()?;
-        let partitions = requested_partitions(request, count, held_table.is_some())?;
+        let partitions =
+            requested_partitions(request, count.max(source_count), held_table.is_some())?;
         if let Some(pid) = partitions.iter().find(|pid| source.unserved.contains(&pid.0)) {
             let text = format!(
                 "partition {pid} has no serving leader on {}: run stela doctor there, or name the other partitions",
@@ -222,7 +228,13 @@ impl SitesState {
     ) -> Vec<pb::RepairRow> {
         let describe = |(stream, repair): (StreamId, Repair)| {
             let table = state.table_of_stream(stream)?;
+            let awaits_split = state.repair_awaits_split(stream, &repair);
             let problem = repair.partitions.iter().find_map(|pid| {
+                if awaits_split {
+                    let text = "its split was canceled: start it again with stela table split";
+                    return state.split_target(table).is_none().then(|| text.to_owned());
+                }
+
                 let key = PartitionKey { tid: table.tid, pid: *pid };
                 let report =
                     self.progress.current_report(state, replication.role.generation(), key);

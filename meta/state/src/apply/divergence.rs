@@ -124,7 +124,12 @@ impl Step<'_> {
         }
 
         if let Some(restored) = restored {
+            // The split and the repair reach the catalog together. A split alone would make the source follow.
+            let split_target = self.state.split_for_repair(stream, repair)?;
             self.restore_table(stream, restored)?;
+            if let Some(target) = split_target {
+                self.add_split_job(restored.table.clone(), target, 0);
+            }
         } else if self.state.table_of_stream(stream).is_none() {
             return Err(Code::TableNotFound.into());
         }

@@ -47,7 +47,7 @@ impl Step<'_> {
         Ok(self.add_split_job(table, target, size_limit_mb))
     }
 
-    fn add_split_job(&mut self, table: Table, target: u32, size_limit_mb: u32) -> Reply {
+    pub(super) fn add_split_job(&mut self, table: Table, target: u32, size_limit_mb: u32) -> Reply {
         let job = self.new_job(JobKind::Split);
         let split = SplitJob {
             tid: table.tid,
@@ -123,6 +123,7 @@ impl Step<'_> {
         }
         self.redefine(grown);
         self.inherit_replication(key, child_key);
+        self.inherit_moved_leader(key, child_key);
         Ok(Reply::Version(self.version()))
     }
 

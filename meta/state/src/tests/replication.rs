@@ -14,7 +14,7 @@ use stela_types::split::SplitPoint;
 
 use super::{World, set, table};
 use crate::command::{Command, SplitPartition};
-use crate::divergence::Repair;
+use crate::divergence::{Repair, RestoredTable};
 use crate::mirror::{self, Catalog, MirrorPlan, TableReadiness};
 use crate::op::OpStatus;
 use crate::order::{Alter, Order, TableRef};
@@ -490,6 +490,34 @@ fn old_primary_holds_a_split_table_until_the_new_one_repeats_the_split() {
         split_once(&mut new, 4);
         let plan = follow(&mut old, &new, READY);
         assert_eq!((plan.followed.len(), plan.is_current), (1, is_current));
+    }
+}
+
+#[test]
+fn repair_splits_the_primary_while_its_source_stays_held() {
+    let [mut old, mut new] = pair_with_table();
+    let from = generation(&old).primary;
+    split_once(&mut old, 4);
+    split_once(&mut old, 4);
+    new.done(Command::Replication(ReplicationChange::FailOver(generation(&new))));
+    observe(&mut old, &new);
+    follow(&mut old, &new, READY);
+
+    let table = mirror::restored(table_t(&old), table_t(&new)).unwrap();
+    let stream = table.stream.unwrap();
+    let restored = Some(Box::new(RestoredTable { table, placement: Vec::new() }));
+    let partitions = (0..3).map(PartitionId).collect();
+    let repair = Repair { id: 1, from, partitions, is_forced: false, filled_version: None };
+    let begin = ReplicationChange::BeginRepair { stream, repair: repair.clone(), restored };
+    new.done(Command::Replication(begin));
+    let (job, _) = new.state.split_job(table_t(&new).tid).unwrap();
+
+    // The split pauses for the copy as soon as both clusters have the same partitions.
+    for awaits_split in [true, false] {
+        split_once(&mut new, 4);
+        assert!(follow(&mut old, &new, READY).followed.is_empty());
+        assert_eq!(new.state.repair_awaits_split(stream, &repair), awaits_split);
+        assert_eq!(new.state.after_next_split(table_t(&new), 4, Some(job)).is_ok(), awaits_split);
     }
 }
 

@@ -181,9 +181,9 @@ async fn fail_over_during_split(
     check_saved(east, table, 1000..1100).await
 }
 
-/// `east` is promoted without knowing of two splits. One is then repeated there, and the other is given up.
+/// `east` is promoted without knowing of three splits. One is repeated there, one is given up, and one is copied back.
 async fn fail_over_before_split(west: &mut Cluster, east: &mut Cluster) -> Result<()> {
-    let tables = ["repeated", "abandoned"];
+    let tables = ["repeated", "abandoned", "kept"];
     for table in tables {
         create(west, table).await?;
     }
@@ -203,11 +203,13 @@ async fn fail_over_before_split(west: &mut Cluster, east: &mut Cluster) -> Resul
         await_rows(west, table, 0..200).await?;
     }
 
-    let repair =
-        |from: &str| format!("replication repair --table {DB}.abandoned --from {from} --yes");
-    run_rejected(east, &repair("west"), "stela table split").await?;
-    site::run(west, &repair("east")).await?;
+    let repair = |table: &str, from: &str| {
+        format!("replication repair --table {DB}.{table} --from {from} --yes")
+    };
+    site::run(east, &repair("kept", "west")).await?;
+    site::run(west, &repair("abandoned", "east")).await?;
     split(east, "repeated", 8).await?;
+    await_equal(&[east, west], "kept", 4, 200).await?;
 
     for (table, partitions) in tables.into_iter().zip([8, INITIAL_PARTITIONS]) {
         await_equal(&[east, west], table, partitions, INITIAL_ROWS).await?;
