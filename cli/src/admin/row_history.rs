@@ -74,8 +74,12 @@ pub(super) async fn read(
     let mut histories = HashMap::new();
     for ((pid, index), mut search) in searches {
         let spans = lineage::read(client, table, pid, index).await?;
-        let start = divergence
-            .and_then(|divergence| Some((divergence.position_in(&spans)?, divergence.offset)));
+        let start = divergence.and_then(|divergence| {
+            // If the table has split later than the saved replica, the divergence is in an ancestor's log.
+            let candidates = &spans[..=divergence.position_in(&spans)?];
+            let position = candidates.iter().rposition(|span| span.after <= divergence.offset)?;
+            Some((position, divergence.offset))
+        });
         let starts_at_divergence = start.is_some();
         let (first_span, mut offset) = start.unwrap_or_default();
 

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use stela_common::fs;
+use stela_types::split::Partitioning;
 
 use crate::process::{Outcome, pipe, run, spawn};
 use crate::servers::{as_strs, nameserver};
@@ -268,6 +269,53 @@ fn lost_fields_are_merged_into_their_point() {
 
     let merged = points(&west);
     assert!(matches!(&merged[..], [point] if point.ends_with(",1,2,3")), "{merged:?}");
+}
+
+#[test]
+fn lost_writes_to_a_child_are_restored_unless_they_were_deleted() {
+    let split = |cluster: &Cluster| {
+        wait_until("the split", || {
+            cluster.try_stela(&["table", "split", "t", "--partitions=2", "--wait"]).status == 0
+        });
+    };
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create t 0 1 1");
+    replicate(&east, &west);
+    put(&east, "t", "key,value", &["shared,v"]);
+    wait_until("the standby has the row", || content(&west, "t").len() == 1);
+
+    // The histories diverge before the split point, so the child's seed is saved too.
+    stop(&mut west);
+    put(&east, "t", "key,value", &["early,v"]);
+    split(&east);
+    let partitioning = Partitioning::new(1, 2);
+    let mut keys = (0..100)
+        .map(|number| format!("k{number}"))
+        .filter(|key| partitioning.partition_of(key.as_bytes()).0 == 1);
+    let kept = keys.next().unwrap();
+    let deleted = keys.next().unwrap();
+    put(&east, "t", "key,value", &[format!("{kept},v"), format!("{deleted},v")]);
+
+    stop(&mut east);
+    restart(&mut west);
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    split(&west);
+    west.command(&format!("delete t {deleted}"));
+    restart(&mut east);
+
+    let child_tail = || {
+        files(&east, "t").into_iter().find(|file| {
+            let name = file["name"].as_str().unwrap();
+            name.starts_with("1_1_") && name.contains('-')
+        })
+    };
+    wait_until("the child's log is saved", || child_tail().is_some());
+    insert(&east, &child_tail().unwrap(), &[], 1, "1 rows conflict with deletes");
+    let restored = content(&west, "t");
+    assert!(restored.len() == 2 && restored[0].starts_with(&kept), "{restored:?}");
 }
 
 #[test]

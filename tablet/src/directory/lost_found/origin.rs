@@ -23,7 +23,7 @@ pub struct Origin {
     pub applied: Offset,
     /// The outcomes of the conditional puts up to `applied`.
     pub skipped_puts: SkippedPuts,
-    /// Whether the other replica is known to have had none of this replica's rows.
+    /// Whether the other replica is known to have had none of the rows in this file.
     pub shares_no_rows: bool,
     /// The last put that the other replica has too. It is recorded only for a table that replaces rows.
     pub shared_put: Option<SharedPut>,
