@@ -14,7 +14,7 @@ use stela_types::level::Level;
 use stela_types::schema::{Sync, Table};
 use stela_types::wire::Member;
 
-use super::catalog::initial_partition;
+use super::catalog::{initial_partition, new_replica};
 use super::{Outcome, Step};
 use crate::object::Key;
 use crate::order::AdoptedReplicas;
@@ -64,8 +64,25 @@ impl Step<'_> {
             let key = PartitionKey { tid, pid: PartitionId(pid) };
             self.state.partitions.insert(key, partition);
             self.changed.insert(Key::Partition(key));
+            self.add_missed_replicas(table, key);
         }
         Ok(Reply::Created(tid))
+    }
+
+    /// Gives an adopted child that has too few replicas further ones on its parent's tablets, because a tablet that was
+    /// down during the split has never created its own. They start outside the in-sync set.
+    fn add_missed_replicas(&mut self, table: &Table, key: PartitionKey) {
+        let Some(pid) = table.partitioning().parent_of(key.pid) else { return };
+        let Some(parent) = self.state.partitions.get(&PartitionKey { pid, ..key }) else { return };
+        let tablets: Vec<TabletId> = parent.replicas.iter().map(|replica| replica.tablet).collect();
+
+        let Some(child) = self.state.partitions.get_mut(&key) else { return };
+        for tablet in tablets {
+            if child.replicas.len() < table.replica_num as usize && child.replica(tablet).is_none()
+            {
+                child.replicas.push(new_replica(tablet));
+            }
+        }
     }
 
     /// Adds replicas to a known table, and the partitions into which it has split since its state was saved.
@@ -103,6 +120,7 @@ impl Step<'_> {
         for (key, child) in children {
             self.state.partitions.insert(key, child);
             self.changed.insert(Key::Partition(key));
+            self.add_missed_replicas(&grown, key);
         }
         self.note_sync_option(&grown);
         self.redefine(grown);

@@ -387,7 +387,7 @@ fn too_few_available(table: &Table) -> Refusal {
     Refusal::new(Code::TooFewTablets, text)
 }
 
-fn new_replica(tablet: TabletId) -> Replica {
+pub(super) fn new_replica(tablet: TabletId) -> Replica {
     Replica { tablet, was_leader: false, held: false, doubt: None }
 }
 
