@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{JobId, OpId, TableId, TabletId};
+use stela_types::ids::{JobId, OpId, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Hidden;
 
@@ -170,6 +170,21 @@ impl Step<'_> {
             self.enqueue_work(Some(id), piece);
         }
         Ok(Reply::Done)
+    }
+
+    /// Makes `post-upgrade` treat a new child like its parent, whose leader and temporary replica it has inherited.
+    pub(super) fn inherit_moved_leader(&mut self, parent: PartitionKey, child: PartitionKey) {
+        let mut upgraded = BTreeSet::new();
+        for (id, job) in self.state.jobs.iter_mut().rev() {
+            // Of the finished jobs, only a tablet's latest `pre-upgrade` is ever read again.
+            let is_latest = job.kind == JobKind::PreUpgrade && upgraded.insert(job.tablets.clone());
+            if (is_latest || !job.status.is_final())
+                && let Some(moved) = job.moved.iter().copied().find(|moved| moved.key == parent)
+            {
+                job.moved.push(MovedLeader { key: child, ..moved });
+                self.changed.insert(Key::Job(*id));
+            }
+        }
     }
 
     /// Counts a finished operation towards its job's totals.

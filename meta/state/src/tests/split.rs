@@ -334,7 +334,30 @@ fn adoption_adds_the_partitions_of_lost_splits() {
     world.state = saved.recovered(1_000, world.now);
     world.done(adopt);
     assert_eq!((definition(&world).partition_num, definition(&world).split), (2, found.split));
-    assert!(world.of(PartitionKey::new(key.tid.0, 1)).epoch > Epoch(2));
+    let child = world.of(PartitionKey::new(key.tid.0, 1));
+    assert!(child.epoch > Epoch(2));
+    assert_eq!((child.in_sync.len(), child.replicas.len()), (1, 3));
+}
+
+#[test]
+fn post_upgrade_also_hands_back_the_children() {
+    let mut world = World::new();
+    let [home, _] = ["a:1", "b:1"].map(|endpoint| world.register(endpoint));
+    world.done(Command::SetLevel { level: SPLIT_LEVEL });
+    world.create("t", &[&[home]]);
+    let start = |kind| {
+        let endpoints = vec!["a:1".into()];
+        Command::Order(Order::StartJob { kind, endpoints, allow_single_replica: false })
+    };
+
+    for command in [start(JobKind::PreUpgrade), split_table(4), start(JobKind::PostUpgrade)] {
+        world.done(command);
+        settle(&mut world);
+    }
+    let partitions = world.state.partitions.values();
+    let placement: Vec<_> =
+        partitions.map(|partition| (partition.leader, partition.replicas.len())).collect();
+    assert_eq!(placement, [(home, 1); 4]);
 }
 
 #[test]
