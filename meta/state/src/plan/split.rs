@@ -143,7 +143,27 @@ impl<'a> Pass<'a> {
             Some(next) => self.describe_next_split(&next),
             None => self.check_last_split(table).map(|()| "all partitions have split".to_owned()),
         };
-        activity.unwrap_or_else(|obstacle| obstacle.to_string())
+        activity.unwrap_or_else(|obstacle| {
+            self.describe_seeding(table).unwrap_or_else(|| obstacle.to_string())
+        })
+    }
+
+    /// Names the tablets that have yet to report their replica of the table's latest child, if it does not serve.
+    fn describe_seeding(&self, table: &Table) -> Option<String> {
+        let pid = PartitionId(table.partition_num.saturating_sub(1));
+        let key = PartitionKey { tid: table.tid, pid };
+        if table.split.is_none() || self.serving_report(key).is_some() {
+            return None;
+        }
+
+        let mut tablets = self.seeding_tablets(self.state.partitions.get(&key)?);
+        tablets.retain(|tablet| self.report(key, *tablet).is_none());
+        let endpoints: Vec<String> =
+            tablets.into_iter().map(|tablet| self.endpoint(tablet)).collect();
+        let hint = "if this persists, search the log there for \"cannot seed\"";
+        (!endpoints.is_empty()).then(|| {
+            format!("partition {pid} is being created on {}; {hint}", endpoints.join(", "))
+        })
     }
 
     fn describe_next_split(&self, next: &NextSplit<'_>) -> Result<String, Obstacle> {
