@@ -33,7 +33,7 @@ use stela_types::code::Refusal;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use self::children::KnownSplits;
+use self::children::{Continuation, KnownSplits};
 use crate::catalog::{self, BackupFolder};
 use crate::chunk::BackupChunk;
 use crate::completeness::Watermarks;
@@ -104,6 +104,8 @@ struct PartitionTask {
     known_splits: Option<KnownSplits>,
     /// Whether this pass ends before the split that creates the partition, so that it has nothing to upload.
     precedes_split: bool,
+    /// How the latest upload relates to the earlier chunks.
+    continuation: Continuation,
     /// The stored runs of the parent, which a new child may share.
     parent_runs: Vec<BackupChunk>,
 }
@@ -284,6 +286,7 @@ impl PartitionTask {
             wrote_snapshot: false,
             known_splits: None,
             precedes_split: false,
+            continuation: Continuation::InOwnLog,
             parent_runs: Vec::new(),
         }
     }
@@ -427,6 +430,7 @@ impl BackupCoordinator<'_> {
         let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(table_key).collect();
         let watermarks = Watermarks::read(self.client).await?;
         let mut written = self.back_up_partitions(tasks, 0, &watermarks).await?;
+        children::restart_unverified(&mut written);
 
         for _ in 0..MAX_PASSES {
             // The backup time comes from the tablets. The local clock serves only if none has reported a time.

@@ -78,13 +78,20 @@ struct BackupPlan {
 impl BackupPlan {
     /// Chooses the data for a backup up to the entry `to`, without pinning the log.
     /// `uncleans` is the partition's number of unclean elections, each of which may have replaced committed entries.
-    fn new(replica: &LocalReplica, request: &pb::BackupRequest, to: Offset, uncleans: u64) -> Self {
+    fn new(
+        log: &log::Log,
+        replica: &LocalReplica,
+        request: &pb::BackupRequest,
+        to: Offset,
+        uncleans: u64,
+    ) -> Self {
         // The previous backup can be continued if it ends in this log's history, and the next entry still exists.
         let after = Offset(request.after);
         let has_same_history = after == Offset(0)
             || (after <= to
                 && request.after_uncleans == uncleans
-                && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch));
+                && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch)
+                && !was_rolled_back(log, replica, request));
         let is_incremental = has_same_history && after.next() >= replica.entries.floor();
 
         let needs_snapshot = request.whole || !is_incremental;
@@ -116,6 +123,25 @@ impl BackupPlan {
         let offsets = self.split_points.iter().map(|point| point.last.offset);
         offsets.filter(|offset| *offset >= first).fold(to, Offset::min)
     }
+}
+
+/// Returns whether the entry at the end of the previous backup is newer than the chunk that has it. Offsets and epochs
+/// repeat after all disks of a cluster have been restored from snapshots, but the times of entries do not.
+fn was_rolled_back(log: &log::Log, replica: &LocalReplica, request: &pb::BackupRequest) -> bool {
+    let after = Offset(request.after);
+    let last_chunk = request.stored_runs.iter().find(|chunk| chunk.run.is_none());
+    let Some(last_chunk) = last_chunk.filter(|chunk| chunk.until != 0) else { return false };
+    if after < replica.entries.floor() {
+        return false;
+    }
+
+    // An unreadable entry proves nothing, so the backup starts over.
+    let target = request.target.unwrap_or_default();
+    let records = replica.entries.read(log, PartitionKey::new(target.tid, target.pid), after, 0);
+    records
+        .unwrap_or_default()
+        .first()
+        .is_none_or(|record| accepted_at(record.body()) > last_chunk.until)
 }
 
 /// A running backup of one partition.
@@ -263,7 +289,7 @@ impl PartitionBackupTask {
             let shard = self.node.shard(self.key);
             let replica = shard.partitions.get(&self.key).ok_or(Code::TableNotFound)?;
             check_caller_knows_splits(replica, request)?;
-            let plan = BackupPlan::new(replica, request, to, uncleans);
+            let plan = BackupPlan::new(&self.node.log, replica, request, to, uncleans);
             if plan.after >= to {
                 return Ok(plan);
             }

@@ -1,11 +1,14 @@
 //! Tests the effects of the `confset` keys for backups.
 
+use std::process::Command;
+
 use serde_json::{Value, json};
 use stela_common::clock::wall_ms;
 use stela_common::fs::{self, Disk};
 
 use super::cluster::{Cluster, rows, wait_until};
-use crate::process::run;
+use crate::process::{run, spawn};
+use crate::servers::{as_strs, nameserver};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Longer than the 5 s between two checks of the schedule, so that a nameserver that ignores the delay acts too early.
@@ -36,6 +39,40 @@ fn wait_for_backup(location: &str) -> u64 {
 /// Returns whether `stela doctor` reports the finding with this identifier.
 fn doctor_reports(cluster: &Cluster, finding: &str) -> bool {
     cluster.finding(finding).is_some()
+}
+
+/// Kills the servers, runs a shell command in their parent directory, and starts them again.
+fn restart_after(cluster: &mut Cluster, script: &str) {
+    cluster.tablets[0].kill();
+    cluster.nameserver.kill();
+    let status = Command::new("sh").args(["-c", script]).current_dir(cluster.root()).status();
+    assert!(status.unwrap().success());
+
+    let endpoint = cluster.nameserver_endpoint();
+    let (ip, _) = endpoint.split_once(':').unwrap();
+    cluster.nameserver = spawn(&as_strs(&nameserver(ip, cluster.root())));
+    cluster.nameserver.wait_for_line("nameserver ready");
+    cluster.tablets[0] = cluster.start_tablet(0, &[]);
+}
+
+#[test]
+fn a_backup_does_not_continue_the_history_that_a_rollback_has_abandoned() {
+    let (mut cluster, location) = cluster_with_location();
+    let back_up = ["backup", "create", "--log", "--to", &location];
+    cluster.stela(&back_up);
+
+    // Both histories have a put with the same offset and epoch.
+    for (script, value) in [
+        ("mkdir saved && cp -R nameserver tablet* saved", "abandoned"),
+        ("rm -r nameserver tablet* && mv saved/* .", "current"),
+    ] {
+        restart_after(&mut cluster, script);
+        cluster.command(&format!("put t k 2 {value}"));
+        cluster.stela(&back_up);
+    }
+
+    cluster.stela(&["restore", "--from", &location, "--table=t", "--as=restored"]);
+    assert_eq!(cluster.scan("restored", "k"), ["current", "v"]);
 }
 
 /// Once there is a schedule, the nameserver creates a backup that can be restored.

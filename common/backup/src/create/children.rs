@@ -12,6 +12,7 @@ use stela_types::split::SplitPoint;
 
 use super::{PartitionKey, PartitionTask, TableKey, table_key};
 use crate::chunk::BackupChunk;
+use crate::manifest::PartitionBackup;
 
 /// The splits that a partition's leader knew of when it chose the entries to upload.
 #[derive(Default)]
@@ -20,6 +21,18 @@ pub(super) struct KnownSplits {
     pub(super) count: u32,
     /// The split points that are in the partition's log.
     pub(super) points: Vec<SplitPoint>,
+}
+
+/// The relation of an upload to the earlier chunks of its partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Continuation {
+    /// It continues them, or there are none.
+    InOwnLog,
+    /// It continues a child's own chunks at its split point. The leader cannot check that they have its history,
+    /// because only the parent's log has that entry.
+    AtSplitPoint,
+    /// It has replaced them.
+    StartedOver,
 }
 
 /// The tasks of one pass.
@@ -106,18 +119,21 @@ impl PartitionTask {
         (table_key(&self.table), self.pid)
     }
 
+    fn parent(&self) -> Option<PartitionKey> {
+        let parent = self.table.partitioning().parent_of(PartitionId(self.pid))?;
+        Some((table_key(&self.table), parent.0))
+    }
+
     /// Returns the parent of a child that has no chunks of its own yet.
     fn parent_to_continue(&self) -> Option<PartitionKey> {
-        let parent = self.table.partitioning().parent_of(PartitionId(self.pid))?;
-        let is_new = self.stored.chunks.iter().all(|chunk| chunk.ancestor.is_some());
-        is_new.then(|| (table_key(&self.table), parent.0))
+        self.parent().filter(|_| self.stored.chunks.iter().all(|chunk| chunk.ancestor.is_some()))
     }
 
     /// Builds on the backup of the parent, if that has the history up to the split.
     fn inherit(&mut self, parent: &Self) {
         let Some(known) = &parent.known_splits else { return };
         self.previous_time = parent.previous_time;
-        self.parent_runs = parent.stored.runs().into_iter().cloned().collect();
+        self.parent_runs.extend(parent.stored.runs().into_iter().cloned());
 
         let point = known.points.iter().find(|point| point.child.0 == self.pid);
         let inherited = parent.stored.copy_for_child(parent.pid);
@@ -130,6 +146,30 @@ impl PartitionTask {
             self.stored = inherited;
         } else if let Some(stored) = point.and_then(|point| inherited.truncate_at(point.last)) {
             self.stored = stored;
+        } else if parent.continuation == Continuation::StartedOver {
+            // The chunks that an earlier backup has inherited may have another history.
+            self.stored = PartitionBackup::default();
+        }
+    }
+}
+
+/// Discards the chunks of each child that may have another history, because the backup of its parent has started over.
+/// The next pass treats it as a new child. Parents must precede their children.
+pub(super) fn restart_unverified(tasks: &mut [PartitionTask]) {
+    let mut restarted = BTreeSet::new();
+    for task in tasks {
+        let has_restarted_parent = task.parent().is_some_and(|parent| restarted.contains(&parent));
+        let is_unverified =
+            task.continuation == Continuation::AtSplitPoint || task.parent_to_continue().is_some();
+        if has_restarted_parent && is_unverified {
+            // Runs have random IDs, so they are valid in any history.
+            let discarded = std::mem::take(&mut task.stored);
+            task.parent_runs.extend(discarded.runs().into_iter().cloned());
+            task.continuation = Continuation::StartedOver;
+        }
+
+        if task.continuation == Continuation::StartedOver {
+            restarted.insert(task.key());
         }
     }
 }
@@ -209,6 +249,19 @@ mod tests {
         let mut waves = upload_parent(&[10, 20], 2);
         assert_eq!(waves.next_wave().unwrap().len(), 1);
         assert!(finish_pass(waves).is_empty());
+    }
+
+    #[test]
+    fn child_that_continues_at_its_split_point_starts_over_with_its_parent() {
+        for (parent, kept_chunks) in [(Continuation::InOwnLog, 2), (Continuation::StartedOver, 0)] {
+            let mut tasks = finish_pass(upload_parent(&[10, 20], 2));
+            extend(&mut tasks[1].stored, 1, 15);
+            tasks[0].continuation = parent;
+            tasks[1].continuation = Continuation::AtSplitPoint;
+
+            restart_unverified(&mut tasks);
+            assert_eq!(tasks[1].stored.chunks.len(), kept_chunks);
+        }
     }
 
     #[test]

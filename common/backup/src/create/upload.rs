@@ -11,7 +11,7 @@ use stela_types::level::Level;
 use stela_types::schema::Table;
 use stela_types::wire;
 
-use super::children::{KnownSplits, Waves};
+use super::children::{Continuation, KnownSplits, Waves};
 use super::{BackupCoordinator, BackupProgress, PartitionTask, RETRY_DELAY};
 use crate::chunk::BackupChunk;
 use crate::completeness::{COMPLETENESS_LEVEL, Watermarks};
@@ -214,13 +214,7 @@ impl BackupCoordinator<'_> {
             log: self.options.log,
             until,
             bytes_s: self.options.bytes_s,
-            stored_runs: task
-                .stored
-                .runs()
-                .into_iter()
-                .chain(&task.parent_runs)
-                .map(Into::into)
-                .collect(),
+            stored_runs: task.stored_files(until == 0),
             accepts_runs: true,
         };
 
@@ -262,9 +256,29 @@ impl BackupCoordinator<'_> {
 }
 
 impl PartitionTask {
+    /// Returns the runs that the location has. The first pass adds the last chunk, by whose time the leader recognizes
+    /// a backup of another history.
+    fn stored_files(&self, is_first_pass: bool) -> Vec<pb::BackupPiece> {
+        let last_chunks = self.stored.chunks.iter().filter(|chunk| chunk.last == self.stored.last);
+        let last_chunk = last_chunks.min_by_key(|chunk| chunk.until).filter(|_| is_first_pass);
+        let runs = self.stored.runs().into_iter().chain(&self.parent_runs);
+        runs.chain(last_chunk).map(Into::into).collect()
+    }
+
     /// Records the final reply of an upload. Returns whether the leader uploaded any chunk.
     fn record_upload(&mut self, reply: pb::BackupReply, level: Level) -> bool {
         let changed = !reply.pieces.is_empty();
+        let origin = reply.split_points.iter().find(|point| point.child == self.pid);
+        let ends_at_origin = origin.is_some_and(|point| point.offset == self.stored.last);
+        let has_own_chunks = self.stored.chunks.iter().any(|chunk| chunk.ancestor.is_none());
+        self.continuation = if reply.anew {
+            Continuation::StartedOver
+        } else if ends_at_origin && has_own_chunks {
+            Continuation::AtSplitPoint
+        } else {
+            Continuation::InOwnLog
+        };
+
         if reply.anew {
             // The leader's log does not continue from the end of the previous backup.
             self.stored.chunks.clear();
