@@ -80,6 +80,9 @@ impl MovedRuns<'_> {
             self.disk.rename(&from, &to)?;
             if is_new {
                 self.paths.push((from, to));
+            } else if fs::exists(&from) {
+                // A rename has no effect if both names are links to one file.
+                fs::remove(self.disk, &from)?;
             }
         }
 

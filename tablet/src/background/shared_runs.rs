@@ -54,7 +54,7 @@ impl Rewrites {
     ) -> Option<(PartitionKey, MergePlan)> {
         let now = Millis::now();
         let mut runs = SharedRuns::new();
-        let mut waiting_runs = BTreeSet::new();
+        let mut waiting_runs = maintenance.node.transfers.incoming_runs.lock().recent(now);
         let mut splitting_tables = BTreeSet::new();
 
         for shard in maintenance.node.shards() {

@@ -1,5 +1,7 @@
 //! Splits of a table with one partition, on a tablet that has the only replica.
 
+mod transfers;
+
 use std::io;
 
 use stela_common::fs::{self, Op, Recorder};

@@ -4,6 +4,7 @@
 //! copies to each follower, within the [`rate_limit`] that they all share. [`rebuild`](crate::replication::rebuild)
 //! performs the transfers.
 
+mod incoming_runs;
 mod job;
 mod rate_limit;
 mod source;
@@ -17,6 +18,7 @@ use stela_common::clock::Millis;
 use stela_types::ids::{PartitionKey, TabletId};
 use tokio::sync::{Notify, Semaphore};
 
+use self::incoming_runs::IncomingRuns;
 use self::job::FetchJobs;
 use self::source::SnapshotSources;
 
@@ -35,6 +37,7 @@ pub struct Transfers {
     pub(crate) sending: Arc<Semaphore>,
     pub(crate) sources: Mutex<SnapshotSources>,
     pub(crate) jobs: Mutex<FetchJobs>,
+    pub(crate) incoming_runs: Mutex<IncomingRuns>,
     /// Notified when a transfer may be ready to start.
     pub(crate) wake: Notify,
 }
@@ -49,6 +52,7 @@ impl Transfers {
             sending: Arc::new(Semaphore::new(MAX_CONCURRENT_TRANSFERS)),
             sources: Mutex::default(),
             jobs: Mutex::default(),
+            incoming_runs: Mutex::default(),
             wake: Notify::new(),
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
+use stela_common::clock::Millis;
 use stela_common::fs::{self, Disk};
 use stela_engine::snapshot::manifest::ManifestRun;
 use stela_engine::snapshot::{Header, RunFile, SnapshotFile, files};
@@ -16,6 +17,7 @@ use tonic::Status;
 use super::partial_file::{self, PartKind, PartialSnapshot};
 use super::receive::{POLL_INTERVAL, RebuildError};
 use super::send::blocking;
+use super::sibling_runs;
 use crate::node::Node;
 use crate::node::transfer::{MAX_CHUNK_BYTES, TransferProgress};
 
@@ -135,36 +137,55 @@ impl<S: Sender> Source<'_, S> {
     /// Fetches and verifies the runs of a snapshot that are not in the directory of incoming files yet.
     async fn fetch_runs(&self, header: &Header) -> Result<(), RebuildError> {
         let key = self.key;
-        let disk = self.node.files.disk();
+        let disk = self.node.files.disk().clone();
         let dir = self.node.files.incoming_dir();
         let runs: Vec<ManifestRun> =
             header.manifest.iter().flat_map(|manifest| manifest.runs()).copied().collect();
         let total = total_bytes(&runs);
 
-        let missing_runs = {
-            let disk = disk.clone();
-            let dir = dir.clone();
-            blocking(move || prepare_directory(&disk, &dir, key, runs)).await?
-        };
+        let new_runs = blocking(move || prepare_directory(&disk, &dir, key, runs)).await?;
+        let arrivals: Vec<_> = new_runs.iter().map(|run| (key.tid, run.id)).collect();
+        let node = self.node.clone();
+        let missing_runs = blocking(move || link_local_runs(&node, key, new_runs)).await?;
 
         let mut progress = TransferProgress { done: total - total_bytes(&missing_runs), total };
         for run in missing_runs {
             let target = TargetFile::Run { snapshot_id: header.id, run_id: run.id, progress };
-            let partial_path = self.fetch(target).await?;
-
-            // Only a verified run gets its final name, under which later attempts reuse it.
-            let final_path = files::run_of_partition(&dir, key, run.id);
-            let disk = disk.clone();
-            blocking(move || {
-                let verified = RunFile::open(&disk, &partial_path, run.id)
-                    .and_then(|run| run.file().read_back(&disk));
-                verified.inspect_err(|_| _ = fs::remove(&disk, &partial_path))?;
-                files::publish(&disk, &partial_path, &final_path)
-            })
-            .await?;
+            self.fetch_run(run, target).await?;
             progress.done += run.bytes;
         }
+
+        let incoming_runs = &self.node.transfers.incoming_runs;
+        incoming_runs.lock().record_arrivals(arrivals.into_iter(), Millis::now());
         Ok(())
+    }
+
+    /// Fetches and verifies a run, or links it if a concurrent transfer fetches it first.
+    async fn fetch_run(&self, run: ManifestRun, target: TargetFile) -> Result<(), RebuildError> {
+        let key = self.key;
+        let lock = self.node.transfers.incoming_runs.lock().fetch_lock((key.tid, run.id));
+        let _fetching = self.while_wanted(lock.lock()).await?;
+
+        let node = self.node.clone();
+        if blocking(move || sibling_runs::link(&node, key, run)).await? {
+            return Ok(());
+        }
+
+        let disk = self.node.files.disk().clone();
+        let dir = self.node.files.incoming_dir();
+        let final_path = files::run_of_partition(&dir, key, run.id);
+        blocking(move || partial_file::adopt_run(&disk, &dir, key, run.id)).await?;
+        let partial_path = self.fetch(target).await?;
+
+        // Only a verified run gets its final name, under which later attempts reuse it.
+        let disk = self.node.files.disk().clone();
+        let publish = move || {
+            let verified = RunFile::open(&disk, &partial_path, run.id)
+                .and_then(|run| run.file().read_back(&disk));
+            verified.inspect_err(|_| _ = fs::remove(&disk, &partial_path))?;
+            files::publish(&disk, &partial_path, &final_path)
+        };
+        Ok(blocking(publish).await?)
     }
 
     /// Fetches one file. Returns the path of the complete file.
@@ -262,7 +283,7 @@ impl<S: Sender> Source<'_, S> {
     }
 }
 
-/// Removes the incoming runs that are not among `runs`, and returns the missing ones if the disk has space for them.
+/// Removes the incoming runs that are not among `runs`, and returns the missing ones.
 fn prepare_directory(
     disk: &Disk,
     dir: &Path,
@@ -277,12 +298,27 @@ fn prepare_directory(
         let path = files::run_of_partition(dir, key, run.id);
         !RunFile::open(disk, &path, run.id).is_ok_and(|local| local.file().bytes() == run.bytes)
     });
-
-    let missing_bytes = total_bytes(&runs);
-    if missing_bytes > 0 {
-        partial_file::check_space(dir, missing_bytes)?;
-    }
     Ok(runs)
+}
+
+/// Links the runs that other partitions have, and returns the remaining ones if the disk has space for them.
+fn link_local_runs(
+    node: &Node,
+    key: PartitionKey,
+    runs: Vec<ManifestRun>,
+) -> io::Result<Vec<ManifestRun>> {
+    let mut missing_runs = Vec::new();
+    for run in runs {
+        if !sibling_runs::link(node, key, run)? {
+            missing_runs.push(run);
+        }
+    }
+
+    let missing_bytes = total_bytes(&missing_runs);
+    if missing_bytes > 0 {
+        partial_file::check_space(&node.files.incoming_dir(), missing_bytes)?;
+    }
+    Ok(missing_runs)
 }
 
 fn total_bytes(runs: &[ManifestRun]) -> u64 {

@@ -16,12 +16,13 @@
 //!
 //! [`send`] is the leader's side. On the follower, [`receive`] schedules the transfers and installs their snapshots,
 //! [`fetch`] downloads the files, and [`partial_file`] stores them. A standby cluster gets its first copy through the
-//! same code.
+//! same code. [`sibling_runs`] links the runs that the tablet already has.
 
 mod fetch;
 mod partial_file;
 mod receive;
 mod send;
+mod sibling_runs;
 
 pub(crate) use self::fetch::{Chunks, FileRequest, Sender, Source};
 pub(crate) use self::receive::{

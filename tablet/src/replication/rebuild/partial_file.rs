@@ -165,6 +165,25 @@ impl PartialSnapshot {
     }
 }
 
+/// Takes over the beginning of a run from an interrupted transfer of another partition of the table. The caller holds
+/// the run's fetch lock.
+pub(super) fn adopt_run(disk: &Disk, dir: &Path, key: PartitionKey, id: u64) -> io::Result<()> {
+    let partial = fs::read_dir(dir)?.into_iter().find_map(|path| {
+        let found = parse(PartKind::Run, &path)?;
+        (found.key.tid == key.tid && found.key != key && found.id == id).then_some((path, found))
+    });
+    let Some((path, FileName { created, total, .. })) = partial else { return Ok(()) };
+
+    remove_matching(disk, dir, |path| {
+        parse(PartKind::Run, path).is_some_and(|own| own.key == key)
+    })?;
+    match files::publish(disk, &path, &dir.join(name(PartKind::Run, key, created, id, total))) {
+        // The other partition has just discarded the file.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome,
+    }
+}
+
 /// Checks that the disk has room for `bytes` of incoming files.
 pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
     let free = fs::free_bytes(dir)?.available;
