@@ -129,9 +129,7 @@ impl BackupPlan {
 /// repeat after all disks of a cluster have been restored from snapshots, but the times of entries do not.
 fn was_rolled_back(log: &log::Log, replica: &LocalReplica, request: &pb::BackupRequest) -> bool {
     let after = Offset(request.after);
-    let last_chunk = request.stored_runs.iter().find(|chunk| chunk.run.is_none());
-    let Some(last_chunk) = last_chunk.filter(|chunk| chunk.until != 0) else { return false };
-    if after < replica.entries.floor() {
+    if request.after_time == 0 || after < replica.entries.floor() {
         return false;
     }
 
@@ -141,7 +139,7 @@ fn was_rolled_back(log: &log::Log, replica: &LocalReplica, request: &pb::BackupR
     records
         .unwrap_or_default()
         .first()
-        .is_none_or(|record| accepted_at(record.body()) > last_chunk.until)
+        .is_none_or(|record| accepted_at(record.body()) > request.after_time)
 }
 
 /// A running backup of one partition.

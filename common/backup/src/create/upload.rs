@@ -214,7 +214,9 @@ impl BackupCoordinator<'_> {
             log: self.options.log,
             until,
             bytes_s: self.options.bytes_s,
-            stored_runs: task.stored_files(until == 0),
+            // Only the first pass continues the chunks of an earlier backup.
+            after_time: if until == 0 { task.stored_until() } else { 0 },
+            stored_runs: task.stored_runs(),
             accepts_runs: true,
         };
 
@@ -256,13 +258,15 @@ impl BackupCoordinator<'_> {
 }
 
 impl PartitionTask {
-    /// Returns the runs that the location has. The first pass adds the last chunk, by whose time the leader recognizes
-    /// a backup of another history.
-    fn stored_files(&self, is_first_pass: bool) -> Vec<pb::BackupPiece> {
+    /// Returns an upper bound on the time of the last stored entry, by which the leader recognizes another history.
+    fn stored_until(&self) -> u64 {
         let last_chunks = self.stored.chunks.iter().filter(|chunk| chunk.last == self.stored.last);
-        let last_chunk = last_chunks.min_by_key(|chunk| chunk.until).filter(|_| is_first_pass);
-        let runs = self.stored.runs().into_iter().chain(&self.parent_runs);
-        runs.chain(last_chunk).map(Into::into).collect()
+        last_chunks.map(|chunk| chunk.until).min().unwrap_or(0)
+    }
+
+    /// Returns the runs that the location has.
+    fn stored_runs(&self) -> Vec<pb::BackupPiece> {
+        self.stored.runs().into_iter().chain(&self.parent_runs).map(Into::into).collect()
     }
 
     /// Records the final reply of an upload. Returns whether the leader uploaded any chunk.
