@@ -23,6 +23,12 @@ pub(super) fn link(node: &Node, key: PartitionKey, run: ManifestRun) -> io::Resu
         fs::remove(disk, &link_path)?;
     }
 
+    let has_split =
+        node.control().tables.get(&key.tid).is_some_and(|hosted| hosted.table.split.is_some());
+    if !has_split {
+        return Ok(false);
+    }
+
     // An installation may move a run from the first path to the second meanwhile.
     let siblings = node.keys().into_iter().filter(|other| other.tid == key.tid && *other != key);
     let candidates = siblings.flat_map(|sibling| {
