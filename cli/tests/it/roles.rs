@@ -58,6 +58,13 @@ fn a_role_covers_its_database_and_a_denial_selects_no_other_target() {
         assert!(outcome.status != 0 && outcome.err.contains("reader"), "{outcome:?}");
     }
 
+    // This user may start a split, but not follow jobs.
+    let split =
+        |mode: &str| stela(&["table", "split", "lab.runs", "--partitions=2", mode, &inside]);
+    wait_until("the table can split", || split("--dry-run").status == 0);
+    let outcome = split("--wait");
+    assert!(outcome.err.contains("split has started"), "{outcome:?}");
+
     // A failure to select a database must not redirect the drop to the table in the default database.
     for db in ["lab", "misspelled"] {
         assert_ne!(shell(&outside, db, "drop runs").status, 0);

@@ -1,6 +1,7 @@
 //! `stela table split`, and the other commands on a split table.
 
 use serde_json::{Value, json};
+use stela_common::fs;
 use stela_types::route::partition_of;
 
 use crate::process::run;
@@ -90,4 +91,27 @@ fn an_impossible_split_is_rejected_before_anything_changes() {
 
     assert!(rows(&cluster.stela(&["ops", "list"])).is_empty());
     assert_eq!(cluster.replicas("t").len(), 2);
+}
+
+#[test]
+fn a_tablet_that_cannot_create_the_new_replica_is_named() {
+    let cluster = Cluster::start(1);
+    cluster.command("create t 0 1 1");
+    cluster.http("POST", "/tables/t/rows", r#"{"key": "k", "value": "v"}"#);
+    wait_until_splittable(&cluster, "2");
+
+    // A file takes the place of the child's directory.
+    let snapshots = cluster.root().join("tablet0/snapshots");
+    let obstacle = snapshots.join("1_1");
+    fs::create_dir_all(&fs::Disk::real(), &snapshots).unwrap();
+    fs::write(&obstacle, "").unwrap();
+    cluster.stela(&["table", "split", "t", "--partitions=2"]);
+
+    wait_until("the doctor reports it", || cluster.finding("split-stalled").is_some());
+    let job = cluster.stela(&["ops", "show", "1"]);
+    let reason = format!("partition 1 is being created on {}", cluster.tablet_endpoint(0));
+    assert!(job.out.contains(&reason), "{job:?}");
+
+    fs::remove_file(&obstacle).unwrap();
+    cluster.stela(&["ops", "show", "1", "--wait"]);
 }
