@@ -25,9 +25,9 @@ const MAX_CONCURRENT_SPLITS: usize = 4;
 /// The size of a table that is about to split, and the space that this needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SplitPlan {
-    /// The size of the live rows, without replication.
+    /// The size on disk, without replication.
     pub data_bytes: u64,
-    /// The size of the live rows in the largest partition.
+    /// The size of the largest partition on disk.
     pub largest_partition_bytes: u64,
     /// The disk space of each tablet that has a replica of the table.
     pub space: BTreeMap<TabletId, SplitSpace>,
@@ -56,6 +56,12 @@ pub fn plan_split(
     Pass::new(state, observed).plan_split(table, target)
 }
 
+/// Returns the size of a replica on disk. The uncompressed size of its live rows limits that, because its files may
+/// still hold rows that were deleted or have gone to a child.
+fn stored_bytes(report: &Report) -> u64 {
+    report.disk.min(report.live_bytes())
+}
+
 impl Pass<'_> {
     /// Starts a job for one table that is partly split or has outgrown its partitions.
     pub(super) fn start_split(&mut self) {
@@ -79,7 +85,7 @@ impl Pass<'_> {
         let limit_bytes = u64::from(table.options.split_size_mb) * MIB;
         let oversized = self.state.partitions_of(table.tid).filter(|(pid, _)| {
             let key = PartitionKey { tid: table.tid, pid: *pid };
-            self.serving_report(key).is_some_and(|report| report.live_bytes() > limit_bytes)
+            self.serving_report(key).is_some_and(|report| stored_bytes(report) > limit_bytes)
                 && self.has_applied_splits(table, key)
         });
 
@@ -123,7 +129,7 @@ impl Pass<'_> {
 
         for (pid, partition) in self.state.partitions_of(table.tid) {
             let report = self.report(PartitionKey { tid: table.tid, pid }, partition.leader);
-            let data_bytes = report.map_or(0, Report::live_bytes);
+            let data_bytes = report.map_or(0, stored_bytes);
             plan.data_bytes = plan.data_bytes.saturating_add(data_bytes);
             plan.largest_partition_bytes = plan.largest_partition_bytes.max(data_bytes);
 

@@ -109,7 +109,8 @@ fn waiting_reason(world: &World, observed: &Observed) -> String {
 fn starts_split(world: &World, sizes_mb: &[u64]) -> bool {
     let mut observed = serving(world);
     for ((key, _), report) in &mut observed.replicas {
-        report.data_bytes = sizes_mb[key.pid.0 as usize] * MIB;
+        report.disk = sizes_mb[key.pid.0 as usize] * MIB;
+        report.data_bytes = 30 * report.disk;
     }
     plan(&world.state, &observed)
         .iter()
