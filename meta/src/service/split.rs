@@ -78,6 +78,12 @@ fn split_plan(
 ) -> Result<pb::SplitTableReply, Refusal> {
     let table = state.table(&request.db, &request.name).ok_or(Code::TableNotFound)?;
     let plan = plan::plan_split(state, observed, table, request.partitions)?;
+
+    // A split that has started is exempt from most checks, so its dry run would succeed even while it is stalled.
+    if request.dry_run {
+        state.check_not_splitting(table)?;
+    }
+
     let tablets = plan.space.iter().map(|(tablet, space)| pb::SplitSpace {
         endpoint: state.endpoint(*tablet),
         needed_bytes: space.needed_bytes,

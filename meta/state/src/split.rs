@@ -85,7 +85,10 @@ impl State {
     }
 
     /// Fails if the table has an unfinished split.
-    pub(crate) fn check_not_splitting(&self, table: &Table) -> Result<(), Refusal> {
+    ///
+    /// # Errors
+    /// Returns [`Code::OpExists`], with the target of that split.
+    pub fn check_not_splitting(&self, table: &Table) -> Result<(), Refusal> {
         let Some(target) = self.split_target(table) else { return Ok(()) };
         let text = format!(
             "table {} is being split into {target} partitions: wait for that job (see stela ops list)",

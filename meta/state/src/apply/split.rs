@@ -79,7 +79,7 @@ impl Step<'_> {
             && (table.is_splitting() || table.partition_num > split.start_count)
         {
             let text = format!(
-                "job {id} cannot be canceled, because its first partition has split: table {} has {} of {} partitions",
+                "a split cannot be canceled after its first partition has split: table {} has {} of {} partitions",
                 table.full_name(),
                 table.partition_num,
                 split.target
