@@ -26,9 +26,10 @@ pub(crate) struct SplitPreparation {
 }
 
 impl LocalReplica {
-    /// Returns whether an order to prepare for a split applies.
+    /// Returns whether an order to prepare for a split applies. An order outlasts its split for a few seconds.
     pub(crate) fn is_preparing_split(&self) -> bool {
-        self.split_preparation.is_some()
+        let count = self.store.table().partition_num;
+        self.split_preparation.is_some_and(|preparation| preparation.child.0 >= count)
     }
 
     /// Returns the keys of this replica according to its table and its store.

@@ -92,7 +92,8 @@ pub(crate) async fn run_preparations(maintenance: Arc<Maintenance>) {
 fn ordered_replicas(node: &Node) -> Vec<PartitionKey> {
     let mut keys = Vec::new();
     for shard in node.shards() {
-        let ordered = shard.partitions.iter().filter(|(_, replica)| replica.is_preparing_split());
+        let ordered =
+            shard.partitions.iter().filter(|(_, replica)| replica.split_preparation.is_some());
         keys.extend(ordered.map(|(key, _)| *key));
     }
     keys
