@@ -184,3 +184,22 @@ async fn writes_and_watches_continue_across_splits() {
         assert_eq!(totals[0]["count"], json!(ALL_ROWS - ALL_ROWS / KEYS + 1), "{index}");
     }
 }
+
+#[tokio::test]
+async fn a_watch_passes_splits_whose_entries_a_moved_replica_lacks() {
+    let mut cluster = Cluster::start(1);
+    let table = create_table(&cluster).await;
+    table.put_all(&rows(0..KEYS)).await.unwrap();
+    let token = table.watch::<Reading>().await.unwrap().token().clone();
+    split_into_eight(&cluster);
+
+    // The flush puts the split entries into the snapshots that the new tablet receives.
+    cluster.stela(&["table", "merge", "t"]);
+    cluster.add_tablet();
+    let old_tablet = format!("--endpoints={}", cluster.tablet_endpoint(0));
+    cluster.stela(&["ops", "scalein", &old_tablet, "--wait"]);
+
+    table.put_all(&rows(KEYS..2 * KEYS)).await.unwrap();
+    let mut watch = table.watch::<Reading>().after(token).await.unwrap();
+    assert_each_once(next_serials(&mut watch, KEYS).await, KEYS..2 * KEYS);
+}
