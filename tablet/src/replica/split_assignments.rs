@@ -1,4 +1,4 @@
-//! What a tablet knows about its replicas of children, which decides how long their parents keep their rows (S6).
+//! Tracks the children that are assigned to a tablet, so that their parents keep their rows until they are seeded (S6).
 //!
 //! A parent and its child can be in different shards, so this state has its own lock. That lock may be taken under a
 //! shard's, and no other is taken under it.

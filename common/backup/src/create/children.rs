@@ -26,12 +26,12 @@ pub(super) struct KnownSplits {
 /// The relation of an upload to the earlier chunks of its partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Continuation {
-    /// It continues them, or there are none.
+    /// The upload continues the earlier chunks, or there are none.
     InOwnLog,
-    /// It continues a child's own chunks at its split point. The leader cannot check that they have its history,
+    /// The upload continues the chunks of a child at its split point. The leader cannot verify their history,
     /// because only the parent's log has that entry.
     AtSplitPoint,
-    /// It has replaced them.
+    /// The upload has replaced the earlier chunks.
     StartedOver,
 }
 
