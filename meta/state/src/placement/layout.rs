@@ -105,9 +105,10 @@ pub(super) struct PartitionModel {
     pub(super) table: usize,
     pub(super) replicas: Vec<ReplicaModel>,
     pub(super) leader: TabletIndex,
-    /// The size of a replica's index and live rows, which is balanced.
+    /// The size of the leader's index and live rows, which is balanced. A new replica that replays the log can briefly
+    /// be many times larger. If its size counted, each move would cause further moves.
     pub(super) size: Footprint,
-    /// The size of a replica's index and files, which a copy needs.
+    /// The size of the largest replica's index and files, which a copy needs.
     pub(super) copy_size: Footprint,
     /// Whether the partition has open or planned operations, or is being restored.
     pub(super) busy: bool,
@@ -241,16 +242,23 @@ impl<'a> Layout<'a> {
             for (pid, partition) in state.partitions_of(table.tid) {
                 let key = PartitionKey { tid: table.tid, pid };
 
-                // Reports are sorted by partition, so one pass over them finds the largest sizes of each.
-                let mut size = Footprint::default();
+                // Reports are sorted by partition, so one pass over them finds the sizes of each.
+                let mut largest = Footprint::default();
+                let mut leader_size = None;
                 let mut file_bytes = 0;
-                while let Some(((reported, _), report)) =
+                while let Some(((reported, tablet), report)) =
                     reports.next_if(|((reported, _), _)| *reported <= key)
                 {
-                    if *reported == key {
-                        size.memory = size.memory.max(report.memory);
-                        size.disk = size.disk.max(report.live_bytes());
-                        file_bytes = report.disk.max(file_bytes);
+                    if *reported != key {
+                        continue;
+                    }
+
+                    let size = Footprint { memory: report.memory, disk: report.live_bytes() };
+                    largest.memory = largest.memory.max(size.memory);
+                    largest.disk = largest.disk.max(size.disk);
+                    file_bytes = report.disk.max(file_bytes);
+                    if *tablet == partition.leader && !report.quarantined {
+                        leader_size = Some(size);
                     }
                 }
 
@@ -270,8 +278,8 @@ impl<'a> Layout<'a> {
                     table: self.tables.len() - 1,
                     replicas: replicas.collect(),
                     leader: indexes.get(&partition.leader).copied().unwrap_or_default(),
-                    size,
-                    copy_size: Footprint { disk: size.disk.max(file_bytes), ..size },
+                    size: leader_size.unwrap_or(largest),
+                    copy_size: Footprint { disk: largest.disk.max(file_bytes), ..largest },
                     busy: !partition.queue.is_empty()
                         || matches!(table.hidden, Some(Hidden::Restoring(_))),
                     paused: is_automatic && observed.paused.contains(&key),

@@ -109,6 +109,24 @@ fn new_replicas_go_to_different_hosts_and_are_as_even_as_the_zones_allow() {
 }
 
 #[test]
+fn the_size_of_a_replica_that_replays_the_log_causes_no_further_moves() {
+    let (mut w, [a, b, c]) = zoned(["x", "x", "x"]);
+    let tid = w.create("t", &[&[a], &[a], &[a], &[b], &[b], &[c]]);
+    let moving = PartitionKey { tid, pid: 0.into() };
+    settle(&mut w);
+    start_move(&mut w, moving, a, c);
+
+    let mut observed = reports(&w);
+    for report in observed.replicas.values_mut() {
+        report.memory = 10 << 20;
+    }
+    observed.replicas.get_mut(&(moving, c)).unwrap().memory = 40 << 20;
+
+    let forecast = dry_run(&w.state, &observed, JobKind::ScaleOut, &[]).unwrap();
+    assert_eq!(forecast.moves, []);
+}
+
+#[test]
 fn min_insync_zones_needs_replicas_in_that_many_zones() {
     let (mut w, [a1, a2, b]) = zoned(["a", "a", "b"]);
     let options = Options { min_insync_zones: 2, ..Options::default() };
