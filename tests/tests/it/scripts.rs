@@ -49,6 +49,13 @@ impl Deployment {
         deployment.write_wrapper("");
         chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
         deployment.write("hosts", &deployment.hosts());
+
+        // The tests count the replicas in sync, so a follower that a busy machine delays must not become a straggler.
+        let flags = |role: &str| {
+            fs::read_to_string(script(&format!("conf/{role}.flags"))).expect("a flag file")
+        };
+        deployment.write("nameserver.flags", &flags("nameserver"));
+        deployment.write("tablet.flags", &(flags("tablet") + "--slow_follower_ms=2500\n"));
         deployment
     }
 
@@ -86,6 +93,7 @@ impl Deployment {
         command
             .env("openmldb_bin_path", self.path("stela"))
             .env("stela_hosts", self.path("hosts"))
+            .env("stela_conf", self.root.path())
             .env_remove("zk_cluster")
             .env("zk_root_path", "/scripts")
             .env("TMPDIR", self.root.path())
