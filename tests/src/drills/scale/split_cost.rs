@@ -3,15 +3,17 @@
 //!
 //! Pass: no write pauses for 250 ms, and the median pause does not grow with the table. The runs and manifests of each
 //! tablet stay below 1.3 times their original size. After a `scaleout` from three to six tablets, each holds about half
-//! of that size.
+//! of that size, and at most twice the necessary operations have run.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use chrono::DateTime;
 use stela_client::{Client, TableHandle};
 use stela_common::fs;
 use stela_types::ids::PartitionId;
@@ -35,6 +37,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// The difference between two median pauses that counts as noise. A retry's backoff alone can be that long.
 const PAUSE_TOLERANCE: Duration = Duration::from_millis(30);
 const MAX_DISK_RATIO: f64 = 1.3;
+/// Half of the replicas and half of the leaders of both tables must move.
+const NECESSARY_OPERATIONS: u32 = 2 * FINAL_PARTITIONS * (3 + 1) / 2;
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -75,6 +79,13 @@ async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Promise>> {
     ));
 
     promises.push(scale_out(cluster, tid, original_bytes).await?);
+    let jobs = client.admin().show_jobs(0).await?.jobs;
+    let job = jobs.iter().find(|job| job.kind == "scaleout").context("the job is not listed")?;
+    let operations = format!(
+        "the scaleout took {} operations, of which {NECESSARY_OPERATIONS} are necessary",
+        job.done
+    );
+    promises.push(Promise::new(operations, job.done <= 2 * NECESSARY_OPERATIONS));
     Ok(promises)
 }
 
@@ -95,7 +106,7 @@ async fn load_table(
     Ok(table)
 }
 
-/// Splits a table while each future partition has a writer. Returns the median of the writers' longest pauses.
+/// Splits a table while each future partition has a writer. Returns the median pause of the children.
 async fn split(
     cluster: &Cluster,
     client: &Client,
@@ -108,48 +119,67 @@ async fn split(
     let mut writers = JoinSet::new();
     for pid in 0..FINAL_PARTITIONS {
         let keys = KeySpace { pid: PartitionId(pid), modulus: FINAL_PARTITIONS };
-        writers.spawn(longest_put(client.clone(), table.clone(), keys, stop.clone()));
+        let writer = timed_puts(client.clone(), table.clone(), keys, stop.clone());
+        writers.spawn(async move { (pid, writer.await) });
     }
 
     let name = table.name();
     site::run(cluster, &format!("table split {DB}.{name} --partitions {FINAL_PARTITIONS} --wait"))
         .await?;
     stop.cancel();
+    let elapsed = started.elapsed();
+
+    // One stall of the machine delays all writers, so the pause of a child counts only the puts around its own split.
     let mut pauses = Gaps::default();
-    while let Some(pause) = writers.join_next().await {
-        pauses.add(pause??, name);
+    let mut longest_put = Duration::ZERO;
+    for (pid, puts) in writers.join_all().await {
+        let puts = puts?;
+        longest_put = longest_put.max(longest_latency(puts.iter())?);
+        if pid >= INITIAL_PARTITIONS {
+            let split_time = first_serving_time(cluster, table.tid(), pid)?;
+            let next = puts.partition_point(|put| put.end < split_time);
+            pauses.add(longest_latency(puts[next.saturating_sub(1)..].iter().take(2))?, name);
+        }
     }
 
-    println!(
-        "{name} has split in {:.1?}, with a median pause of {:.0?}",
-        started.elapsed(),
-        pauses.median()
-    );
-    let promise =
-        Promise::within(&format!("the longest pause of {name}"), pauses.worst(), MAX_PAUSE);
+    println!("{name} has split in {elapsed:.1?}, with these pauses: {pauses}");
+    let promise = Promise::within(&format!("the longest put to {name}"), longest_put, MAX_PAUSE);
     promises.push(promise.with_stall_allowance(stall_probe.longest_since(started).length()));
     Ok(pauses.median())
 }
 
-/// Writes to one key of a key space until it is stopped, and returns the longest latency.
-async fn longest_put(
+fn longest_latency<'a>(puts: impl Iterator<Item = &'a Range<SystemTime>>) -> Result<Duration> {
+    let latencies = puts.map(|put| put.end.duration_since(put.start).unwrap_or_default());
+    latencies.max().context("a writer has made no put")
+}
+
+/// Returns when a partition began to serve, according to the logs of the tablets.
+fn first_serving_time(cluster: &Cluster, tid: u32, pid: u32) -> Result<SystemTime> {
+    let lines = cluster.log_lines_containing(&format!("serves as leader key={tid}_{pid} "));
+    let words = lines.iter().flat_map(|line| line.split_whitespace());
+    let first = words.filter_map(|word| DateTime::parse_from_rfc3339(word).ok()).min();
+    Ok(first.with_context(|| format!("no log shows that partition {pid} serves"))?.into())
+}
+
+/// Writes to one key of a key space until it is stopped, and returns when each put was sent and acknowledged.
+async fn timed_puts(
     client: Client,
     table: Arc<TableHandle>,
     keys: KeySpace,
     stop: CancellationToken,
-) -> Result<Duration> {
+) -> Result<Vec<Range<SystemTime>>> {
     let mut candidates = (0..u64::MAX).map(|n| format!("writer{n}"));
     let key = candidates.find(|key| keys.contains(key.as_bytes())).unwrap_or_default();
 
-    let mut longest = Duration::ZERO;
+    let mut puts = Vec::new();
     for time in (1..).take_while(|_| !stop.is_cancelled()) {
         let row = table.plain(key.clone(), "value", time);
-        let sent = Instant::now();
+        let sent = SystemTime::now();
         observe(&table, None, client.put(&table, vec![row])).await?;
-        longest = longest.max(sent.elapsed());
+        puts.push(sent..SystemTime::now());
         tokio::time::sleep(WRITE_INTERVAL).await;
     }
-    Ok(longest)
+    Ok(puts)
 }
 
 /// Waits until merges have replaced all runs that several partitions share.
