@@ -13,7 +13,7 @@ import stela.Client;
 import stela.NotStoredException;
 import stela.Table;
 
-/** Injects server failures under load. Every put must succeed, and every row must be stored exactly once. */
+/** Injects failures and splits under load. Every put must succeed, and every row must be stored exactly once. */
 final class FailoverTest {
     private static final int WRITERS = 8;
     private static final int BATCH_ROWS = 5;
@@ -48,6 +48,15 @@ final class FailoverTest {
     public void survivesPausingTheConnectedServer() throws Exception {
         String server = otherThan(createAndFindLeader("pause"));
         underLoad("pause", server, () -> cluster.signal(server, "STOP"), () -> cluster.signal(server, "CONT"));
+    }
+
+    public void survivesASplit() throws Exception {
+        String leader = createAndFindLeader("growing");
+        String split = "table split growing --partitions 8 --wait --nameservers " + cluster.nameserver;
+
+        // A split is refused while a replica is out of sync.
+        underLoad("growing", leader,
+                () -> Check.eventually("the table has split", () -> cluster.tryStela("", split).status() == 0));
     }
 
     public void leavesAPausedServerBeforeTheAttemptTimeout() throws Exception {
