@@ -79,8 +79,12 @@ fn assert_independent(package: &str, feature_flags: &[&str], forbidden: &[&str])
 #[test]
 fn top_level_modules_have_no_cycles() {
     let workspace = Workspace::load();
-    let roots: Vec<&Path> = workspace.packages.iter().flat_map(Package::crate_roots).collect();
+    let mut roots: Vec<&Path> = workspace.packages.iter().flat_map(Package::crate_roots).collect();
     assert!(!roots.is_empty());
+
+    // `stela-sql` has a workspace of its own.
+    let sql_root = workspace.workspace_root.join("cli/sql/src/main.rs");
+    roots.push(&sql_root);
 
     let read = |file: &Path| fs::read_to_string(file).ok();
     let cycles: Vec<String> =
