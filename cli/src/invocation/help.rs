@@ -105,7 +105,7 @@ fn about(role: Role) -> &'static str {
             "Run OpenMLDB's commands for the replicas of one tablet. `help` lists them.\nWithout --cmd, commands are read from a prompt, or line by line from a pipe."
         }
         Role::SqlClient => {
-            "Run SQL statements that define or show databases and tables. Queries are not supported.\nWithout --cmd, statements are read from a prompt or from a pipe."
+            "Run SQL statements that define or show databases and tables. For queries, use stela-sql.\nWithout --cmd, statements are read from a prompt or from a pipe."
         }
     }
 }

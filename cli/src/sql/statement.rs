@@ -71,12 +71,14 @@ pub(crate) const STATEMENTS: [(&str, &str); 13] = [
     ("USE database", "select a database"),
 ];
 
+const QUERY_REMEDY: &str = "run queries with stela-sql (see docs/develop/sql.md), read rows with get, scan and agg \
+    of --role=ns_client, and write files with stela export";
+
 /// The first keywords of statements that are not supported, and what to use instead.
-const COUNTERPARTS: [(&str, &str); 19] = [
-    (
-        "select",
-        "read rows with get, scan and agg of --role=ns_client, and write files with stela export",
-    ),
+const COUNTERPARTS: [(&str, &str); 21] = [
+    ("select", QUERY_REMEDY),
+    ("with", QUERY_REMEDY),
+    ("explain", QUERY_REMEDY),
     ("insert", "write rows with put of --role=ns_client, or with stela import"),
     ("delete", "use delete of --role=ns_client"),
     ("load", "use stela import"),

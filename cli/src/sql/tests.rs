@@ -27,7 +27,10 @@ fn errors_name_the_remedy() {
     for (text, remedy) in [
         ("LOAD DATA INFILE 'x' INTO TABLE t", "stela import"),
         ("drop index t.i", "deleteindex"),
-        ("explain é", "--role=ns_client"),
+        ("SELECT avg(a) FROM t WHERE b > 1", "stela-sql"),
+        ("with u as (select 1) select * from u", "stela-sql"),
+        ("explain select 1", "stela-sql"),
+        ("call é", "--role=ns_client"),
         ("create table t like parquet 'file://x'", "stela import"),
         ("create table t (m map<int, string>)", "unsupported type map"),
         ("create table t (a int, index(ckey=a))", "REPLACE='time'"),
