@@ -1,0 +1,146 @@
+//! Versions of `sum`, `avg`, `min` and `max` that treat overflow, NaN and infinity as the tablets do.
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, FieldRef};
+use datafusion::common::config::ConfigOptions;
+use datafusion::common::tree_node::Transformed;
+use datafusion::common::{DFSchema, Result};
+use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
+use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
+use datafusion::logical_expr::utils::AggregateOrderSensitivity;
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDF, AggregateUDFImpl, Expr, ExprSchemable as _, GroupsAccumulator,
+    ReversedUDAF, Signature, WindowFunctionDefinition,
+};
+
+use super::accumulators::{Encoded, Encoding};
+use super::sliding::SlidingFloatSum;
+
+/// Replaces aggregate functions, including those over windows, with their [`corrected`] versions.
+#[derive(Debug)]
+pub(super) struct CorrectAggregates;
+
+impl FunctionRewrite for CorrectAggregates {
+    fn name(&self) -> &str {
+        "correct_aggregates"
+    }
+
+    fn rewrite(
+        &self,
+        mut expr: Expr,
+        schema: &DFSchema,
+        _: &ConfigOptions,
+    ) -> Result<Transformed<Expr>> {
+        let (function, arguments) = match &mut expr {
+            Expr::AggregateFunction(call) => (&mut call.func, &call.params.args),
+            Expr::WindowFunction(call) => match &mut call.fun {
+                WindowFunctionDefinition::AggregateUDF(function) => (function, &call.params.args),
+                WindowFunctionDefinition::WindowUDF(_) => return Ok(Transformed::no(expr)),
+            },
+            _ => return Ok(Transformed::no(expr)),
+        };
+
+        if let [argument] = arguments.as_slice() {
+            *function = corrected(Arc::clone(function), &argument.get_type(schema)?);
+        }
+        Ok(Transformed::yes(expr))
+    }
+}
+
+/// Returns the version of a function that is correct for an argument of this type. It has the same name and type.
+pub(super) fn corrected(builtin: Arc<AggregateUDF>, argument_type: &DataType) -> Arc<AggregateUDF> {
+    // A plan may be analyzed more than once.
+    if builtin.inner().is::<Corrected>() {
+        return builtin;
+    }
+
+    let encoding = match (builtin.name(), argument_type) {
+        ("sum", DataType::Int64) => Encoding::WideInteger,
+        ("sum" | "avg", DataType::Float64) => Encoding::Float,
+        ("min" | "max", DataType::Float32 | DataType::Float64) => {
+            Encoding::OrderedBits(argument_type.clone())
+        }
+        _ => return builtin,
+    };
+    Arc::new(AggregateUDF::from(Corrected { builtin, encoding }))
+}
+
+/// A built-in function that runs on encoded values.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Corrected {
+    builtin: Arc<AggregateUDF>,
+    encoding: Encoding,
+}
+
+impl Corrected {
+    fn encoded_field(&self, field: &FieldRef) -> FieldRef {
+        Arc::new(field.as_ref().clone().with_data_type(self.encoding.data_type()))
+    }
+
+    /// The built-in functions choose their accumulator by the type of the result.
+    fn encoded_args<'a>(&self, args: AccumulatorArgs<'a>) -> AccumulatorArgs<'a> {
+        AccumulatorArgs { return_field: self.encoded_field(&args.return_field), ..args }
+    }
+
+    fn wrap<T>(&self, inner: T) -> Box<Encoded<T>> {
+        Box::new(Encoded { inner, encoding: self.encoding.clone() })
+    }
+}
+
+impl AggregateUDFImpl for Corrected {
+    fn name(&self) -> &str {
+        self.builtin.name()
+    }
+
+    fn signature(&self) -> &Signature {
+        self.builtin.signature()
+    }
+
+    fn coerce_types(&self, argument_types: &[DataType]) -> Result<Vec<DataType>> {
+        self.builtin.coerce_types(argument_types)
+    }
+
+    fn return_type(&self, argument_types: &[DataType]) -> Result<DataType> {
+        self.builtin.return_type(argument_types)
+    }
+
+    fn state_fields(&self, args: StateFieldsArgs) -> Result<Vec<FieldRef>> {
+        let return_field = self.encoded_field(&args.return_field);
+        self.builtin.state_fields(StateFieldsArgs { return_field, ..args })
+    }
+
+    fn accumulator(&self, args: AccumulatorArgs) -> Result<Box<dyn Accumulator>> {
+        let inner = self.builtin.accumulator(self.encoded_args(args))?;
+        Ok(self.wrap(inner))
+    }
+
+    fn create_sliding_accumulator(&self, args: AccumulatorArgs) -> Result<Box<dyn Accumulator>> {
+        if self.encoding == Encoding::Float && !args.is_distinct {
+            return Ok(Box::new(SlidingFloatSum::new(self.name() == "avg")));
+        }
+
+        let inner = self.builtin.create_sliding_accumulator(self.encoded_args(args))?;
+        Ok(self.wrap(inner))
+    }
+
+    fn groups_accumulator_supported(&self, args: AccumulatorArgs) -> bool {
+        self.builtin.groups_accumulator_supported(self.encoded_args(args))
+    }
+
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
+        let inner = self.builtin.create_groups_accumulator(self.encoded_args(args))?;
+        Ok(self.wrap(inner))
+    }
+
+    fn order_sensitivity(&self) -> AggregateOrderSensitivity {
+        AggregateOrderSensitivity::Insensitive
+    }
+
+    fn reverse_expr(&self) -> ReversedUDAF {
+        ReversedUDAF::Identical
+    }
+}
