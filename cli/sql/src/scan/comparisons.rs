@@ -1,0 +1,202 @@
+//! Corrects the comparisons with constants in which DataFusion differs from the tablets and from PostgreSQL.
+//!
+//! * It truncates a time, so that `at >= '12:00:00.5'` would match 12:00:00 in a column of seconds.
+//! * It rejects times after the year 2262, and starts a date at midnight in UTC instead of in the session's zone.
+//! * It distinguishes 0 from -0 in a list.
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::common::tree_node::{Transformed, TreeNode as _, TreeNodeRecursion};
+use datafusion::common::{DFSchemaRef, Result, ScalarValue};
+use datafusion::logical_expr::expr::InList;
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::simplify::SimplifyContext;
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{
+    Between, BinaryExpr, Expr, ExprSchemable as _, LogicalPlan, Operator, binary_expr, lit,
+};
+use datafusion::optimizer::simplify_expressions::ExprSimplifier;
+use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
+
+use super::timestamps::{Zone, nanos_per, round_comparison, to_exact_unit, to_nanos};
+
+/// The optimizer rule, which must precede DataFusion's simplifier.
+#[derive(Debug)]
+pub(super) struct CorrectComparisons;
+
+impl OptimizerRule for CorrectComparisons {
+    fn name(&self) -> &str {
+        "correct_comparisons"
+    }
+
+    fn apply_order(&self) -> Option<ApplyOrder> {
+        Some(ApplyOrder::BottomUp)
+    }
+
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        let search = plan.apply_expressions(|expr| {
+            let is_affected = expr.exists(|part| {
+                Ok(matches!(part, Expr::InList(_)) || as_timestamp_cast(part).is_some())
+            })?;
+            Ok(if is_affected { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+        })?;
+        if search != TreeNodeRecursion::Stop {
+            return Ok(Transformed::no(plan));
+        }
+
+        let schema = Arc::new(merge_schema(&plan.inputs()));
+        let context = SimplifyContext::builder()
+            .with_config_options(config.options())
+            .with_query_execution_start_time(config.query_execution_start_time());
+        let corrector = Corrector { schema, simplifier: ExprSimplifier::new(context.build()) };
+
+        // Other nodes refer to an expression by its name, which must therefore stay the same.
+        let names = NamePreserver::new(&plan);
+        let rewrite = |expr: Expr| -> Result<Transformed<Expr>> {
+            let name = names.save(&expr);
+            let corrected = expr.transform_up(|part| {
+                Ok(corrector.correct(&part).map_or(Transformed::no(part), Transformed::yes))
+            })?;
+            Ok(corrected.update_data(|expr| name.restore(expr)))
+        };
+        plan.map_expressions(|expr| match expr {
+            Expr::GroupingSet(_) => expr.map_children(rewrite),
+            _ => rewrite(expr),
+        })
+    }
+}
+
+/// An expression that has, or is cast to, a timestamp type.
+struct Timestamp<'a> {
+    expr: &'a Expr,
+    unit: TimeUnit,
+    zone: Zone,
+}
+
+impl Timestamp<'_> {
+    fn literal(&self, time: Option<i64>) -> Option<Expr> {
+        ScalarValue::Int64(time)
+            .cast_to(&DataType::Timestamp(self.unit, self.zone.clone()))
+            .ok()
+            .map(lit)
+    }
+}
+
+fn as_timestamp_cast(expr: &Expr) -> Option<Timestamp<'_>> {
+    let Expr::Cast(cast) = expr else { return None };
+    let DataType::Timestamp(unit, zone) = cast.field.data_type() else { return None };
+    Some(Timestamp { expr: &cast.expr, unit: *unit, zone: zone.clone() })
+}
+
+/// Rewrites the comparisons of one plan node. Its methods return `None` for an expression that stays unchanged.
+struct Corrector {
+    schema: DFSchemaRef,
+    simplifier: ExprSimplifier,
+}
+
+impl Corrector {
+    fn correct(&self, expr: &Expr) -> Option<Expr> {
+        match expr {
+            Expr::BinaryExpr(BinaryExpr { left, op, right }) => {
+                self.compare(left, *op, right).or_else(|| self.compare(right, op.swap()?, left))
+            }
+            Expr::Between(Between { expr, negated, low, high })
+                if as_timestamp_cast(expr).is_some() =>
+            {
+                let compare = |operator, bound: &Expr| {
+                    let plain = binary_expr(expr.as_ref().clone(), operator, bound.clone());
+                    self.correct(&plain).unwrap_or(plain)
+                };
+                let range = compare(Operator::GtEq, low).and(compare(Operator::LtEq, high));
+                Some(if *negated { !range } else { range })
+            }
+            Expr::InList(list) => self.round_list(list).or_else(|| with_both_zeros(list)),
+            _ => None,
+        }
+    }
+
+    fn compare(&self, widened: &Expr, operator: Operator, constant: &Expr) -> Option<Expr> {
+        let operand = self.operand(widened)?;
+        if matches!(operator, Operator::IsDistinctFrom | Operator::IsNotDistinctFrom) {
+            let equality = self.compare(widened, Operator::Eq, constant)?;
+            return Some(binary_expr(equality, operator, lit(true)));
+        }
+
+        let (operator, time) =
+            round_comparison(operator, self.nanos(constant, &operand)?, operand.unit)?;
+        Some(binary_expr(operand.expr.clone(), operator, operand.literal(Some(time))?))
+    }
+
+    /// Removes the constants that the timestamp cannot equal.
+    fn round_list(&self, InList { expr, list, negated }: &InList) -> Option<Expr> {
+        let operand = self.operand(expr)?;
+        let mut possible = Vec::new();
+        for constant in list {
+            if self.evaluate(constant).is_some_and(|value| value.is_null()) {
+                possible.push(operand.literal(None)?);
+            } else if let Some(time) = to_exact_unit(self.nanos(constant, &operand)?, operand.unit)
+            {
+                possible.push(operand.literal(Some(time))?);
+            }
+        }
+
+        if possible.is_empty() {
+            return self.compare(
+                expr,
+                if *negated { Operator::NotEq } else { Operator::Eq },
+                list.first()?,
+            );
+        }
+        Some(operand.expr.clone().in_list(possible, *negated))
+    }
+
+    /// Returns the timestamp inside a cast that preserves its point in time.
+    fn operand<'a>(&self, widened: &'a Expr) -> Option<Timestamp<'a>> {
+        let cast = as_timestamp_cast(widened)?;
+        let DataType::Timestamp(unit, zone) = cast.expr.get_type(self.schema.as_ref()).ok()? else {
+            return None;
+        };
+        let is_lossless =
+            nanos_per(unit) >= nanos_per(cast.unit) && (zone.is_some() || cast.zone.is_none());
+        is_lossless.then_some(Timestamp { expr: cast.expr, unit, zone })
+    }
+
+    /// Evaluates a constant, if possible without its cast to nanoseconds, which may overflow.
+    fn nanos(&self, constant: &Expr, operand: &Timestamp<'_>) -> Option<i128> {
+        let cast = as_timestamp_cast(constant).filter(|cast| cast.unit == TimeUnit::Nanosecond);
+        let uncast = cast.and_then(|cast| {
+            let value = self.evaluate(cast.expr)?;
+            let is_local_date = cast.zone.is_none() && matches!(value, ScalarValue::Date32(_));
+            to_nanos(&value, if is_local_date { &operand.zone } else { &cast.zone })
+        });
+        uncast.or_else(|| to_nanos(&self.evaluate(constant)?, &None))
+    }
+
+    fn evaluate(&self, constant: &Expr) -> Option<ScalarValue> {
+        if constant.any_column_refs() {
+            return None;
+        }
+        self.simplifier.simplify(constant.clone()).ok()?.as_literal().cloned()
+    }
+}
+
+/// Adds the other floating-point zero to a list that has only one.
+fn with_both_zeros(InList { expr, list, negated }: &InList) -> Option<Expr> {
+    let mut values = list.iter().filter_map(Expr::as_literal);
+    let other_zero = values.find_map(|value| match *value {
+        ScalarValue::Float32(Some(number)) if number == 0.0 => Some(lit(-number)),
+        ScalarValue::Float64(Some(number)) if number == 0.0 => Some(lit(-number)),
+        _ => None,
+    })?;
+    if list.contains(&other_zero) {
+        return None;
+    }
+
+    let extended = list.iter().cloned().chain([other_zero]).collect();
+    Some(expr.as_ref().clone().in_list(extended, *negated))
+}

@@ -1,0 +1,62 @@
+"""A scan returns every row once, or fails, if the cluster changes while a cursor holds it in the middle."""
+
+import os
+import signal
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from servers import Cluster, Connection, start_cluster
+
+#: Each of the two partitions needs several pages for these rows.
+ROW_COUNT = 3000
+PADDING = "x" * 4000
+KEYS = range(50)
+
+
+def create_table(cluster: Cluster, db: str) -> None:
+    """Creates the table `t` with its rows."""
+    columns = {"k": "int", "id": "int", "padding": "string"}
+    table = cluster.client.create_table("t", columns, "k", db=db, partitions=2, replicas=3)
+    table.put_all({"k": number % len(KEYS), "id": number, "padding": PADDING} for number in range(ROW_COUNT))
+
+
+def start_scan(connection: Connection, clause: str = "") -> list[int]:
+    """Opens a cursor, and returns its first ids."""
+    connection.execute("BEGIN")
+    connection.execute(f"DECLARE scan CURSOR FOR SELECT id, padding FROM t {clause}")
+    return [row[0] for row in connection.execute("FETCH 10 FROM scan")]
+
+
+def finish_scan(connection: Connection) -> list[int]:
+    """Returns the cursor's remaining ids."""
+    return [row[0] for row in connection.execute("FETCH ALL FROM scan")]
+
+
+def test_a_scan_survives_a_failover(tmp_path: Path) -> None:
+    with start_cluster(tmp_path, tablets=3) as cluster, cluster.sql_server() as server:
+        create_table(cluster, "")
+        with server.connect("stela") as connection:
+            first = start_scan(connection)
+            os.kill(cluster.pids[cluster.leaders("t")[0].endpoint], signal.SIGKILL)
+
+            assert sorted(first + finish_scan(connection)) == list(range(ROW_COUNT))
+
+
+@pytest.mark.parametrize("clause", ["", f"WHERE k IN {tuple(KEYS)}"], ids=["all keys", "listed keys"])
+def test_a_scan_survives_a_split(cluster: Cluster, db: str, connection: Connection, clause: str) -> None:
+    create_table(cluster, db)
+    first = start_scan(connection, clause)
+    cluster.command("table", "split", f"{db}.t", "--partitions=4", "--wait")
+
+    assert sorted(first + finish_scan(connection)) == list(range(ROW_COUNT))
+
+
+def test_a_scan_fails_if_its_table_is_dropped(cluster: Cluster, db: str, connection: Connection) -> None:
+    create_table(cluster, db)
+    start_scan(connection)
+    cluster.client.drop_table("t", db=db)
+
+    with pytest.raises(psycopg.errors.UndefinedTable):
+        finish_scan(connection)
