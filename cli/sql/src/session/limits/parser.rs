@@ -1,0 +1,224 @@
+//! Parses PostgreSQL's syntax with bounded time, memory and stack.
+
+use std::any::TypeId;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+
+use datafusion::sql::sqlparser::ast::Statement;
+use datafusion::sql::sqlparser::dialect::{Dialect, PostgreSqlDialect, Precedence};
+use datafusion::sql::sqlparser::keywords::Keyword;
+use datafusion::sql::sqlparser::parser::{Parser, ParserError};
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
+
+use super::budget::Budget;
+use super::complexity::{check_limit, read_only_error};
+use crate::error::{SqlError, sqlstate};
+
+/// The maximum length of the SQL text in one message.
+pub const MAX_STATEMENT_BYTES: usize = 1 << 20;
+
+const MAX_TOKENS: usize = 100_000;
+/// The parser's own limit ignores chains such as `a + a + ...`, but each of their links needs an operator.
+const MAX_OPERATORS: usize = 10_000;
+const MAX_ARRAY_DIMENSIONS: usize = 6;
+const MAX_RECURSION: usize = 100;
+/// Some recursions, such as `INTERVAL INTERVAL ...`, bypass the parser's own limit.
+const MAX_STACK_BYTES: usize = 32 << 20;
+const MAX_STEPS_PER_TOKEN: usize = 1000;
+const STEPS_PER_CHECK: usize = 1024;
+
+/// The first words of statements that write. Many of them have forms that the parser does not know.
+const WRITE_COMMANDS: &str = "ALTER ANALYZE CLUSTER COMMENT CREATE DELETE DROP GRANT IMPORT INSERT LOAD MERGE REFRESH \
+                              REINDEX REVOKE TRUNCATE UPDATE VACUUM";
+
+/// Parses statements that are separated by semicolons. If one of them is a write, all are rejected.
+pub fn parse(sql: &str, budget: &Arc<Budget>) -> Result<Vec<Statement>, SqlError> {
+    if sql.len() > MAX_STATEMENT_BYTES {
+        let message = format!(
+            "the statement has {} bytes, more than {MAX_STATEMENT_BYTES}; shorten it",
+            sql.len()
+        );
+        return Err(SqlError::new(sqlstate::PROGRAM_LIMIT_EXCEEDED, message));
+    }
+
+    // Every byte can be a token.
+    let _memory = budget.reserve_statement(sql.len() * size_of::<TokenWithSpan>())?;
+    let mut tokens = Tokenizer::new(&PostgreSqlDialect {}, sql)
+        .tokenize_with_location()
+        .map_err(ParserError::from)?;
+    tokens.dedup_by(|next, previous| is_space(&next.token) && is_space(&previous.token));
+    check_tokens(&tokens)?;
+
+    let steps_left = Cell::new((tokens.len() + 1) * MAX_STEPS_PER_TOKEN);
+    let dialect =
+        MeteredDialect { steps_left, stack_start: stack_position(), budget: budget.clone() };
+    let mut parser = Parser::new(&dialect)
+        .with_recursion_limit(MAX_RECURSION)
+        .with_tokens_with_locations(tokens);
+    match catch_unwind(AssertUnwindSafe(|| parser.parse_statements())) {
+        Ok(statements) => Ok(statements?),
+        Err(payload) => {
+            Err(*payload.downcast::<SqlError>().unwrap_or_else(|panic| resume_unwind(panic)))
+        }
+    }
+}
+
+fn stack_position() -> usize {
+    let local = 0_u8;
+    (&raw const local).addr()
+}
+
+fn is_space(token: &Token) -> bool {
+    matches!(token, Token::Whitespace(_))
+}
+
+fn is_operator(token: &Token) -> bool {
+    match token {
+        Token::Word(word) => word.keyword != Keyword::NoKeyword,
+        Token::Number(..) | Token::SingleQuotedString(_) | Token::Placeholder(_) => false,
+        _ => !matches!(token, Token::Comma | Token::LParen | Token::RParen),
+    }
+}
+
+fn check_tokens(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
+    let tokens: Vec<_> =
+        tokens.iter().map(|token| &token.token).filter(|token| !is_space(token)).collect();
+    for statement in tokens.split(|token| **token == Token::SemiColon) {
+        let Some(Token::Word(word)) = statement.first() else { continue };
+        let command = word.value.to_ascii_uppercase();
+        if WRITE_COMMANDS.split(' ').any(|write| write == command) {
+            return Err(read_only_error(&command));
+        }
+        if command == "COPY" {
+            let message = "COPY is not supported; export with psql --csv or stela-sql -c, and load with stela import";
+            return Err(SqlError::new(sqlstate::FEATURE_NOT_SUPPORTED, message));
+        }
+    }
+
+    check_limit("tokens", tokens.len(), MAX_TOKENS)?;
+    check_limit(
+        "keywords and operators",
+        tokens.iter().filter(|token| is_operator(token)).count(),
+        MAX_OPERATORS,
+    )?;
+    for brackets in tokens
+        .split(|token| !matches!(token, Token::LBracket | Token::RBracket | Token::Number(..)))
+    {
+        let dimensions = brackets.iter().filter(|token| matches!(token, Token::LBracket)).count();
+        check_limit("array dimensions", dimensions, MAX_ARRAY_DIMENSIONS)?;
+    }
+    Ok(())
+}
+
+/// PostgreSQL's dialect, which counts how often the parser consults it.
+///
+/// The parser backtracks, so an error inside nested casts or subqueries takes exponential time. Returning an error
+/// would only cause more backtracking, so the dialect stops the parser by unwinding.
+#[derive(Debug)]
+struct MeteredDialect {
+    steps_left: Cell<usize>,
+    stack_start: usize,
+    budget: Arc<Budget>,
+}
+
+impl MeteredDialect {
+    fn step(&self) -> PostgreSqlDialect {
+        let has_stack = self.stack_start.abs_diff(stack_position()) <= MAX_STACK_BYTES;
+        let Some(steps_left) = self.steps_left.get().checked_sub(1).filter(|_| has_stack) else {
+            let message =
+                "the statement is too complex to parse; check its syntax, or nest it less deeply";
+            resume_unwind(Box::new(SqlError::new(sqlstate::STATEMENT_TOO_COMPLEX, message)));
+        };
+        self.steps_left.set(steps_left);
+
+        if steps_left.is_multiple_of(STEPS_PER_CHECK)
+            && let Err(error) = self.budget.check()
+        {
+            resume_unwind(Box::new(error));
+        }
+        PostgreSqlDialect {}
+    }
+}
+
+macro_rules! delegate {
+    ($($method:ident($($argument:ident: $type:ty)?) -> $result:ty;)*) => {
+        $(fn $method(&self $(, $argument: $type)?) -> $result { self.step().$method($($argument)?) })*
+    };
+}
+
+// These are the methods that PostgreSQL's dialect overrides for parsing queries. The exception is
+// `supports_named_fn_args_with_expr_name`, with which each level of nested calls is parsed twice.
+impl Dialect for MeteredDialect {
+    delegate! {
+        dialect() -> TypeId;
+        is_identifier_start(character: char) -> bool;
+        is_identifier_part(character: char) -> bool;
+        is_reserved_for_identifier(keyword: Keyword) -> bool;
+        get_next_precedence(parser: &Parser) -> Option<Result<u8, ParserError>>;
+        prec_value(precedence: Precedence) -> u8;
+        allow_extract_custom() -> bool;
+        allow_extract_single_quotes() -> bool;
+        supports_array_typedef_with_brackets() -> bool;
+        supports_bitwise_shift_operators() -> bool;
+        supports_comma_separated_trim() -> bool;
+        supports_empty_projections() -> bool;
+        supports_explain_with_utility_options() -> bool;
+        supports_factorial_operator() -> bool;
+        supports_filter_during_aggregation() -> bool;
+        supports_geometric_types() -> bool;
+        supports_group_by_expr() -> bool;
+        supports_interval_options() -> bool;
+        supports_listen_notify() -> bool;
+        supports_notnull_operator() -> bool;
+        supports_select_wildcard_with_alias() -> bool;
+        supports_set_names() -> bool;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::execution::memory_pool::GreedyMemoryPool;
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::super::complexity::check_syntax;
+    use super::*;
+
+    const SAMPLES: [&str; 6] = [
+        "SELECT count ( * ) FILTER ( WHERE a NOTNULL ) , a << 2 , $1 :: int [ ] FROM t GROUP BY CUBE ( a , b )",
+        "WITH c AS ( SELECT FROM t ) SELECT extract ( 'epoch' FROM a ) , trim ( a , 'é' ) FROM c UNION VALUES ( 1 )",
+        "EXPLAIN ( VERBOSE ) SELECT CASE WHEN a = ANY ( b ) THEN interval '1' day END || E'\\n' COLLATE \"C\"",
+        "SELECT sum ( a ) OVER ( ORDER BY b ) /* comment */ FROM t JOIN u USING ( a ) LIMIT 1",
+        "BEGIN ; DECLARE c CURSOR FOR SELECT 1 ; FETCH 1 FROM c",
+        "SET TIME ZONE - 3 ; SET NAMES 'utf8' ; UNLISTEN *",
+    ];
+
+    #[test]
+    fn mutated_statements_parse_as_without_metering() {
+        let budget = Arc::new(Budget::new(Arc::new(GreedyMemoryPool::new(1 << 20)), 1 << 20));
+        let vocabulary: Vec<_> = SAMPLES.iter().flat_map(|sample| sample.split(' ')).collect();
+        let mut random = StdRng::seed_from_u64(1);
+
+        for sample in SAMPLES {
+            parse(sample, &budget).unwrap();
+            for _ in 0..1000 {
+                let mut words: Vec<_> = sample.split(' ').collect();
+                for _ in 0..random.random_range(0..3) {
+                    let start = random.random_range(0..words.len());
+                    let end = random.random_range(start..=start + 1);
+                    words
+                        .splice(start..end, [vocabulary[random.random_range(0..vocabulary.len())]]);
+                }
+
+                let sql = words.join(" ");
+                let parsed = parse(&sql, &budget).ok();
+                assert_eq!(parsed, Parser::parse_sql(&PostgreSqlDialect {}, &sql).ok(), "{sql}");
+                assert!(
+                    parsed.iter().flatten().all(|statement| check_syntax(statement).is_ok()),
+                    "{sql}"
+                );
+            }
+        }
+    }
+}
