@@ -1,0 +1,76 @@
+//! Verifies credentials with the cluster, and connects to it.
+
+use futures::future::select_ok;
+use stela_client::secure::Security;
+use stela_client::{Client, Options};
+use stela_common::guard::{CALLER_HEADER, UNKNOWN_CALLER};
+use stela_proto::nameserver::ClusterRequest;
+use stela_proto::nameserver::nameserver_client::NameserverClient;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request};
+
+use crate::error::SqlError;
+
+/// The SQLSTATE of a login that may succeed later.
+pub const CANNOT_CONNECT_NOW: &str = "57P03";
+/// The SQLSTATE of rejected credentials.
+pub const INVALID_PASSWORD: &str = "28P01";
+
+/// The cluster's verdict on some credentials.
+pub enum Identity {
+    /// The cluster accepts the caller, but not as a user, because authentication is disabled.
+    Anonymous,
+    /// The credentials belong to this user.
+    User(String),
+    /// The credentials are rejected for this reason.
+    Denied(String),
+}
+
+/// Returns the verdict of the first nameserver that has one.
+///
+/// Connecting a [`Client`] is no substitute. It retries a rejected password, does not name the owner of a token, and
+/// succeeds with any password if authentication is disabled.
+pub async fn identify(options: &Options, security: &Security) -> Result<Identity, SqlError> {
+    let requests =
+        options.nameservers.iter().map(|address| Box::pin(ask(address.trim(), security)));
+    let cause = match tokio::time::timeout(options.timeout, select_ok(requests)).await {
+        Ok(Ok((identity, _))) => return Ok(identity),
+        Ok(Err(error)) => error.root_cause().to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+
+    let message = format!(
+        "no nameserver can check the login ({cause}); try again, or check stela-sql's --nameservers and --tls-ca"
+    );
+    Err(SqlError::new(CANNOT_CONNECT_NOW, message))
+}
+
+async fn ask(address: &str, security: &Security) -> anyhow::Result<Identity> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+    let mut nameserver = NameserverClient::new(security.connect(&endpoint).await?);
+    let mut request = Request::new(ClusterRequest::default());
+    request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
+
+    let reply = match nameserver.cluster(request).await {
+        Ok(reply) => reply,
+        Err(status) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
+            return Ok(Identity::Denied(status.message().to_owned()));
+        }
+        Err(status) => anyhow::bail!("{}", status.message()),
+    };
+
+    // Callers other than users have names in parentheses.
+    let caller = reply.metadata().get(CALLER_HEADER);
+    match caller.map(|name| String::from_utf8_lossy(name.as_bytes())).as_deref() {
+        Some(UNKNOWN_CALLER) => anyhow::bail!("the access policy is not known yet"),
+        Some(name) if !name.starts_with('(') => Ok(Identity::User(name.to_owned())),
+        _ => Ok(Identity::Anonymous),
+    }
+}
+
+/// Connects a client that sends the credentials of `security` with every request.
+pub async fn connect(options: Options, security: Security) -> Result<Client, SqlError> {
+    let client = Client::connect_with(options, security).await;
+    client.map_err(|error| SqlError::new(CANNOT_CONNECT_NOW, error.to_string()))
+}

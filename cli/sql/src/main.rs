@@ -1,0 +1,62 @@
+//! `stela-sql`: a stateless, read-only server that speaks the PostgreSQL protocol and runs Apache DataFusion over
+//! Stela's tables.
+//!
+//! The [`server`] and the one-shot [`command`] read their [`args`], log in to the [`cluster`], run statements in a
+//! [`session`], and encode the resulting [`values`]. A session plans a query with the [`catalog`] and the [`dialect`].
+//! [`aggregate`] and [`scan`] push its work down to the tablets, and [`error`] gives each failure a SQLSTATE. None of
+//! these modules depends on one that is named before it.
+
+mod aggregate;
+mod args;
+mod catalog;
+mod cluster;
+mod command;
+mod dialect;
+mod error;
+mod scan;
+mod server;
+mod session;
+mod values;
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, anyhow};
+use clap::Parser as _;
+use stela_terminal::{eprint_status, is_broken_pipe, one_line};
+
+use crate::args::Args;
+use crate::error::SqlError;
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    tracing_subscriber::fmt()
+        .with_env_filter(args.log.clone())
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .log_internal_errors(false)
+        .init();
+
+    match run(args) {
+        Err(error) if !is_broken_pipe(&error) => {
+            let code = error.downcast_ref::<SqlError>().map(|error| error.code);
+            let suffix = code.map(|code| format!(" (SQLSTATE {code})")).unwrap_or_default();
+            eprint_status(&one_line(&format!("stela-sql: {error:#}{suffix}")));
+            ExitCode::FAILURE
+        }
+        _ => ExitCode::SUCCESS,
+    }
+}
+
+/// Runs the command or the server on a new thread, because the main thread's stack is too small for a session.
+fn run(args: Args) -> Result<()> {
+    let thread = std::thread::Builder::new().stack_size(session::STACK_BYTES).spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        match &args.command {
+            Some(sql) => runtime.block_on(command::run(&args, sql)),
+            None => runtime.block_on(server::run(args)),
+        }
+    });
+
+    let thread = thread.context("cannot start a thread; see ulimit -u")?;
+    thread.join().map_err(|_| anyhow!("internal error; please report the message above"))?
+}

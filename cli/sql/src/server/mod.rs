@@ -1,0 +1,151 @@
+//! The server of the PostgreSQL protocol.
+//!
+//! Each connection has its own thread and runtime. Planning and many operators do not yield, so only the operating
+//! system can keep a busy query from delaying other sessions. A connection passes the [`login`], and then its
+//! [`connection`] loop answers [`frontend`] messages with [`backend`] messages. The [`registry`] limits the connections
+//! and routes cancel requests, and [`portals`] limits what each of them keeps.
+
+mod backend;
+mod connection;
+mod frontend;
+mod login;
+mod portals;
+mod registry;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use rustix::net::sockopt;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use stela_common::listen;
+use stela_common::logging::RateLimit;
+use stela_terminal::signals::Signals;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use self::login::Authenticator;
+use self::registry::{MAX_PENDING_LOGINS, Registration, Registry};
+use crate::args::Args;
+use crate::session::STACK_BYTES;
+
+/// How long running statements may continue after a termination signal.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The interval of the probes that free the session of a client whose machine has vanished.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
+struct Server {
+    authenticator: Authenticator,
+    registry: Arc<Registry>,
+    idle_cursor_timeout: Duration,
+    /// One permit for each connection thread that may be started.
+    threads: Arc<Semaphore>,
+    shutdown: CancellationToken,
+}
+
+/// Serves clients until a termination signal arrives.
+pub async fn run(args: Args) -> Result<()> {
+    // A session has a socket to each tablet, so the usual soft limit is too low. If it stays, accepting reports that.
+    let files = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+
+    let mut signals = Signals::listen()?;
+    let listener = listen::bind(&args.listen).await.map_err(|error| {
+        let remedy = listen::remedy(&error, "choose another address with --listen");
+        anyhow!("cannot listen on {}: {error}; {remedy}", args.listen)
+    })?;
+    let address = listener.local_addr()?;
+    if !address.ip().is_loopback() && args.listen_cert.is_none() && !args.allow_anonymous {
+        tracing::warn!(
+            "only loopback clients can log in; give --listen-cert and --listen-key, or --allow-anonymous"
+        );
+    }
+
+    // The additional thread lets a new connection displace the oldest pending login.
+    let max_threads = usize::from(args.max_connections) + MAX_PENDING_LOGINS + 1;
+    let server = Arc::new(Server {
+        registry: Arc::new(Registry::new(args.max_connections.into())),
+        idle_cursor_timeout: args.idle_cursor_timeout,
+        authenticator: Authenticator::new(args)?,
+        threads: Arc::new(Semaphore::new(max_threads)),
+        shutdown: CancellationToken::new(),
+    });
+    stela_terminal::print_stdout(&format!("listening on {address}\n"));
+
+    tokio::select! {
+        () = server.accept_all(listener) => {}
+        signal = signals.next() => tracing::info!(reason = signal.name(), "shutting down"),
+    }
+
+    server.shutdown.cancel();
+    tokio::select! {
+        _ = server.threads.acquire_many(max_threads as u32) => {}
+        _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, signals.next()) => tracing::warn!("aborting running statements"),
+    }
+    Ok(())
+}
+
+impl Server {
+    async fn accept_all(self: &Arc<Self>, listener: TcpListener) {
+        let warnings = RateLimit::new();
+        loop {
+            let Err(error) = self.accept(&listener).await else { continue };
+            if let Some(suppressed) = warnings.allow() {
+                tracing::warn!(%error, suppressed, "cannot accept a connection; see ulimit -n and ulimit -u");
+            }
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+        }
+    }
+
+    /// Accepts one connection and starts its thread.
+    async fn accept(self: &Arc<Self>, listener: &TcpListener) -> Result<()> {
+        let permit = self.threads.clone().acquire_owned().await?;
+        let (socket, peer) = listener.accept().await?;
+        let socket = socket.into_std()?;
+        let registration = self.registry.register();
+        let server = self.clone();
+
+        std::thread::Builder::new().name("connection".into()).stack_size(STACK_BYTES).spawn(
+            move || {
+                let _permit = permit;
+                match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                    Ok(runtime) => {
+                        let outcome = runtime.block_on(server.serve(socket, peer, registration));
+                        tracing::debug!(%peer, ?outcome, "connection closed");
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot serve a connection; see ulimit -n")
+                    }
+                }
+            },
+        )?;
+        Ok(())
+    }
+
+    async fn serve(
+        &self,
+        socket: std::net::TcpStream,
+        peer: SocketAddr,
+        registration: Registration,
+    ) -> io::Result<()> {
+        socket.set_nodelay(true)?;
+        sockopt::set_socket_keepalive(&socket, true)?;
+        sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
+        sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
+        let socket = TcpStream::from_std(socket)?;
+
+        let shutdown = self.shutdown.child_token();
+        let login = tokio::select! {
+            login = Box::pin(self.authenticator.accept(socket, peer.ip(), &registration)) => login?,
+            () = registration.until_displaced() => None,
+            () = shutdown.cancelled() => None,
+        };
+        let Some((session, reader, writer)) = login else { return Ok(()) };
+        Box::pin(connection::serve(session, reader, writer, self.idle_cursor_timeout, &shutdown))
+            .await
+    }
+}
