@@ -110,6 +110,10 @@ def readings(server: SqlServer, readings_db: str) -> Iterator[Connection]:
         ("NOT (n = 1 OR ok)", [1, 4], "filter="),
         ("k = 'a' AND n < 100000", [0, 1], ""),
         ("k = 'a' AND n >= 1.5", [1], ""),
+        ("n NOT IN (1, 2, 3, 4) OR n NOT IN (5, 6, 7, 8)", [0, 1, 3, 4, 5, 6, 7], "filter="),
+        ("n IN (1, 2, 3, 4) AND n NOT IN (1, 7, 8, NULL)", [], ""),
+        ("n IN (id + 1, 9) AND n IN (2, 8)", [1], ""),
+        ("((n = 1 OR n = 2) AND (n = 3 OR n = 4)) IS NULL", [2], ""),
         ("x = 0", [0, 1], "filter="),
         ("x IN (0, 1, 2, 2.5)", [0, 1, 7], "filter="),
         ("x = 0 OR x = 1 OR x = 2 OR x = 3", [0, 1], "filter="),
@@ -174,6 +178,13 @@ def test_filters_beyond_the_limits_of_tablets_still_apply(readings: Connection) 
 )
 def test_order_and_limit(readings: Connection, clauses: str, expected: list[int], pushed: str) -> None:
     check(readings, f"SELECT id FROM t WHERE {clauses}", expected, pushed)
+
+
+def test_combined_lists_work_outside_of_filters(readings: Connection) -> None:
+    both = "n IN (1, 2) AND n IN (3, 4)"
+    query = f"SELECT {both}, count({both}) FROM t GROUP BY 1 ORDER BY 1"
+    assert readings.execute(query).fetchall() == [(False, 7), (None, 0)]
+    assert ids(readings, f"SELECT count({both}) OVER () FROM t") == [7] * len(ROWS)
 
 
 def test_pushdown_can_be_disabled(readings: Connection) -> None:

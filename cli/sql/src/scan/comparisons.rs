@@ -55,20 +55,26 @@ impl OptimizerRule for CorrectComparisons {
             .with_query_execution_start_time(config.query_execution_start_time());
         let corrector = Corrector { schema, simplifier: ExprSimplifier::new(context.build()) };
 
-        // Other nodes refer to an expression by its name, which must therefore stay the same.
-        let names = NamePreserver::new(&plan);
-        let rewrite = |expr: Expr| -> Result<Transformed<Expr>> {
-            let name = names.save(&expr);
-            let corrected = expr.transform_up(|part| {
-                Ok(corrector.correct(&part).map_or(Transformed::no(part), Transformed::yes))
-            })?;
-            Ok(corrected.update_data(|expr| name.restore(expr)))
-        };
-        plan.map_expressions(|expr| match expr {
-            Expr::GroupingSet(_) => expr.map_children(rewrite),
-            _ => rewrite(expr),
+        rewrite_expressions(plan, &|part| {
+            Ok(corrector.correct(&part).map_or(Transformed::no(part), Transformed::yes))
         })
     }
+}
+
+/// Rewrites the expressions of a plan node from the leaves up. They keep the names by which other nodes refer to them.
+pub(super) fn rewrite_expressions(
+    plan: LogicalPlan,
+    rewrite_part: &dyn Fn(Expr) -> Result<Transformed<Expr>>,
+) -> Result<Transformed<LogicalPlan>> {
+    let names = NamePreserver::new(&plan);
+    let rewrite = |expr: Expr| -> Result<Transformed<Expr>> {
+        let name = names.save(&expr);
+        Ok(expr.transform_up(rewrite_part)?.update_data(|expr| name.restore(expr)))
+    };
+    plan.map_expressions(|expr| match expr {
+        Expr::GroupingSet(_) => expr.map_children(rewrite),
+        _ => rewrite(expr),
+    })
 }
 
 /// An expression that has, or is cast to, a timestamp type.

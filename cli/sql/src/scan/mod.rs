@@ -4,6 +4,7 @@
 //! [`predicate`], and the predicates become a [`selection`]: an index, its [`keys`], a time range and row filters. A
 //! [`read`] streams the selected rows, either as the plan node in [`exec`] or, without an optimizer, as a [`lookup`].
 //! Constants get a column's unit in [`timestamps`], and [`comparisons`] makes DataFusion treat them as the tablets do.
+//! The [`simplifier`] keeps it from merging lists incorrectly.
 //!
 //! **Invariant**: the rows of a table are those of its first index, and pushdown never changes a result.
 
@@ -15,12 +16,14 @@ mod lookup;
 mod predicate;
 mod read;
 mod selection;
+mod simplifier;
 mod table;
 mod timestamps;
 
 use std::sync::Arc;
 
 use datafusion::execution::SessionStateBuilder;
+use datafusion::optimizer::OptimizerRule as _;
 
 pub use self::columns::{index_columns, table_schema};
 pub use self::lookup::KeyLookup;
@@ -30,6 +33,11 @@ pub use self::table::{StelaTable, set_pushdown};
 /// Adds the optimizer rules of scans.
 pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     let optimizer = builder.optimizer().get_or_insert_default();
+    let simplifier = Arc::new(simplifier::Simplifier::default());
+    for rule in optimizer.rules.iter_mut().filter(|rule| rule.name() == simplifier.name()) {
+        *rule = simplifier.clone();
+    }
+
     optimizer.rules.insert(0, Arc::new(comparisons::CorrectComparisons));
     builder.with_physical_optimizer_rule(Arc::new(exec::LimitRowsPerKey))
 }
