@@ -120,6 +120,11 @@ build_debug() { with_clippy cargo build --workspace --lib --bins --tests --bench
 
 build_release() { cargo build --release --locked -p stela-tests -p stela; }
 
+# cargo_sql COMMAND [ARGUMENT...]: runs Cargo in the workspace of stela-sql.
+cargo_sql() { cargo "$1" --manifest-path cli/sql/Cargo.toml --target-dir target/sql --locked "${@:2}"; }
+
+build_sql() { with_clippy cargo_sql build --bins --tests; }
+
 # in_memory COMMAND...: runs the command with TMPDIR in memory, if 8 GiB are free there. A shared disk may stall for a
 # second, and a cluster then rightly takes a replica for failed. The durability tests simulate power loss without a disk.
 in_memory() {

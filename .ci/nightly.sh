@@ -98,10 +98,14 @@ dependency_audit() {
             fail "cargo install failed: put cargo-deny $CARGO_DENY_VERSION into PATH"
     fi
     cargo deny --locked check
+    cargo deny --locked --manifest-path cli/sql/Cargo.toml check --config deny.toml
 }
 
 # The default tier documents only the libraries.
-all_documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked; }
+all_documentation() {
+    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked
+    RUSTDOCFLAGS="-D warnings" cargo_sql doc --no-deps --document-private-items
+}
 
 workflow_lint() {
     if [ "$(actionlint --version 2>/dev/null | head -n 1)" != "$ACTIONLINT_VERSION" ]; then
