@@ -1,0 +1,71 @@
+//! Translates PostgreSQL's dialect into what DataFusion can plan.
+//!
+//! [`names`] and [`rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to queries
+//! that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they replace
+//! subqueries with `NULL` or limit them to one row. [`membership`] and [`unsupported`] correct or reject queries for
+//! which DataFusion returns wrong rows.
+
+mod introspection;
+mod membership;
+mod names;
+mod references;
+mod rewrite;
+mod syntax;
+mod time_zone;
+mod unsupported;
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
+use datafusion::common::Result;
+use datafusion::execution::SessionStateBuilder;
+use datafusion::logical_expr::ScalarUDF;
+use datafusion::logical_expr::planner::TypePlanner;
+use datafusion::sql::sqlparser::ast::{self, ExactNumberInfo};
+use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
+use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ident_udf};
+
+pub use self::introspection::Introspection;
+pub use self::names::ColumnNames;
+pub use self::references::{calls_function, table_references};
+pub use self::rewrite::rewrite;
+
+/// The version of PostgreSQL by which clients choose their catalog queries.
+pub const SERVER_VERSION: &str = "15.0";
+/// [`SERVER_VERSION`] in the format of the setting `server_version_num`.
+pub const SERVER_VERSION_NUM: &str = "150000";
+
+/// Adds the functions and rules that do not depend on the session.
+pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
+    let functions = [
+        array_bounds_udf::create_array_lower_udf(),
+        array_bounds_udf::create_array_upper_udf(),
+        format_type::create_format_type_udf(),
+        quote_ident_udf::create_parse_ident_udf(),
+        ScalarUDF::from(time_zone::AtTimeZone::new()),
+    ];
+    builder.scalar_functions().get_or_insert_default().extend(functions.map(Arc::new));
+    builder.with_analyzer_rule(Arc::new(membership::NullAwareMembership))
+}
+
+/// Resolves the type names that DataFusion lacks or understands differently.
+#[derive(Debug)]
+pub struct PostgresTypes;
+
+impl TypePlanner for PostgresTypes {
+    fn plan_type_field(&self, sql_type: &ast::DataType) -> Result<Option<FieldRef>> {
+        let data_type = match sql_type {
+            ast::DataType::Float(ExactNumberInfo::None | ExactNumberInfo::Precision(25..)) => {
+                DataType::Float64
+            }
+            ast::DataType::CharacterVarying(None) => DataType::Utf8,
+            ast::DataType::Custom(name, _)
+                if matches!(syntax::builtin_name(name).as_str(), "name" | "bpchar" | "char") =>
+            {
+                DataType::Utf8
+            }
+            _ => return PgOidTypePlanner.plan_type_field(sql_type),
+        };
+        Ok(Some(Arc::new(Field::new("", data_type, true))))
+    }
+}

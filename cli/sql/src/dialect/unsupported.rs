@@ -1,0 +1,65 @@
+//! Rejects the joins and set operations for which DataFusion returns wrong rows.
+//!
+//! `INTERSECT ALL` and `EXCEPT ALL` ignore how often a row occurs. The common column of `USING` is taken from the left
+//! table, or for `*` from the first table in alphabetical order, even if an outer join has filled that side with nulls.
+
+use datafusion::common::{Result, not_impl_err};
+use datafusion::sql::sqlparser::ast::{
+    JoinConstraint, JoinOperator, SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor,
+    TableWithJoins,
+};
+
+/// Checks the body of one query, without its subqueries.
+pub fn check(body: &SetExpr) -> Result<()> {
+    match body {
+        SetExpr::SetOperation { op, set_quantifier: SetQuantifier::All, .. }
+            if *op != SetOperator::Union =>
+        {
+            not_impl_err!(
+                "{op} ALL is not supported; omit ALL, or number the duplicates with row_number()"
+            )
+        }
+        SetExpr::SetOperation { left, right, .. } => check(left).and_then(|()| check(right)),
+        SetExpr::Select(select) => {
+            let has_wildcard =
+                select.projection.iter().any(|item| matches!(item, SelectItem::Wildcard(_)));
+            select.from.iter().try_for_each(|tables| check_joins(tables, has_wildcard))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_joins(tables: &TableWithJoins, has_wildcard: bool) -> Result<()> {
+    use JoinOperator::{FullOuter, Left, LeftOuter, Right, RightOuter};
+
+    for join in &tables.joins {
+        match &join.join_operator {
+            Right(constraint) | RightOuter(constraint) | FullOuter(constraint)
+                if merges_columns(constraint) =>
+            {
+                return not_impl_err!(
+                    "RIGHT and FULL joins do not support USING or NATURAL; use ON and coalesce()"
+                );
+            }
+            Left(constraint) | LeftOuter(constraint)
+                if has_wildcard && merges_columns(constraint) =>
+            {
+                return not_impl_err!(
+                    "LEFT joins with USING or NATURAL do not support *; list the columns, or use ON"
+                );
+            }
+            _ => {}
+        }
+    }
+
+    for factor in tables.joins.iter().map(|join| &join.relation).chain([&tables.relation]) {
+        if let TableFactor::NestedJoin { table_with_joins, .. } = factor {
+            check_joins(table_with_joins, has_wildcard)?;
+        }
+    }
+    Ok(())
+}
+
+fn merges_columns(constraint: &JoinConstraint) -> bool {
+    matches!(constraint, JoinConstraint::Using(_) | JoinConstraint::Natural)
+}
