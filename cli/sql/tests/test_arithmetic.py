@@ -58,3 +58,23 @@ def test_a_sliding_window_forgets_extreme_values(connection: Connection) -> None
         smallest = min((value for value in window if not math.isnan(value)), default=None)
         expected.append((sum(window), sum(window) / len(window), smallest) if window else (None, None, None))
     assert repr(connection.execute(query, values).fetchall()) == repr(expected)
+
+
+@pytest.mark.parametrize("kind", ["real", "float8"])
+def test_floats_sort_and_partition_by_value(connection: Connection, kind: str) -> None:
+    query = f"""
+        SELECT v, count(*) OVER (PARTITION BY v), rank() OVER (ORDER BY v), count(*) OVER (ORDER BY v RANGE 1 PRECEDING)
+        FROM (SELECT i, -(x::{kind}) AS v FROM (VALUES (1, '-0'), (2, '0'), (3, 'NaN'), (4, '1')) t (i, x)) s
+        ORDER BY v, i LIMIT 4
+    """
+    expected = [(-1.0, 1, 1, 1), (0.0, 2, 2, 3), (-0.0, 2, 2, 3), (math.nan, 1, 4, 1)]
+    assert repr(connection.execute(query).fetchall()) == repr(expected)
+
+
+def test_floats_compare_by_value(connection: Connection) -> None:
+    query = """
+        SELECT v - v > 0, count(DISTINCT v), count(DISTINCT x)
+        FROM (SELECT x, x::float8 AS v FROM (VALUES ('-0'), ('0'), ('Infinity')) t (x)) s
+        GROUP BY ROLLUP (v - v > 0) ORDER BY 1
+    """
+    assert connection.execute(query).fetchall() == [(False, 1, 2), (True, 1, 1), (None, 2, 3)]

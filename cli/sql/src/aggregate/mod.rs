@@ -5,12 +5,14 @@
 //! [`exec`] scans the rows instead.
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
-//! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`].
+//! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
+//! the same [`float_order`].
 
 mod accumulators;
 mod arithmetic;
 mod buckets;
 mod exec;
+mod float_order;
 mod functions;
 mod partials;
 mod rule;
@@ -26,8 +28,10 @@ pub fn register(builder: SessionStateBuilder) -> SessionStateBuilder {
     let rewrites = ApplyFunctionRewrites::new(vec![
         Arc::new(arithmetic::CheckArithmetic),
         Arc::new(functions::CorrectAggregates),
+        Arc::new(float_order::OrderFloats),
     ]);
     builder
         .with_analyzer_rule(Arc::new(rewrites))
+        .with_analyzer_rule(Arc::new(float_order::OrderFloats))
         .with_optimizer_rule(Arc::new(rule::PushDownAggregate))
 }
