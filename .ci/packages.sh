@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The packages tier: builds, installs and runs the Debian package, the wheel, the image and the Helm chart.
+# The packages tier: builds, installs and runs the Debian packages, the wheel, the images and the Helm chart.
 source .ci/lib.sh
 need_rust clippy
 need_package_tools
@@ -7,6 +7,7 @@ need_debian_for deploy/helm/test
 
 step compiling
 build_debug
+build_sql
 
 part as_root deploy/package/test
 part test_image

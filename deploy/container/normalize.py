@@ -1,4 +1,4 @@
-"""Copies an image archive without the random names that buildah gives to a build: normalize.py IN.tar OUT.tar."""
+"""Copies an image archive without the random names that buildah gives to a build: normalize.py NAME IN.tar OUT.tar."""
 
 import hashlib
 import io
@@ -24,7 +24,7 @@ def add(archive: tarfile.TarFile, name: str, content: bytes) -> None:
     archive.addfile(header, io.BytesIO(content))
 
 
-def normalize(source: tarfile.TarFile, target: tarfile.TarFile) -> None:
+def normalize(name: str, source: tarfile.TarFile, target: tarfile.TarFile) -> None:
     """Copies the image, and tags it with its version, too."""
     [manifest] = read(source, "manifest.json")
     image = read(source, manifest["Config"])
@@ -36,7 +36,7 @@ def normalize(source: tarfile.TarFile, target: tarfile.TarFile) -> None:
     config = json.dumps(image, sort_keys=True).encode()
     manifest["Config"] = f"{hashlib.sha256(config).hexdigest()}.json"
     version = image["config"]["Labels"]["org.opencontainers.image.version"]
-    manifest["RepoTags"] = ["localhost/stela:latest", f"localhost/stela:{version}"]
+    manifest["RepoTags"] = [f"localhost/{name}:latest", f"localhost/{name}:{version}"]
     add(target, "manifest.json", json.dumps([manifest]).encode())
     add(target, manifest["Config"], config)
     for layer in manifest["Layers"]:
@@ -44,5 +44,5 @@ def normalize(source: tarfile.TarFile, target: tarfile.TarFile) -> None:
 
 
 if __name__ == "__main__":
-    with tarfile.open(sys.argv[1]) as built, tarfile.open(sys.argv[2], "w") as out:
-        normalize(built, out)
+    with tarfile.open(sys.argv[2]) as built, tarfile.open(sys.argv[3], "w") as out:
+        normalize(sys.argv[1], built, out)

@@ -3,10 +3,11 @@
 import os
 import signal
 
-from engine import IMAGE, attempt, await_log, healthy, kill, podman, ready, stop, work
+from engine import IMAGE, attempt, await_log, healthy, kill, podman, ready, run, stop, work
 from rows import retry_call, values
 
 SERVER = "127.0.0.1:6527"
+SQL_IMAGE = "localhost/stela-sql"
 VOLUME = "--volume=data:/var/lib/stela"
 
 
@@ -40,6 +41,30 @@ def first_row() -> None:
     assert values(SERVER, "roof") == ["21.5"]
     await_log("one", '"level":')
     stop("one")
+
+
+def first_query() -> None:
+    """The image of stela-sql answers without root, and exposes an open cluster only if it is told to."""
+    podman("load", "--input", os.environ["SQL_ARCHIVE"])
+    start(f"--publish={SERVER}:6527", "--publish=127.0.0.1:5432:5432", IMAGE)
+    store()
+    container = ["--network=container:one", "--read-only", "--cap-drop=all", SQL_IMAGE, f"--nameservers={SERVER}"]
+    query = "SELECT count(*) AS n FROM t1"
+    psql = ["psql", "--no-psqlrc", "--no-password", "--csv", "host=127.0.0.1 port=5432 dbname=stela", "-c", query]
+
+    assert podman("run", "--rm", *container, "--format=csv", "-c", query).split() == ["n", "1"]
+
+    podman("run", "--detach", "--name=sql", *container)
+    await_log("sql", "listening on")
+    status, output = attempt(*psql)
+    assert status != 0 and "--allow-anonymous" in output, output
+    stop("sql")
+
+    podman("run", "--detach", "--name=sql", *container, "--allow-anonymous")
+    await_log("sql", "listening on")
+    assert run(*psql).split() == ["n", "1"]
+    assert podman("exec", "sql", "stat", "--format=%u", "/proc/1") == "10001"
+    stop("sql")
 
 
 def wrong_settings() -> None:

@@ -9,7 +9,7 @@ import engine
 import events
 import image
 
-SHORT = [image.first_row, image.wrong_settings]
+SHORT = [image.first_row, image.wrong_settings, image.first_query]
 LONG = [
     *SHORT,
     image.single_ends_with_a_server,

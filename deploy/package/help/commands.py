@@ -4,6 +4,7 @@ import re
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 LISTS = re.compile(r"(Commands|Arguments|Options|Flags.*):")
 # The description of an item follows it on the same line, or on lines that are indented further.
@@ -74,7 +75,7 @@ def read(program: str, *words: str) -> Iterator[Command]:
     done = subprocess.run(
         [program, *words, "--help"], env={}, stdin=subprocess.DEVNULL, capture_output=True, check=True, text=True
     )
-    command = parse(["stela", *words], done.stdout)
+    command = parse([Path(program).name, *words], done.stdout)
     yield command
     for item in command.commands:
         yield from read(program, *words, item.term)

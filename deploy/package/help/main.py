@@ -21,8 +21,9 @@ def main(program: str, share: str) -> None:
     commands = list(read(program))
     date = time.strftime("%Y-%m-%d", time.gmtime(int(os.environ["SOURCE_DATE_EPOCH"])))
     files = {f"man/man1/{'-'.join(command.words)}.1": man.page(command, date) for command in commands}
-    for shell, name in COMPLETIONS.items():
-        files[name] = subprocess.check_output([program, "completions", shell], env={}, encoding="utf-8")
+    if any(command.words == ["stela", "completions"] for command in commands):
+        for shell, name in COMPLETIONS.items():
+            files[name] = subprocess.check_output([program, "completions", shell], env={}, encoding="utf-8")
     for name, text in files.items():
         path = Path(share, name)
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -38,4 +38,4 @@ def page(command: Command, date: str) -> str:
         lines += [".SH NOTES", *paragraphs(command.notes)]
     related = ["-".join(command.words[:-1]), *(f"{name}-{item.term}" for item in command.commands)]
     lines += [".SH SEE ALSO", *(f".BR {escaped(other)} (1)," for other in related if other)]
-    return "\n".join([*lines, ".I /usr/share/doc/stela/docs", ""])
+    return "\n".join([*lines, f".I /usr/share/doc/{command.words[0]}/docs", ""])
