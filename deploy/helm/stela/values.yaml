@@ -65,6 +65,33 @@ tablet:
   # A tablet reads its log before it answers /livez, which takes longer the more it stores.
   startupTimeoutSeconds: 3600
 
+# The read-only SQL server, behind the Service RELEASE-sql.
+sql:
+  enabled: false
+  image:
+    # The default is image.repository with the suffix `-sql`.
+    repository: ""
+    # The default is the tag of the other servers.
+    tag: ""
+  replicas: 1
+  # A Secret with the keys tls.crt and tls.key, which logins need. Its certificate must not identify a cluster's server.
+  tlsSecretName: ""
+  # Whether to serve a cluster that requires no login. Anyone who reaches the Service can then read all tables.
+  allowAnonymous: false
+  # Keep the limit at about twice STELA_SQL_MAX_MEMORY_MB, whose default is 1024.
+  resources:
+    requests: {cpu: 500m, memory: 2Gi}
+    limits: {memory: 2Gi}
+  # Variables such as STELA_SQL_MAX_CONNECTIONS, in the syntax of Kubernetes.
+  extraEnv: []
+  service:
+    type: ClusterIP
+    annotations: {}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+
 placement:
   # Whether two servers of one role must (`required`) or should (`preferred`) run on different nodes.
   antiAffinity: required

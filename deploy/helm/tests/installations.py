@@ -1,5 +1,6 @@
 """The events that install a release of their own. Each takes the directory for its credentials."""
 
+import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -140,4 +141,33 @@ def standby(directory: Path) -> None:
         wait_until("the row is copied", lambda: "copied" in west.stela("ns-client", f"--cmd=get {TABLE} key 1", login))
 
 
-INSTALLATIONS = [pending_tablet, plain_manifests, released_chart, standby]
+def sql(directory: Path) -> None:
+    """The SQL server answers through its Service with TLS and a login, and holds no credentials of the cluster."""
+    run("ctr", "--namespace=k8s.io", "images", "import", os.environ["SQL_ARCHIVE"])
+
+    with temporary_release("sql", directory) as release:
+        host = f"{NAME}-sql.{release.domain}"
+        run(os.environ["STELA"], "cert", "server", "sql", "--cluster=none", "--host", host, "--dir", release.directory)
+        files = [f"--cert={release.directory}/sql.pem", f"--key={release.directory}/sql-key.pem"]
+        release.kubectl("create", "secret", "tls", "sql-tls", *files)
+
+        requests = "sql.resources.requests.cpu=10m,sql.resources.requests.memory=64Mi"
+        release.install(*SECURE, *MINIMAL, "sql.enabled=true", "sql.tlsSecretName=sql-tls", requests)
+        for command in [f"create {TABLE} 0 1 1", f"put {TABLE} key 1 value"]:
+            release.stela("ns-client", "--strict_exit", f"--cmd={command}")
+
+        # Only pods resolve the names of Services.
+        service_ip = release.kubectl("get", "service", f"{NAME}-sql", "--output=jsonpath={.spec.clusterIP}")
+
+        def count_rows(password: str, sslmode: str = "verify-full") -> int:
+            address = f"host={host} hostaddr={service_ip} port=5432 dbname=stela connect_timeout=30"
+            login = f"user=root password={password} sslmode={sslmode} sslrootcert={release.ca}"
+            return int(run("psql", "-Xtw", f"{address} {login}", "-c", f'SELECT count(*) FROM "{TABLE}"'))
+
+        wait_until("psql reads the row", lambda: count_rows(release.password.read_text()) == 1)
+        expect_error("password", lambda: count_rows("not-the-password"))
+        expect_error("TLS", lambda: count_rows(release.password.read_text(), "disable"))
+        assert release.kubectl("exec", f"deployment/{NAME}-sql", "--", "ls", "/etc/stela-sql/cluster") == "ca.crt\n"
+
+
+INSTALLATIONS = [pending_tablet, plain_manifests, released_chart, standby, sql]

@@ -21,6 +21,9 @@ INVALID_SETTINGS = {
     "tablet.extraVolumes[0].name=data": "extraVolumes",
     "tablet.extraVolumeMounts[0].name=extra": "mountPath",
     "backup.every=hourly": "every",
+    "sql.enabled=true": "sql.allowAnonymous",
+    "sql.enabled=true,sql.allowAnonymous=true,tls.secretName=tls,auth.adminSecretName=admin": "set sql.tlsSecretName",
+    "sql.enabled=true,sql.tlsSecretName=tls,tls.secretName=tls": "must differ",
 }
 
 
@@ -30,10 +33,12 @@ def render(*settings: str) -> str:
 
 
 def check_rendering() -> None:
-    """Invalid values are rejected, and the ServiceMonitors are optional."""
+    """Invalid values are rejected, and the SQL server and the ServiceMonitors are optional."""
     run("helm", "lint", "--strict", CHART, IMAGE)
     for setting, error in INVALID_SETTINGS.items():
         expect_error(error, partial(render, setting))
+    assert "stela-sql" not in render()
+    assert "--allow-anonymous" in render("sql.enabled=true", "sql.allowAnonymous=true")
     assert "ServiceMonitor" not in render()
     monitored = render("serviceMonitor.enabled=true", "serviceMonitor.tokenSecretName=token", "tls.secretName=tls")
     for text in ["replacement: stela-nameserver", "replacement: stela-tablet", "scheme: https", "key: token"]:

@@ -15,6 +15,16 @@
 {{- fail "Prometheus must log in because auth.adminSecretName is set: set serviceMonitor.tokenSecretName" }}
 {{- end }}
 
+{{- if (.Values.sql).enabled }}
+{{- if and .Values.auth.adminSecretName (not .Values.sql.tlsSecretName) }}
+{{- fail "SQL clients must log in because auth.adminSecretName is set, which needs TLS: set sql.tlsSecretName" }}
+{{- else if not (or .Values.sql.tlsSecretName .Values.sql.allowAnonymous) }}
+{{- fail "the SQL server would reject every client: set sql.tlsSecretName for logins, or sql.allowAnonymous" }}
+{{- else if and .Values.sql.tlsSecretName (eq .Values.sql.tlsSecretName .Values.tls.secretName) }}
+{{- fail "sql.tlsSecretName must differ from tls.secretName, whose key may have all permissions in the cluster" }}
+{{- end }}
+{{- end }}
+
 {{- /* Older charts have no ConfigMap, and the StatefulSet is missing while its volumes are being enlarged. */}}
 {{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-nameserver" .Release.Name) }}
 {{- $count := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nameserver-count" .Release.Name) }}
