@@ -76,12 +76,14 @@ cpu_regression() {
 long_package_test() {
     need_package_tools
     build_debug
+    build_sql
     as_root deploy/package/test --long
 }
 
 long_image_test() {
     need_package_tools
     build_debug
+    build_sql
     test_image --long
 }
 
@@ -89,7 +91,8 @@ long_image_test() {
 package_build() {
     need_package_tools
     as_root deploy/package/build
-    as_root env "STELA=$PWD/target/compiled/stela" deploy/package/test
+    as_root deploy/package/build-sql
+    as_root env "STELA=$PWD/target/compiled/stela" "STELA_SQL=$PWD/target/compiled/stela-sql" deploy/package/test
 }
 
 dependency_audit() {

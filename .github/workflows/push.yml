@@ -20,7 +20,7 @@ jobs:
           - { tier: drills, timeout: 120, depth: 0, options: "" }
           - { tier: clients, timeout: 40, depth: 1, options: "" }
           - { tier: sql, timeout: 80, depth: 1, options: "" }
-          - { tier: packages, timeout: 80, depth: 1, options: --privileged }
+          - { tier: packages, timeout: 110, depth: 1, options: --privileged }
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.timeout }}
     # The tiers install packages of Debian 12.
