@@ -111,16 +111,15 @@ fn new_replicas_go_to_different_hosts_and_are_as_even_as_the_zones_allow() {
 #[test]
 fn the_size_of_a_replica_that_replays_the_log_causes_no_further_moves() {
     let (mut w, [a, b, c]) = zoned(["x", "x", "x"]);
-    let tid = w.create("t", &[&[a], &[a], &[a], &[b], &[b], &[c]]);
-    let moving = PartitionKey { tid, pid: 0.into() };
+    let tid = w.create("t", &[&[a, b], &[b, c], &[c, a], &[a, b], &[b, c], &[c, a]]);
+    let replaying = (PartitionKey { tid, pid: 0.into() }, b);
     settle(&mut w);
-    start_move(&mut w, moving, a, c);
 
     let mut observed = reports(&w);
     for report in observed.replicas.values_mut() {
         report.memory = 10 << 20;
     }
-    observed.replicas.get_mut(&(moving, c)).unwrap().memory = 40 << 20;
+    observed.replicas.get_mut(&replaying).unwrap().memory = 40 << 20;
 
     let forecast = dry_run(&w.state, &observed, JobKind::ScaleOut, &[]).unwrap();
     assert_eq!(forecast.moves, []);
