@@ -58,7 +58,7 @@ pub mod sqlstate {
 pub struct SqlError {
     /// The SQLSTATE.
     pub code: &'static str,
-    /// What failed, and the remedy.
+    /// The description of the failure and its remedy.
     pub message: String,
 }
 

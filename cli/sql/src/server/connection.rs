@@ -60,7 +60,7 @@ pub async fn serve(
     connection.send_ready().await?;
 
     let error = loop {
-        // A transaction holds nothing by itself, so only an unfinished query limits the idle time.
+        // An open transaction reserves no memory, so the idle timeout applies only while a query is unfinished.
         let has_open_query = connection.portals.has_suspended() || connection.session.has_cursors();
         let frame = tokio::select! {
             biased;

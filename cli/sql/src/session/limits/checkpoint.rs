@@ -46,7 +46,7 @@ const WINDOW_RESULT_BYTES: usize = 16;
 
 type Plan = Arc<dyn ExecutionPlan>;
 
-/// What the parent of an operator does with its rows.
+/// The way in which a parent operator consumes the rows of its input.
 #[derive(Clone, Debug)]
 enum Consumer {
     /// The parent streams the rows, or charges the pool for them.
