@@ -13,10 +13,12 @@ mod cluster;
 mod command;
 mod dialect;
 mod error;
+mod protocol;
 mod scan;
 mod server;
 mod session;
 mod values;
+mod worker;
 
 use std::process::ExitCode;
 

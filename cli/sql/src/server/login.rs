@@ -20,12 +20,14 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
-use super::backend::{Failure, Writer};
-use super::frontend::{MAX_LOGIN_MESSAGE_BYTES, Reader, StartupPacket, protocol_violation, tag};
 use super::registry::{CancelKey, Registration};
 use crate::args::Args;
 use crate::cluster::{self, CANNOT_CONNECT_NOW, INVALID_PASSWORD, Identity};
 use crate::error::{SqlError, sqlstate};
+use crate::protocol::backend::{Failure, Writer};
+use crate::protocol::frontend::{
+    MAX_LOGIN_MESSAGE_BYTES, Reader, StartupPacket, protocol_violation, tag,
+};
 use crate::session::{Engine, Session};
 
 const PROTOCOL_3_0: u32 = 3 << 16;

@@ -5,11 +5,7 @@
 //! [`connection`] loop answers [`frontend`] messages with [`backend`] messages. The [`registry`] limits the connections
 //! and routes cancel requests, and [`portals`] limits what each of them keeps.
 
-mod backend;
-mod connection;
-mod frontend;
 mod login;
-mod portals;
 mod registry;
 
 use std::io;
@@ -31,6 +27,7 @@ use self::login::Authenticator;
 use self::registry::{MAX_PENDING_LOGINS, Registration, Registry};
 use crate::args::Args;
 use crate::session::STACK_BYTES;
+use crate::worker::connection;
 
 /// How long running statements may continue after a termination signal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

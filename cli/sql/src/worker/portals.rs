@@ -9,8 +9,8 @@ use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::ScalarValue;
 use postgres_types::Type;
 
-use super::frontend::MAX_MESSAGE_BYTES;
 use crate::error::{SqlError, sqlstate};
+use crate::protocol::frontend::MAX_MESSAGE_BYTES;
 use crate::session::{Prepared, Rows};
 use crate::values::Format;
 

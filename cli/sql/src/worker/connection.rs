@@ -18,12 +18,12 @@ use pgwire::messages::startup::ParameterStatus;
 use postgres_types::Type;
 use tokio_util::sync::CancellationToken;
 
-use super::backend::{Failure, Writer};
-use super::frontend::{
-    Body, Frame, MAX_MESSAGE_BYTES, Reader, Target, expand_formats, protocol_violation, tag,
-};
 use super::portals::{Portal, PortalState, Portals, Statement, Statements, unknown_portal};
 use crate::error::{SqlError, sqlstate};
+use crate::protocol::backend::{Failure, Writer};
+use crate::protocol::frontend::{
+    Body, Frame, MAX_MESSAGE_BYTES, Reader, Target, expand_formats, protocol_violation, tag,
+};
 use crate::session::{Outcome, Prepared, Rows, Session, TransactionStatus};
 use crate::values::{self, Format, parameters};
 

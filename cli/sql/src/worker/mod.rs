@@ -1,0 +1,4 @@
+//! Serves a connection that has logged in.
+
+pub mod connection;
+mod portals;
