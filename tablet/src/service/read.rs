@@ -52,8 +52,6 @@ pub(super) trait Read {
     const KIND: ReadKind;
     /// An estimate of a large reply, in bytes.
     const REPLY_BYTES: usize = 4 << 20;
-    /// Whether every read of this kind counts as [large](super::large_reads).
-    const IS_LARGE: bool = false;
 
     /// Returns the partition, and the epoch that the client expects.
     fn target(&self) -> pb::Target;
@@ -84,6 +82,11 @@ pub(super) trait Read {
 
     /// Returns whether the read may access a dropped table, which is hidden from users.
     fn sees_dropped(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the read counts as [large](super::large_reads), whatever it finds.
+    fn is_large(&self) -> bool {
         false
     }
 

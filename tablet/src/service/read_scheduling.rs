@@ -180,7 +180,7 @@ async fn reply_or_wait<R: Read>(
 
 fn is_known_to_be_large<R: Read>(reads: &Reads, request: &R, now: Millis) -> bool {
     let is_large_key = |key| reads.large_keys.contains(request.target(), key, now);
-    R::IS_LARGE || request.key().is_some_and(is_large_key)
+    request.is_large() || request.key().is_some_and(is_large_key)
 }
 
 /// Reads the rows on this thread. Fails with [`ReadFailure::NeedsMemory`] as soon as the reply exceeds the limit.

@@ -357,12 +357,15 @@ impl From<EncodedPage> for pb::TraverseReply {
 
 impl Read for pb::TraverseRequest {
     const KIND: ReadKind = ReadKind::Traverse;
-    const IS_LARGE: bool = true;
     type Reply = EncodedPage;
     type Found = (PageView, Option<RowFilter>);
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
+    }
+
+    fn is_large(&self) -> bool {
+        true
     }
 
     fn is_long(&self) -> bool {

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use prost::Message as _;
 use stela_common::log::Log;
-use stela_engine::read::scan::ScanView;
+use stela_engine::read::scan::{ScanView, is_lookup};
 use stela_engine::read::view::KeyView;
 use stela_engine::rows::error::{ReadFailure, ReadMemory};
 use stela_proto::tablet::{self as pb, answer};
@@ -20,7 +20,6 @@ use crate::replica::LocalReplica;
 
 impl Read for pb::ScanColumnsRequest {
     const KIND: ReadKind = ReadKind::ScanColumns;
-    const IS_LARGE: bool = true;
     type Reply = pb::ScanColumnsReply;
     /// The view, and whether to pause afterwards, so that a scan of all keys leaves the cores to concurrent writes.
     type Found = (ScanView, bool);
@@ -33,13 +32,21 @@ impl Read for pb::ScanColumnsRequest {
         follower_bound(self.from, self.at_least, self.at_least_uncleans)
     }
 
+    fn key(&self) -> Option<&[u8]> {
+        let [key] = &self.keys[..] else { return None };
+        Some(key)
+    }
+
+    fn is_large(&self) -> bool {
+        !is_lookup(self)
+    }
+
     fn is_long(&self) -> bool {
-        true
+        !is_lookup(self)
     }
 
     fn extent(&self, replica: &LocalReplica) -> Option<(KeyView, u64, Option<u64>)> {
-        let [key] = &self.keys[..] else { return None };
-        Some((replica.store.view_key(self.index, key, 0).ok()?, self.start, self.end))
+        Some((replica.store.view_key(self.index, self.key()?, 0).ok()?, self.start, self.end))
     }
 
     fn find(&self, node: &Node, replica: &LocalReplica) -> Result<Self::Found, Refusal> {

@@ -33,6 +33,16 @@ const BATCH_COPIES: usize = 3;
 const COLUMN_DECODER_BYTES: usize = 12 << 10;
 /// If the decoders of all columns and runs would take more memory than this, entire rows are decoded instead.
 const MAX_DECODER_BYTES: usize = 16 << 20;
+/// The same limit for a [lookup](is_lookup), whose decoders must fit into the allowance of a small read.
+const MAX_LOOKUP_DECODER_BYTES: usize = 1 << 20;
+const MAX_LOOKUP_ROWS: u32 = 256;
+
+/// Returns whether a request examines only a few rows of one key, so that it need not queue behind long reads.
+#[must_use]
+pub fn is_lookup(request: &pb::ScanColumnsRequest) -> bool {
+    let has_filter = request.projection.as_ref().is_some_and(|columns| columns.filter.is_some());
+    request.keys.len() == 1 && !has_filter && (1..=MAX_LOOKUP_ROWS).contains(&request.limit)
+}
 
 /// The [view](super::view) from which one batch is read.
 #[derive(Debug)]
@@ -41,6 +51,7 @@ pub struct ScanView {
     /// One range for each of the request's keys, or a single one for all keys. They all have the same runs.
     ranges: Vec<RangeView>,
     has_keys: bool,
+    is_lookup: bool,
     /// The maximum number of returned rows.
     limit: usize,
     /// No further key is begun once this many rows have been examined.
@@ -97,7 +108,8 @@ impl Store {
             self.view_range(request.index, range, page_rows, now)
         };
         let ranges = (0..key_count.max(1)).map(view_of).collect::<Result<_, _>>()?;
-        Ok(ScanView { projection, ranges, has_keys: key_count > 0, limit, page_rows })
+        let is_lookup = is_lookup(request);
+        Ok(ScanView { projection, ranges, has_keys: key_count > 0, is_lookup, limit, page_rows })
     }
 }
 
@@ -112,7 +124,7 @@ impl ScanView {
         memory: &dyn ReadMemory,
     ) -> Result<(pb::ScanColumnsReply, usize), ReadFailure> {
         let layers = self.ranges[0].index.runs.layers();
-        let mut reader = BatchReader::new(&self.projection, layers, self.limit);
+        let mut reader = BatchReader::new(&self.projection, layers, self.limit, self.is_lookup);
         let mut examined = 0;
         let mut finished_keys = 0;
         let mut next = None;
@@ -148,17 +160,18 @@ struct BatchReader<'a> {
     /// The memory for decoding the runs by column, or `None` if entire rows are decoded.
     decoder_bytes: Option<usize>,
     selects_key: bool,
+    is_lookup: bool,
     /// The size of the encoded rows that have been read.
     row_bytes: usize,
 }
 
 impl<'a> BatchReader<'a> {
-    fn new(projection: &'a Projection, layers: &'a [Layer], limit: usize) -> Self {
+    fn new(projection: &'a Projection, layers: &'a [Layer], limit: usize, is_lookup: bool) -> Self {
         let mask = projection.column_mask();
         let decoded_columns = mask.iter().filter(|is_read| **is_read).count();
         let decoder_bytes = layers.len() * decoded_columns * COLUMN_DECODER_BYTES;
-        let decodes_columns =
-            decoder_bytes <= MAX_DECODER_BYTES && !projection.selects(Output::Value);
+        let max_bytes = if is_lookup { MAX_LOOKUP_DECODER_BYTES } else { MAX_DECODER_BYTES };
+        let decodes_columns = decoder_bytes <= max_bytes && !projection.selects(Output::Value);
 
         Self {
             builder: BatchBuilder::new(projection, limit),
@@ -170,6 +183,7 @@ impl<'a> BatchReader<'a> {
             ),
             decoder_bytes: decodes_columns.then_some(decoder_bytes),
             selects_key: projection.selects(Output::Key),
+            is_lookup,
             row_bytes: 0,
         }
     }
@@ -180,7 +194,10 @@ impl<'a> BatchReader<'a> {
 
     /// Reserves the memory of the rows so far. It lags by one block, whose size is known only once it is decoded.
     fn reserve(&self, memory: &dyn ReadMemory) -> Result<(), ReadFailure> {
-        memory.ensure(self.decoder_bytes.unwrap_or(0) + BATCH_COPIES * self.builder.bytes())
+        // The allowance of a lookup also limits its work, so the columns that it reads without returning them count.
+        let read_bytes = if self.is_lookup { self.row_bytes + self.blocks.bytes } else { 0 };
+        let batch_bytes = BATCH_COPIES * self.builder.bytes();
+        memory.ensure(self.decoder_bytes.unwrap_or(0) + batch_bytes.max(read_bytes))
     }
 
     /// Adds the rows of a page until the batch is full.

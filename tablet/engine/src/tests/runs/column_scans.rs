@@ -150,3 +150,25 @@ fn batch_is_bounded_in_size_memory_and_keys() {
     request.keys = vec!["key".into(); MAX_KEYS_PER_REQUEST + 1];
     assert_eq!(store.view_scan(&request, false, 0).unwrap_err().code, Code::InvalidParameter);
 }
+
+#[test]
+fn a_lookup_is_charged_for_the_values_that_it_does_not_return() {
+    let mut fixture = LogFixture::new();
+    fixture.put(1, 0, "key", 1, &"x".repeat(FULL_BATCH_BYTES));
+    let store = fixture.store(schemaless_table());
+    let projection = Projection::new(store.table().clone(), vec![Output::Time], None).unwrap();
+
+    let read = |limit| {
+        let request = pb::ScanColumnsRequest {
+            projection: Some(projection.to_wire()),
+            keys: vec!["key".into()],
+            limit,
+            ..Default::default()
+        };
+        let view = store.view_scan(&request, false, 0).unwrap();
+        view.read(&fixture.log, &LimitedMemory(FULL_BATCH_BYTES / 2))
+    };
+    assert!(matches!(read(256), Err(ReadFailure::NeedsMemory(_))));
+    assert!(read(257).is_ok());
+    assert!(read(0).is_ok());
+}
