@@ -44,6 +44,11 @@ def test_results_in_range(connection: Connection, query: str, expected: list[int
     assert [value for (value,) in connection.execute(query)] == expected
 
 
+def test_a_cast_to_an_integer_rounds(connection: Connection) -> None:
+    query = "SELECT x::int, x::real::smallint, x::numeric(2, 1)::bigint, 2.5::int FROM (VALUES (-2.7), (2.5)) t (x)"
+    assert connection.execute(query).fetchall() == [(-3, -3, -3, 3), (2, 2, 3, 3)]
+
+
 def test_a_sliding_window_forgets_extreme_values(connection: Connection) -> None:
     values = [1.0, math.nan, 2.0, 3.0, math.inf, -4.0, -5.0, 1e300, 6.0, 7.0, None, None, 8.0]
     rows = ", ".join(f"({position}, %s::float8)" for position in range(len(values)))

@@ -6,7 +6,7 @@
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
-//! the same [`float_order`].
+//! the same [`float_order`], and casts have PostgreSQL's [`rounding`].
 
 mod accumulators;
 mod arithmetic;
@@ -15,6 +15,7 @@ mod exec;
 mod float_order;
 mod functions;
 mod partials;
+mod rounding;
 mod rule;
 mod sliding;
 
@@ -27,6 +28,7 @@ use datafusion::optimizer::analyzer::function_rewrite::ApplyFunctionRewrites;
 pub fn register(builder: SessionStateBuilder) -> SessionStateBuilder {
     let rewrites = ApplyFunctionRewrites::new(vec![
         Arc::new(arithmetic::CheckArithmetic),
+        Arc::new(rounding::RoundCasts),
         Arc::new(functions::CorrectAggregates),
         Arc::new(float_order::OrderFloats),
     ]);
