@@ -102,6 +102,9 @@ def test_errors(session: Connection, query: str, sqlstate: str) -> None:
 @pytest.mark.parametrize(
     "predicate",
     [
+        "(NOT (a <> 1 AND a <> 2) AND NOT (a <> 3 AND a <> 4)) IS NULL",
+        "(NOT ((a <> 1 AND a <> 2) OR (a <> 3 AND a <> 4))) IS NULL",
+        "((a = 1 OR a = 2 OR false) AND (a = 3 OR a = 4 OR false)) IS NULL",
         "1 NOT IN (SELECT NULL::int)",
         "1 NOT IN (SELECT b FROM u)",
         "a NOT IN (SELECT b FROM u)",

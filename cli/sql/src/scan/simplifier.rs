@@ -6,7 +6,6 @@
 
 use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
-use datafusion::logical_expr::utils::split_binary;
 use datafusion::logical_expr::{Expr, LogicalPlan, Operator};
 use datafusion::optimizer::simplify_expressions::SimplifyExpressions;
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
@@ -44,10 +43,11 @@ impl OptimizerRule for Simplifier {
     }
 }
 
-/// Wraps those operands of a logical operator that are lists, or that the simplifier turns into lists.
+/// Wraps those operands of a logical operator that are lists, or that the simplifier may turn into lists.
 fn wrap_lists(parent: Expr) -> Result<Transformed<Expr>> {
     let is_or = has_operator(&parent, Operator::Or);
-    if !is_or && !has_operator(&parent, Operator::And) && !matches!(parent, Expr::Not(_)) {
+    let is_not = matches!(parent, Expr::Not(_));
+    if !is_or && !has_operator(&parent, Operator::And) && !is_not {
         return Ok(Transformed::no(parent));
     }
 
@@ -55,11 +55,9 @@ fn wrap_lists(parent: Expr) -> Result<Transformed<Expr>> {
         let is_list = match &operand {
             Expr::InList(_) => true,
             Expr::ScalarFunction(call) => call.name() == "array_has",
-            _ if !is_or && has_operator(&operand, Operator::Or) => {
-                split_binary(&operand, Operator::Or)
-                    .iter()
-                    .all(|term| has_operator(term, Operator::Eq))
-            }
+            Expr::BinaryExpr(binary) if binary.op == Operator::Or => !is_or,
+            // The negation of `x <> 1 AND x <> 2` is a list too.
+            Expr::BinaryExpr(binary) if binary.op == Operator::And => is_not,
             _ => false,
         };
         Ok(if is_list {
