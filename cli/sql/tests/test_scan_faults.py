@@ -1,7 +1,8 @@
-"""A scan returns every row once, or fails, if the cluster changes while a cursor holds it in the middle."""
+"""A scan returns every row once, or fails, if the cluster changes while it runs."""
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -13,6 +14,9 @@ from servers import Cluster, Connection, start_cluster
 ROW_COUNT = 3000
 PADDING = "x" * 4000
 KEYS = range(50)
+
+TOTALS = "SELECT count(*), sum(id) FROM t"
+EXPECTED_TOTALS = [(ROW_COUNT, sum(range(ROW_COUNT)))]
 
 
 def create_table(cluster: Cluster, db: str) -> None:
@@ -42,6 +46,29 @@ def test_a_scan_survives_a_failover(tmp_path: Path) -> None:
             os.kill(cluster.pids[cluster.leaders("t")[0].endpoint], signal.SIGKILL)
 
             assert sorted(first + finish_scan(connection)) == list(range(ROW_COUNT))
+
+
+def test_an_aggregate_survives_a_failover(tmp_path: Path) -> None:
+    with start_cluster(tmp_path, tablets=3) as cluster, cluster.sql_server() as server:
+        create_table(cluster, "")
+        with server.connect("stela") as connection:
+            assert "StelaAggregate" in str(connection.execute(f"EXPLAIN {TOTALS}").fetchall())
+            assert connection.execute(TOTALS).fetchall() == EXPECTED_TOTALS
+
+            # A stopped leader still accepts the next request, but never answers it.
+            os.kill(cluster.pids[cluster.leaders("t")[0].endpoint], signal.SIGSTOP)
+            assert connection.execute(TOTALS).fetchall() == EXPECTED_TOTALS
+
+
+def test_an_aggregate_survives_a_split(cluster: Cluster, db: str, connection: Connection) -> None:
+    create_table(cluster, db)
+    with ThreadPoolExecutor(1) as thread:
+        split = thread.submit(cluster.command, "table", "split", f"{db}.t", "--partitions=4", "--wait")
+        while not split.done():
+            assert connection.execute(TOTALS).fetchall() == EXPECTED_TOTALS
+
+    split.result()
+    assert connection.execute(TOTALS).fetchall() == EXPECTED_TOTALS
 
 
 @pytest.mark.parametrize("clause", ["", f"WHERE k IN {tuple(KEYS)}"], ids=["all keys", "listed keys"])
