@@ -64,6 +64,28 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def child_processes(pid: int) -> list[int]:
+    """Returns the IDs of a process's children."""
+    children = []
+    for process in Path("/proc").glob("[0-9]*"):
+        if _status_field(int(process.name), "PPid") == pid:
+            children.append(int(process.name))
+    return children
+
+
+def memory_mib(pid: int, field: str) -> float:
+    """Returns a size from the status of a process, such as `VmHWM`, or 0 if the process has exited."""
+    return _status_field(pid, field) / 1024
+
+
+def _status_field(pid: int, field: str) -> int:
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for line in Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines():
+            if line.startswith(f"{field}:"):
+                return int(line.split()[1])
+    return 0
+
+
 class Processes(contextlib.ExitStack):
     """Runs named servers in a directory, each with its own log, and kills them on exit."""
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
 use stela_client::Options;
+use stela_client::secure::Credentials;
 use stela_terminal::table_args::ClusterSelector;
 use tracing_subscriber::EnvFilter;
 
@@ -23,7 +24,7 @@ pub struct Args {
     cluster: Option<String>,
     /// Connect to the cluster with TLS, and verify it with these CA certificates, or with "system"
     #[arg(long, alias = "tls_ca", env = "STELA_TLS_CA", value_name = "FILE")]
-    pub tls_ca: Option<String>,
+    tls_ca: Option<String>,
     /// The log filter, such as "debug"
     #[arg(
         long,
@@ -76,6 +77,10 @@ pub struct Args {
     #[arg(default_value_t = 256, value_parser = value_parser!(u32).range(1..))]
     max_query_memory_mb: u32,
 
+    /// Serve one connection for the server that has started this process
+    #[arg(long, hide = true)]
+    pub worker: bool,
+
     /// Run these statements and exit, instead of starting a server
     #[arg(short, long, value_name = "SQL", allow_hyphen_values = true)]
     pub command: Option<String>,
@@ -115,6 +120,12 @@ impl Args {
     pub fn client_options(&self) -> Options {
         let cluster = self.cluster.clone().filter(|name| !name.is_empty());
         ClusterSelector { nameservers: self.nameservers.clone(), cluster }.options()
+    }
+
+    /// Returns the cluster's CA, without any identity.
+    pub fn anonymous_credentials(&self) -> Credentials {
+        let tls_ca = self.tls_ca.as_deref().filter(|path| !path.is_empty()).map(Into::into);
+        Credentials { tls_ca, ..Credentials::default() }
     }
 
     /// Returns the limits of queries.

@@ -1,7 +1,8 @@
 //! Verifies credentials with the cluster, and connects to it.
 
 use futures::future::select_ok;
-use stela_client::secure::Security;
+use serde::{Deserialize, Serialize};
+use stela_client::secure::{Credentials, Security};
 use stela_client::{Client, Options};
 use stela_common::guard::{CALLER_HEADER, UNKNOWN_CALLER};
 use stela_proto::nameserver::ClusterRequest;
@@ -13,9 +14,39 @@ use tonic::{Code, Request};
 use crate::error::SqlError;
 
 /// The SQLSTATE of a login that may succeed later.
-pub const CANNOT_CONNECT_NOW: &str = "57P03";
+const CANNOT_CONNECT_NOW: &str = "57P03";
 /// The SQLSTATE of rejected credentials.
 pub const INVALID_PASSWORD: &str = "28P01";
+
+/// The SQLSTATE of a login that is invalid for another reason.
+pub const INVALID_AUTHORIZATION: &str = "28000";
+
+/// What a client has presented to log in.
+#[derive(Serialize, Deserialize)]
+pub enum Secret {
+    None,
+    Password { user: String, password: String },
+    Token(String),
+}
+
+impl Secret {
+    /// Adds the secret to credentials that have no identity.
+    pub fn security(&self, mut credentials: Credentials) -> Result<Security, SqlError> {
+        match self {
+            Self::None => {}
+            Self::Password { user, password } => {
+                credentials.user = Some((user.clone(), password.clone()))
+            }
+            Self::Token(token) => credentials.token = Some(token.clone()),
+        }
+        Security::new(&credentials).map_err(|reason| SqlError::new(INVALID_AUTHORIZATION, reason))
+    }
+}
+
+/// Returns the error for a login that has exceeded `--login-timeout`.
+pub fn login_timeout_error() -> SqlError {
+    SqlError::new(CANNOT_CONNECT_NOW, "the login timed out; try again, or raise --login-timeout")
+}
 
 /// The cluster's verdict on some credentials.
 pub enum Identity {

@@ -1,6 +1,7 @@
 //! `stela-sql -c`: runs statements without a server, and streams their rows to standard output.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::sync::Arc;
 
 use anyhow::Result;
 use bytes::BytesMut;
@@ -9,11 +10,12 @@ use serde_json::Value;
 use stela_client::secure::Security;
 use stela_terminal::credentials;
 use stela_terminal::print::{self, Answer, Cell, Style, Table};
+use stela_terminal::{eprint_status, one_line};
 
 use crate::args::{Args, OutputFormat};
 use crate::cluster::{self, INVALID_PASSWORD, Identity};
 use crate::error::SqlError;
-use crate::session::{Engine, Outcome, Rows, Session};
+use crate::session::{Engine, Host, Interruption, Outcome, Rows, Session, watchdog};
 use crate::values::{self, Column};
 
 /// A table is aligned and printed in pages of about this size, so that a result of any length can be streamed.
@@ -22,8 +24,40 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The text of each value in a row, or `None` for a null.
 type TextRow = Vec<Option<String>>;
 
+/// A process whose session has the entire memory pool.
+#[derive(Debug)]
+struct Standalone {
+    memory_bytes: usize,
+}
+
+impl Host for Standalone {
+    fn lease(&self, bytes: usize) -> bool {
+        bytes <= self.memory_bytes
+    }
+
+    fn is_disconnected(&self) -> bool {
+        false
+    }
+
+    fn terminate(&self, reason: Interruption) -> ! {
+        print_error(&reason.fatal_error().into());
+        std::process::exit(1);
+    }
+}
+
+/// Prints the error with which the process exits.
+pub fn print_error(error: &anyhow::Error) {
+    let code = error.downcast_ref::<SqlError>().map(|error| error.code);
+    let suffix = code.map(|code| format!(" (SQLSTATE {code})")).unwrap_or_default();
+    eprint_status(&one_line(&format!("stela-sql: {error:#}{suffix}")));
+}
+
 /// Runs the statements in `sql` until one fails.
 pub async fn run(args: &Args, sql: &str) -> Result<()> {
+    let limits = args.limits();
+    let engine = Engine::new(limits, Arc::new(Standalone { memory_bytes: limits.memory_bytes }))?;
+    watchdog::start(engine.budget())?;
+
     credentials::apply(|name| args.credential(name))?;
     let security = Security::process_default();
     let options = args.client_options();
@@ -34,7 +68,6 @@ pub async fn run(args: &Args, sql: &str) -> Result<()> {
     };
 
     let client = cluster::connect(options, security).await?;
-    let engine = Engine::new(args.limits())?;
     let database = args.db.clone().or_else(|| std::env::var("STELA_DB").ok()).unwrap_or_default();
     let mut session = Session::open(&engine, client, &user, &database, &[]).await?;
 

@@ -13,6 +13,10 @@ use stela_client::{Code, Refusal};
 /// DataFusion's messages can quote entire expressions and values.
 const MAX_MESSAGE_BYTES: usize = 2000;
 
+/// The advice in every error about the memory limits.
+pub const OUT_OF_MEMORY_REMEDY: &str =
+    "sort, join or group fewer rows, or raise --max-query-memory-mb and --max-memory-mb";
+
 /// The SQLSTATEs, under the names that PostgreSQL gives them.
 pub mod sqlstate {
     pub const FEATURE_NOT_SUPPORTED: &str = "0A000";
@@ -158,8 +162,7 @@ impl From<DataFusionError> for SqlError {
             DataFusionError::NotImplemented(_) => sqlstate::FEATURE_NOT_SUPPORTED,
             // DataFusion's own message recommends spilling and settings that are not available here.
             DataFusionError::ResourcesExhausted(_) => {
-                let message = "out of memory; sort, join or group fewer rows, or raise --max-query-memory-mb and \
-                               --max-memory-mb";
+                let message = format!("out of memory; {OUT_OF_MEMORY_REMEDY}");
                 return Self::new(sqlstate::OUT_OF_MEMORY, message);
             }
             _ => sqlstate::INTERNAL_ERROR,

@@ -1,16 +1,18 @@
 //! `stela-sql`: a stateless, read-only server that speaks the PostgreSQL protocol and runs Apache DataFusion over
 //! Stela's tables.
 //!
-//! The [`server`] and the one-shot [`command`] read their [`args`], log in to the [`cluster`], run statements in a
-//! [`session`], and encode the resulting [`values`]. A session plans a query with the [`catalog`] and the [`dialect`].
-//! [`aggregate`] and [`scan`] push its work down to the tablets, and [`error`] gives each failure a SQLSTATE. None of
-//! these modules depends on one that is named before it.
+//! The [`server`] starts a [`worker`] process for each connection. They speak the [`protocol`] to the client, and
+//! exchange [`control`] messages. A worker and the one-shot [`command`] read their [`args`], log in to the [`cluster`],
+//! run statements in a [`session`], and encode the resulting [`values`]. A session plans a query with the [`catalog`]
+//! and the [`dialect`]. [`aggregate`] and [`scan`] push its work down to the tablets, and [`error`] gives each failure
+//! a SQLSTATE. None of these modules depends on one that is named before it.
 
 mod aggregate;
 mod args;
 mod catalog;
 mod cluster;
 mod command;
+mod control;
 mod dialect;
 mod error;
 mod protocol;
@@ -24,13 +26,17 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Parser as _;
-use stela_terminal::{eprint_status, is_broken_pipe, one_line};
+use stela_terminal::is_broken_pipe;
 
 use crate::args::Args;
-use crate::error::SqlError;
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if args.worker {
+        // Tools such as `top` would otherwise name the process after /proc/self/exe.
+        let _ = rustix::thread::set_name(c"stela-session");
+    }
+
     tracing_subscriber::fmt()
         .with_env_filter(args.log.clone())
         .with_writer(std::io::stderr)
@@ -40,21 +46,20 @@ fn main() -> ExitCode {
 
     match run(args) {
         Err(error) if !is_broken_pipe(&error) => {
-            let code = error.downcast_ref::<SqlError>().map(|error| error.code);
-            let suffix = code.map(|code| format!(" (SQLSTATE {code})")).unwrap_or_default();
-            eprint_status(&one_line(&format!("stela-sql: {error:#}{suffix}")));
+            command::print_error(&error);
             ExitCode::FAILURE
         }
         _ => ExitCode::SUCCESS,
     }
 }
 
-/// Runs the command or the server on a new thread, because the main thread's stack is too small for a session.
+/// Runs the selected mode on a new thread, because the main thread's stack is too small for a session.
 fn run(args: Args) -> Result<()> {
     let thread = std::thread::Builder::new().stack_size(session::STACK_BYTES).spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = session::watchdog::observed_runtime()?;
         match &args.command {
             Some(sql) => runtime.block_on(command::run(&args, sql)),
+            None if args.worker => runtime.block_on(worker::run(&args)),
             None => runtime.block_on(server::run(args)),
         }
     });

@@ -86,10 +86,13 @@ class SqlServer:
         flags = ["--no-psqlrc", "--no-password", "--set=ON_ERROR_STOP=1"]
         return run("psql", *flags, *arguments, self.conninfo(database, **parameters), stdin=stdin, check=check)
 
+    def workers(self) -> list[int]:
+        """Returns the process IDs of the open sessions."""
+        return harness.child_processes(self.process.pid)
+
     def peak_memory_mib(self) -> float:
-        """Returns the highest resident memory since the process started."""
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) / 1024
+        """Returns the sum of the highest resident memory of the server and of each open session."""
+        return sum(harness.memory_mib(pid, "VmHWM") for pid in [self.process.pid, *self.workers()])
 
 
 @dataclasses.dataclass(frozen=True)

@@ -113,12 +113,13 @@ def small_server(cluster: Cluster) -> Iterator[SqlServer]:
 @pytest.fixture
 def limited(small_server: SqlServer, module_db: str) -> Iterator[Connection]:
     """A connection that must be usable, and must have released its memory, after the test."""
+    harness.wait_until("earlier sessions have ended", lambda: not small_server.workers())
     with small_server.connect(module_db) as connection:
         yield connection
 
         connection.execute("DISCARD ALL")
         assert connection.execute("SELECT octet_length(repeat('x', 45000000))").fetchall() == [(45_000_000,)]
-    assert small_server.peak_memory_mib() < MAX_PEAK_MEMORY_MIB
+        assert small_server.peak_memory_mib() < MAX_PEAK_MEMORY_MIB
 
 
 @pytest.mark.parametrize("name", TOO_COMPLEX)

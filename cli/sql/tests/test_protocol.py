@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 import harness
-from servers import COMMAND_TIMEOUT_SECONDS, Cluster, SqlServer
+from servers import ADMIN_PASSWORD, COMMAND_TIMEOUT_SECONDS, Cluster, SqlServer
 
 ENDLESS_ROWS = "select * from generate_series(1, 1000000000000)"
 ENDLESS_WORK = "select max(value % 7) from range(1, 1000000000000)"
@@ -107,6 +107,14 @@ def test_startup(server: SqlServer) -> None:
     assert start_once(server, body=b"\0") == "<28000>$"
     assert start_once(server, body=b"user\0ann") == "<08P01>$"
     assert start_once(server, body=b"user\0ann\0database\0missing\0\0") == "<3D000>$"
+
+
+def test_a_query_may_follow_the_password_immediately(secure_server: SqlServer) -> None:
+    with contextlib.closing(RawClient(secure_server)) as client:
+        body = b"user\0root\0\0"
+        startup = struct.pack("!ii", len(body) + 8, 3 << 16) + body
+        assert client.exchange(startup, message("p", f"{ADMIN_PASSWORD}\0".encode()), query("select 1")) == "RRKZ"
+        assert client.exchange() == "T[1]CZ"
 
 
 def test_simple_query_stops_at_the_first_error(client: RawClient) -> None:

@@ -75,7 +75,7 @@ fn set_threshold(bytes: i32) {
 fn set_threshold(_: i32) {}
 
 /// Returns the free pages of all arenas to the system.
-fn trim_arenas() {
+pub fn trim_arenas() {
     // SAFETY: the call takes no pointer, and releases only free memory, under the allocator's locks.
     #[cfg(target_env = "gnu")]
     unsafe {

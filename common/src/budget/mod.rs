@@ -36,6 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+pub use self::allocator::trim_arenas;
 pub use self::charge::Charge;
 pub use self::request::{BodyError, collect, is_incomplete_body};
 pub(crate) use self::request::{RequestMemory, charge_messages, watch_for_abandonment};

@@ -78,10 +78,10 @@ sql:
   tlsSecretName: ""
   # Whether to serve a cluster that requires no login. Anyone who reaches the Service can then read all tables.
   allowAnonymous: false
-  # Keep the limit at about twice STELA_SQL_MAX_MEMORY_MB, whose default is 1024.
+  # Keep the limit at about twice STELA_SQL_MAX_MEMORY_MB, whose default is 1024, plus 10 MiB per connection.
   resources:
     requests: {cpu: 500m, memory: 2Gi}
-    limits: {memory: 2Gi}
+    limits: {memory: 3Gi}
   # Variables such as STELA_SQL_MAX_CONNECTIONS, in the syntax of Kubernetes.
   extraEnv: []
   service:

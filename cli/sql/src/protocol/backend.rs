@@ -3,6 +3,7 @@
 //! **Invariant**: only complete messages enter the buffer, so an error can be sent after any failure or panic.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -12,7 +13,8 @@ use pgwire::messages::Message;
 use pgwire::messages::data::{DataRow, FieldDescription, RowDescription};
 use pgwire::messages::response::ErrorResponse;
 use postgres_types::Type;
-use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::frontend::expand_formats;
@@ -47,11 +49,32 @@ pub struct Writer {
     stream: Box<dyn AsyncWrite + Unpin>,
     buffer: BytesMut,
     write_timeout: Duration,
+    flush_lock: Arc<Mutex<()>>,
 }
 
 impl Writer {
     pub fn new(stream: impl AsyncWrite + Unpin + 'static, write_timeout: Duration) -> Self {
-        Self { stream: Box::new(stream), buffer: BytesMut::new(), write_timeout }
+        Self {
+            stream: Box::new(stream),
+            buffer: BytesMut::new(),
+            write_timeout,
+            flush_lock: Arc::default(),
+        }
+    }
+
+    /// Returns the lock that is held while the client may have received only a part of a message.
+    pub fn flush_lock(&self) -> Arc<Mutex<()>> {
+        self.flush_lock.clone()
+    }
+
+    /// Sends the output of another writer until that ends.
+    pub async fn forward(&mut self, mut source: impl AsyncRead + Unpin) -> io::Result<()> {
+        self.buffer.reserve(FLUSH_THRESHOLD_BYTES);
+        // A process that exits with unread input resets its socket, but its output is delivered first.
+        while source.read_buf(&mut self.buffer).await.is_ok_and(|bytes| bytes > 0) {
+            self.flush().await?;
+        }
+        Ok(())
     }
 
     /// Adds a message to the buffer.
@@ -127,6 +150,7 @@ impl Writer {
 
     pub async fn flush(&mut self) -> io::Result<()> {
         const CHUNK_BYTES: usize = 2 * FLUSH_THRESHOLD_BYTES;
+        let _guard = self.flush_lock.lock().await;
         for chunk in self.buffer.chunks(CHUNK_BYTES) {
             timeout(self.write_timeout, self.stream.write_all(chunk)).await??;
         }

@@ -9,13 +9,12 @@ use bytes::{Buf as _, Bytes, BytesMut, TryGetError};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::error::{SqlError, sqlstate};
-use crate::session::MAX_STATEMENT_BYTES;
 use crate::values::Format;
 
 /// The maximum size of a message before the login, as in PostgreSQL.
 pub const MAX_LOGIN_MESSAGE_BYTES: usize = 10_000;
 /// The maximum size of a later message, which holds a statement or its parameters.
-pub const MAX_MESSAGE_BYTES: usize = 2 * MAX_STATEMENT_BYTES;
+pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
 const MAX_NAME_BYTES: usize = 256;
 const READ_BUFFER_BYTES: usize = 4096;
 /// A message starts with a tag of one byte and a length of four.
@@ -68,6 +67,22 @@ pub struct Reader {
 impl Reader {
     pub fn new(stream: impl AsyncRead + Unpin + 'static) -> Self {
         Self { stream: Box::new(stream), buffer: BytesMut::new() }
+    }
+
+    /// Removes the bytes that have been received but not read.
+    pub fn take_unread(&mut self) -> Vec<u8> {
+        self.buffer.split().to_vec()
+    }
+
+    /// Adds bytes that another reader has received from the same connection.
+    pub fn push_unread(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Returns the connection, whose unread bytes must have been taken.
+    pub fn into_stream(self) -> Box<dyn AsyncRead + Unpin> {
+        assert!(self.buffer.is_empty());
+        self.stream
     }
 
     /// Reads the next message. One that exceeds `max_bytes` is skipped without being buffered.

@@ -9,42 +9,36 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use pgwire::messages::startup::{
-    Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey,
-};
+use pgwire::messages::startup::{Authentication, NegotiateProtocolVersion};
 use rustls::ServerConfig;
-use stela_client::secure::{self, Credentials, FileError, Reloaded, Security};
+use stela_client::secure::{self, FileError, Reloaded, Security};
 use stela_terminal::print::{MAX_QUOTED_CHARS, quoted};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
-use super::registry::{CancelKey, Registration};
+use super::registry::Registration;
 use crate::args::Args;
-use crate::cluster::{self, CANNOT_CONNECT_NOW, INVALID_PASSWORD, Identity};
+use crate::cluster::{self, INVALID_AUTHORIZATION, INVALID_PASSWORD, Identity, Secret};
+use crate::control::{CancelKey, Login};
 use crate::error::{SqlError, sqlstate};
 use crate::protocol::backend::{Failure, Writer};
 use crate::protocol::frontend::{
     MAX_LOGIN_MESSAGE_BYTES, Reader, StartupPacket, protocol_violation, tag,
 };
-use crate::session::{Engine, Session};
 
 const PROTOCOL_3_0: u32 = 3 << 16;
 const CANCEL_REQUEST: u32 = 80_877_102;
 const TLS_REQUEST: u32 = 80_877_103;
 const GSS_REQUEST: u32 = 80_877_104;
-const INVALID_AUTHORIZATION: &str = "28000";
 /// The prefix of every Stela token.
 const TOKEN_PREFIX: &str = "stela_";
 
-/// Turns sockets into sessions.
+/// Verifies the logins of new connections.
 pub struct Authenticator {
     args: Args,
-    engine: Engine,
     tls: Option<Reloaded<ServerConfig>>,
-    /// The cluster's CA, without any identity.
-    anonymous: Credentials,
 }
 
 /// A connection that has sent its startup packet.
@@ -61,10 +55,8 @@ impl Authenticator {
         let files = args.listen_cert.as_deref().zip(args.listen_key.as_deref());
         let tls = files.map(|(certificate, key)| load_tls(certificate, key)).transpose()?;
 
-        let tls_ca = args.tls_ca.as_deref().filter(|path| !path.is_empty()).map(Into::into);
-        let anonymous = Credentials { tls_ca, ..Credentials::default() };
-        Security::load(&anonymous)?;
-        Ok(Self { engine: Engine::new(args.limits())?, args, tls, anonymous })
+        Security::load(&args.anonymous_credentials())?;
+        Ok(Self { args, tls })
     }
 
     /// Logs a client in. Returns `None` if it was rejected, or only wanted to cancel a statement.
@@ -73,27 +65,25 @@ impl Authenticator {
         socket: TcpStream,
         peer: IpAddr,
         registration: &Registration,
-    ) -> io::Result<Option<(Session, Reader, Writer)>> {
+    ) -> io::Result<Option<(Login, Reader, Writer)>> {
         let deadline = Instant::now() + self.args.login_timeout;
         let mut handshake = timeout_at(deadline, self.negotiate_encryption(socket)).await??;
         if handshake.packet.code == CANCEL_REQUEST {
             let body = &mut handshake.packet.body;
             if let (Ok(process_id), Ok(secret)) = (body.integer(), body.integer()) {
-                registration.registry.cancel(CancelKey { process_id, secret });
+                let key = CancelKey { process_id, secret };
+                timeout_at(deadline, registration.registry.cancel(key)).await?;
             }
             handshake.writer.close().await?;
             return Ok(None);
         }
 
-        let login = Box::pin(self.open_session(&mut handshake, peer, registration));
+        let login = Box::pin(self.log_in(&mut handshake, peer, registration, deadline));
         let error = match timeout_at(deadline, login).await {
-            Ok(Ok(session)) => return Ok(Some((session, handshake.reader, handshake.writer))),
+            Ok(Ok(login)) => return Ok(Some((login, handshake.reader, handshake.writer))),
             Ok(Err(Failure::Io(error))) => return Err(error),
             Ok(Err(Failure::Sql(error))) => error,
-            Err(_) => SqlError::new(
-                CANNOT_CONNECT_NOW,
-                "the login timed out; try again, or raise --login-timeout",
-            ),
+            Err(_) => cluster::login_timeout_error(),
         };
 
         // The cluster's audit log has only this server's address, so this is the only record of the client's.
@@ -133,12 +123,13 @@ impl Authenticator {
         Handshake { packet, reader: Reader::new(input), writer, is_encrypted: false }
     }
 
-    async fn open_session(
+    async fn log_in(
         &self,
         handshake: &mut Handshake,
         peer: IpAddr,
         registration: &Registration,
-    ) -> Result<Session, Failure> {
+        deadline: Instant,
+    ) -> Result<Login, Failure> {
         let settings = handshake.negotiate_protocol()?;
         let setting = |wanted: &str| {
             settings.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str())
@@ -146,54 +137,53 @@ impl Authenticator {
         let user = setting("user").ok_or_else(|| {
             SqlError::new(INVALID_AUTHORIZATION, "the startup message must name a user")
         })?;
-        let database = setting("database").unwrap_or_default();
+        let database = setting("database").unwrap_or_default().to_owned();
 
         // Authentication can be enabled or disabled at any time, so each login asks whether it needs a password.
-        let mut login = self.identify(&self.anonymous).await?;
-        if !matches!(login.identity, Identity::Anonymous) {
+        let mut verdict = self.identify(Secret::None).await?;
+        if !matches!(verdict.identity, Identity::Anonymous) {
             check_password_transport(peer, handshake.is_encrypted)?;
             let password = handshake.request_password().await?;
-            login = self.verify_password(user, password).await?;
+            verdict = self.verify_password(user, password).await?;
         }
-        let user = session_user(login.identity, user, peer, self.args.allow_anonymous)?;
+        let user = session_user(verdict.identity, user, peer, self.args.allow_anonymous)?;
 
-        let client = cluster::connect(self.args.client_options(), login.security).await?;
-        let session = Session::open(&self.engine, client, &user, database, &settings).await?;
-        let key = registration.admit(session.canceller())?;
-        handshake.writer.send(&Authentication::Ok)?;
-        handshake.writer.send(&BackendKeyData::new(key.process_id, SecretKey::I32(key.secret)))?;
-        Ok(session)
+        handshake.writer.flush().await?;
+        Ok(Login {
+            user,
+            secret: verdict.secret,
+            database,
+            settings,
+            key: registration.admit()?,
+            timeout: deadline - Instant::now(),
+            is_relayed: handshake.is_encrypted,
+            unread: handshake.reader.take_unread(),
+        })
     }
 
     /// Verifies a password or a token. A password may look like a token, so it is then tried as both.
-    async fn verify_password(&self, user: &str, password: String) -> Result<Login, SqlError> {
+    async fn verify_password(&self, user: &str, password: String) -> Result<Verdict, SqlError> {
         if password.starts_with(TOKEN_PREFIX)
             && password.bytes().all(|byte| byte.is_ascii_graphic())
         {
-            let credentials =
-                Credentials { token: Some(password.clone()), ..self.anonymous.clone() };
-            let login = self.identify(&credentials).await?;
-            if !matches!(login.identity, Identity::Denied(_)) {
-                return Ok(login);
+            let verdict = self.identify(Secret::Token(password.clone())).await?;
+            if !matches!(verdict.identity, Identity::Denied(_)) {
+                return Ok(verdict);
             }
         }
-
-        let credentials =
-            Credentials { user: Some((user.to_owned(), password)), ..self.anonymous.clone() };
-        self.identify(&credentials).await
+        self.identify(Secret::Password { user: user.to_owned(), password }).await
     }
 
-    async fn identify(&self, credentials: &Credentials) -> Result<Login, SqlError> {
-        let security = Security::new(credentials)
-            .map_err(|reason| SqlError::new(INVALID_AUTHORIZATION, reason))?;
+    async fn identify(&self, secret: Secret) -> Result<Verdict, SqlError> {
+        let security = secret.security(self.args.anonymous_credentials())?;
         let identity = cluster::identify(&self.args.client_options(), &security).await?;
-        Ok(Login { security, identity })
+        Ok(Verdict { secret, identity })
     }
 }
 
-/// Credentials, and the cluster's verdict on them.
-struct Login {
-    security: Security,
+/// A secret, and the cluster's verdict on it.
+struct Verdict {
+    secret: Secret,
     identity: Identity,
 }
 

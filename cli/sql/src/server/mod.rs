@@ -1,12 +1,12 @@
 //! The server of the PostgreSQL protocol.
 //!
-//! Each connection has its own thread and runtime. Planning and many operators do not yield, so only the operating
-//! system can keep a busy query from delaying other sessions. A connection passes the [`login`], and then its
-//! [`connection`] loop answers [`frontend`] messages with [`backend`] messages. The [`registry`] limits the connections
-//! and routes cancel requests, and [`portals`] limits what each of them keeps.
+//! This process runs no SQL. Each connection has a thread, on which it passes the [`login`]. Its [`supervisor`] then
+//! starts a worker process for the session. The [`registry`] limits the connections and their memory, and routes cancel
+//! requests.
 
 mod login;
 mod registry;
+mod supervisor;
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,9 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::login::Authenticator;
 use self::registry::{MAX_PENDING_LOGINS, Registration, Registry};
+use self::supervisor::Supervisor;
 use crate::args::Args;
-use crate::session::STACK_BYTES;
-use crate::worker::connection;
 
 /// How long running statements may continue after a termination signal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +37,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 struct Server {
     authenticator: Authenticator,
     registry: Arc<Registry>,
-    idle_cursor_timeout: Duration,
+    write_timeout: Duration,
     /// One permit for each connection thread that may be started.
     threads: Arc<Semaphore>,
     shutdown: CancellationToken,
@@ -46,7 +45,7 @@ struct Server {
 
 /// Serves clients until a termination signal arrives.
 pub async fn run(args: Args) -> Result<()> {
-    // A session has a socket to each tablet, so the usual soft limit is too low. If it stays, accepting reports that.
+    // A session takes several descriptors, so the usual soft limit is too low. If it stays, accepting reports that.
     let files = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
 
@@ -65,8 +64,8 @@ pub async fn run(args: Args) -> Result<()> {
     // The additional thread lets a new connection displace the oldest pending login.
     let max_threads = usize::from(args.max_connections) + MAX_PENDING_LOGINS + 1;
     let server = Arc::new(Server {
-        registry: Arc::new(Registry::new(args.max_connections.into())),
-        idle_cursor_timeout: args.idle_cursor_timeout,
+        registry: Arc::new(Registry::new(args.max_connections.into(), args.limits().memory_bytes)),
+        write_timeout: args.write_timeout,
         authenticator: Authenticator::new(args)?,
         threads: Arc::new(Semaphore::new(max_threads)),
         shutdown: CancellationToken::new(),
@@ -106,20 +105,18 @@ impl Server {
         let registration = self.registry.register();
         let server = self.clone();
 
-        std::thread::Builder::new().name("connection".into()).stack_size(STACK_BYTES).spawn(
-            move || {
-                let _permit = permit;
-                match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-                    Ok(runtime) => {
-                        let outcome = runtime.block_on(server.serve(socket, peer, registration));
-                        tracing::debug!(%peer, ?outcome, "connection closed");
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot serve a connection; see ulimit -n")
-                    }
+        std::thread::Builder::new().name("connection".into()).spawn(move || {
+            let _permit = permit;
+            match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    let outcome = runtime.block_on(server.serve(socket, peer, registration));
+                    tracing::debug!(%peer, ?outcome, "connection closed");
                 }
-            },
-        )?;
+                Err(error) => {
+                    tracing::warn!(%error, "cannot serve a connection; see ulimit -n")
+                }
+            }
+        })?;
         Ok(())
     }
 
@@ -133,16 +130,23 @@ impl Server {
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
-        let socket = TcpStream::from_std(socket)?;
+        let stream = TcpStream::from_std(socket.try_clone()?)?;
 
         let shutdown = self.shutdown.child_token();
         let login = tokio::select! {
-            login = Box::pin(self.authenticator.accept(socket, peer.ip(), &registration)) => login?,
+            login = Box::pin(self.authenticator.accept(stream, peer.ip(), &registration)) => login?,
             () = registration.until_displaced() => None,
             () = shutdown.cancelled() => None,
         };
-        let Some((session, reader, writer)) = login else { return Ok(()) };
-        Box::pin(connection::serve(session, reader, writer, self.idle_cursor_timeout, &shutdown))
-            .await
+        let Some((login, reader, writer)) = login else { return Ok(()) };
+
+        let supervisor = Supervisor { login, registration, shutdown };
+        if supervisor.login.is_relayed {
+            return Box::pin(supervisor.relay(reader, writer)).await;
+        }
+
+        // While the stream exists, every packet for the worker would also wake this thread.
+        drop((reader, writer));
+        Box::pin(supervisor.hand_over(socket, self.write_timeout)).await
     }
 }

@@ -1,19 +1,19 @@
-//! The configuration of DataFusion that all sessions share.
+//! The configuration of DataFusion.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use datafusion::common::Result;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
-use datafusion::execution::memory_pool::GreedyMemoryPool;
 use datafusion::execution::object_store::ObjectStoreUrl;
-use datafusion::execution::runtime_env::{RuntimeEnv, RuntimeEnvBuilder};
+use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{SessionState, SessionStateBuilder};
 use datafusion::prelude::SessionConfig;
 
 use super::limits::budget::Budget;
 use super::limits::checkpoint::BATCH_ROWS;
 use super::limits::functions;
+use super::limits::host::{Host, Interruption};
 use crate::error::SqlError;
 use crate::{aggregate, dialect, scan};
 
@@ -31,20 +31,33 @@ pub struct Limits {
     pub statement_timeout: Duration,
 }
 
-/// The functions, rules and memory pool of a process.
+/// Cancels a session's statement from another thread.
+pub struct Canceller(Arc<Budget>);
+
+impl Canceller {
+    /// Cancels the current statement, if there is one.
+    pub fn cancel(&self) {
+        self.0.interrupt(Interruption::Cancelled);
+    }
+}
+
+/// The functions, rules and budget of a process's only session.
 #[derive(Clone)]
 pub struct Engine {
     pub(super) limits: Limits,
     builder: Arc<SessionStateBuilder>,
-    runtime: Arc<RuntimeEnv>,
-    pool: Arc<GreedyMemoryPool>,
+    budget: Arc<Budget>,
 }
 
 impl Engine {
     /// Creates an engine without file formats, object stores or temporary files.
-    pub fn new(limits: Limits) -> Result<Self, SqlError> {
+    pub fn new(limits: Limits, host: Arc<dyn Host>) -> Result<Self, SqlError> {
+        let budget = Arc::new(Budget::new(host, limits.query_memory_bytes));
         let no_disk = DiskManagerBuilder::default().with_mode(DiskManagerMode::Disabled);
-        let runtime = RuntimeEnvBuilder::new().with_disk_manager_builder(no_disk).build_arc()?;
+        let runtime = RuntimeEnvBuilder::new()
+            .with_disk_manager_builder(no_disk)
+            .with_memory_pool(budget.pool.clone())
+            .build_arc()?;
         runtime.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
 
         let mut builder = SessionStateBuilder::new_with_default_features();
@@ -53,25 +66,22 @@ impl Engine {
         let functions = builder.scalar_functions().get_or_insert_default();
         functions.retain(|function| !REMOVED_FUNCTIONS.contains(&function.name()));
 
-        let builder = Arc::new(aggregate::register(scan::register(dialect::configure(builder))));
-        Ok(Self {
-            limits,
-            builder,
-            runtime,
-            pool: Arc::new(GreedyMemoryPool::new(limits.memory_bytes)),
-        })
+        let mut builder = aggregate::register(scan::register(dialect::configure(builder)));
+        functions::register(&mut builder, &budget);
+        Ok(Self { limits, builder: Arc::new(builder.with_runtime_env(runtime)), budget })
     }
 
-    pub(super) fn new_budget(&self) -> Arc<Budget> {
-        Arc::new(Budget::new(self.pool.clone(), self.limits.query_memory_bytes))
+    /// Returns the time and memory that the session may use.
+    pub fn budget(&self) -> Arc<Budget> {
+        self.budget.clone()
     }
 
-    pub(super) fn new_state(
-        &self,
-        budget: &Arc<Budget>,
-        time_zone: &str,
-        pushdown: bool,
-    ) -> SessionState {
+    /// Returns a handle that cancels the session's statements.
+    pub fn canceller(&self) -> Canceller {
+        Canceller(self.budget())
+    }
+
+    pub(super) fn new_state(&self, time_zone: &str, pushdown: bool) -> SessionState {
         // A session has one thread, so more partitions would only add work.
         let mut config = SessionConfig::new().with_target_partitions(1).with_batch_size(BATCH_ROWS);
         scan::set_pushdown(&mut config, pushdown);
@@ -91,11 +101,6 @@ impl Engine {
         // PostgreSQL's clients rely on the order of a subquery.
         options.sql_parser.enable_subquery_sort_elimination = false;
 
-        let runtime =
-            RuntimeEnv { memory_pool: budget.pool.clone(), ..self.runtime.as_ref().clone() };
-        let mut builder =
-            self.builder.as_ref().clone().with_config(config).with_runtime_env(Arc::new(runtime));
-        functions::register(&mut builder, budget);
-        builder.build()
+        self.builder.as_ref().clone().with_config(config).build()
     }
 }

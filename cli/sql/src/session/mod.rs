@@ -1,11 +1,10 @@
 //! The state of one connection, independent of the protocol.
 //!
 //! A caller parses, prepares and executes statements, and reads their [`rows`]. [`statement`] decides what is
-//! supported, [`query`] runs queries on the shared [`engine`] within the [`limits`], and [`settings`] and
+//! supported, [`query`] runs queries on the [`engine`] within the [`limits`], and [`settings`] and
 //! [`transaction`] handle the other statements.
 //!
-//! Planning and computing block the calling thread. Each session therefore needs a thread of its own, with a stack of
-//! [`STACK_BYTES`], so that the operating system shares the CPU among sessions.
+//! Planning and computing block the calling thread, which needs a stack of [`STACK_BYTES`].
 
 mod engine;
 mod limits;
@@ -26,9 +25,10 @@ use datafusion::execution::memory_pool::MemoryReservation;
 use futures::{StreamExt, stream};
 use stela_client::Client;
 
-pub use self::engine::{Engine, Limits};
+pub use self::engine::{Canceller, Engine, Limits};
 use self::limits::budget::Budget;
-pub use self::limits::parser::MAX_STATEMENT_BYTES;
+pub use self::limits::host::{Host, Interruption};
+pub use self::limits::watchdog;
 use self::limits::{complexity, parser};
 use self::query::{Planner, Query};
 pub use self::rows::Rows;
@@ -80,17 +80,6 @@ pub enum Outcome {
     DiscardAll,
 }
 
-/// Cancels a session's statement from another thread.
-#[derive(Clone)]
-pub struct Canceller(Arc<Budget>);
-
-impl Canceller {
-    /// Cancels the current statement, if there is one.
-    pub fn cancel(&self) {
-        self.0.cancel();
-    }
-}
-
 /// The settings, transaction and cursors of a connection.
 pub struct Session {
     planner: Planner,
@@ -111,7 +100,7 @@ impl Session {
         let settings = Settings::new(user, engine.limits.statement_timeout, startup)?;
         let catalog = Box::pin(Catalog::open(client, database, user)).await?;
 
-        let budget = engine.new_budget();
+        let budget = engine.budget();
         let planner = Planner::new(engine.clone(), catalog, budget.clone(), &settings);
         Ok(Self { planner, settings, transaction: Transaction::default(), budget })
     }
@@ -261,11 +250,6 @@ impl Session {
 
         // The cause may be a table that has been dropped or changed.
         self.planner.catalog.invalidate();
-    }
-
-    /// Returns a handle that cancels this session's statements.
-    pub fn canceller(&self) -> Canceller {
-        Canceller(self.budget.clone())
     }
 
     /// Returns whether a transaction block is open or has failed.

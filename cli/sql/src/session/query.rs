@@ -92,7 +92,7 @@ pub struct Planner {
 impl Planner {
     pub fn new(engine: Engine, catalog: Catalog, budget: Arc<Budget>, settings: &Settings) -> Self {
         let options = PlanOptions::new(settings);
-        let state = Box::new(engine.new_state(&budget, &options.time_zone, options.pushdown));
+        let state = Box::new(engine.new_state(&options.time_zone, options.pushdown));
         Self {
             catalog,
             statement_number: 0,
@@ -109,7 +109,7 @@ impl Planner {
     fn refresh(&mut self, settings: &Settings) {
         let options = PlanOptions::new(settings);
         if options != self.options {
-            *self.state = self.engine.new_state(&self.budget, &options.time_zone, options.pushdown);
+            *self.state = self.engine.new_state(&options.time_zone, options.pushdown);
             self.context = self.state.task_ctx();
             self.options = options;
         }

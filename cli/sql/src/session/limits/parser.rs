@@ -16,7 +16,7 @@ use super::complexity::{check_limit, read_only_error};
 use crate::error::{SqlError, sqlstate};
 
 /// The maximum length of the SQL text in one message.
-pub const MAX_STATEMENT_BYTES: usize = 1 << 20;
+const MAX_STATEMENT_BYTES: usize = 1 << 20;
 
 const MAX_TOKENS: usize = 100_000;
 /// The parser's own limit ignores chains such as `a + a + ...`, but each of their links needs an operator.
@@ -178,11 +178,11 @@ impl Dialect for MeteredDialect {
 
 #[cfg(test)]
 mod tests {
-    use datafusion::execution::memory_pool::GreedyMemoryPool;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
     use super::super::complexity::check_syntax;
+    use super::super::host::FixedHost;
     use super::*;
 
     const SAMPLES: [&str; 6] = [
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn mutated_statements_parse_as_without_metering() {
-        let budget = Arc::new(Budget::new(Arc::new(GreedyMemoryPool::new(1 << 20)), 1 << 20));
+        let budget = Arc::new(Budget::new(Arc::new(FixedHost(0)), 1 << 20));
         let vocabulary: Vec<_> = SAMPLES.iter().flat_map(|sample| sample.split(' ')).collect();
         let mut random = StdRng::seed_from_u64(1);
 
