@@ -4,6 +4,7 @@
 //! cached, as an HMAC under a key that exists only in this process. All others wait in a [fair queue](LoginQueue).
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -86,7 +87,7 @@ fn matches_hash(password: &str, hash: &str) -> bool {
 /// Verifies passwords and caches the successful results.
 pub(super) struct PasswordChecker {
     key: hmac::Key,
-    verified: Mutex<HashSet<Vec<u8>>>,
+    verified: Arc<Mutex<HashSet<Vec<u8>>>>,
     queue: LoginQueue,
 }
 
@@ -94,7 +95,7 @@ impl Default for PasswordChecker {
     fn default() -> Self {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
-            verified: Mutex::default(),
+            verified: Arc::default(),
             queue: LoginQueue::default(),
         }
     }
@@ -126,28 +127,26 @@ impl PasswordChecker {
 
         let password = password.to_owned();
         let hash = hash.to_owned();
-        // Spawn a task, so that the permit is held until hashing finishes even if the request is cancelled.
+        let verified = self.verified.clone();
+        // Even if the request is cancelled, the task holds the permit while it hashes, and caches a match for the retry.
         let verification = tokio::spawn(async move {
             let hashing = tokio::task::spawn_blocking(move || matches_hash(&password, &hash));
             let is_match = hashing.await.unwrap_or(false);
 
             // Release the slot first, so that the delay holds up only this source's queue.
             permit.release_slot();
-            if !is_match {
+            if is_match {
+                let mut cache = verified.lock();
+                if cache.len() >= MAX_CACHED_PASSWORDS {
+                    cache.clear();
+                }
+                cache.insert(cache_key);
+            } else {
                 tokio::time::sleep(FAILED_LOGIN_DELAY).await;
             }
             is_match
         });
-        let is_match = verification.await.unwrap_or(false);
-
-        if is_match {
-            let mut cache = self.verified.lock();
-            if cache.len() >= MAX_CACHED_PASSWORDS {
-                cache.clear();
-            }
-            cache.insert(cache_key);
-        }
-        Some(is_match)
+        Some(verification.await.unwrap_or(false))
     }
 }
 
@@ -185,6 +184,17 @@ mod tests {
             hash_password("").is_err()
                 && hash_password(&"x".repeat(MAX_PASSWORD_BYTES + 1)).is_err()
         );
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_verification_is_cached() {
+        let hash = hash_password("secret").unwrap();
+        let passwords = PasswordChecker::default();
+        let source = || LoginSource::new(None, "ann");
+        assert_eq!(passwords.verify(source(), "secret", &hash).now_or_never(), None);
+
+        let _turn = passwords.queue.acquire(source()).await;
+        assert_eq!(passwords.verify(source(), "secret", &hash).now_or_never(), Some(Some(true)));
     }
 
     #[test]
