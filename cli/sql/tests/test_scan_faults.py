@@ -60,6 +60,19 @@ def test_an_aggregate_survives_a_failover(tmp_path: Path) -> None:
             assert connection.execute(TOTALS).fetchall() == EXPECTED_TOTALS
 
 
+def test_a_short_timeout_suffices_without_nameservers(tmp_path: Path) -> None:
+    with start_cluster(tmp_path, tablets=3) as cluster, cluster.sql_server() as server:
+        create_table(cluster, "")
+        with server.connect("stela") as connection:
+            connection.execute(f"{TOTALS}; SET statement_timeout = '2s'")
+            os.kill(cluster.pids[cluster.nameservers], signal.SIGSTOP)
+
+            # After an error, the session asks the nameservers for the table again.
+            with pytest.raises(psycopg.errors.DivisionByZero):
+                connection.execute("SELECT 1 / 0")
+            assert connection.execute(TOTALS).fetchall() == EXPECTED_TOTALS
+
+
 def test_an_aggregate_survives_a_split(cluster: Cluster, db: str, connection: Connection) -> None:
     create_table(cluster, db)
     with ThreadPoolExecutor(1) as thread:

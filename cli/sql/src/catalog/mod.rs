@@ -14,6 +14,7 @@ mod tables;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::catalog::TableProvider;
@@ -161,6 +162,11 @@ impl Catalog {
             }
         }
         Ok(!dependencies.is_single_use)
+    }
+
+    /// Shortens the optional waits for the nameservers, so that they fit into this timeout. Zero means none.
+    pub fn set_statement_timeout(&mut self, timeout: Duration) {
+        self.tables.set_statement_timeout(timeout);
     }
 
     /// Makes the next statement fetch the definitions of its tables again.

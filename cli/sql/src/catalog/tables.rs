@@ -18,6 +18,8 @@ use super::snapshot::sum_over_partitions;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a query waits for the nameservers if it can also run without their answer.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// This many such waits fit into the statement timeout, because a join waits twice for each table.
+const REFRESHES_PER_STATEMENT: u32 = 8;
 /// How long a definition is used after the nameservers have failed to answer.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The age at which a table is reopened, which renews its row estimate, or closed if it is unused.
@@ -42,11 +44,19 @@ struct Entry {
 pub struct TableCache {
     client: Client,
     entries: Mutex<HashMap<(String, String), Entry>>,
+    refresh_timeout: Duration,
 }
 
 impl TableCache {
     pub fn new(client: Client) -> Self {
-        Self { client, entries: Mutex::default() }
+        Self { client, entries: Mutex::default(), refresh_timeout: REFRESH_TIMEOUT }
+    }
+
+    pub fn set_statement_timeout(&mut self, timeout: Duration) {
+        self.refresh_timeout = match timeout {
+            Duration::ZERO => REFRESH_TIMEOUT,
+            _ => REFRESH_TIMEOUT.min(timeout / REFRESHES_PER_STATEMENT),
+        };
     }
 
     /// Opens a table. The result is a different object than before if plans for the table are outdated.
@@ -70,7 +80,7 @@ impl TableCache {
         let fetch = || async {
             let admin = self.client.admin();
             let request = Box::pin(admin.show_table(table.handle.db(), table.handle.name(), false));
-            let reply = timeout(REFRESH_TIMEOUT, request).await.ok()?.ok()?;
+            let reply = timeout(self.refresh_timeout, request).await.ok()?.ok()?;
             Some(sum_over_partitions(reply.tables.first()?, |replica| replica.record_cnt))
         };
         *table.row_estimate.get_or_init(fetch).await
@@ -86,7 +96,7 @@ impl TableCache {
 
     async fn refresh(&self, table: Arc<OpenTable>) -> Result<Entry, Refusal> {
         let request = self.client.table(table.handle.db(), table.handle.name());
-        let outcome = timeout(REFRESH_TIMEOUT, request).await;
+        let outcome = timeout(self.refresh_timeout, request).await;
         let is_final =
             |code| matches!(code, Code::TableNotFound | Code::DatabaseNotFound | Code::NotAllowed);
 
