@@ -1,28 +1,32 @@
 //! Verifies credentials with the cluster, and connects to it.
 
+use std::time::Duration;
+
 use futures::future::select_ok;
 use serde::{Deserialize, Serialize};
-use stela_client::secure::{Credentials, Security};
+use stela_client::secure::{Channel, Credentials, Security};
 use stela_client::{Client, Options};
 use stela_common::guard::{CALLER_HEADER, UNKNOWN_CALLER};
 use stela_proto::nameserver::ClusterRequest;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
+use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 
 use crate::error::SqlError;
+use crate::session::INVALID_AUTHORIZATION;
 
 /// The SQLSTATE of a login that may succeed later.
 const CANNOT_CONNECT_NOW: &str = "57P03";
 /// The SQLSTATE of rejected credentials.
 pub const INVALID_PASSWORD: &str = "28P01";
 
-/// The SQLSTATE of a login that is invalid for another reason.
-pub const INVALID_AUTHORIZATION: &str = "28000";
+/// How long the nameserver that answered last may take before all of them are asked.
+const PREFERRED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a client has presented to log in.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Secret {
     None,
     Password { user: String, password: String },
@@ -49,6 +53,7 @@ pub fn login_timeout_error() -> SqlError {
 }
 
 /// The cluster's verdict on some credentials.
+#[derive(Clone, PartialEq, Eq)]
 pub enum Identity {
     /// The cluster accepts the caller, but not as a user, because authentication is disabled.
     Anonymous,
@@ -58,28 +63,61 @@ pub enum Identity {
     Denied(String),
 }
 
-/// Returns the verdict of the first nameserver that has one.
+/// Asks the nameservers whose credentials these are.
 ///
 /// Connecting a [`Client`] is no substitute. It retries a rejected password, does not name the owner of a token, and
 /// succeeds with any password if authentication is disabled.
-pub async fn identify(options: &Options, security: &Security) -> Result<Identity, SqlError> {
-    let requests =
-        options.nameservers.iter().map(|address| Box::pin(ask(address.trim(), security)));
-    let cause = match tokio::time::timeout(options.timeout, select_ok(requests)).await {
-        Ok(Ok((identity, _))) => return Ok(identity),
-        Ok(Err(error)) => error.root_cause().to_string(),
-        Err(_) => "timed out".to_owned(),
-    };
-
-    let message = format!(
-        "no nameserver can check the login ({cause}); try again, or check stela-sql's --nameservers and --tls-ca"
-    );
-    Err(SqlError::new(CANNOT_CONNECT_NOW, message))
+pub struct Verifier {
+    options: Options,
+    security: Security,
+    /// The connection to the nameserver that answered last.
+    preferred: Option<Channel>,
 }
 
-async fn ask(address: &str, security: &Security) -> anyhow::Result<Identity> {
+impl Verifier {
+    pub fn new(options: Options, security: Security) -> Self {
+        Self { options, security, preferred: None }
+    }
+
+    /// Returns the verdict of the first nameserver that has one.
+    pub async fn identify(&mut self) -> Result<Identity, SqlError> {
+        if let Some(channel) = self.preferred.clone()
+            && let Ok(Ok(identity)) = timeout(PREFERRED_TIMEOUT, ask(channel)).await
+        {
+            return Ok(identity);
+        }
+
+        let addresses = self.options.nameservers.iter();
+        let requests: Vec<_> = addresses
+            .map(|address| Box::pin(connect_and_ask(address.trim(), &self.security)))
+            .collect();
+        let cause = match timeout(self.options.timeout, select_ok(requests)).await {
+            Ok(Ok(((identity, channel), _))) => {
+                self.preferred = Some(channel);
+                return Ok(identity);
+            }
+            Ok(Err(error)) => error.root_cause().to_string(),
+            Err(_) => "timed out".to_owned(),
+        };
+
+        let message = format!(
+            "no nameserver can check the login ({cause}); try again, or check stela-sql's --nameservers and --tls-ca"
+        );
+        Err(SqlError::new(CANNOT_CONNECT_NOW, message))
+    }
+}
+
+async fn connect_and_ask(
+    address: &str,
+    security: &Security,
+) -> anyhow::Result<(Identity, Channel)> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let mut nameserver = NameserverClient::new(security.connect(&endpoint).await?);
+    let channel = security.connect(&endpoint).await?;
+    Ok((ask(channel.clone()).await?, channel))
+}
+
+async fn ask(channel: Channel) -> anyhow::Result<Identity> {
+    let mut nameserver = NameserverClient::new(channel);
     let mut request = Request::new(ClusterRequest::default());
     request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
 

@@ -1,9 +1,10 @@
 //! `stela-sql -c`: runs statements without a server, and streams their rows to standard output.
 
+use std::collections::HashSet;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use bytes::BytesMut;
 use postgres_types::Type;
 use serde_json::Value;
@@ -13,7 +14,7 @@ use stela_terminal::print::{self, Answer, Cell, Style, Table};
 use stela_terminal::{eprint_status, one_line};
 
 use crate::args::{Args, OutputFormat};
-use crate::cluster::{self, INVALID_PASSWORD, Identity};
+use crate::cluster::{self, INVALID_PASSWORD, Identity, Verifier};
 use crate::error::SqlError;
 use crate::session::{Engine, Host, Interruption, Outcome, Rows, Session, watchdog};
 use crate::values::{self, Column};
@@ -61,7 +62,7 @@ pub async fn run(args: &Args, sql: &str) -> Result<()> {
     credentials::apply(|name| args.credential(name))?;
     let security = Security::process_default();
     let options = args.client_options();
-    let user = match cluster::identify(&options, &security).await? {
+    let user = match Verifier::new(options.clone(), security.clone()).identify().await? {
         Identity::Anonymous => "stela".to_owned(),
         Identity::User(name) => name,
         Identity::Denied(reason) => return Err(SqlError::new(INVALID_PASSWORD, reason).into()),
@@ -169,6 +170,11 @@ async fn print_csv(rows: Rows, zone: &str, out: &mut impl Write) -> Result<()> {
 async fn print_json(rows: Rows, zone: &str, out: &mut impl Write) -> Result<()> {
     let is_terminal = io::stdout().is_terminal();
     let schema = rows.schema().clone();
+    let mut names = HashSet::new();
+    if let Some(repeated) = schema.fields().iter().find(|field| !names.insert(field.name())) {
+        bail!("JSON cannot have two columns named \"{}\"; rename one with AS", repeated.name());
+    }
+
     let mut separator = "";
 
     write!(out, "[")?;

@@ -43,6 +43,8 @@ pub enum ToWorker {
     Cancel,
     /// Ends the session as soon as it is idle.
     Shutdown,
+    /// Ends the session immediately.
+    Terminate(Interruption),
     /// Answers [`ToServer::Lease`].
     Leased { is_granted: bool },
 }

@@ -37,6 +37,12 @@ def test_a_late_error_fails_the_command(cluster: Cluster) -> None:
     assert result.stdout.endswith("}")
 
 
+def test_json_loses_no_column(cluster: Cluster) -> None:
+    result = run(STELA_SQL, *cluster.flags(), "--format=json", "-c", "select max(1), max(2)", check=False)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "rename one with AS" in result.stderr
+
+
 def test_login(secure_cluster: Cluster, secure_db: str) -> None:
     statement = "select current_user, current_database()"
     command = [STELA_SQL, *secure_cluster.flags(), f"--db={secure_db}", "--format=csv", "-c", statement]

@@ -1,5 +1,6 @@
 """TLS, logins and roles. The rules for clients outside loopback have a unit test in `server/login.rs`."""
 
+import select
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,7 @@ import pytest
 
 import harness
 import stela
-from servers import ADMIN_PASSWORD, ADMIN_USER, STELA, STELA_SQL, Cluster, Connection, SqlServer, run, start_cluster
+from servers import ADMIN_PASSWORD, ADMIN_USER, COMMAND_TIMEOUT_SECONDS, STELA, STELA_SQL, Cluster, Connection, SqlServer, run, start_cluster
 
 
 @pytest.fixture
@@ -76,8 +77,44 @@ def test_a_session_has_only_the_roles_of_its_user(
         ):
             outsider.execute(f"select * from {secure_db}.public.t")
 
-        secure_cluster.command("user", "remove", reader)
+        secure_cluster.command("user", "set", reader, f"--role={secure_db}=")
         harness.wait_until("the open session is denied", lambda: not can_read(connection))
+
+
+def assert_session_ends(connection: Connection) -> None:
+    """Waits until the server closes an idle session because of its login."""
+    notices: list[str | None] = []
+    connection.add_notice_handler(lambda notice: notices.append(notice.sqlstate))
+    assert select.select([connection], [], [], COMMAND_TIMEOUT_SECONDS)[0]
+
+    with pytest.raises(psycopg.OperationalError) as raised:
+        connection.execute("select 1")
+    assert "28000" in [*notices, raised.value.sqlstate]
+
+
+@pytest.mark.parametrize("change", [["remove"], ["set", "--new-password"]], ids=["removed user", "new password"])
+def test_a_session_ends_with_its_login(
+    secure_cluster: Cluster, secure_server: SqlServer, secure_db: str, reader: str, change: list[str]
+) -> None:
+    with (
+        secure_server.connect(secure_db, user=reader, password="stela_secret") as first,
+        secure_server.connect(secure_db, user=reader, password="stela_secret", sslmode="disable") as second,
+        secure_server.connect(secure_db) as other_user,
+    ):
+        secure_cluster.command("user", *change, reader, stdin="another secret\n")
+        assert_session_ends(first)
+        assert_session_ends(second)
+        assert can_read(other_user)
+
+
+def test_disabling_authentication_widens_no_session(tmp_path: Path) -> None:
+    with (
+        start_cluster(tmp_path, secure=True) as cluster,
+        cluster.sql_server() as server,
+        server.connect("stela") as connection,
+    ):
+        cluster.command("access", "off")
+        assert_session_ends(connection)
 
 
 def test_the_server_has_no_credentials(secure_cluster: Cluster) -> None:

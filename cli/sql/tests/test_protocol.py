@@ -1,8 +1,10 @@
 """The PostgreSQL protocol, message by message, and the limits of connections."""
 
 import contextlib
+import signal
 import socket
 import struct
+import time
 from collections.abc import Iterator
 
 import psycopg
@@ -214,6 +216,29 @@ def test_stalled_clients_are_disconnected(cluster: Cluster) -> None:
     with cluster.sql_server("--max-connections=1", "--write-timeout=200ms") as server, logged_in(server) as client:
         client.exchange(query(ENDLESS_ROWS), until="D")
         harness.wait_until("the session ends", lambda: start_once(server) == "RKZ")
+        assert "--write-timeout" in server.log.read_text()
+
+
+def test_a_slow_reader_stays_connected(cluster: Cluster) -> None:
+    with cluster.sql_server("--write-timeout=3s") as server, logged_in(server) as client:
+        client.exchange(query("select repeat('x', 2000) from range(100000)"), until="D")
+        # The pauses limit the rate to 200 kB/s, for more than twice the timeout.
+        for _ in range(70):
+            client.input.read(20_000)
+            time.sleep(0.1)
+        assert server.workers()
+
+
+def test_a_closed_connection_frees_its_slot(cluster: Cluster) -> None:
+    with cluster.sql_server("--max-connections=1") as server:
+        assert [start_once(server) for _ in range(20)] == ["RKZ"] * 20
+
+
+def test_sighup_is_ignored(cluster: Cluster) -> None:
+    with cluster.sql_server() as server, logged_in(server) as client:
+        server.process.send_signal(signal.SIGHUP)
+        assert start_once(server) == "RKZ"
+        assert client.exchange(query("select 1")) == "T[1]CZ"
 
 
 def test_only_an_unfinished_query_limits_the_idle_time(cluster: Cluster) -> None:

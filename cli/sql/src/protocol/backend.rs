@@ -150,9 +150,12 @@ impl Writer {
 
     pub async fn flush(&mut self) -> io::Result<()> {
         const CHUNK_BYTES: usize = 2 * FLUSH_THRESHOLD_BYTES;
+        let warn = |_: &_| {
+            tracing::warn!("disconnecting a client that does not read; see --write-timeout")
+        };
         let _guard = self.flush_lock.lock().await;
         for chunk in self.buffer.chunks(CHUNK_BYTES) {
-            timeout(self.write_timeout, self.stream.write_all(chunk)).await??;
+            timeout(self.write_timeout, self.stream.write_all(chunk)).await.inspect_err(warn)??;
         }
 
         // An idle connection must not keep the memory of its largest row.
@@ -160,7 +163,7 @@ impl Writer {
             self.buffer = BytesMut::new();
         }
         self.buffer.clear();
-        timeout(self.write_timeout, self.stream.flush()).await?
+        timeout(self.write_timeout, self.stream.flush()).await.inspect_err(warn)?
     }
 }
 

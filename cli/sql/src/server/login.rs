@@ -19,14 +19,16 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
 use super::registry::Registration;
+use super::revocation::{Revocation, Revocations};
 use crate::args::Args;
-use crate::cluster::{self, INVALID_AUTHORIZATION, INVALID_PASSWORD, Identity, Secret};
+use crate::cluster::{self, INVALID_PASSWORD, Identity, Secret, Verifier};
 use crate::control::{CancelKey, Login};
 use crate::error::{SqlError, sqlstate};
 use crate::protocol::backend::{Failure, Writer};
 use crate::protocol::frontend::{
     MAX_LOGIN_MESSAGE_BYTES, Reader, StartupPacket, protocol_violation, tag,
 };
+use crate::session::INVALID_AUTHORIZATION;
 
 const PROTOCOL_3_0: u32 = 3 << 16;
 const CANCEL_REQUEST: u32 = 80_877_102;
@@ -39,6 +41,7 @@ const TOKEN_PREFIX: &str = "stela_";
 pub struct Authenticator {
     args: Args,
     tls: Option<Reloaded<ServerConfig>>,
+    revocations: Revocations,
 }
 
 /// A connection that has sent its startup packet.
@@ -56,7 +59,7 @@ impl Authenticator {
         let tls = files.map(|(certificate, key)| load_tls(certificate, key)).transpose()?;
 
         Security::load(&args.anonymous_credentials())?;
-        Ok(Self { args, tls })
+        Ok(Self { args, tls, revocations: Revocations::new() })
     }
 
     /// Logs a client in. Returns `None` if it was rejected, or only wanted to cancel a statement.
@@ -65,7 +68,7 @@ impl Authenticator {
         socket: TcpStream,
         peer: IpAddr,
         registration: &Registration,
-    ) -> io::Result<Option<(Login, Reader, Writer)>> {
+    ) -> io::Result<Option<(Login, Revocation, Reader, Writer)>> {
         let deadline = Instant::now() + self.args.login_timeout;
         let mut handshake = timeout_at(deadline, self.negotiate_encryption(socket)).await??;
         if handshake.packet.code == CANCEL_REQUEST {
@@ -80,7 +83,9 @@ impl Authenticator {
 
         let login = Box::pin(self.log_in(&mut handshake, peer, registration, deadline));
         let error = match timeout_at(deadline, login).await {
-            Ok(Ok(login)) => return Ok(Some((login, handshake.reader, handshake.writer))),
+            Ok(Ok((login, revocation))) => {
+                return Ok(Some((login, revocation, handshake.reader, handshake.writer)));
+            }
             Ok(Err(Failure::Io(error))) => return Err(error),
             Ok(Err(Failure::Sql(error))) => error,
             Err(_) => cluster::login_timeout_error(),
@@ -129,7 +134,7 @@ impl Authenticator {
         peer: IpAddr,
         registration: &Registration,
         deadline: Instant,
-    ) -> Result<Login, Failure> {
+    ) -> Result<(Login, Revocation), Failure> {
         let settings = handshake.negotiate_protocol()?;
         let setting = |wanted: &str| {
             settings.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str())
@@ -146,19 +151,22 @@ impl Authenticator {
             let password = handshake.request_password().await?;
             verdict = self.verify_password(user, password).await?;
         }
-        let user = session_user(verdict.identity, user, peer, self.args.allow_anonymous)?;
+        let user = session_user(verdict.identity.clone(), user, peer, self.args.allow_anonymous)?;
 
         handshake.writer.flush().await?;
-        Ok(Login {
+        let verifier = self.verifier(&verdict.secret)?;
+        let revocation = self.revocations.watch(&verdict.secret, verdict.identity, verifier);
+        let login = Login {
             user,
             secret: verdict.secret,
             database,
             settings,
-            key: registration.admit()?,
+            key: registration.admit().await?,
             timeout: deadline - Instant::now(),
             is_relayed: handshake.is_encrypted,
             unread: handshake.reader.take_unread(),
-        })
+        };
+        Ok((login, revocation))
     }
 
     /// Verifies a password or a token. A password may look like a token, so it is then tried as both.
@@ -175,9 +183,13 @@ impl Authenticator {
     }
 
     async fn identify(&self, secret: Secret) -> Result<Verdict, SqlError> {
-        let security = secret.security(self.args.anonymous_credentials())?;
-        let identity = cluster::identify(&self.args.client_options(), &security).await?;
+        let identity = self.verifier(&secret)?.identify().await?;
         Ok(Verdict { secret, identity })
+    }
+
+    fn verifier(&self, secret: &Secret) -> Result<Verifier, SqlError> {
+        let security = secret.security(self.args.anonymous_credentials())?;
+        Ok(Verifier::new(self.args.client_options(), security))
     }
 }
 

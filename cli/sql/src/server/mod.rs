@@ -2,10 +2,11 @@
 //!
 //! This process runs no SQL. Each connection has a thread, on which it passes the [`login`]. Its [`supervisor`] then
 //! starts a worker process for the session. The [`registry`] limits the connections and their memory, and routes cancel
-//! requests.
+//! requests. The [`revocation`] of a login ends its sessions.
 
 mod login;
 mod registry;
+mod revocation;
 mod supervisor;
 
 use std::io;
@@ -16,9 +17,10 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use rustix::net::sockopt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use socket2::SockRef;
 use stela_common::listen;
 use stela_common::logging::RateLimit;
-use stela_terminal::signals::Signals;
+use stela_terminal::signals::{CaughtSignal, Signals};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +35,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The interval of the probes that free the session of a client whose machine has vanished.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Without this limit, a socket accepts more data only after its client has read megabytes, so a slow reader would
+/// exceed the write timeout.
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
 struct Server {
     authenticator: Authenticator,
@@ -74,15 +80,25 @@ pub async fn run(args: Args) -> Result<()> {
 
     tokio::select! {
         () = server.accept_all(listener) => {}
-        signal = signals.next() => tracing::info!(reason = signal.name(), "shutting down"),
+        signal = next_termination(&mut signals) => tracing::info!(reason = signal.name(), "shutting down"),
     }
 
     server.shutdown.cancel();
     tokio::select! {
         _ = server.threads.acquire_many(max_threads as u32) => {}
-        _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, signals.next()) => tracing::warn!("aborting running statements"),
+        _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, next_termination(&mut signals)) => tracing::warn!("aborting running statements"),
     }
     Ok(())
+}
+
+/// Waits for a signal other than SIGHUP, which stops neither PostgreSQL nor Stela's other servers.
+async fn next_termination(signals: &mut Signals) -> CaughtSignal {
+    loop {
+        let signal = signals.next().await;
+        if signal != CaughtSignal::Hangup {
+            return signal;
+        }
+    }
 }
 
 impl Server {
@@ -127,6 +143,7 @@ impl Server {
         registration: Registration,
     ) -> io::Result<()> {
         socket.set_nodelay(true)?;
+        SockRef::from(&socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
@@ -138,9 +155,9 @@ impl Server {
             () = registration.until_displaced() => None,
             () = shutdown.cancelled() => None,
         };
-        let Some((login, reader, writer)) = login else { return Ok(()) };
+        let Some((login, revocation, reader, writer)) = login else { return Ok(()) };
 
-        let supervisor = Supervisor { login, registration, shutdown };
+        let supervisor = Supervisor { login, revocation, registration, shutdown };
         if supervisor.login.is_relayed {
             return Box::pin(supervisor.relay(reader, writer)).await;
         }

@@ -5,9 +5,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::control::CancelKey;
@@ -15,6 +17,9 @@ use crate::error::SqlError;
 
 /// The maximum number of connections that have not logged in yet.
 pub const MAX_PENDING_LOGINS: usize = 256;
+
+/// How long a login waits at a full server. The process of a connection that has just closed takes a moment to exit.
+const SLOT_TIMEOUT: Duration = Duration::from_millis(500);
 
 const TOO_MANY_CONNECTIONS: &str = "53300";
 
@@ -27,6 +32,7 @@ pub struct Registry {
     /// The pending logins, oldest first, with the tokens that displace them.
     pending: Mutex<VecDeque<(CancelKey, CancellationToken)>>,
     sessions: Mutex<HashMap<CancelKey, mpsc::Sender<CancelRequest>>>,
+    connection_closed: Notify,
     /// The part of the memory pool that no session has leased.
     free_bytes: Mutex<usize>,
 }
@@ -47,6 +53,7 @@ impl Registry {
             max_sessions,
             pending: Mutex::default(),
             sessions: Mutex::default(),
+            connection_closed: Notify::new(),
             free_bytes: Mutex::new(memory_bytes),
         }
     }
@@ -93,7 +100,18 @@ impl Registration {
     }
 
     /// Turns the pending login into a session, unless the server is full.
-    pub fn admit(&self) -> Result<CancelKey, SqlError> {
+    pub async fn admit(&self) -> Result<CancelKey, SqlError> {
+        let deadline = Instant::now() + SLOT_TIMEOUT;
+        loop {
+            let closed = self.registry.connection_closed.notified();
+            let outcome = self.try_admit();
+            if outcome.is_ok() || timeout_at(deadline, closed).await.is_err() {
+                return outcome;
+            }
+        }
+    }
+
+    fn try_admit(&self) -> Result<CancelKey, SqlError> {
         let limit = self.registry.max_sessions;
         let mut sessions = self.registry.sessions.lock();
         if sessions.len() >= limit {
@@ -129,6 +147,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.lease(0);
         self.registry.sessions.lock().remove(&self.key);
+        self.registry.connection_closed.notify_waiters();
         self.registry.pending.lock().retain(|(key, _)| *key != self.key);
     }
 }

@@ -16,6 +16,7 @@ use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 
 use super::registry::Registration;
+use super::revocation::Revocation;
 use crate::control::{self, Login, ToServer, ToWorker};
 use crate::error::{SqlError, sqlstate};
 use crate::protocol::backend::Writer;
@@ -25,6 +26,7 @@ use crate::session::Interruption;
 /// The server's side of one session.
 pub struct Supervisor {
     pub login: Login,
+    pub revocation: Revocation,
     pub registration: Registration,
     pub shutdown: CancellationToken,
 }
@@ -65,7 +67,7 @@ impl Supervisor {
 
         let user = self.login.user.as_str();
         if let Some(reason) = termination {
-            tracing::warn!(user, ?reason, "terminated a session whose statement did not stop");
+            tracing::warn!(user, ?reason, "terminated a session");
             return Err(reason.fatal_error());
         }
         match status {
@@ -85,6 +87,7 @@ impl Supervisor {
 
         let mut pending_cancel = None;
         let mut is_shutting_down = false;
+        let mut is_revoked = false;
         loop {
             let message = tokio::select! {
                 line = lines.next_line() => match serde_json::from_str(&line.ok()??).ok()? {
@@ -98,6 +101,10 @@ impl Supervisor {
                 request = self.registration.next_cancel_request(), if pending_cancel.is_none() => {
                     pending_cancel = Some(request);
                     ToWorker::Cancel
+                }
+                () = self.revocation.cancelled(), if !is_revoked => {
+                    is_revoked = true;
+                    ToWorker::Terminate(Interruption::LoginRevoked)
                 }
                 () = self.shutdown.cancelled(), if !is_shutting_down => {
                     is_shutting_down = true;

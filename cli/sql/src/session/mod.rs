@@ -27,7 +27,7 @@ use stela_client::Client;
 
 pub use self::engine::{Canceller, Engine, Limits};
 use self::limits::budget::Budget;
-pub use self::limits::host::{Host, Interruption};
+pub use self::limits::host::{Host, INVALID_AUTHORIZATION, Interruption};
 pub use self::limits::watchdog;
 use self::limits::{complexity, parser};
 use self::query::{Planner, Query};
@@ -108,7 +108,9 @@ impl Session {
     /// Restarts the timeout, also for suspended [`Rows`], and forgets an earlier cancellation.
     pub fn start_statement(&mut self) {
         self.planner.statement_number += 1;
-        self.budget.start(self.settings.statement_timeout());
+        let timeout = self.settings.statement_timeout();
+        self.planner.catalog.set_statement_timeout(timeout);
+        self.budget.start(timeout);
     }
 
     /// Parses statements that are separated by semicolons, and fails if any of them is unsupported.

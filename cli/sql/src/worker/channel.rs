@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{self, TERMINATED_STATUS, ToServer, ToWorker};
-use crate::session::Canceller;
+use crate::session::{Canceller, Host};
 
 /// The sending half, which all threads share.
 #[derive(Debug)]
@@ -64,6 +64,7 @@ impl Inbox {
     pub fn dispatch_in_background(
         mut self,
         channel: Arc<Channel>,
+        host: Arc<dyn Host>,
         canceller: Canceller,
         shutdown: CancellationToken,
     ) -> io::Result<()> {
@@ -75,6 +76,7 @@ impl Inbox {
                         channel.send(&ToServer::Cancelled);
                     }
                     ToWorker::Shutdown => shutdown.cancel(),
+                    ToWorker::Terminate(reason) => host.terminate(reason),
                     ToWorker::Leased { is_granted } => {
                         self.lease_replies.send(is_granted).expect("the channel has the receiver");
                     }

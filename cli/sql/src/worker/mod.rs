@@ -13,6 +13,7 @@ mod portals;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use pgwire::messages::startup::{Authentication, BackendKeyData, SecretKey};
@@ -40,9 +41,9 @@ pub async fn run(args: &Args) -> Result<()> {
     reader.push_unread(&login.unread);
 
     let host = Arc::new(Worker { channel: channel.clone(), flush_lock: writer.flush_lock() });
-    let engine = Engine::new(args.limits(), host)?;
+    let engine = Engine::new(args.limits(), host.clone())?;
     let shutdown = CancellationToken::new();
-    inbox.dispatch_in_background(channel, engine.canceller(), shutdown.clone())?;
+    inbox.dispatch_in_background(channel, host, engine.canceller(), shutdown.clone())?;
     watchdog::start(engine.budget())?;
 
     let outcome = Box::pin(serve(args, &engine, login, reader, writer, &shutdown)).await;
@@ -66,7 +67,8 @@ fn open_socket(args: &Args, is_relayed: bool) -> io::Result<(Reader, Writer)> {
     let socket = io::stdin().as_fd().try_clone_to_owned()?;
     if is_relayed {
         let (input, output) = tokio::io::split(UnixStream::from_std(socket.into())?);
-        Ok((Reader::new(input), Writer::new(output, args.write_timeout)))
+        // The server enforces the write timeout, because only its socket shows the client's progress.
+        Ok((Reader::new(input), Writer::new(output, Duration::MAX)))
     } else {
         let (input, output) = tokio::io::split(TcpStream::from_std(socket.into())?);
         Ok((Reader::new(input), Writer::new(output, args.write_timeout)))

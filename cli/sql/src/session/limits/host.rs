@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{OUT_OF_MEMORY_REMEDY, SqlError, sqlstate};
 
+/// The SQLSTATE of a login that is invalid for another reason than its password.
+pub const INVALID_AUTHORIZATION: &str = "28000";
+
 /// A process with exactly one session: a worker of the server, or `stela-sql -c`.
 pub trait Host: fmt::Debug + Send + Sync {
     /// Sets the session's share of the memory for all sessions. Returns whether it is granted; a reduction always is.
@@ -24,6 +27,7 @@ pub enum Interruption {
     Cancelled,
     TimedOut,
     OutOfMemory,
+    LoginRevoked,
 }
 
 impl Interruption {
@@ -32,7 +36,7 @@ impl Interruption {
         self.describe("canceling statement")
     }
 
-    /// Returns the error of a session whose statement did not stop.
+    /// Returns the error of a session that has been terminated.
     pub fn fatal_error(self) -> SqlError {
         self.describe("terminating session")
     }
@@ -41,6 +45,10 @@ impl Interruption {
         match self {
             Self::Cancelled => {
                 SqlError::new(sqlstate::QUERY_CANCELED, format!("{action} due to user request"))
+            }
+            Self::LoginRevoked => {
+                let message = format!("{action} because its login is no longer valid; reconnect");
+                SqlError::new(INVALID_AUTHORIZATION, message)
             }
             Self::TimedOut => {
                 let remedy = "read fewer rows, or raise statement_timeout and --statement-timeout";

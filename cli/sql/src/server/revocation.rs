@@ -1,0 +1,62 @@
+//! Notices when the cluster no longer accepts the login of an open session.
+//!
+//! The tablets check every read, but a session also has cursors, cached tables and a connection slot. It would pass a
+//! pool's health check, and its retries with an old password would delay the user's new logins.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{Identity, Secret, Verifier};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Is cancelled once a login is no longer valid. The checks end when all of its sessions have dropped it.
+pub type Revocation = Arc<CancellationToken>;
+
+/// The logins in use. Sessions with the same secret share one check.
+pub struct Revocations {
+    /// The server's runtime, which outlives those of the connections.
+    runtime: Handle,
+    by_secret: Mutex<HashMap<Secret, Weak<CancellationToken>>>,
+}
+
+impl Revocations {
+    pub fn new() -> Self {
+        Self { runtime: Handle::current(), by_secret: Mutex::default() }
+    }
+
+    /// Checks periodically that a secret keeps the identity that it has now.
+    pub fn watch(&self, secret: &Secret, identity: Identity, verifier: Verifier) -> Revocation {
+        let mut by_secret = self.by_secret.lock();
+        by_secret.retain(|_, token| token.upgrade().is_some_and(|token| !token.is_cancelled()));
+        if let Some(shared) = by_secret.get(secret).and_then(Weak::upgrade) {
+            return shared;
+        }
+
+        let revocation = Revocation::default();
+        by_secret.insert(secret.clone(), Arc::downgrade(&revocation));
+        self.runtime.spawn(check_periodically(Arc::downgrade(&revocation), identity, verifier));
+        revocation
+    }
+}
+
+async fn check_periodically(
+    revocation: Weak<CancellationToken>,
+    identity: Identity,
+    mut verifier: Verifier,
+) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(revocation) = revocation.upgrade() else { return };
+
+        // Sessions continue while the nameservers are down.
+        if verifier.identify().await.is_ok_and(|current| current != identity) {
+            return revocation.cancel();
+        }
+    }
+}
