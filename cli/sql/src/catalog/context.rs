@@ -23,7 +23,7 @@ use datafusion::sql::sqlparser::ast::Statement;
 
 use super::snapshot::Snapshot;
 use super::{builtins, functions};
-use crate::dialect::PostgresTypes;
+use crate::dialect::{PostgresTypes, times};
 
 /// Everything that one statement can refer to.
 pub struct PlanningContext<'a> {
@@ -45,9 +45,11 @@ impl<'a> PlanningContext<'a> {
     /// Plans a statement, with the types that the client has declared for its parameters.
     pub fn plan(
         &self,
-        statement: Statement,
+        mut statement: Statement,
         parameter_types: &[Option<DataType>],
     ) -> Result<LogicalPlan> {
+        times::rewrite_syntax(&mut statement)?;
+
         let to_field = |data_type| Arc::new(Field::new("", data_type, true));
         let parameters =
             parameter_types.iter().map(|declared| declared.clone().map(to_field)).collect();
@@ -71,7 +73,7 @@ impl<'a> PlanningContext<'a> {
         let simplifier = ExprSimplifier::new(context);
         let schema = DFSchema::empty();
 
-        let mut argument = simplifier.coerce(argument, &schema)?;
+        let mut argument = times::coerce_constant(argument, &simplifier)?;
         if argument.get_type(&schema)?.is_integer() {
             argument = argument.cast_to(&DataType::Int64, &schema)?;
         }
@@ -90,7 +92,7 @@ impl ContextProvider for PlanningContext<'_> {
     fn get_table_function_source(
         &self,
         name: &str,
-        arguments: Vec<Expr>,
+        mut arguments: Vec<Expr>,
     ) -> Result<Arc<dyn TableSource>> {
         if name == "pg_get_keywords" {
             return builtins::keywords().map(provider_as_source);
@@ -100,6 +102,7 @@ impl ContextProvider for PlanningContext<'_> {
         };
 
         self.is_single_use.set(true);
+        times::type_series_arguments(&mut arguments, self.options());
         let arguments = arguments
             .into_iter()
             .map(|argument| self.evaluate(argument))

@@ -3,7 +3,7 @@
 //! [`names`] and [`rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to queries
 //! that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they replace
 //! subqueries with `NULL` or limit them to one row. [`membership`] and [`unsupported`] correct or reject queries for
-//! which DataFusion returns wrong rows.
+//! which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 
 mod introspection;
 mod membership;
@@ -12,6 +12,7 @@ mod references;
 mod rewrite;
 mod syntax;
 mod time_zone;
+pub mod times;
 mod unsupported;
 
 use std::sync::Arc;
@@ -44,6 +45,7 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
         quote_ident_udf::create_parse_ident_udf(),
         ScalarUDF::from(time_zone::AtTimeZone::new()),
     ];
+    times::register(&mut builder);
     builder.scalar_functions().get_or_insert_default().extend(functions.map(Arc::new));
     builder.with_analyzer_rule(Arc::new(membership::NullAwareMembership))
 }

@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{DataType, Field, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::{Result, not_impl_err, plan_err};
 use datafusion::config::ConfigOptions;
-use datafusion::functions::datetime::to_local_time;
 use datafusion::logical_expr::{
     ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
 };
+
+use super::times::convert;
 
 /// Converts an instant to the local time of a zone, or a local time of that zone to an instant.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -68,16 +69,7 @@ impl ScalarUDFImpl for AtTimeZone {
         };
 
         let zoned_type = DataType::Timestamp(TimeUnit::Microsecond, Some(zone.into()));
-        let instant = time.cast_to(&zoned_type, None)?;
-        if matches!(time.data_type(), DataType::Timestamp(_, None)) {
-            return instant.cast_to(call.return_type(), None);
-        }
-
-        let arg_fields = vec![Arc::new(Field::new("", zoned_type, true))];
-        to_local_time().invoke_with_args(ScalarFunctionArgs {
-            args: vec![instant],
-            arg_fields,
-            ..call
-        })
+        let instants = convert(&time.to_array(call.number_rows)?, &zoned_type)?;
+        convert(&instants, call.return_type()).map(ColumnarValue::Array)
     }
 }

@@ -1,7 +1,7 @@
 //! Corrects the comparisons with constants in which DataFusion differs from the tablets and from PostgreSQL.
 //!
 //! * It truncates a time, so that `at >= '12:00:00.5'` would match 12:00:00 in a column of seconds.
-//! * It rejects times after the year 2262, and starts a date at midnight in UTC instead of in the session's zone.
+//! * It rejects times after the year 2262.
 //! * It distinguishes 0 from -0 in a list.
 
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl OptimizerRule for CorrectComparisons {
 }
 
 /// Rewrites the expressions of a plan node from the leaves up. They keep the names by which other nodes refer to them.
-pub(super) fn rewrite_expressions(
+pub fn rewrite_expressions(
     plan: LogicalPlan,
     rewrite_part: &dyn Fn(Expr) -> Result<Transformed<Expr>>,
 ) -> Result<Transformed<LogicalPlan>> {
@@ -133,8 +133,7 @@ impl Corrector {
             return Some(binary_expr(equality, operator, lit(true)));
         }
 
-        let (operator, time) =
-            round_comparison(operator, self.nanos(constant, &operand)?, operand.unit)?;
+        let (operator, time) = round_comparison(operator, self.nanos(constant)?, operand.unit)?;
         Some(binary_expr(operand.expr.clone(), operator, operand.literal(Some(time))?))
     }
 
@@ -145,8 +144,7 @@ impl Corrector {
         for constant in list {
             if self.evaluate(constant).is_some_and(|value| value.is_null()) {
                 possible.push(operand.literal(None)?);
-            } else if let Some(time) = to_exact_unit(self.nanos(constant, &operand)?, operand.unit)
-            {
+            } else if let Some(time) = to_exact_unit(self.nanos(constant)?, operand.unit) {
                 possible.push(operand.literal(Some(time))?);
             }
         }
@@ -173,13 +171,9 @@ impl Corrector {
     }
 
     /// Evaluates a constant, if possible without its cast to nanoseconds, which may overflow.
-    fn nanos(&self, constant: &Expr, operand: &Timestamp<'_>) -> Option<i128> {
+    fn nanos(&self, constant: &Expr) -> Option<i128> {
         let cast = as_timestamp_cast(constant).filter(|cast| cast.unit == TimeUnit::Nanosecond);
-        let uncast = cast.and_then(|cast| {
-            let value = self.evaluate(cast.expr)?;
-            let is_local_date = cast.zone.is_none() && matches!(value, ScalarValue::Date32(_));
-            to_nanos(&value, if is_local_date { &operand.zone } else { &cast.zone })
-        });
+        let uncast = cast.and_then(|cast| to_nanos(&self.evaluate(cast.expr)?, &cast.zone));
         uncast.or_else(|| to_nanos(&self.evaluate(constant)?, &None))
     }
 

@@ -26,9 +26,11 @@ use datafusion::execution::SessionStateBuilder;
 use datafusion::optimizer::OptimizerRule as _;
 
 pub use self::columns::{index_columns, table_schema};
+pub use self::comparisons::rewrite_expressions;
 pub use self::lookup::KeyLookup;
 pub use self::selection::Selection;
 pub use self::table::{StelaTable, set_pushdown};
+pub use self::timestamps::nanos_per;
 
 /// Adds the optimizer rules of scans.
 pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {

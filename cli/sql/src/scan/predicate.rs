@@ -9,6 +9,7 @@ use datafusion::logical_expr::{Between, BinaryExpr, Expr, Like, Operator, lit};
 use stela_client::Value;
 
 use super::timestamps::{round_comparison, to_exact_unit, to_nanos};
+use crate::values::times::cast_constant;
 
 /// The client parses only the dates of the years 1 to 9999.
 const PARSABLE_DAYS: std::ops::RangeInclusive<i32> = -719_162..=2_932_896;
@@ -154,7 +155,7 @@ impl Translator<'_> {
                 let is_plain = source.is_string()
                     || source == *target
                     || (source.is_integer() && target.is_integer());
-                is_plain.then(|| value.cast_to(target))?.ok()
+                is_plain.then(|| cast_constant(&value, target))?.ok()
             }
             _ => None,
         }

@@ -6,9 +6,12 @@ use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::Operator;
 
+use crate::values::times::cast_constant;
+
 pub(super) type Zone = Option<Arc<str>>;
 
-pub(super) fn nanos_per(unit: TimeUnit) -> i128 {
+/// Returns the length of a unit in nanoseconds.
+pub fn nanos_per(unit: TimeUnit) -> i128 {
     match unit {
         TimeUnit::Second => 1_000_000_000,
         TimeUnit::Millisecond => 1_000_000,
@@ -20,7 +23,7 @@ pub(super) fn nanos_per(unit: TimeUnit) -> i128 {
 /// Converts a timestamp, a date or a string to nanoseconds since 1970. A value without a zone is in `zone`.
 pub(super) fn to_nanos(value: &ScalarValue, zone: &Zone) -> Option<i128> {
     let in_unit = |unit| {
-        let timestamp = value.cast_to(&DataType::Timestamp(unit, zone.clone())).ok()?;
+        let timestamp = cast_constant(value, &DataType::Timestamp(unit, zone.clone())).ok()?;
         let time = i64::try_from(timestamp.cast_to(&DataType::Int64).ok()?).ok()?;
         Some(i128::from(time) * nanos_per(unit))
     };

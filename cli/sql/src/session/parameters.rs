@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
 use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::utils::merge_schema;
@@ -10,6 +10,7 @@ use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan};
 use datafusion::sql::sqlparser::ast;
 
 use crate::error::{SqlError, sqlstate};
+use crate::values::times::cast_constant;
 
 /// Returns the position of a placeholder's value. The protocol counts parameters in 16 bits.
 pub fn position(placeholder: &str) -> Option<usize> {
@@ -47,6 +48,11 @@ pub fn infer(
                     {
                         (&call.args[0], list_type(&call.args[1], node))
                     }
+                    (Expr::ScalarFunction(call), _)
+                        if call.name() == "to_timestamp" && call.args.len() == 1 =>
+                    {
+                        (&call.args[0], Some(DataType::Float64))
+                    }
                     (_, LogicalPlan::Limit(_)) => (expression, Some(DataType::Int64)),
                     _ => (expression, None),
                 };
@@ -79,6 +85,7 @@ fn postgres_type(inferred: &DataType) -> Option<DataType> {
         DataType::Timestamp(unit, zone) => {
             DataType::Timestamp(TimeUnit::Microsecond.max(*unit), zone.clone())
         }
+        DataType::Duration(_) => DataType::Interval(IntervalUnit::MonthDayNano),
         DataType::UInt64 => DataType::Int64,
         other => other.clone(),
     })
@@ -92,7 +99,7 @@ pub fn cast(mut values: Vec<ScalarValue>, types: &[DataType]) -> Result<Vec<Scal
 
     for (value, data_type) in values.iter_mut().zip(types) {
         if value.data_type() != *data_type {
-            *value = value.cast_to(data_type)?;
+            *value = cast_constant(value, data_type)?;
         }
     }
     Ok(values)

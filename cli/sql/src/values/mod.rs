@@ -6,6 +6,7 @@
 mod binary;
 pub mod parameters;
 mod text;
+pub mod times;
 
 use bytes::BytesMut;
 use datafusion::arrow::array::timezone::Tz;

@@ -7,6 +7,7 @@ use datafusion::common::ScalarValue;
 use postgres_types::{Kind, Type};
 
 use super::binary::NUMERIC_NEGATIVE;
+use super::times::parse_interval;
 use super::{EPOCH_DAYS, EPOCH_MICROS, Format};
 use crate::error::{SqlError, sqlstate};
 
@@ -66,7 +67,7 @@ fn decode_text(value_type: &Type, data: &[u8]) -> Result<ScalarValue> {
             None => ScalarValue::Binary(Some(data.to_vec())),
         },
         (&Type::NUMERIC, _) => decode_decimal(text)?,
-        (&Type::INTERVAL, _) => spell_out_clock(&text.replace('+', "")).trim().into(),
+        (&Type::INTERVAL, _) => ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)),
         // pgJDBC sends a date with an offset, as in `2026-01-15 +01`.
         (&Type::DATE, Some((date, rest))) if !rest.contains("BC") => date.into(),
         (&Type::TIMESTAMPTZ, Some((date, offset))) if offset.starts_with(['+', '-']) => {
@@ -74,21 +75,6 @@ fn decode_text(value_type: &Type, data: &[u8]) -> Result<ScalarValue> {
         }
         _ => text.into(),
     })
-}
-
-/// Adds units to the end of an interval such as `1 day -02:30:00`, which Arrow cannot parse otherwise.
-fn spell_out_clock(interval: &str) -> String {
-    let (days, clock) = interval.rsplit_once(' ').unwrap_or(("", interval));
-    if !clock.contains(':') {
-        return interval.to_owned();
-    }
-
-    let sign = if clock.starts_with('-') { "-" } else { "" };
-    let counts = clock.trim_start_matches('-').splitn(3, ':');
-    let fields = counts
-        .zip(["hours", "minutes", "seconds"])
-        .map(|(count, unit)| format!("{sign}{count} {unit}"));
-    format!("{days} {}", fields.collect::<Vec<_>>().join(" "))
 }
 
 /// Converts a `numeric` to a double. An integer must not be rounded, because it would then match another key.

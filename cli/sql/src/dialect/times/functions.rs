@@ -1,0 +1,286 @@
+//! The functions that replace Arrow's operations on times. Statements cannot call them by name.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Months, NaiveDateTime, Offset as _, TimeDelta, TimeZone as _};
+use datafusion::arrow::array::timezone::Tz;
+use datafusion::arrow::array::{ArrayRef, AsArray as _, Int64Array, IntervalMonthDayNanoArray};
+use datafusion::arrow::compute::{cast_with_options, try_binary};
+use datafusion::arrow::datatypes::DataType::{
+    self, Date32, Duration, Float64, Int64, Interval, Timestamp,
+};
+use datafusion::arrow::datatypes::{
+    ArrowPrimitiveType, Field, FieldRef, Float64Type, Int32Type, Int64Type, IntervalMonthDayNano,
+    IntervalMonthDayNanoType as IntervalType, TimeUnit,
+};
+use datafusion::arrow::error::ArrowError;
+use datafusion::common::cast::{as_float64_array, as_int64_array, as_interval_mdn_array};
+use datafusion::common::format::DEFAULT_CAST_OPTIONS;
+use datafusion::common::{Result, internal_err};
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    Volatility,
+};
+
+use crate::error::SqlError;
+use crate::scan::nanos_per;
+use crate::values::times::{local_to_utc, parse_interval};
+
+const NANOS_PER_SECOND: i128 = 1_000_000_000;
+const NANOS_PER_DAY: i128 = 86_400 * NANOS_PER_SECOND;
+const DAYS_PER_MONTH: i128 = 30;
+/// The seconds by which a year of 365.25 days exceeds twelve months of 30 days.
+const EXTRA_SECONDS_PER_YEAR: f64 = 5.25 * 86_400.0;
+const DATETIME_FIELD_OVERFLOW: &str = "22008";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Operation {
+    /// Casts a value with [`convert`].
+    Convert,
+    /// Adds an interval to a `timestamptz`.
+    Add,
+    /// Multiplies an interval by a double.
+    Multiply,
+    /// Divides an interval by a double.
+    Divide,
+    /// Expresses an interval as days and less than 24 hours, so that Arrow orders it by its length.
+    Normalize,
+    /// Returns the length of an interval in seconds.
+    Epoch,
+    /// Returns the microseconds after an interval's last full minute.
+    Microseconds,
+}
+
+impl Operation {
+    pub(super) fn call(self, arguments: Vec<Expr>, result_type: DataType) -> Expr {
+        let signature = Signature::any(arguments.len(), Volatility::Immutable);
+        ScalarUDF::from(TimeFunction { operation: self, result_type, signature }).call(arguments)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct TimeFunction {
+    operation: Operation,
+    result_type: DataType,
+    signature: Signature,
+}
+
+impl ScalarUDFImpl for TimeFunction {
+    fn name(&self) -> &str {
+        match self.operation {
+            Operation::Convert => "convert_time",
+            Operation::Add => "add_interval",
+            Operation::Multiply => "multiply_interval",
+            Operation::Divide => "divide_interval",
+            Operation::Normalize => "normalize_interval",
+            Operation::Epoch => "interval_epoch",
+            Operation::Microseconds => "interval_microseconds",
+        }
+    }
+
+    fn signature(&self) -> &Signature {
+        &self.signature
+    }
+
+    fn return_type(&self, _: &[DataType]) -> Result<DataType> {
+        Ok(self.result_type.clone())
+    }
+
+    fn return_field_from_args(&self, call: ReturnFieldArgs) -> Result<FieldRef> {
+        let is_nullable = call.arg_fields.iter().any(|field| field.is_nullable());
+        Ok(Arc::new(Field::new(self.name(), self.result_type.clone(), is_nullable)))
+    }
+
+    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let first = call.args[0].to_array(call.number_rows)?;
+        let second = || call.args[1].to_array(call.number_rows);
+        let result = match self.operation {
+            Operation::Convert => convert(&first, &self.result_type),
+            Operation::Add => add_intervals(&convert(&first, &self.result_type)?, &second()?),
+            Operation::Multiply | Operation::Divide => {
+                scale_intervals(&first, self.operation, &second()?)
+            }
+            Operation::Normalize => map::<IntervalType, IntervalType>(&first, |interval| {
+                split_days(total_nanos(interval))
+            }),
+            Operation::Epoch => map::<IntervalType, Float64Type>(&first, |interval| {
+                let seconds = (total_nanos(interval) / 1000) as f64 / 1e6;
+                Some(seconds + f64::from(interval.months / 12) * EXTRA_SECONDS_PER_YEAR)
+            }),
+            Operation::Microseconds => map::<IntervalType, Int32Type>(&first, |interval| {
+                (interval.nanoseconds / 1000 % 60_000_000).try_into().ok()
+            }),
+        };
+        result.map(ColumnarValue::Array)
+    }
+}
+
+/// Casts times or intervals as PostgreSQL does. A double counts the seconds since 1970.
+pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
+    let converted = match (values.data_type(), target) {
+        (Date32 | Timestamp(_, None), Timestamp(unit, Some(zone))) => {
+            let zone = zone.parse()?;
+            map_times(&cast(values, &Timestamp(*unit, None))?, *unit, |time| {
+                local_to_utc(time, zone)
+            })?
+        }
+        (Timestamp(_, Some(zone)), Timestamp(unit, None)) => {
+            let zone = zone.parse()?;
+            map_times(&cast(values, target)?, *unit, |time| utc_to_local(time, zone))?
+        }
+        (Float64, Timestamp(TimeUnit::Nanosecond, _)) => {
+            map::<Float64Type, Int64Type>(values, |seconds| micros_to_nanos(seconds * 1e6))?
+        }
+        (Duration(unit), Interval(_)) => map::<Int64Type, IntervalType>(values, |count| {
+            split_days(i128::from(count) * nanos_per(*unit))
+        })?,
+        (Interval(_), Duration(unit)) => map::<IntervalType, Int64Type>(values, |interval| {
+            (total_nanos(interval) / nanos_per(*unit)).try_into().ok()
+        })?,
+        (source, Interval(_)) if source.is_string() => {
+            let strings = cast(values, &DataType::Utf8View)?;
+            let intervals =
+                strings.as_string_view().iter().map(|text| text.map(parse_interval).transpose());
+            Arc::new(intervals.collect::<Result<IntervalMonthDayNanoArray>>()?)
+        }
+        _ => values.clone(),
+    };
+    cast(&converted, target)
+}
+
+fn add_intervals(times: &ArrayRef, steps: &ArrayRef) -> Result<ArrayRef> {
+    let Timestamp(unit, Some(zone)) = times.data_type() else {
+        return internal_err!("the times have no zone");
+    };
+    let zone = zone.parse()?;
+    let counts = cast(times, &Int64)?;
+    let sums: Int64Array =
+        try_binary(as_int64_array(&counts)?, as_interval_mdn_array(steps)?, |count, step| {
+            change_time(count, *unit, |time| add_interval(time, step, zone))
+                .ok_or_else(out_of_range)
+        })?;
+    cast(&(Arc::new(sums) as ArrayRef), times.data_type())
+}
+
+/// Adds the months and days in the local calendar, and the rest as elapsed time.
+fn add_interval(
+    mut time: NaiveDateTime,
+    step: IntervalMonthDayNano,
+    zone: Tz,
+) -> Option<NaiveDateTime> {
+    if step.months != 0 {
+        let local = utc_to_local(time, zone)?;
+        let months = Months::new(step.months.unsigned_abs());
+        let moved = if step.months < 0 {
+            local.checked_sub_months(months)
+        } else {
+            local.checked_add_months(months)
+        };
+        time = local_to_utc(moved?, zone)?;
+    }
+    if step.days != 0 {
+        let moved = utc_to_local(time, zone)?.checked_add_signed(TimeDelta::days(step.days.into()));
+        time = local_to_utc(moved?, zone)?;
+    }
+    time.checked_add_signed(TimeDelta::nanoseconds(step.nanoseconds))
+}
+
+fn scale_intervals(
+    intervals: &ArrayRef,
+    operation: Operation,
+    numbers: &ArrayRef,
+) -> Result<ArrayRef> {
+    let scale = |interval, number: f64| match operation {
+        Operation::Divide if number == 0.0 => Err(ArrowError::DivideByZero),
+        Operation::Divide => {
+            scale_interval(interval, |field| field / number).ok_or_else(out_of_range)
+        }
+        _ => scale_interval(interval, |field| field * number).ok_or_else(out_of_range),
+    };
+    let scaled: IntervalMonthDayNanoArray =
+        try_binary(as_interval_mdn_array(intervals)?, as_float64_array(numbers)?, scale)?;
+    Ok(Arc::new(scaled))
+}
+
+/// Scales each field, and carries its fraction to the next smaller field.
+fn scale_interval(
+    interval: IntervalMonthDayNano,
+    scale: impl Fn(f64) -> f64,
+) -> Option<IntervalMonthDayNano> {
+    let months = scale(interval.months.into());
+    let carried_days = (months.fract() * DAYS_PER_MONTH as f64 * 1e6).round() / 1e6;
+    let days = scale(interval.days.into()) + carried_days;
+    let nanos = scale(interval.nanoseconds as f64) + days.fract() * NANOS_PER_DAY as f64;
+
+    let truncate = |field: f64| i32::try_from(field as i64).ok();
+    Some(IntervalMonthDayNano::new(
+        truncate(months)?,
+        truncate(days)?,
+        micros_to_nanos(nanos / 1e3)?,
+    ))
+}
+
+fn micros_to_nanos(micros: f64) -> Option<i64> {
+    (micros.round_ties_even() as i64).checked_mul(1000).filter(|_| !micros.is_nan())
+}
+
+fn total_nanos(interval: IntervalMonthDayNano) -> i128 {
+    let days = i128::from(interval.months) * DAYS_PER_MONTH + i128::from(interval.days);
+    days * NANOS_PER_DAY + i128::from(interval.nanoseconds)
+}
+
+fn split_days(nanos: i128) -> Option<IntervalMonthDayNano> {
+    Some(IntervalMonthDayNano::new(
+        0,
+        (nanos / NANOS_PER_DAY).try_into().ok()?,
+        (nanos % NANOS_PER_DAY) as i64,
+    ))
+}
+
+fn utc_to_local(time: NaiveDateTime, zone: Tz) -> Option<NaiveDateTime> {
+    time.checked_add_offset(zone.offset_from_utc_datetime(&time).fix())
+}
+
+/// Applies a calendar function to a count of units since 1970.
+fn change_time(
+    count: i64,
+    unit: TimeUnit,
+    change: impl Fn(NaiveDateTime) -> Option<NaiveDateTime>,
+) -> Option<i64> {
+    let nanos = i128::from(count) * nanos_per(unit);
+    let seconds = nanos.div_euclid(NANOS_PER_SECOND) as i64;
+    let time = DateTime::from_timestamp(seconds, nanos.rem_euclid(NANOS_PER_SECOND) as u32)?;
+
+    let changed = change(time.naive_utc())?.and_utc();
+    let nanos = i128::from(changed.timestamp()) * NANOS_PER_SECOND
+        + i128::from(changed.timestamp_subsec_nanos());
+    nanos.div_euclid(nanos_per(unit)).try_into().ok()
+}
+
+fn map_times(
+    times: &ArrayRef,
+    unit: TimeUnit,
+    change: impl Fn(NaiveDateTime) -> Option<NaiveDateTime>,
+) -> Result<ArrayRef> {
+    map::<Int64Type, Int64Type>(times, |count| change_time(count, unit, &change))
+}
+
+/// Applies a function that returns `None` for a result that is out of range.
+fn map<I: ArrowPrimitiveType, O: ArrowPrimitiveType>(
+    values: &ArrayRef,
+    function: impl Fn(I::Native) -> Option<O::Native>,
+) -> Result<ArrayRef> {
+    let inputs = cast(values, &I::DATA_TYPE)?;
+    let checked = |value| function(value).ok_or_else(out_of_range);
+    Ok(Arc::new(inputs.as_primitive::<I>().try_unary::<_, O, _>(checked)?))
+}
+
+fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
+    Ok(cast_with_options(values, target, &DEFAULT_CAST_OPTIONS)?)
+}
+
+fn out_of_range() -> ArrowError {
+    let message =
+        "a timestamp or an interval is out of range; use times between the years 1678 and 2261";
+    ArrowError::ExternalError(Box::new(SqlError::new(DATETIME_FIELD_OVERFLOW, message)))
+}

@@ -1,0 +1,42 @@
+//! Gives dates, timestamps and intervals PostgreSQL's semantics.
+//!
+//! Arrow drops a zone by converting to UTC, rejects local times that the clocks skip or repeat, and compares intervals
+//! field by field. The [`planner`] corrects the expressions for which DataFusion finds no type or the wrong one, and
+//! the [`analyzer`] corrects the rest. Both insert calls of [`functions`].
+//!
+//! The difference of two timestamps stays an Arrow duration, which DataFusion can sort, sum and average. It becomes an
+//! Arrow interval where it meets one.
+
+mod analyzer;
+mod functions;
+mod planner;
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, IntervalUnit};
+use datafusion::execution::SessionStateBuilder;
+
+pub use self::analyzer::{coerce_constant, type_series_arguments};
+pub(super) use self::functions::convert;
+pub use self::planner::rewrite_syntax;
+
+const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+
+pub(super) fn register(builder: &mut SessionStateBuilder) {
+    builder.expr_planners().get_or_insert_default().insert(0, Arc::new(planner::TimeOperators));
+    for rule in &mut builder.analyzer().get_or_insert_default().rules {
+        if rule.name() == "type_coercion" {
+            *rule = Arc::new(analyzer::CoerceTimes(rule.clone()));
+        }
+    }
+}
+
+/// Returns whether clients see a type as `interval`.
+fn is_interval(data_type: &DataType) -> bool {
+    matches!(data_type, DataType::Interval(_) | DataType::Duration(_))
+}
+
+/// Returns whether a type has a zone in which local time may differ from UTC.
+fn has_offset(data_type: &DataType) -> bool {
+    matches!(data_type, DataType::Timestamp(_, Some(zone)) if !matches!(&**zone, "UTC" | "+00" | "+00:00"))
+}
