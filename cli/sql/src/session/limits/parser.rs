@@ -2,10 +2,11 @@
 
 use std::any::TypeId;
 use std::cell::Cell;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-use datafusion::sql::sqlparser::ast::Statement;
+use datafusion::sql::sqlparser::ast::{Expr, Statement, UnaryOperator, visit_expressions};
 use datafusion::sql::sqlparser::dialect::{Dialect, PostgreSqlDialect, Precedence};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
@@ -26,6 +27,7 @@ const MAX_RECURSION: usize = 100;
 /// Some recursions, such as `INTERVAL INTERVAL ...`, bypass the parser's own limit.
 const MAX_STACK_BYTES: usize = 32 << 20;
 const MAX_STEPS_PER_TOKEN: usize = 1000;
+const STEPS_PER_COPIED_EXPRESSION: usize = 100;
 const STEPS_PER_CHECK: usize = 1024;
 
 /// The first words of statements that write. Many of them have forms that the parser does not know.
@@ -96,6 +98,24 @@ fn check_tokens(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
         }
     }
 
+    // The parser would take the operator ISNULL, or the continuation of a string, for a column alias.
+    for pair in tokens.windows(2) {
+        let message = match pair {
+            [Token::SingleQuotedString(_), Token::SingleQuotedString(_)] => {
+                "adjacent strings are not supported; join them with ||"
+            }
+            [previous, Token::Word(word)]
+                if word.quote_style.is_none()
+                    && word.value.eq_ignore_ascii_case("isnull")
+                    && !previous.to_string().eq_ignore_ascii_case("as") =>
+            {
+                "ISNULL is not supported; write IS NULL, or quote the name"
+            }
+            _ => continue,
+        };
+        return Err(SqlError::new(sqlstate::FEATURE_NOT_SUPPORTED, message));
+    }
+
     check_limit("tokens", tokens.len(), MAX_TOKENS)?;
     check_limit(
         "keywords and operators",
@@ -111,7 +131,7 @@ fn check_tokens(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
     Ok(())
 }
 
-/// PostgreSQL's dialect, which counts how often the parser consults it.
+/// PostgreSQL's dialect, which counts how often the parser consults it, and corrects two precedences.
 ///
 /// The parser backtracks, so an error inside nested casts or subqueries takes exponential time. Returning an error
 /// would only cause more backtracking, so the dialect stops the parser by unwinding.
@@ -174,6 +194,42 @@ impl Dialect for MeteredDialect {
         supports_select_wildcard_with_alias() -> bool;
         supports_set_names() -> bool;
     }
+
+    /// Parses `-2 ^ 2` as `(-2) ^ 2`.
+    fn parse_prefix(&self, parser: &mut Parser) -> Option<Result<Expr, ParserError>> {
+        parser.consume_token(&Token::Minus).then(|| {
+            let operand = parser.parse_subexpr(self.prec_value(Precedence::Caret))?;
+            Ok(Expr::UnaryOp { op: UnaryOperator::Minus, expr: Box::new(operand) })
+        })
+    }
+
+    /// Ends the right operand of `IS DISTINCT FROM` before `AND` and `OR`.
+    fn parse_infix(
+        &self,
+        parser: &mut Parser,
+        left: &Expr,
+        precedence: u8,
+    ) -> Option<Result<Expr, ParserError>> {
+        use Keyword::{DISTINCT, FROM, IS, NOT};
+
+        let operator = if parser.parse_keywords(&[IS, DISTINCT, FROM]) {
+            Expr::IsDistinctFrom
+        } else if parser.parse_keywords(&[IS, NOT, DISTINCT, FROM]) {
+            Expr::IsNotDistinctFrom
+        } else {
+            return None;
+        };
+
+        // The left operand is borrowed, so it must be copied. Unmetered, a chain would take quadratic time.
+        let _: ControlFlow<()> = visit_expressions(left, |_| {
+            for _ in 0..STEPS_PER_COPIED_EXPRESSION {
+                self.step();
+            }
+            ControlFlow::Continue(())
+        });
+        let right = parser.parse_subexpr(precedence);
+        Some(right.map(|right| operator(Box::new(left.clone()), Box::new(right))))
+    }
 }
 
 #[cfg(test)]
@@ -212,6 +268,10 @@ mod tests {
                 }
 
                 let sql = words.join(" ");
+                if sql.contains("' '") {
+                    continue;
+                }
+
                 let parsed = parse(&sql, &budget).ok();
                 assert_eq!(parsed, Parser::parse_sql(&PostgreSqlDialect {}, &sql).ok(), "{sql}");
                 assert!(
