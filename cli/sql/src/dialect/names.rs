@@ -4,15 +4,20 @@
 //! unique alias in the plan, which is translated back for the client.
 
 use std::collections::{HashMap, HashSet};
+use std::mem;
 use std::ops::ControlFlow;
 
 use datafusion::common::DFSchema;
 use datafusion::sql::sqlparser::ast::{
-    AccessExpr, Expr, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem,
-    SelectItemQualifiedWildcardKind, SetExpr, Statement, VisitMut, VisitorMut, visit_expressions,
+    AccessExpr, Distinct, Expr, Ident, OrderByExpr, OrderByKind, PipeOperator, Query, Select,
+    SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, Value, Visit, VisitMut,
+    VisitorMut, visit_expressions,
 };
 
-use super::syntax::{builtin_name, column_name, first_select, normalize, take, without_casts};
+use super::syntax::{
+    builtin_name, column_name, contains, first_select, is_window_call, normalize, parser, take,
+    without_casts,
+};
 
 const UNNAMED: &str = "?column?";
 
@@ -36,22 +41,59 @@ impl ColumnNames {
         aliases.map(|alias| self.by_alias.get(alias).unwrap_or(alias).clone()).collect()
     }
 
-    fn name_body(&mut self, body: &mut SetExpr, sort_keys: &mut [OrderByExpr]) {
+    fn name_operand(&mut self, body: &mut SetExpr) {
         match body {
-            SetExpr::Select(select) => self.name_select(select, sort_keys),
+            // Only a query can restore hidden names. The visitor reaches the new query later.
+            SetExpr::Select(select)
+                if select.having.is_some() || matches!(select.distinct, Some(Distinct::On(_))) =>
+            {
+                let mut query = parser("SELECT 1")
+                    .and_then(|mut parser| Ok(parser.parse_query()?))
+                    .expect("the template is valid");
+                mem::swap(&mut *query.body, body);
+                *body = SetExpr::Query(query);
+            }
+            SetExpr::Select(select) => drop(self.name_select(select, &mut [])),
             SetExpr::SetOperation { left, right, .. } => {
-                self.name_body(left, &mut []);
-                self.name_body(right, &mut []);
+                self.name_operand(left);
+                self.name_operand(right);
             }
             _ => {}
         }
     }
 
-    fn name_select(&mut self, select: &mut Select, sort_keys: &mut [OrderByExpr]) {
+    /// Names the columns, and hides each name that would shadow an input column. Returns the projection that restores
+    /// the hidden names for an enclosing query.
+    fn name_select(
+        &mut self,
+        select: &mut Select,
+        sort_keys: &mut [OrderByExpr],
+    ) -> Option<PipeOperator> {
         let wildcards: HashSet<_> = select.projection.iter().filter_map(wildcard_table).collect();
         let declared_names: HashSet<_> =
             select.projection.iter().filter_map(declared_name).collect();
-        let sort_inputs = sort_inputs(sort_keys);
+
+        if select.distinct == Some(Distinct::Distinct) && wildcards.is_empty() {
+            sort_by_position(&select.projection, sort_keys);
+        }
+
+        let sort_key_count = sort_keys.len();
+        let mut keys: Vec<_> = sort_keys.iter_mut().map(|key| &mut key.expr).collect();
+        if let Some(Distinct::On(distinct_keys)) = &mut select.distinct {
+            keys.extend(distinct_keys);
+        }
+
+        // These names refer to input columns, but DataFusion would prefer an alias.
+        let mut inputs = column_names(&select.having);
+        for key in keys.iter().filter(|key| bare_name(key).is_none()) {
+            inputs.extend(column_names(&**key));
+        }
+        if keys.iter().any(|key| contains(&**key, is_window_call)) {
+            inputs.extend(column_names(&select.named_window));
+        }
+
+        let mut restored = Vec::new();
+        let mut has_hidden_names = false;
         // This maps each name to a reference to its column, or to nothing if several columns have the name.
         let mut outputs: HashMap<String, Option<Expr>> = HashMap::new();
 
@@ -65,30 +107,49 @@ impl ColumnNames {
 
             let is_column = !has_alias && column_name(expr).is_some();
             let is_duplicate = outputs.contains_key(&name);
-            let is_shadowing = declared_names.contains(&name) || sort_inputs.contains(&name);
             let has_conflict = is_duplicate
                 || (!has_alias && is_in_wildcard(expr, &wildcards))
-                || (!has_alias && !is_column && is_shadowing);
+                || (!has_alias && !is_column && declared_names.contains(&name));
+            let is_hidden = !has_conflict
+                && inputs.contains(&name)
+                && column_name(expr).as_ref() != Some(&name);
 
             let reference = if is_column && !has_conflict {
                 expr.clone()
             } else {
-                let alias = if has_conflict { self.unique_alias(&name) } else { name.clone() };
+                let alias =
+                    if has_conflict || is_hidden { self.unique_alias(&name) } else { name.clone() };
                 let alias = Ident::with_quote('"', alias);
                 *item = SelectItem::ExprWithAlias { expr: take(expr), alias: alias.clone() };
                 Expr::Identifier(alias)
             };
+
+            has_hidden_names |= is_hidden;
+            restored.push(if is_hidden {
+                SelectItem::ExprWithAlias {
+                    expr: reference.clone(),
+                    alias: Ident::with_quote('"', &name),
+                }
+            } else {
+                SelectItem::UnnamedExpr(reference.clone())
+            });
             outputs.insert(name, (!is_duplicate).then_some(reference));
         }
 
-        // A bare name in ORDER BY refers to a result column, even if input columns have that name too.
-        for key in sort_keys {
-            if let Expr::Identifier(name) = &key.expr
-                && let Some(Some(reference)) = outputs.remove(&normalize(name))
-            {
-                key.expr = reference;
+        // A bare name in ORDER BY or DISTINCT ON refers to a result column, even if input columns have that name too.
+        // Each clause replaces a name only once, which bounds the copies.
+        let (sort_keys, distinct_keys) = keys.split_at_mut(sort_key_count);
+        for clause in [sort_keys, distinct_keys] {
+            let mut outputs = outputs.clone();
+            for key in clause {
+                if let Some(reference) = bare_name(key).and_then(|name| outputs.remove(&name)?) {
+                    **key = reference;
+                }
             }
         }
+
+        (has_hidden_names && wildcards.is_empty())
+            .then_some(PipeOperator::Select { exprs: restored })
     }
 
     fn unique_alias(&mut self, name: &str) -> String {
@@ -103,9 +164,15 @@ impl VisitorMut for ColumnNames {
     type Break = ();
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
-        match query.order_by.as_mut().map(|order| &mut order.kind) {
-            Some(OrderByKind::Expressions(sort_keys)) => self.name_body(&mut query.body, sort_keys),
-            _ => self.name_body(&mut query.body, &mut []),
+        let sort_keys = match query.order_by.as_mut().map(|order| &mut order.kind) {
+            Some(OrderByKind::Expressions(sort_keys)) => sort_keys.as_mut_slice(),
+            _ => &mut [],
+        };
+        match query.body.as_mut() {
+            SetExpr::Select(select) => {
+                query.pipe_operators.extend(self.name_select(select, sort_keys))
+            }
+            body => self.name_operand(body),
         }
         ControlFlow::Continue(())
     }
@@ -182,14 +249,35 @@ fn is_in_wildcard(expr: &Expr, wildcards: &HashSet<String>) -> bool {
     }
 }
 
-/// Returns the names in `ORDER BY` that refer to input columns, for which DataFusion would prefer an alias.
-fn sort_inputs(sort_keys: &[OrderByExpr]) -> HashSet<String> {
-    let mut names = HashSet::new();
-    for key in sort_keys.iter().filter(|key| !matches!(key.expr, Expr::Identifier(_))) {
-        let _: ControlFlow<()> = visit_expressions(key, |expr| {
-            names.extend(column_name(expr));
-            ControlFlow::Continue(())
-        });
+/// Replaces sort keys that repeat a selected expression, which DataFusion does not recognize after `DISTINCT`.
+fn sort_by_position(projection: &[SelectItem], sort_keys: &mut [OrderByExpr]) {
+    for OrderByExpr { expr: key, .. } in sort_keys {
+        let is_key = |item: &SelectItem| match item {
+            SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } => expr == key,
+            _ => false,
+        };
+        if bare_name(key).is_none()
+            && !matches!(key, Expr::Value(_))
+            && let Some(index) = projection.iter().position(is_key)
+        {
+            *key = Expr::value(Value::Number((index + 1).to_string(), false));
+        }
     }
+}
+
+fn bare_name(expr: &Expr) -> Option<String> {
+    match expr {
+        Expr::Identifier(name) => Some(normalize(name)),
+        Expr::Nested(inner) => bare_name(inner),
+        _ => None,
+    }
+}
+
+fn column_names(tree: &impl Visit) -> HashSet<String> {
+    let mut names = HashSet::new();
+    let _: ControlFlow<()> = visit_expressions(tree, |expr| {
+        names.extend(column_name(expr));
+        ControlFlow::Continue(())
+    });
     names
 }

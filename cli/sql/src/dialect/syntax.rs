@@ -62,6 +62,11 @@ pub fn contains(tree: &impl Visit, predicate: impl Fn(&Expr) -> bool) -> bool {
     visit_expressions(tree, check).is_break()
 }
 
+/// Returns whether the expression is a call with `OVER`.
+pub fn is_window_call(expr: &Expr) -> bool {
+    matches!(expr, Expr::Function(call) if call.over.is_some())
+}
+
 /// Moves an expression out of its tree, leaving `NULL`.
 pub fn take(expr: &mut Expr) -> Expr {
     mem::replace(expr, Expr::value(Value::Null))
