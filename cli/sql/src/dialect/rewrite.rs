@@ -1,15 +1,22 @@
 //! Replaces PostgreSQL's syntax with DataFusion's equivalent, and rejects clauses that DataFusion would ignore.
 
+mod copies;
+mod positions;
+mod rows;
+mod windows;
+
 use std::mem;
 use std::ops::ControlFlow;
 
 use datafusion::common::{DataFusionError, Result, not_impl_err};
 use datafusion::sql::sqlparser::ast::{
-    Array, BinaryOperator, DataType, Expr, Function, FunctionArg, FunctionArgExpr,
-    FunctionArguments, Ident, LimitClause, ObjectName, Query, Statement, TableAlias,
-    TableAliasColumnDef, TableFactor, Value, ValueWithSpan, VisitMut, VisitorMut,
+    Array, BinaryOperator, CharacterLength, DataType, Expr, Function, FunctionArg, FunctionArgExpr,
+    FunctionArguments, Ident, LimitClause, ObjectName, Query, Select, Statement, TableAlias,
+    TableAliasColumnDef, TableFactor, Value, ValueWithSpan, VisitMut, VisitorMut, WindowType,
 };
 
+use self::copies::CopyBudget;
+use self::windows::Windows;
 use super::syntax::{
     builtin_name, column_name, contains, expand, normalize, stop_on_error, take, without_casts,
 };
@@ -28,25 +35,58 @@ const MAX_ARRAY_LITERAL_ELEMENTS: usize = 10_000;
 
 /// Rewrites a statement without changing its meaning.
 pub fn rewrite(statement: &mut Statement) -> Result<()> {
-    let mut rewriter = Rewriter { array_elements: 0 };
+    let mut rewriter = Rewriter::default();
     VisitMut::visit(statement, &mut rewriter).break_value().map_or(Ok(()), Err)
 }
 
+#[derive(Default)]
 struct Rewriter {
     /// The number of elements in the array literals so far.
     array_elements: usize,
+    copies: CopyBudget,
+    /// The named windows of the current `SELECT`.
+    windows: Windows,
+    /// The named windows of the enclosing queries, which are not in scope.
+    outer_windows: Vec<Windows>,
 }
 
 impl VisitorMut for Rewriter {
     type Break = DataFusionError;
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<Self::Break> {
+        self.outer_windows.push(mem::take(&mut self.windows));
         stop_on_error(unsupported::check(&query.body))?;
         stop_on_error(rewrite_fetch(query))
     }
 
+    fn post_visit_query(&mut self, _: &mut Query) -> ControlFlow<Self::Break> {
+        self.windows = self.outer_windows.pop().unwrap_or_default();
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
+        let definitions = mem::take(&mut select.named_window);
+        self.windows = stop_on_error(Windows::new(definitions, &mut self.copies))?;
+        stop_on_error(positions::resolve(select, &mut self.copies))
+    }
+
     fn pre_visit_table_factor(&mut self, factor: &mut TableFactor) -> ControlFlow<Self::Break> {
         stop_on_error(rewrite_table(factor))
+    }
+
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
+        if let Expr::Function(call) = expr {
+            stop_on_error(unsupported::check_call(call))?;
+            if let Some(window) = call.over.take() {
+                let window = stop_on_error(self.windows.resolve(window, &mut self.copies))?;
+                call.over = Some(WindowType::WindowSpec(window));
+            }
+        }
+
+        if let Some(replacement) = stop_on_error(rows::rewrite(expr, &mut self.copies))? {
+            *expr = replacement;
+        }
+        ControlFlow::Continue(())
     }
 
     fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
@@ -199,7 +239,16 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
             remove_schema(call);
             expand("$1::bigint", &mut [expr]).map(Some)
         }
+        // Outside FROM, DataFusion's function returns an array.
+        Expr::Function(call) if builtin_name(&call.name) == "generate_series" => {
+            remove_schema(call);
+            expand("unnest($1)", &mut [expr]).map(Some)
+        }
         Expr::Function(call) => rewrite_call(call),
+        // DataFusion would take the pattern for an unanchored regular expression.
+        Expr::SimilarTo { .. } => not_impl_err!(
+            "SIMILAR TO is not supported; use LIKE, or a regular expression as in x ~ '^(a|b).*$'"
+        ),
         Expr::Identifier(name)
             if name.quote_style.is_none() && normalize(name) == "current_schema" =>
         {
@@ -253,15 +302,19 @@ fn remove_schema(call: &mut Function) {
     call.name = ObjectName::from(vec![Ident::new(builtin_name(&call.name))]);
 }
 
-fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
-    remove_schema(call);
-
-    let FunctionArguments::List(list) = &mut call.args else { return Ok(None) };
+/// Returns the arguments of a call, unless one of them is named or a wildcard.
+fn positional_arguments(arguments: &mut FunctionArguments) -> Option<Vec<&mut Expr>> {
+    let FunctionArguments::List(list) = arguments else { return Some(Vec::new()) };
     let positional = list.args.iter_mut().map(|argument| match argument {
         FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => Some(expr),
         _ => None,
     });
-    let Some(mut arguments) = positional.collect::<Option<Vec<_>>>() else { return Ok(None) };
+    positional.collect()
+}
+
+fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
+    remove_schema(call);
+    let Some(mut arguments) = positional_arguments(&mut call.args) else { return Ok(None) };
 
     let template = match (builtin_name(&call.name).as_str(), arguments.as_mut_slice()) {
         ("time_bucket", [width, time]) => {
@@ -284,6 +337,12 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
                 "to_char does not support '{format}'; use a strftime format such as '%Y-%m-%d'"
             );
         }
+        ("date", [_]) => "$1::date",
+        ("localtimestamp", []) => "now()::timestamp",
+        ("mod", [_, _]) => "$1 % $2",
+        ("sign", [_]) => "signum($1::float8)",
+        // Connection pools call this function to reset a session, which cannot hold any locks.
+        ("pg_advisory_unlock_all", []) => "''",
         ("current_schemas", [_]) => {
             "string_to_array(CASE WHEN $1 THEN 'pg_catalog,public' ELSE 'public' END, ',')"
         }
@@ -292,10 +351,25 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
     expand(template, &mut arguments).map(Some)
 }
 
+/// Applies the length of a string type, which DataFusion ignores.
+fn truncate(operand: &mut Expr, length: u64) -> Result<Option<Expr>> {
+    expand(&format!("left($1::text, {length})"), &mut [operand]).map(Some)
+}
+
 /// Resolves casts to types such as `regclass`, whose values are both an OID and a name. Clients cast a column in order
 /// to display its name, and anything else in order to compare its OID.
 fn rewrite_cast(operand: &mut Expr, data_type: &DataType) -> Result<Option<Expr>> {
     let type_name = match data_type {
+        DataType::Varchar(Some(CharacterLength::IntegerLength { length, .. }))
+        | DataType::CharacterVarying(Some(CharacterLength::IntegerLength { length, .. })) => {
+            return truncate(operand, *length);
+        }
+        DataType::Char(None | Some(CharacterLength::IntegerLength { length: 1, .. })) => {
+            return truncate(operand, 1);
+        }
+        DataType::Char(Some(length)) => {
+            return not_impl_err!("{data_type} is not supported; use varchar({length}) or rpad()");
+        }
         DataType::Regclass => "regclass".to_owned(),
         DataType::Text => "text".to_owned(),
         DataType::Custom(name, _) => builtin_name(name),

@@ -1,13 +1,38 @@
-//! Rejects the joins and set operations for which DataFusion returns wrong rows.
+//! Rejects the joins, set operations and calls for which DataFusion returns wrong rows.
 //!
 //! `INTERSECT ALL` and `EXCEPT ALL` ignore how often a row occurs. The common column of `USING` is taken from the left
 //! table, or for `*` from the first table in alphabetical order, even if an outer join has filled that side with nulls.
 
 use datafusion::common::{Result, not_impl_err};
+use datafusion::functions::all_default_functions;
 use datafusion::sql::sqlparser::ast::{
-    JoinConstraint, JoinOperator, SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor,
-    TableWithJoins,
+    Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator,
+    SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins,
 };
+
+use super::syntax::builtin_name;
+
+/// Rejects the parts of a call that DataFusion would ignore.
+pub fn check_call(call: &Function) -> Result<()> {
+    let FunctionArguments::List(list) = &call.args else { return Ok(()) };
+    let name = builtin_name(&call.name);
+
+    if let [FunctionArg::Unnamed(FunctionArgExpr::QualifiedWildcard(table))] = list.args.as_slice()
+    {
+        return not_impl_err!(
+            "{name}({table}.*) is not supported; name a column of {table} that is never null"
+        );
+    }
+
+    let has_clause =
+        call.over.is_some() || call.filter.is_some() || list.duplicate_treatment.is_some();
+    if has_clause && all_default_functions().iter().any(|scalar| scalar.name() == name) {
+        return not_impl_err!(
+            "{name} does not support OVER, FILTER or DISTINCT; move the clause to an aggregate"
+        );
+    }
+    Ok(())
+}
 
 /// Checks the body of one query, without its subqueries.
 pub fn check(body: &SetExpr) -> Result<()> {

@@ -1,0 +1,90 @@
+"""Tests syntax that DataFusion alone would ignore or misread. The expected values are those of PostgreSQL 15."""
+
+from collections.abc import Iterator
+from datetime import date
+
+import psycopg
+import pytest
+
+from servers import Connection, SqlServer
+
+TABLE = "WITH r(n, k, i) AS (VALUES (1, 'a', 1), (2, 'a', NULL), (3, 'b', 2), (4, NULL, NULL)) "
+
+# Each expression has one value per row of the table.
+EXPRESSIONS: list[tuple[str, list[object]]] = [
+    ("sum(n) OVER (by_key ORDER BY n)", [1, 3, 3, 4]),
+    ("sum(n) OVER descending", [3, 2, 3, 4]),
+    ("sum(n) OVER (descending ROWS 1 PRECEDING)", [3, 2, 3, 4]),
+    ("(SELECT count(*) OVER by_key FROM r WINDOW by_key AS () LIMIT 1)", [4, 4, 4, 4]),
+    ("i IS DISTINCT FROM 1 AND k = 'a'", [False, True, False, None]),
+    ("i IS NOT DISTINCT FROM n - 1 OR n = 1", [True, False, True, False]),
+    ("-n ^ 2", [1, 4, 9, 16]),
+    ("(k, i) = (k, i)", [True, None, True, None]),
+    ("ROW(k, i) <> ROW('a', 1)", [False, None, True, None]),
+    ("(k, i) < ('b', 2)", [True, True, False, None]),
+    ("(k, i, n) >= ('a', 1, 1)", [True, None, True, None]),
+    ("(k, i) IN (('b', 2), ('c', 1))", [False, False, True, None]),
+    ("(k, i) NOT IN (('a', 1), ('c', NULL))", [False, None, True, None]),
+    ("(k, i) NOT BETWEEN ('a', 0) AND ('b', 1)", [False, None, True, None]),
+    ("(k, i) IS NULL", [False, False, False, True]),
+    ("(k, i) IS NOT NULL", [True, False, True, False]),
+    ("(k, i) IS DISTINCT FROM ('a', NULL)", [True, False, True, True]),
+    ("(k || 'éz')::varchar(2)", ["aé", "aé", "bé", None]),
+    ("mod(n + 1, 3) * sign(n - 3)", [-2, 0, 0, 2]),
+]
+WINDOWS = "WINDOW by_key AS (PARTITION BY k), descending AS (by_key ORDER BY n DESC)"
+
+QUERIES: list[tuple[str, list[object]]] = [
+    *((f"SELECT {expression} FROM r {WINDOWS} ORDER BY r.n", values) for expression, values in EXPRESSIONS),
+    ("SELECT count(*) FROM r JOIN r x ON r.k IS NOT DISTINCT FROM x.k AND r.n = x.n", [4]),
+    ("SELECT generate_series(1, 3) * 2", [2, 4, 6]),
+    ("SELECT generate_series(1, i) FROM r ORDER BY 1", [1, 1, 2]),
+    ("SELECT -n AS n FROM r ORDER BY n + 0", [-1, -2, -3, -4]),
+    ("SELECT -n AS n FROM r ORDER BY (n)", [-4, -3, -2, -1]),
+    ("SELECT -n AS n FROM r WINDOW w AS (ORDER BY n) ORDER BY rank() OVER w", [-1, -2, -3, -4]),
+    ("SELECT s.n FROM (SELECT k, -n AS n FROM r ORDER BY n + 0 LIMIT 1) s", [-1]),
+    ("SELECT sum(n) n, k FROM r GROUP BY k HAVING max(n) > 2 ORDER BY sum(n)", [3, 4]),
+    ("SELECT sum(n) n FROM r HAVING max(n) = 4 UNION SELECT 1 ORDER BY n", [1, 10]),
+    ("SELECT DISTINCT n / 2 AS n FROM r ORDER BY n / 2", [0, 1, 2]),
+    ("SELECT DISTINCT ON (2) n, k FROM r ORDER BY 2, 1 DESC", [2, 3, 4]),
+    ("SELECT DISTINCT ON (1) n / 2 AS n FROM r ORDER BY 1, -n", [0, 1, 2]),
+    ("SELECT count(*), upper(k) FROM r GROUP BY ROLLUP (2) ORDER BY 1", [1, 1, 2, 4]),
+    ("SELECT date(timestamp '2025-07-02 12:00:00')", [date(2025, 7, 2)]),
+    ("SELECT localtimestamp = now()::timestamp", [True]),
+    ("SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL", [""]),
+]
+
+
+@pytest.fixture(scope="module")
+def session(server: SqlServer) -> Iterator[Connection]:
+    """A connection for queries without tables."""
+    with server.connect("stela") as opened:
+        yield opened
+
+
+@pytest.mark.parametrize(("query", "values"), QUERIES)
+def test_values(session: Connection, query: str, values: list[object]) -> None:
+    assert [row[0] for row in session.execute((TABLE + query).encode())] == values
+
+
+@pytest.mark.parametrize(
+    ("query", "message"),
+    [
+        ("SELECT sum(n) OVER (w) FROM r", "does not exist"),
+        (f"SELECT sum(n) OVER (descending ORDER BY i) FROM r {WINDOWS}", "cannot override"),
+        ("SELECT rank() OVER w FROM r WINDOW w AS (ORDER BY rank() OVER w)", "must not contain"),
+        ("SELECT k SIMILAR TO 'a' FROM r", "use LIKE"),
+        ("SELECT count(x.*) FROM r LEFT JOIN r x ON false", "name a column"),
+        ("SELECT abs(sum(n)) FILTER (WHERE n > 1) FROM r", "move the clause"),
+        ("SELECT k::char(2) FROM r", "use varchar"),
+        ("SELECT k ISNULL FROM r", "write IS NULL"),
+        ("SELECT 'a'\n'b'", "adjacent strings"),
+        ("SELECT (1, 2) = (1, 2, 3)", "equal lengths"),
+        ("SELECT (random(), 1) < (0.5, 1)", "evaluated repeatedly"),
+        ("SELECT DISTINCT ON (2) *, n FROM r", "name the column"),
+        pytest.param("SELECT " + "(" * 20 + "true" + ", 1) < (true, 1)" * 20, "expand to more", id="nested rows"),
+    ],
+)
+def test_errors(session: Connection, query: str, message: str) -> None:
+    with pytest.raises(psycopg.Error, match=message):
+        session.execute((TABLE + query).encode())
