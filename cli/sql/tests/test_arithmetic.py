@@ -83,3 +83,24 @@ def test_floats_compare_by_value(connection: Connection) -> None:
         GROUP BY ROLLUP (v - v > 0) ORDER BY 1
     """
     assert connection.execute(query).fetchall() == [(False, 1, 2), (True, 1, 1), (None, 2, 3)]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        *(f"{name}(y)" for name in ["stddev", "stddev_pop", "variance", "var_pop"]),
+        *(f"{name}(y, x)" for name in ["corr", "covar_samp", "covar_pop"]),
+        *(f"regr_{name}(y, x)" for name in ["slope", "intercept", "r2", "avgx", "avgy", "sxx", "syy", "sxy"]),
+        "bool_or(y > 1)",
+        "bool_and(y > 1)",
+    ],
+)
+def test_a_sliding_statistic_equals_that_of_its_rows(connection: Connection, call: str) -> None:
+    values = [1e9, 1, 2, 2, 7, "NULL", "NULL", "NULL", 0.1, 0.3]
+    rows = ", ".join(f"({n}, {n * n + 10**8}, {value})" for n, value in enumerate(values))
+    table = f"WITH t (n, x, y) AS (VALUES {rows})"
+    sliding = f"{table} SELECT {call} OVER (ORDER BY n ROWS 2 PRECEDING) FROM t ORDER BY n"
+    grouped = f"{table} SELECT {call} FROM t, range(10) WHERE value - n BETWEEN 0 AND 2 GROUP BY value ORDER BY value"
+
+    expected = [value for (value,) in connection.execute(grouped)]
+    assert [value for (value,) in connection.execute(sliding)] == pytest.approx(expected)

@@ -15,7 +15,8 @@ use datafusion::logical_expr::{
 };
 
 use super::accumulators::{Encoded, Encoding};
-use super::sliding::SlidingFloatSum;
+use super::sliding::{Formula, Sliding};
+use super::statistics::stabilize;
 
 /// Replaces aggregate functions, including those over windows, with their [`corrected`] versions.
 #[derive(Debug)]
@@ -32,6 +33,7 @@ impl FunctionRewrite for CorrectAggregates {
         schema: &DFSchema,
         _: &ConfigOptions,
     ) -> Result<Transformed<Expr>> {
+        let is_window = matches!(expr, Expr::WindowFunction(_));
         let (function, arguments) = match &mut expr {
             Expr::AggregateFunction(call) => (&mut call.func, &call.params.args),
             Expr::WindowFunction(call) => match &mut call.fun {
@@ -41,6 +43,7 @@ impl FunctionRewrite for CorrectAggregates {
             _ => return Ok(Transformed::no(expr)),
         };
 
+        stabilize(function, is_window);
         if let [argument] = arguments.as_slice() {
             *function = corrected(Arc::clone(function), &argument.get_type(schema)?);
         }
@@ -117,7 +120,11 @@ impl AggregateUDFImpl for Corrected {
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs) -> Result<Box<dyn Accumulator>> {
         if self.encoding == Encoding::Float && !args.is_distinct {
-            return Ok(Box::new(SlidingFloatSum::new(self.name() == "avg")));
+            let formula: Formula<f64> = match self.name() {
+                "avg" => |sum, count| Some(sum / count),
+                _ => |sum, _| Some(sum),
+            };
+            return Ok(Box::new(Sliding::new(formula, args.return_type())));
         }
 
         let inner = self.builtin.create_sliding_accumulator(self.encoded_args(args))?;

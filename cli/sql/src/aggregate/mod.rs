@@ -6,7 +6,8 @@
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
-//! the same [`float_order`], and casts have PostgreSQL's [`rounding`].
+//! the same [`float_order`], and casts have PostgreSQL's [`rounding`]. Further rules correct [`statistics`], the
+//! [`input_order`] of aggregates, and the [`patterns`] of regular expressions.
 
 mod accumulators;
 mod arithmetic;
@@ -14,23 +15,35 @@ mod buckets;
 mod exec;
 mod float_order;
 mod functions;
+mod input_order;
 mod partials;
+mod patterns;
 mod rounding;
 mod rule;
 mod sliding;
+mod statistics;
 
 use std::sync::Arc;
 
 use datafusion::execution::SessionStateBuilder;
+use datafusion::functions_aggregate::variance::var_samp_udaf;
 use datafusion::optimizer::analyzer::function_rewrite::ApplyFunctionRewrites;
 
-/// Adds this module's rules. They run after DataFusion's own, so types are coerced and filters are pushed down.
-pub fn register(builder: SessionStateBuilder) -> SessionStateBuilder {
+/// Adds this module's rules. The logical ones run after DataFusion's own, so types are coerced and filters are
+/// pushed down.
+pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
+    let variance = var_samp_udaf().as_ref().clone().with_aliases(["variance"]);
+    builder.aggregate_functions().get_or_insert_default().push(Arc::new(variance));
+
+    let physical = builder.physical_optimizers().get_or_insert_default();
+    physical.rules.insert(0, Arc::new(input_order::KeepInputOrder));
+
     let rewrites = ApplyFunctionRewrites::new(vec![
         Arc::new(arithmetic::CheckArithmetic),
         Arc::new(rounding::RoundCasts),
         Arc::new(functions::CorrectAggregates),
         Arc::new(float_order::OrderFloats),
+        Arc::new(patterns::ProtectPatterns),
     ]);
     builder
         .with_analyzer_rule(Arc::new(rewrites))

@@ -1,58 +1,98 @@
-//! The sum and the average of floats over a sliding window.
+//! Aggregates of floats over a sliding window.
 //!
 //! DataFusion subtracts the values that leave the window, so a NaN, an infinity or a huge value corrupts all later
 //! results. A queue of two stacks needs no subtraction, and takes amortized constant time per row.
 
-use datafusion::arrow::array::{Array as _, ArrayRef};
+use std::fmt::Debug;
+
+use datafusion::arrow::array::ArrayRef;
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::cast::as_float64_array;
 use datafusion::common::{Result, ScalarValue, internal_err};
 use datafusion::logical_expr::Accumulator;
 
 use super::accumulators::canonical;
 
-/// The values in a window that are not null, divided into an older and a newer part.
-#[derive(Debug, Default)]
-pub(super) struct SlidingFloatSum {
-    is_average: bool,
-    /// The running sums of the older part, from its newest to its oldest value.
-    older_sums: Vec<f64>,
-    newer_values: Vec<f64>,
-    newer_sum: f64,
+/// The partial aggregate of consecutive rows. The default is that of no rows.
+pub(super) trait Summary: Copy + Debug + Default + Send + Sync + 'static {
+    /// Summarizes one row, given the function's first and last argument.
+    fn of(first: f64, last: f64) -> Self;
+
+    fn merge(self, other: Self) -> Self;
 }
 
-impl SlidingFloatSum {
-    pub(super) fn new(is_average: bool) -> Self {
-        Self { is_average, ..Self::default() }
+/// A plain float is a sum.
+impl Summary for f64 {
+    fn of(value: f64, _: f64) -> Self {
+        value
+    }
+
+    fn merge(self, other: Self) -> Self {
+        self + other
+    }
+}
+
+/// Computes a result from the summary and the number of rows, which is not zero.
+pub(super) type Formula<S> = fn(S, f64) -> Option<f64>;
+
+/// The rows in a window that have no null argument, divided into an older and a newer part.
+#[derive(Debug)]
+pub(super) struct Sliding<S> {
+    formula: Formula<S>,
+    is_boolean: bool,
+    /// The running totals of the older part, from its newest to its oldest row.
+    older_totals: Vec<S>,
+    newer_rows: Vec<S>,
+    newer_total: S,
+}
+
+impl<S: Summary> Sliding<S> {
+    pub(super) fn new(formula: Formula<S>, result_type: &DataType) -> Self {
+        let is_boolean = *result_type == DataType::Boolean;
+        Self {
+            formula,
+            is_boolean,
+            older_totals: Vec::new(),
+            newer_rows: Vec::new(),
+            newer_total: S::default(),
+        }
+    }
+
+    fn for_each_row(arguments: &[ArrayRef], visit: impl FnMut(S)) -> Result<()> {
+        let first = match arguments[0].data_type() {
+            DataType::Float64 => arguments[0].clone(),
+            _ => cast(&arguments[0], &DataType::Float64)?,
+        };
+        let last = arguments.get(1).unwrap_or(&first);
+        let rows = as_float64_array(&first)?.iter().zip(as_float64_array(last)?);
+        rows.filter_map(|(first, last)| Some(S::of(first?, last?))).for_each(visit);
+        Ok(())
     }
 
     fn remove_oldest(&mut self) {
-        if self.older_sums.is_empty() {
-            let mut sum = 0.0;
-            for value in self.newer_values.drain(..).rev() {
-                sum += value;
-                self.older_sums.push(sum);
+        if self.older_totals.is_empty() {
+            let mut total = S::default();
+            for row in self.newer_rows.drain(..).rev() {
+                total = total.merge(row);
+                self.older_totals.push(total);
             }
-            self.newer_sum = 0.0;
+            self.newer_total = S::default();
         }
-        self.older_sums.pop();
+        self.older_totals.pop();
     }
 }
 
-impl Accumulator for SlidingFloatSum {
+impl<S: Summary> Accumulator for Sliding<S> {
     fn update_batch(&mut self, arguments: &[ArrayRef]) -> Result<()> {
-        for value in as_float64_array(&arguments[0])?.iter().flatten() {
-            self.newer_values.push(value);
-            self.newer_sum += value;
-        }
-        Ok(())
+        Self::for_each_row(arguments, |row| {
+            self.newer_rows.push(row);
+            self.newer_total = self.newer_total.merge(row);
+        })
     }
 
     fn retract_batch(&mut self, arguments: &[ArrayRef]) -> Result<()> {
-        let values = as_float64_array(&arguments[0])?;
-        for _ in 0..values.len() - values.null_count() {
-            self.remove_oldest();
-        }
-        Ok(())
+        Self::for_each_row(arguments, |_| self.remove_oldest())
     }
 
     fn supports_retract_batch(&self) -> bool {
@@ -60,10 +100,14 @@ impl Accumulator for SlidingFloatSum {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let count = self.older_sums.len() + self.newer_values.len();
-        let sum = self.older_sums.last().unwrap_or(&0.0) + self.newer_sum;
-        let result = if self.is_average { sum / count as f64 } else { sum };
-        Ok(ScalarValue::Float64((count > 0).then_some(canonical(result))))
+        let count = self.older_totals.len() + self.newer_rows.len();
+        let total = self.older_totals.last().copied().unwrap_or_default().merge(self.newer_total);
+        let result = if count > 0 { (self.formula)(total, count as f64) } else { None };
+        Ok(if self.is_boolean {
+            ScalarValue::Boolean(result.map(|value| value != 0.0))
+        } else {
+            ScalarValue::Float64(result.map(canonical))
+        })
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
@@ -76,6 +120,6 @@ impl Accumulator for SlidingFloatSum {
 
     fn size(&self) -> usize {
         size_of::<Self>()
-            + (self.older_sums.capacity() + self.newer_values.capacity()) * size_of::<f64>()
+            + (self.older_totals.capacity() + self.newer_rows.capacity()) * size_of::<S>()
     }
 }
