@@ -144,6 +144,10 @@ impl From<DataFusionError> for SqlError {
             return original.clone();
         }
 
+        if let Some(reworded) = reword(root) {
+            return reworded;
+        }
+
         let code = match root {
             DataFusionError::SQL(cause, _) => return cause.as_ref().clone().into(),
             DataFusionError::ArrowError(cause, _) => arrow_code(cause),
@@ -169,6 +173,38 @@ impl From<DataFusionError> for SqlError {
         };
         Self::new(code, root.message())
     }
+}
+
+/// Replaces the messages that print DataFusion's data structures, or that report a mistake in a query as a bug.
+fn reword(error: &DataFusionError) -> Option<SqlError> {
+    let (DataFusionError::Plan(message) | DataFusionError::NotImplemented(message)) = error else {
+        return None;
+    };
+
+    if message.starts_with("Internal error") {
+        let call = message[message.find("No function matches")?..].split('\'').nth(1)?;
+        let remedy = match call.split('(').next()? {
+            "date_trunc" => "pass a unit and a time, and choose the zone with SET timezone",
+            "substr" => "pass integer positions, or write (regexp_match(s, pattern))[1]",
+            _ => "check the number of arguments, or cast them",
+        };
+        let message = format!("function {call} does not exist; {remedy}");
+        return Some(SqlError::new(sqlstate::UNDEFINED_FUNCTION, message));
+    }
+
+    let expression = message.strip_prefix("Physical plan does not support logical expression ")?;
+    let remedy = match expression.split('(').next()? {
+        "ScalarSubquery" | "OuterReferenceColumn" => {
+            "this correlated subquery is not supported; refer to the outer query only with = in the subquery's \
+             WHERE clause, or use a window function or a LEFT JOIN with GROUP BY"
+        }
+        "Exists" | "InSubquery" | "SetComparison" => {
+            "this EXISTS, IN, ANY or ALL subquery is not supported; outside WHERE, write \
+             (SELECT count(*) ...) > 0, and instead of a correlated LIMIT, filter by row_number()"
+        }
+        _ => return None,
+    };
+    Some(SqlError::new(sqlstate::FEATURE_NOT_SUPPORTED, remedy))
 }
 
 fn arrow_code(error: &ArrowError) -> &'static str {
