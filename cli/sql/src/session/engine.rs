@@ -14,6 +14,7 @@ use super::limits::budget::Budget;
 use super::limits::checkpoint::BATCH_ROWS;
 use super::limits::functions;
 use super::limits::host::{Host, Interruption};
+use super::query::casts;
 use crate::error::SqlError;
 use crate::{aggregate, dialect, scan};
 
@@ -65,6 +66,7 @@ impl Engine {
         *builder.table_factories() = None;
         let functions = builder.scalar_functions().get_or_insert_default();
         functions.retain(|function| !REMOVED_FUNCTIONS.contains(&function.name()));
+        functions.push(Arc::new(casts::label_function()));
 
         let mut builder = aggregate::register(scan::register(dialect::configure(builder)));
         functions::register(&mut builder, &budget);

@@ -3,6 +3,9 @@
 //! A prepared query keeps its unoptimized plan until a table or a setting changes. It is optimized for each set of
 //! parameters, because they determine the pushdown. A [`KeyLookup`] needs no optimization.
 
+pub mod casts;
+pub mod guards;
+
 use std::sync::{Arc, Weak};
 
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
@@ -21,6 +24,7 @@ use super::parameters;
 use super::rows::Rows;
 use super::settings::{PUSHDOWN, Settings};
 use crate::catalog::{Catalog, Planned};
+use crate::dialect::ColumnNames;
 use crate::error::{SqlError, sqlstate};
 use crate::scan::KeyLookup;
 
@@ -138,6 +142,27 @@ impl Planner {
         });
     }
 
+    /// Translates a statement into a logical plan, with labels on its [`casts`] if it needs them.
+    async fn translate(
+        &self,
+        statement: &ast::Statement,
+        settings: &[(String, String)],
+        types: &[Option<DataType>],
+    ) -> Result<Planned> {
+        let plan = |statement| Box::pin(self.catalog.plan(&self.state, statement, settings, types));
+        let outcome = plan(statement.clone()).await;
+        if !casts::needs_labels(&outcome) {
+            return outcome;
+        }
+
+        // The columns are named first, so that none is named after a label.
+        let mut labelled = statement.clone();
+        let names = ColumnNames::assign(&mut labelled);
+        casts::add_labels(&mut labelled);
+        let planned = plan(labelled).await?;
+        Ok(Planned { column_names: names.of(planned.plan.schema()), ..planned })
+    }
+
     async fn plan(
         &self,
         statement: &ast::Statement,
@@ -145,18 +170,14 @@ impl Planner {
         settings: &Settings,
     ) -> Result<Arc<Plan>> {
         let settings = settings.all();
-        let mut planned =
-            Box::pin(self.catalog.plan(&self.state, statement.clone(), &settings, declared))
-                .await?;
+        let mut planned = Box::pin(self.translate(statement, &settings, declared)).await?;
         complexity::check_plan(&planned.plan, |_| 0)?;
 
         // The types of the result can depend on those of the parameters.
         let parameter_types = parameters::infer(statement, &planned.plan, declared)?;
         let complete: Vec<_> = parameter_types.iter().cloned().map(Some).collect();
         if complete != declared {
-            planned =
-                Box::pin(self.catalog.plan(&self.state, statement.clone(), &settings, &complete))
-                    .await?;
+            planned = Box::pin(self.translate(statement, &settings, &complete)).await?;
         }
 
         // Type coercion can change the types of the result, unless that consists of a table's own columns.

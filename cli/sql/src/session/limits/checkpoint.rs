@@ -1,11 +1,13 @@
 //! Checks the session's budget after every batch of every operator.
 //!
 //! DataFusion yields only where it reads a table, so a join could run for hours without noticing a cancellation. It
-//! also does not charge the rows that a window buffers, or the copies of a value that a join makes.
+//! also does not charge the rows that a window buffers, or the copies of a value that a cross join makes. The
+//! copies in other joins depend on which rows match, so they are left to the watchdog.
 
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::arrow::record_batch::RecordBatch;
@@ -22,7 +24,6 @@ use datafusion::physical_plan::joins::{
     CrossJoinExec, HashJoinExec, NestedLoopJoinExec, NestedLoopJoinExecBuilder,
 };
 use datafusion::physical_plan::metrics::MetricsSet;
-use datafusion::physical_plan::scalar_subquery::ScalarSubqueryExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::unnest::UnnestExec;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
@@ -33,6 +34,7 @@ use futures::TryStreamExt;
 
 use super::budget::Budget;
 use super::functions::ValueBytes;
+use crate::session::query::guards::{guard, with_guards};
 
 /// The maximum number of rows in a batch, and thus of copies that an operator makes of a value at a time.
 pub const BATCH_ROWS: usize = 2048;
@@ -51,8 +53,10 @@ type Plan = Arc<dyn ExecutionPlan>;
 enum Consumer {
     /// The parent streams the rows, or charges the pool for them.
     Accounted,
-    /// The parent may copy one row into every row of a batch.
-    Join,
+    /// The parent is a cross join, which reads this input first.
+    Repeated { widest_row: Arc<AtomicUsize> },
+    /// The parent is a cross join, which copies a row of its first input for every row of this one.
+    Repeating { widest_row: Arc<AtomicUsize> },
     /// The parent copies all columns but the lists that it expands.
     Unnest,
     /// The parent buffers the rows until it produces its next batch.
@@ -68,16 +72,17 @@ fn wrap(plan: Plan, budget: &Arc<Budget>, consumer: Consumer, max_rows: usize) -
     let buffer = Arc::new(budget.reserve(0)?);
     let max_input_rows =
         (MAX_CONSTANT_COPIES_BYTES / long_constant_bytes(&plan)?.max(1)).clamp(1, BATCH_ROWS);
-    let is_join =
-        plan.is::<CrossJoinExec>() || plan.is::<HashJoinExec>() || plan.is::<NestedLoopJoinExec>();
+    let widest_row = Arc::new(AtomicUsize::new(0));
 
     let mut children = Vec::new();
     for (position, child) in plan.children().into_iter().enumerate() {
         let consumer = if plan.is::<WindowAggExec>() || plan.is::<BoundedWindowAggExec>() {
             let functions = plan.schema().fields().len() - child.schema().fields().len();
             Consumer::Window { buffer: buffer.clone(), functions }
-        } else if is_join || (plan.is::<ScalarSubqueryExec>() && position > 0) {
-            Consumer::Join
+        } else if plan.is::<CrossJoinExec>() && position == 0 {
+            Consumer::Repeated { widest_row: widest_row.clone() }
+        } else if plan.is::<CrossJoinExec>() {
+            Consumer::Repeating { widest_row: widest_row.clone() }
         } else if plan.is::<UnnestExec>() {
             Consumer::Unnest
         } else {
@@ -86,8 +91,16 @@ fn wrap(plan: Plan, budget: &Arc<Budget>, consumer: Consumer, max_rows: usize) -
         children.push(wrap(child.clone(), budget, consumer, max_input_rows)?);
     }
 
-    let inner = with_children(with_checked_filter(plan, budget)?, children)?;
-    Ok(Arc::new(Checkpoint { inner, budget: budget.clone(), consumer, max_rows, buffer }))
+    let properties = plan.properties().clone();
+    let inner = with_children(with_checked_filter(with_guards(plan)?, budget)?, children)?;
+    Ok(Arc::new(Checkpoint {
+        inner,
+        properties,
+        budget: budget.clone(),
+        consumer,
+        max_rows,
+        buffer,
+    }))
 }
 
 fn with_children(plan: Plan, children: Vec<Plan>) -> Result<Plan> {
@@ -109,7 +122,8 @@ fn long_constant_bytes(plan: &Plan) -> Result<usize> {
 /// Checks the budget in a join's filter, because a join produces no batches while its filter rejects all rows.
 fn with_checked_filter(plan: Plan, budget: &Arc<Budget>) -> Result<Plan> {
     if let Some(join) = plan.downcast_ref::<NestedLoopJoinExec>() {
-        let filter = join.filter().map(|filter| checked_filter(filter, budget.clone()));
+        let filter =
+            join.filter().map(|filter| checked_filter(filter, budget.clone())).transpose()?;
         return Ok(Arc::new(NestedLoopJoinExecBuilder::from(join).with_filter(filter).build()?));
     }
     if let Some(join) = plan.downcast_ref::<HashJoinExec>()
@@ -117,7 +131,7 @@ fn with_checked_filter(plan: Plan, budget: &Arc<Budget>) -> Result<Plan> {
     {
         return join
             .builder()
-            .with_filter(Some(checked_filter(filter, budget.clone())))
+            .with_filter(Some(checked_filter(filter, budget.clone())?))
             .build_exec();
     }
     Ok(plan)
@@ -129,7 +143,7 @@ fn trivial_filter(join: &HashJoinExec) -> Option<JoinFilter> {
     (!produces_pairs).then(|| JoinFilter::new(lit(true), Vec::new(), Arc::new(Schema::empty())))
 }
 
-fn checked_filter(filter: &JoinFilter, budget: Arc<Budget>) -> JoinFilter {
+fn checked_filter(filter: &JoinFilter, budget: Arc<Budget>) -> Result<JoinFilter> {
     const NAME: &str = "checked";
     let check = move |arguments: &[ColumnarValue]| -> Result<ColumnarValue> {
         budget.release_temporary();
@@ -144,16 +158,18 @@ fn checked_filter(filter: &JoinFilter, budget: Arc<Budget>) -> JoinFilter {
         Arc::new(check),
     );
 
-    let arguments = vec![filter.expression().clone()];
+    let arguments = vec![guard(filter.expression(), true)?];
     let result = Arc::new(Field::new(NAME, DataType::Boolean, true));
     let call = ScalarFunctionExpr::new(NAME, Arc::new(function), arguments, result, Arc::default());
-    JoinFilter::new(Arc::new(call), filter.column_indices().to_vec(), filter.schema().clone())
+    Ok(JoinFilter::new(Arc::new(call), filter.column_indices().to_vec(), filter.schema().clone()))
 }
 
 /// Takes the place of an operator. It adds no level to the plan, so `EXPLAIN ANALYZE` does not show it.
 #[derive(Clone, Debug)]
 struct Checkpoint {
     inner: Plan,
+    /// The properties on which the optimizer relied. A guard hides that a filter makes a column constant.
+    properties: Arc<PlanProperties>,
     budget: Arc<Budget>,
     consumer: Consumer,
     max_rows: usize,
@@ -172,12 +188,19 @@ impl Checkpoint {
         self.budget.check()?;
 
         let columns = batch.columns().iter();
-        let row_bytes: usize = match &self.consumer {
+        let bytes = match &self.consumer {
             Consumer::Accounted => return Ok(()),
-            Consumer::Join => columns.map(|column| ValueBytes::of(column).widest).sum(),
+            Consumer::Repeated { widest_row } => {
+                let row_bytes = columns.map(|column| ValueBytes::of(column).widest).sum();
+                widest_row.fetch_max(row_bytes, Ordering::Relaxed);
+                return Ok(());
+            }
+            Consumer::Repeating { widest_row } => {
+                widest_row.load(Ordering::Relaxed) * batch.num_rows()
+            }
             Consumer::Unnest => {
                 let copied = columns.filter(|column| !column.data_type().is_nested());
-                copied.map(|column| ValueBytes::of(column).widest).sum()
+                copied.map(|column| ValueBytes::of(column).widest).sum::<usize>() * BATCH_ROWS
             }
             Consumer::Window { buffer, functions } => {
                 // A window concatenates its input, and so holds it twice.
@@ -187,7 +210,7 @@ impl Checkpoint {
                 );
             }
         };
-        copies.try_resize(copies.size().max(row_bytes * BATCH_ROWS))
+        copies.try_resize(copies.size().max(bytes))
     }
 }
 
@@ -227,7 +250,7 @@ impl ExecutionPlan for Checkpoint {
     }
 
     fn properties(&self) -> &Arc<PlanProperties> {
-        self.inner.properties()
+        &self.properties
     }
 
     fn metrics(&self) -> Option<MetricsSet> {
