@@ -42,6 +42,10 @@ pub(crate) struct BucketTable<'a> {
 impl<'a> BucketTable<'a> {
     pub(crate) fn new(query: &'a Query, columns: &'a [Column]) -> Self {
         let empty_partials = query.empty_partials();
+        let may_grow = empty_partials.iter().zip(&query.aggregates).any(|(partial, aggregate)| {
+            partial.may_grow(aggregate.column.map(|column| columns[column].kind))
+        });
+
         Self {
             query,
             columns,
@@ -55,7 +59,7 @@ impl<'a> BucketTable<'a> {
             last_number: 0,
             encoded: Vec::new(),
             bytes: 0,
-            may_grow: empty_partials.iter().any(PartialAggregate::may_grow),
+            may_grow,
             empty_partials,
             updated: None,
         }

@@ -16,7 +16,11 @@ use super::memory::MAX_QUERY_BYTES;
 use super::partial::PartialAggregate;
 use super::{Aggregate, Aggregator};
 
-/// The result of the last bucket lookup for a string. It is valid only within one interval.
+/// The number of recent values of an integer group-by column whose buckets are cached. It is prime, so that round
+/// numbers spread evenly.
+const CACHED_INTEGERS: u64 = 251;
+
+/// The result of the last bucket lookup for a group. It is valid only within one interval.
 #[derive(Clone, Copy, Debug)]
 struct CachedBucket {
     interval_start: u64,
@@ -24,10 +28,10 @@ struct CachedBucket {
 }
 
 impl CachedBucket {
-    /// Marks a string whose bucket has not been looked up yet.
+    /// Marks a group whose bucket has not been looked up yet.
     const UNKNOWN: Self = Self { interval_start: 0, bucket: usize::MAX };
 
-    /// Returns the string's bucket in an interval. Calls `find` only if that bucket is not cached.
+    /// Returns the group's bucket in an interval. Calls `find` only if that bucket is not cached.
     #[inline]
     fn get_or_find(&mut self, interval_start: u64, find: impl FnOnce() -> usize) -> usize {
         if self.interval_start != interval_start || self.bucket == Self::UNKNOWN.bucket {
@@ -106,7 +110,7 @@ impl BatchColumn {
     }
 }
 
-/// Rows by column. A batch must be used with only one aggregator, because it remembers the buckets of its strings.
+/// Rows by column. A batch must be used with only one aggregator, because it remembers the buckets of its groups.
 #[derive(Clone, Debug, Default)]
 pub struct ColumnBatch {
     /// The time of each row.
@@ -117,6 +121,8 @@ pub struct ColumnBatch {
     pub columns: Vec<BatchColumn>,
     /// A buffer for the number of each row's bucket.
     row_buckets: Vec<usize>,
+    /// Recent values of an integer group-by column and their buckets, by the value modulo [`CACHED_INTEGERS`].
+    integer_buckets: Vec<(u64, CachedBucket)>,
 }
 
 impl ColumnBatch {
@@ -153,11 +159,11 @@ impl Aggregator<'_> {
 
         match (&self.query.condition, &self.query.group_by[..]) {
             (None, []) => self.add_by_time(batch, rows),
-            (None, &[group])
-                if self.columns[group].kind == ColumnType::Varchar
-                    && batch.columns[group].without_nulls(&rows).is_some() =>
-            {
-                self.add_by_string(batch, group, rows);
+            (None, &[group]) if batch.columns[group].without_nulls(&rows).is_some() => {
+                match self.columns[group].kind {
+                    ColumnType::Varchar => self.add_by_string(batch, group, rows),
+                    _ => self.add_by_integer(batch, group, rows),
+                }
             }
             _ => {
                 for row in rows {
@@ -212,7 +218,7 @@ impl Aggregator<'_> {
 
             let mut bucket_of = |row: usize| {
                 let cached = &mut string_buckets[string_numbers[row] as usize];
-                cached.get_or_find(interval_start, || self.bucket_of_string(batch, group, row))
+                cached.get_or_find(interval_start, || self.look_up_bucket(batch, group, row))
             };
 
             // If all of these rows have the same string, they share a bucket and are added together.
@@ -233,11 +239,37 @@ impl Aggregator<'_> {
         batch.row_buckets = row_buckets;
     }
 
+    /// Groups by one column of another type than string, whose values are cached as integers.
+    fn add_by_integer(&mut self, batch: &mut ColumnBatch, group: usize, rows: Range<usize>) {
+        let mut integer_buckets = std::mem::take(&mut batch.integer_buckets);
+        let mut row_buckets = std::mem::take(&mut batch.row_buckets);
+        integer_buckets.resize(CACHED_INTEGERS as usize, (0, CachedBucket::UNKNOWN));
+
+        row_buckets.clear();
+        for row in rows.clone() {
+            let value = batch.columns[group].values[row];
+            let (cached_value, cached) = &mut integer_buckets[(value % CACHED_INTEGERS) as usize];
+            if *cached_value != value {
+                *cached_value = value;
+                *cached = CachedBucket::UNKNOWN;
+            }
+
+            let interval_start = self.buckets.enter(batch.times[row]);
+            row_buckets.push(
+                cached.get_or_find(interval_start, || self.look_up_bucket(batch, group, row)),
+            );
+        }
+        self.add_to_buckets(batch, &row_buckets, rows);
+
+        batch.integer_buckets = integer_buckets;
+        batch.row_buckets = row_buckets;
+    }
+
     /// Looks up the bucket of a row after a cache miss. The lookup needs only the field of the group-by column.
     #[inline(never)]
-    fn bucket_of_string(&mut self, batch: &ColumnBatch, group: usize, row: usize) -> usize {
+    fn look_up_bucket(&mut self, batch: &ColumnBatch, group: usize, row: usize) -> usize {
         let mut fields = Fields::from_elem(Field::Null, group + 1);
-        fields[group] = batch.columns[group].field(row, ColumnType::Varchar);
+        fields[group] = batch.columns[group].field(row, self.columns[group].kind);
         self.buckets.find(batch.times[row], &fields)
     }
 

@@ -63,7 +63,8 @@ impl Growth {
             if keeps_values && aggregate.column.is_some_and(is_string) {
                 growth.string_copies += 1;
             }
-            if PartialAggregate::empty(aggregate.function).may_grow() {
+            let kind = aggregate.column.map(|column| columns[column].kind);
+            if PartialAggregate::empty(aggregate.function).may_grow(kind) {
                 growth.row_bytes += VALUE_OVERHEAD_BYTES;
             }
         }

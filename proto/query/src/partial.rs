@@ -163,9 +163,13 @@ impl PartialAggregate {
         }
     }
 
-    /// Returns whether adding values can allocate memory.
-    pub(crate) fn may_grow(&self) -> bool {
-        !matches!(self, Self::Count(_) | Self::Sum(_) | Self::Moments(_) | Self::Series(_))
+    /// Returns whether adding values of this type can allocate memory.
+    pub(crate) fn may_grow(&self, kind: Option<ColumnType>) -> bool {
+        match self {
+            Self::Count(_) | Self::Sum(_) | Self::Moments(_) | Self::Series(_) => false,
+            Self::Selected(..) => kind == Some(ColumnType::Varchar),
+            _ => true,
+        }
     }
 
     /// Adds a value. Among rows with the same time, the newest insert must come first.

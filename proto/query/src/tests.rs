@@ -454,7 +454,7 @@ proptest! {
         let bytes: Vec<_> = rows.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
         let timed: Vec<_> = rows.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
 
-        for grouping in ["", "every=10s", "by=room", "by=room&every=10s", "by=n"] {
+        for grouping in ["", "every=10s", "by=room", "by=room&every=10s", "by=n", "by=n&every=10s", "by=x"] {
             let words = format!("count=true&avg=x&sum=n&max=x&first=room&last=n&stddev=x&rate=n&top2=room&lag2=x&mode=n&{grouping}");
             let query = text(&words).to_query(&columns, None).unwrap();
             let (mut by_row, mut by_column) =
