@@ -84,6 +84,11 @@ impl KeyLookup {
         }
     }
 
+    /// Returns whether the lookup can be executed with these parameters.
+    pub fn accepts(&self, parameters: &[ScalarValue]) -> bool {
+        self.bind(parameters).is_some()
+    }
+
     /// Starts the lookup, or returns `None` if DataFusion has to execute the query with these parameters.
     pub fn execute(
         &self,

@@ -1,10 +1,12 @@
 //! Plans queries, and executes them with parameters.
 //!
 //! A prepared query keeps its unoptimized plan until a table or a setting changes. It is optimized for each set of
-//! parameters, because they determine the pushdown. A [`KeyLookup`] needs no optimization.
+//! parameters, because they determine the pushdown. A [`KeyLookup`] needs no optimization, and [`templates`] spare it
+//! the planning too.
 
 pub mod casts;
 pub mod guards;
+mod templates;
 
 use std::sync::{Arc, Weak};
 
@@ -17,6 +19,7 @@ use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
 use parking_lot::Mutex;
 
+use self::templates::{Template, TemplateCache};
 use super::engine::Engine;
 use super::limits::budget::Budget;
 use super::limits::{checkpoint, complexity};
@@ -43,14 +46,24 @@ struct CachedPlan {
     _reusable: Option<Arc<Plan>>,
 }
 
+#[derive(Clone)]
 pub struct Plan {
     pub parameter_types: Vec<DataType>,
     pub schema: SchemaRef,
-    planned: Planned,
-    lookup: Option<KeyLookup>,
+    planned: Arc<Planned>,
+    lookup: Option<Arc<KeyLookup>>,
+    /// The constants of the statement, if the plan is that of its template.
+    constants: Vec<ScalarValue>,
     options: PlanOptions,
     /// The number of the statement during which the plan was made.
     statement_number: u64,
+}
+
+impl Plan {
+    /// Returns whether the tablets answer the entire query with these parameters.
+    fn is_lookup_with(&self, parameters: &[ScalarValue]) -> bool {
+        self.lookup.as_ref().is_some_and(|lookup| lookup.accepts(parameters))
+    }
 }
 
 impl Query {
@@ -85,6 +98,7 @@ pub struct Planner {
     pub catalog: Catalog,
     pub statement_number: u64,
     latest_plan: Option<Arc<Plan>>,
+    templates: TemplateCache,
     engine: Engine,
     budget: Arc<Budget>,
     options: PlanOptions,
@@ -101,6 +115,7 @@ impl Planner {
             catalog,
             statement_number: 0,
             latest_plan: None,
+            templates: TemplateCache::default(),
             engine,
             budget,
             options,
@@ -127,8 +142,48 @@ impl Planner {
         settings: &Settings,
     ) -> Result<Arc<Plan>> {
         self.refresh(settings);
-        let plan = Box::pin(self.plan(&query.statement, declared, settings)).await?;
+        let plan = Box::pin(self.reuse_or_plan(&query.statement, declared, settings)).await?;
         self.cache(query, &plan);
+        Ok(plan)
+    }
+
+    async fn reuse_or_plan(
+        &mut self,
+        statement: &ast::Statement,
+        declared: &[Option<DataType>],
+        settings: &Settings,
+    ) -> Result<Arc<Plan>> {
+        let (template, constants) = Template::new(statement, declared);
+
+        // If the table has been dropped, planning reports that.
+        if let Some(cached) = self.templates.get(&template)
+            && cached.options == self.options
+            && self.catalog.is_current(&cached.planned.dependencies).await.unwrap_or(false)
+        {
+            let reused = Plan { statement_number: self.statement_number, ..Plan::clone(&cached) };
+            if constants.is_empty() {
+                return Ok(Arc::new(reused));
+            }
+            if cached.is_lookup_with(&constants) {
+                return Ok(Arc::new(Plan { parameter_types: Vec::new(), constants, ..reused }));
+            }
+            return Box::pin(self.plan(statement, declared, settings)).await;
+        }
+
+        let plan = Box::pin(self.plan(statement, declared, settings)).await?;
+        if plan.lookup.is_none() || plan.planned.dependencies.is_single_use || !template.is_small()
+        {
+            return Ok(plan);
+        }
+
+        if constants.is_empty() {
+            self.templates.insert(template, plan.clone());
+        } else if plan.is_lookup_with(&[])
+            && let Ok(general) =
+                Box::pin(self.plan(&template.statement, &template.parameter_types, settings)).await
+        {
+            self.templates.insert(template, general);
+        }
         Ok(plan)
     }
 
@@ -200,8 +255,9 @@ impl Planner {
         Ok(Arc::new(Plan {
             parameter_types,
             schema,
-            planned,
-            lookup,
+            planned: Arc::new(planned),
+            lookup: lookup.map(Arc::new),
+            constants: Vec::new(),
             options,
             statement_number: self.statement_number,
         }))
@@ -257,7 +313,8 @@ impl Planner {
     ) -> Result<Rows> {
         self.refresh(settings);
         let plan = self.current_plan(query, settings).await?;
-        let values = parameters::cast(values, &plan.parameter_types)?;
+        let mut values = parameters::cast(values, &plan.parameter_types)?;
+        values.extend_from_slice(&plan.constants);
 
         let lookup = plan.lookup.as_ref().map(|lookup| lookup.execute(&values, &self.context));
         let batches = match lookup.transpose()?.flatten() {
