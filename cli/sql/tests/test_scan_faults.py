@@ -2,12 +2,15 @@
 
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
 import pytest
 
+import harness
+import stela
 from servers import Cluster, Connection, start_cluster
 
 #: Each of the two partitions needs several pages for these rows.
@@ -91,6 +94,20 @@ def test_a_scan_survives_a_split(cluster: Cluster, db: str, connection: Connecti
     cluster.command("table", "split", f"{db}.t", "--partitions=4", "--wait")
 
     assert sorted(first + finish_scan(connection)) == list(range(ROW_COUNT))
+
+
+def test_a_scan_fails_if_its_index_gets_another_ttl(cluster: Cluster, db: str, connection: Connection) -> None:
+    columns = {"id": "int", "k": "int", "at": "timestamp", "padding": "string"}
+    table = cluster.client.create_table("t", columns, [stela.Index("id", "at"), stela.Index("k", "at")], db=db)
+    table.put_all({"id": number, "k": 0, "at": 10**12 + number, "padding": PADDING} for number in range(ROW_COUNT))
+
+    start_scan(connection, "WHERE k = 0")
+    started = time.monotonic()
+    assert "ok" in cluster.ns_client("setttl t absolute 1 k", db)
+    harness.wait_until("the scan is older than a cached definition", lambda: time.monotonic() > started + 1)
+
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="changed during the query"):
+        finish_scan(connection)
 
 
 def test_a_scan_fails_if_its_table_is_dropped(cluster: Cluster, db: str, connection: Connection) -> None:

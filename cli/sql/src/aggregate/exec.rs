@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use async_stream::try_stream;
 use async_trait::async_trait;
@@ -125,7 +126,9 @@ impl PartialExec {
     fn into_batches(self, context: Arc<TaskContext>) -> impl Stream<Item = Result<RecordBatch>> {
         try_stream! {
             let memory = MemoryConsumer::new(self.name()).register(context.memory_pool());
+            let started = Instant::now();
             if let Some(partials) = self.query.fetch(&memory).await? {
+                self.query.selection.verify_index(&self.query.table, started).await?;
                 let batch_size = context.session_config().batch_size();
                 for offset in (0..partials.num_rows()).step_by(batch_size) {
                     let rows = batch_size.min(partials.num_rows() - offset);

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use async_stream::try_stream;
 use datafusion::arrow::array::{
@@ -46,6 +47,7 @@ impl Read {
     pub(super) fn execute(self, context: Arc<TaskContext>) -> SendableRecordBatchStream {
         let schema = self.schema.clone();
         let keys = self.selection.keys.clone();
+        let verification = self.verification();
         let batches = match (keys, self.limit_per_key) {
             (Some(keys), Some(rows)) => {
                 let limited = Self { limit: Some(rows), ..self };
@@ -55,7 +57,17 @@ impl Read {
             }
             (keys, _) => self.scan(keys, context),
         };
-        Box::pin(RecordBatchStreamAdapter::new(schema, batches))
+        Box::pin(RecordBatchStreamAdapter::new(schema, batches.chain(verification)))
+    }
+
+    /// Returns a stream without batches, which fails if the rows that are read from now on turn out to be incomplete.
+    fn verification(&self) -> BoxStream<'static, Result<RecordBatch>> {
+        let handle = self.handle.clone();
+        let selection = self.selection.clone();
+        let started = Instant::now();
+
+        let outcome = stream::once(async move { selection.verify_index(&handle, started).await });
+        outcome.filter_map(async |outcome| Some(Err(outcome.err()?.into()))).boxed()
     }
 
     fn scan(

@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use datafusion::arrow::datatypes::Schema;
 use datafusion::logical_expr::Operator;
-use stela_client::GivenKey;
+use stela_client::{GivenKey, TableHandle};
 use stela_query::{Condition, RowFilter};
 use stela_types::schema::{Index, Table, TtlKind};
 use stela_types::time_unit;
@@ -15,9 +16,14 @@ use stela_types::time_unit;
 use super::columns::{index_columns, shows_request_time};
 use super::keys::{KeyMatch, find_keys};
 use super::predicate::{Constant, Predicate};
+use crate::error::{SqlError, sqlstate};
 
 /// The maximum size of the row filters, which every request of a scan repeats.
 const MAX_FILTER_BYTES: usize = 64 << 10;
+/// A shorter read relies on the session's cached definition, which may be this old anyway.
+const MAX_UNVERIFIED_TIME: Duration = Duration::from_secs(1);
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(2);
+
 const ALL_TIMES: Range<u64> = 0..u64::MAX;
 
 /// The rows that the tablets return.
@@ -35,6 +41,8 @@ pub struct Selection {
     pub filters: Vec<String>,
     /// The position of the SQL column that holds the time of the index.
     pub time_column: Option<usize>,
+    /// The name of the index that defines the rows of the table.
+    base_index: String,
     /// An index that would have avoided reading all keys, but may hold other rows than the table.
     skipped_index: Option<String>,
 }
@@ -43,6 +51,32 @@ impl Selection {
     /// Returns whether no row can match.
     pub fn is_empty(&self) -> bool {
         self.keys.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    /// Checks after a read that its index still has the rows of the table, which a new TTL can change.
+    pub async fn verify_index(
+        &self,
+        handle: &TableHandle,
+        started: Instant,
+    ) -> Result<(), SqlError> {
+        if self.index == self.base_index || started.elapsed() < MAX_UNVERIFIED_TIME {
+            return Ok(());
+        }
+
+        // While the nameservers are down, the last known definition applies.
+        let _ = tokio::time::timeout(VERIFICATION_TIMEOUT, Box::pin(handle.refresh())).await;
+        let table = handle.schema();
+        if let Some((base, other)) = table.index(&self.base_index).zip(table.index(&self.index))
+            && holds_same_rows(table, &table.indexes[base], &table.indexes[other])
+        {
+            return Ok(());
+        }
+
+        let message = format!(
+            "the indexes of table \"{}\" changed during the query; run it again",
+            table.name
+        );
+        Err(SqlError::new(sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE, message))
     }
 
     /// Returns the column in whose descending order the rows arrive, which requires at most one key.
@@ -109,6 +143,7 @@ pub(super) fn select(
 
     let selection = Selection {
         index: index.name.clone(),
+        base_index: base.name.clone(),
         skipped_index: skipped_index.filter(|_| keys.is_none()),
         keys,
         start: (times.start != ALL_TIMES.start).then_some(times.start),
