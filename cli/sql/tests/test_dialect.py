@@ -52,6 +52,7 @@ def test_column_names(session: Connection, query: str, names: list[str]) -> None
         ("SELECT count(*) FROM range(9) WHERE nullif(value, 8) NOT IN (SELECT value FROM range(5))", [3]),
         ("SELECT count(*) FROM range(9) WHERE value NOT IN (SELECT nullif(value, 1) FROM range(5))", [0]),
         (f"SELECT n FROM {NUMBERS} LEFT JOIN (VALUES (1)) a(n) USING (n) ORDER BY n", [9, 10]),
+        ("SELECT sum(CASE value WHEN 1 THEN 7 END) FROM range(3)", [7]),
         ("SELECT 0.123456789012::float", [0.123456789012]),
         ("SELECT current_user || '.' || current_schema", ["root.public"]),
         ("SELECT current_setting('missing', true)", [None]),

@@ -52,6 +52,15 @@ pub fn parse(sql: &str, budget: &Arc<Budget>) -> Result<Vec<Statement>, SqlError
     tokens.dedup_by(|next, previous| is_space(&next.token) && is_space(&previous.token));
     check_tokens(&tokens)?;
 
+    // Only JSON functions need this keyword, with which `sum(CASE value WHEN ...)` would be a named argument.
+    for token in &mut tokens {
+        if let Token::Word(word) = &mut token.token
+            && word.keyword == Keyword::VALUE
+        {
+            word.keyword = Keyword::NoKeyword;
+        }
+    }
+
     let steps_left = Cell::new((tokens.len() + 1) * MAX_STEPS_PER_TOKEN);
     let dialect =
         MeteredDialect { steps_left, stack_start: stack_position(), budget: budget.clone() };
