@@ -15,7 +15,7 @@ use postgres_types::Type;
 
 use crate::error::SqlError;
 use crate::protocol::frontend::{Body, Reader, StartupPacket};
-use crate::values::{Column, Format, parameters};
+use crate::values::{Column, Format, parameters, times};
 
 const ZONE: &str = "Europe/Lisbon";
 
@@ -49,7 +49,7 @@ fn echo_parameter(input: &[u8], format: Format) -> Result<(), SqlError> {
     let Some((oid, data)) = input.split_first_chunk() else { return Ok(()) };
     let Some(declared) = Type::from_oid(u16::from_be_bytes(*oid).into()) else { return Ok(()) };
     let value = parameters::decode(1, &declared, format, Some(data))?;
-    let value = value.cast_to(&parameters::arrow_type(&declared, ZONE))?;
+    let value = times::cast_constant(&value, &parameters::arrow_type(&declared, ZONE))?;
 
     let batch = RecordBatch::try_from_iter([("value", value.to_array()?)])?;
     let columns = Column::of_batch(&batch, ZONE)?;
