@@ -15,7 +15,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 
 use crate::error::SqlError;
-use crate::session::INVALID_AUTHORIZATION;
+use crate::error::sqlstate::INVALID_AUTHORIZATION;
 
 /// The SQLSTATE of a login that may succeed later.
 const CANNOT_CONNECT_NOW: &str = "57P03";

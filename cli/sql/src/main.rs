@@ -3,9 +3,9 @@
 //!
 //! The [`server`] starts a [`worker`] process for each connection. They speak the [`protocol`] to the client, and
 //! exchange [`control`] messages. A worker and the one-shot [`command`] read their [`args`], log in to the [`cluster`],
-//! run statements in a [`session`], and encode the resulting [`values`]. A session plans a query with the [`catalog`]
-//! and the [`dialect`]. [`aggregate`] and [`scan`] push its work down to the tablets, and [`error`] gives each failure
-//! a SQLSTATE. None of these modules depends on one that is named before it.
+//! and run statements in a [`session`]. A session plans a query with the [`catalog`] and the [`dialect`], and
+//! [`aggregate`] and [`scan`] push its work down to the tablets. [`values`] converts PostgreSQL's formats, and
+//! [`error`] gives each failure a SQLSTATE. None of these modules depends on one that is named before it.
 
 mod aggregate;
 mod args;

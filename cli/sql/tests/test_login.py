@@ -9,7 +9,18 @@ import pytest
 
 import harness
 import stela
-from servers import ADMIN_PASSWORD, ADMIN_USER, COMMAND_TIMEOUT_SECONDS, STELA, STELA_SQL, Cluster, Connection, SqlServer, run, start_cluster
+from servers import (
+    ADMIN_PASSWORD,
+    ADMIN_USER,
+    COMMAND_TIMEOUT_SECONDS,
+    STELA,
+    STELA_SQL,
+    Cluster,
+    Connection,
+    SqlServer,
+    run,
+    start_cluster,
+)
 
 
 @pytest.fixture

@@ -23,12 +23,12 @@ use super::revocation::{Revocation, Revocations};
 use crate::args::Args;
 use crate::cluster::{self, INVALID_PASSWORD, Identity, Secret, Verifier};
 use crate::control::{CancelKey, Login};
+use crate::error::sqlstate::INVALID_AUTHORIZATION;
 use crate::error::{SqlError, sqlstate};
 use crate::protocol::backend::{Failure, Writer};
 use crate::protocol::frontend::{
     MAX_LOGIN_MESSAGE_BYTES, Reader, StartupPacket, protocol_violation, tag,
 };
-use crate::session::INVALID_AUTHORIZATION;
 
 const PROTOCOL_3_0: u32 = 3 << 16;
 const CANCEL_REQUEST: u32 = 80_877_102;

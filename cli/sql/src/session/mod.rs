@@ -27,7 +27,7 @@ use stela_client::Client;
 
 pub use self::engine::{Canceller, Engine, Limits};
 use self::limits::budget::Budget;
-pub use self::limits::host::{Host, INVALID_AUTHORIZATION, Interruption};
+pub use self::limits::host::{Host, Interruption};
 pub use self::limits::watchdog;
 use self::limits::{complexity, parser};
 use self::query::{Planner, Query};

@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{OUT_OF_MEMORY_REMEDY, SqlError, sqlstate};
 
-/// The SQLSTATE of a login that is invalid for another reason than its password.
-pub const INVALID_AUTHORIZATION: &str = "28000";
-
 /// A process with exactly one session: a worker of the server, or `stela-sql -c`.
 pub trait Host: fmt::Debug + Send + Sync {
     /// Sets the session's share of the memory for all sessions. Returns whether it is granted; a reduction always is.
@@ -48,7 +45,7 @@ impl Interruption {
             }
             Self::LoginRevoked => {
                 let message = format!("{action} because its login is no longer valid; reconnect");
-                SqlError::new(INVALID_AUTHORIZATION, message)
+                SqlError::new(sqlstate::INVALID_AUTHORIZATION, message)
             }
             Self::TimedOut => {
                 let remedy = "read fewer rows, or raise statement_timeout and --statement-timeout";
