@@ -69,7 +69,13 @@ impl ColumnNames {
         select: &mut Select,
         sort_keys: &mut [OrderByExpr],
     ) -> Option<PipeOperator> {
-        let wildcards: HashSet<_> = select.projection.iter().filter_map(wildcard_table).collect();
+        let mut wildcards: HashSet<_> =
+            select.projection.iter().filter_map(wildcard_table).collect();
+        // With only one table, `t.*` is the same as `*`.
+        if !wildcards.is_empty() && matches!(&select.from[..], [table] if table.joins.is_empty()) {
+            wildcards.insert(String::new());
+        }
+
         let declared_names: HashSet<_> =
             select.projection.iter().filter_map(declared_name).collect();
 

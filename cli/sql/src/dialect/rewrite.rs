@@ -12,7 +12,8 @@ use datafusion::common::{DataFusionError, Result, not_impl_err};
 use datafusion::sql::sqlparser::ast::{
     Array, BinaryOperator, CharacterLength, DataType, Expr, Function, FunctionArg, FunctionArgExpr,
     FunctionArguments, Ident, LimitClause, ObjectName, Query, Select, Statement, TableAlias,
-    TableAliasColumnDef, TableFactor, Value, ValueWithSpan, VisitMut, VisitorMut, WindowType,
+    TableAliasColumnDef, TableFactor, Value, ValueWithSpan, VisitMut, VisitorMut, WindowFrame,
+    WindowFrameUnits, WindowType,
 };
 
 use self::copies::CopyBudget;
@@ -78,7 +79,14 @@ impl VisitorMut for Rewriter {
         if let Expr::Function(call) = expr {
             stop_on_error(unsupported::check_call(call))?;
             if let Some(window) = call.over.take() {
-                let window = stop_on_error(self.windows.resolve(window, &mut self.copies))?;
+                let mut window = stop_on_error(self.windows.resolve(window, &mut self.copies))?;
+                // DataFusion's default frame, which is a range, cannot be ordered by an interval.
+                if ignores_frame(call) {
+                    window.window_frame = Some(WindowFrame {
+                        units: WindowFrameUnits::Rows,
+                        ..WindowFrame::default()
+                    });
+                }
                 call.over = Some(WindowType::WindowSpec(window));
             }
         }
@@ -296,6 +304,14 @@ fn in_list(operand: &mut Expr, array: &mut Expr, negated: bool) -> Option<Expr> 
 
 fn is_rank(call: &Function) -> bool {
     matches!(builtin_name(&call.name).as_str(), "row_number" | "rank" | "dense_rank" | "ntile")
+}
+
+fn ignores_frame(call: &Function) -> bool {
+    is_rank(call)
+        || matches!(
+            builtin_name(&call.name).as_str(),
+            "lag" | "lead" | "percent_rank" | "cume_dist"
+        )
 }
 
 fn remove_schema(call: &mut Function) {

@@ -50,16 +50,8 @@ pub fn parse(sql: &str, budget: &Arc<Budget>) -> Result<Vec<Statement>, SqlError
         .tokenize_with_location()
         .map_err(ParserError::from)?;
     tokens.dedup_by(|next, previous| is_space(&next.token) && is_space(&previous.token));
+    let tokens = correct_tokens(tokens);
     check_tokens(&tokens)?;
-
-    // Only JSON functions need this keyword, with which `sum(CASE value WHEN ...)` would be a named argument.
-    for token in &mut tokens {
-        if let Token::Word(word) = &mut token.token
-            && word.keyword == Keyword::VALUE
-        {
-            word.keyword = Keyword::NoKeyword;
-        }
-    }
 
     let steps_left = Cell::new((tokens.len() + 1) * MAX_STEPS_PER_TOKEN);
     let dialect =
@@ -73,6 +65,39 @@ pub fn parse(sql: &str, budget: &Arc<Budget>) -> Result<Vec<Statement>, SqlError
             Err(*payload.downcast::<SqlError>().unwrap_or_else(|panic| resume_unwind(panic)))
         }
     }
+}
+
+/// Replaces the tokens that the parser would misread.
+fn correct_tokens(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
+    let mut corrected = Vec::with_capacity(tokens.len());
+    for TokenWithSpan { mut token, span } in tokens {
+        // Only JSON functions need this keyword, with which `sum(CASE value WHEN ...)` would be a named argument.
+        if let Token::Word(word) = &mut token
+            && word.keyword == Keyword::VALUE
+        {
+            word.keyword = Keyword::NoKeyword;
+        }
+
+        match split_sign(&token) {
+            Some(parts) => corrected.extend(parts.map(|token| TokenWithSpan { token, span })),
+            None => corrected.push(TokenWithSpan { token, span }),
+        }
+    }
+    corrected
+}
+
+/// Separates the comparison and the sign in `x>-1`, which the tokenizer takes for one operator.
+fn split_sign(token: &Token) -> Option<[Token; 2]> {
+    let Token::CustomBinaryOperator(text) = token else { return None };
+    let comparison = match text.strip_suffix(['+', '-'])? {
+        "<" => Token::Lt,
+        "<=" => Token::LtEq,
+        "<>" => Token::Neq,
+        ">" => Token::Gt,
+        ">=" => Token::GtEq,
+        _ => return None,
+    };
+    Some([comparison, if text.ends_with('-') { Token::Minus } else { Token::Plus }])
 }
 
 fn stack_position() -> usize {
