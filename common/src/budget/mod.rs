@@ -15,6 +15,7 @@
 //! * Calls that wait while they hold memory, such as long polls, have a limit of their own, so that they leave room for
 //!   their replies.
 //! * A user's large reservations for different [lanes](Account::in_lane) take turns.
+//! * A large body that has been read and needs more memory goes before its user's queued large reservations.
 //! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
 
@@ -159,6 +160,7 @@ impl Budget {
                 budget: self.clone(),
                 used: AtomicUsize::new(0),
                 in_transfer: AtomicUsize::new(0),
+                priority_waiters: AtomicUsize::new(0),
                 queues: Default::default(),
                 lanes: Mutex::default(),
             });
@@ -221,6 +223,8 @@ struct User {
     used: AtomicUsize,
     /// The part of `used` that waits for the user to read or send it.
     in_transfer: AtomicUsize,
+    /// The number of reservations that go before the queue of large ones.
+    priority_waiters: AtomicUsize,
     /// The queues of small and of large reservations. Only the first entry of each is woken when bytes are released.
     queues: [tokio::sync::Mutex<()>; 2],
     /// The queue of each lane in which large reservations wait. Only its first entry joins the user's queue.
@@ -348,7 +352,10 @@ impl Account {
         // A large reservation must not overtake those that are already waiting.
         let is_large = bytes > SMALL_BYTES;
         let queue = &self.user.queues[usize::from(is_large)];
-        if self.has_capacity(bytes) && (!is_large || queue.try_lock().is_ok()) {
+        let may_charge = || {
+            self.has_capacity(bytes) && (!is_large || self.user.priority_waiters.load(SeqCst) == 0)
+        };
+        if may_charge() && (!is_large || queue.try_lock().is_ok()) {
             return Ok(self.charge(bytes));
         }
 
@@ -358,9 +365,16 @@ impl Account {
                 _ => None,
             };
             let _first = queue.lock().await;
-            self.retry_on_release(|| self.has_capacity(bytes).then(|| self.charge(bytes))).await
+            self.retry_on_release(|| may_charge().then(|| self.charge(bytes))).await
         })
         .await
+    }
+
+    /// Releases a charge, and reserves `bytes` ahead of the user's queued large reservations.
+    async fn reserve_with_priority(&self, old: Charge, bytes: usize) -> Result<Charge, Refusal> {
+        let _priority = PriorityGuard::begin(&self.user);
+        drop(old);
+        self.wait_until(|| self.has_capacity(bytes).then(|| self.charge(bytes))).await
     }
 
     /// Waits until `attempt` succeeds, for at most the timeout of a reservation.
@@ -441,6 +455,23 @@ fn fits_in_share(bytes: usize, user_bytes: usize, total_bytes: usize, limit: usi
     // the former and subtract from the latter. They are capped at `limit / 4` before they are doubled, so that a
     // request of any size counts as at most half of the budget. Otherwise, a very large one could never fit.
     is_favored || user_bytes + total_bytes + 2 * bytes.min(limit / 4) < available
+}
+
+/// Blocks a user's queue of large reservations until this guard is dropped.
+struct PriorityGuard<'a>(&'a User);
+
+impl<'a> PriorityGuard<'a> {
+    fn begin(user: &'a User) -> Self {
+        user.priority_waiters.fetch_add(1, SeqCst);
+        Self(user)
+    }
+}
+
+impl Drop for PriorityGuard<'_> {
+    fn drop(&mut self) {
+        self.0.priority_waiters.fetch_sub(1, SeqCst);
+        self.0.budget.released.notify_waiters();
+    }
 }
 
 /// Counts a request as waiting until this guard is dropped.

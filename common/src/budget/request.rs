@@ -71,6 +71,7 @@ pub async fn collect(
     let declared = declared.ok_or(BodyError::TooLong)?;
     let mut charge =
         account.reserve(declared * copies).await.map_err(BodyError::Failed)?.in_transfer(true);
+    let mut has_passed_large_queue = charge.bytes() > SMALL_BYTES;
 
     let mut deadline = Instant::now() + BODY_TIMEOUT;
     let mut buffer = Vec::with_capacity(declared);
@@ -92,6 +93,7 @@ pub async fn collect(
             charge.resize(0);
             charge =
                 account.reserve(reserved_bytes).await.map_err(BodyError::Failed)?.in_transfer(true);
+            has_passed_large_queue = reserved_bytes > SMALL_BYTES;
             deadline = Instant::now() + BODY_TIMEOUT;
         }
 
@@ -104,9 +106,15 @@ pub async fn collect(
     let mut charge = charge.in_transfer(false);
     let total = buffer.len() * copies + extra(&buffer);
     if total > charge.bytes() && !account.has_capacity(total - charge.bytes()) {
-        // Nothing is held during the wait, so bodies never wait for each other.
-        charge.resize(0);
-        charge = account.reserve(total).await.map_err(BodyError::Failed)?;
+        // Nothing is charged during the wait, so bodies never wait for each other. A large body must not return to the
+        // end of the queue, because all queued bodies would then be read, and wait in memory without a charge.
+        let reserved = if has_passed_large_queue {
+            account.reserve_with_priority(charge, total).await
+        } else {
+            drop(charge);
+            account.reserve(total).await
+        };
+        charge = reserved.map_err(BodyError::Failed)?;
     }
     charge.resize(total);
     Ok(charge.attach(buffer.into()))

@@ -129,6 +129,23 @@ async fn a_slow_body_is_read_as_long_as_it_makes_progress() {
     ));
 }
 
+#[tokio::test]
+async fn queued_bodies_are_not_read_while_a_complete_one_needs_more_memory() {
+    let account = budget().account("ada", None).for_http();
+    let buffered = AtomicUsize::new(0);
+    let handle = || async {
+        let extra = |_: &[u8]| {
+            assert_eq!(buffered.fetch_add(1, SeqCst), 0, "another body is still in memory");
+            64 * MIB
+        };
+        let _body = collect(Body::from(vec![0; MIB]), MIB, &account, 48, extra).await.unwrap();
+        tokio::task::yield_now().await;
+        buffered.fetch_sub(1, SeqCst);
+    };
+
+    futures::future::join_all((0..4).map(|_| handle())).await;
+}
+
 #[test]
 fn a_request_larger_than_the_budget_leaves_room_for_others() {
     let budget = budget();
