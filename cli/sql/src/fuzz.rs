@@ -1,5 +1,6 @@
 //! The root of a fuzz target for the messages and the parameters that a client sends.
 #![no_main]
+#![allow(clippy::disallowed_methods, reason = "the macro of libFuzzer writes a file")]
 #![expect(dead_code, reason = "the target uses only the decoders and encoders of these modules")]
 
 mod error;
