@@ -154,7 +154,7 @@ fn batch_is_bounded_in_size_memory_and_keys() {
 #[test]
 fn a_lookup_is_charged_for_the_values_that_it_does_not_return() {
     let mut fixture = LogFixture::new();
-    fixture.put(1, 0, "key", 1, &"x".repeat(FULL_BATCH_BYTES));
+    fixture.put(1, 0, "key", 1, &"x".repeat(100_000));
     let store = fixture.store(schemaless_table());
     let projection = Projection::new(store.table().clone(), vec![Output::Time], None).unwrap();
 
@@ -166,7 +166,7 @@ fn a_lookup_is_charged_for_the_values_that_it_does_not_return() {
             ..Default::default()
         };
         let view = store.view_scan(&request, false, 0).unwrap();
-        view.read(&fixture.log, &LimitedMemory(FULL_BATCH_BYTES / 2))
+        view.read(&fixture.log, &LimitedMemory(50_000))
     };
     assert!(matches!(read(256), Err(ReadFailure::NeedsMemory(_))));
     assert!(read(257).is_ok());
