@@ -25,7 +25,7 @@ pub const INVALID_PASSWORD: &str = "28P01";
 /// How long the nameserver that answered last may take before all of them are asked.
 const PREFERRED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a client has presented to log in.
+/// The password or token of a login, if it has one.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Secret {
     None,

@@ -1,4 +1,4 @@
-//! What the limits need from the process in which a session runs.
+//! The interface through which a session's limits lease memory and terminate its process.
 
 use std::fmt;
 

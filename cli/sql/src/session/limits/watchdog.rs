@@ -139,7 +139,7 @@ struct Sample {
     cpu_time: Duration,
 }
 
-/// Decides when a session has had its chance to stop by itself.
+/// Decides when the grace period of an interrupted statement has ended.
 #[derive(Default)]
 struct Grace {
     /// The size at which the session was found to exceed its limits.
