@@ -2,25 +2,18 @@
 //!
 //! DataFusion uses their bits, which separates -0 from 0, and puts a computed NaN before all numbers.
 
-use std::sync::Arc;
-
-use datafusion::arrow::array::Float64Array;
-use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, FieldRef};
-use datafusion::common::cast::as_float64_array;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TransformedResult as _};
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
 use datafusion::logical_expr::{
-    Between, BinaryExpr, ColumnarValue, Expr, ExprSchemable as _, LogicalPlan, Operator,
-    ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
+    Between, BinaryExpr, Expr, ExprSchemable as _, LogicalPlan, Operator,
 };
 use datafusion::optimizer::AnalyzerRule;
 
-use super::accumulators::canonical;
+use super::float_map::FloatMap;
 
-/// Makes floats [`canonical`] where they are compared. The selected values keep their sign.
+/// Makes floats [canonical](FloatMap::Canonical) where they are compared. The selected values keep their sign.
 #[derive(Debug)]
 pub(super) struct OrderFloats;
 
@@ -94,41 +87,8 @@ fn canonicalize<'a>(
 ) -> Result<()> {
     for operand in operands {
         if operand.get_type(schema)?.is_floating() {
-            let function = ScalarUDF::from(Canonical(Signature::any(1, Volatility::Immutable)));
-            *operand = function.call(vec![std::mem::take(operand)]);
+            *operand = FloatMap::Canonical.call(std::mem::take(operand));
         }
     }
     Ok(())
-}
-
-/// The SQL function for [`canonical`]. It has the name and the type of its argument.
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct Canonical(Signature);
-
-impl ScalarUDFImpl for Canonical {
-    fn name(&self) -> &str {
-        "canonical"
-    }
-
-    fn schema_name(&self, arguments: &[Expr]) -> Result<String> {
-        Ok(arguments[0].schema_name().to_string())
-    }
-
-    fn signature(&self) -> &Signature {
-        &self.0
-    }
-
-    fn return_type(&self, argument_types: &[DataType]) -> Result<DataType> {
-        Ok(argument_types[0].clone())
-    }
-
-    fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
-        Ok(Arc::clone(&args.arg_fields[0]))
-    }
-
-    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        let doubles = cast(&call.args[0].to_array(call.number_rows)?, &DataType::Float64)?;
-        let doubles: Float64Array = as_float64_array(&doubles)?.unary(canonical);
-        Ok(ColumnarValue::Array(cast(&doubles, call.return_type())?))
-    }
 }

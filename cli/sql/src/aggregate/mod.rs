@@ -13,6 +13,7 @@ mod accumulators;
 mod arithmetic;
 mod buckets;
 mod exec;
+mod float_map;
 mod float_order;
 mod functions;
 mod input_order;
