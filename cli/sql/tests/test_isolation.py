@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import resource
 import signal
 import socket
 import time
@@ -132,6 +133,26 @@ def test_an_idle_session_returns_its_memory(session: tuple[Connection, int]) -> 
     for _ in range(3):
         connection.execute("SELECT octet_length(repeat('x', 15000000))")
     harness.wait_until("the memory is free", lambda: harness.memory_mib(worker, "RssAnon") < before + 10)
+
+
+def test_a_session_that_cannot_start_gets_the_remedy(cluster: Cluster) -> None:
+    with cluster.sql_server() as server, server.connect("stela") as bystander:
+        pid = server.process.pid
+        soft, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+
+        # A login needs the most file descriptors while it starts its process, so that step fails first.
+        def connect_under_falling_limit() -> None:
+            for limit in range(64, 0, -1):
+                resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, hard))
+                server.connect("stela").close()
+                harness.wait_until("the session has ended", lambda: len(server.workers()) == 1)
+
+        with pytest.raises(psycopg.OperationalError, match=r"cannot start a session.*ulimit -n"):
+            connect_under_falling_limit()
+        assert bystander.execute("SELECT 1").fetchall() == [(1,)]
+
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, (soft, hard))
+        server.connect("stela").close()
 
 
 def test_sessions_end_with_their_server(cluster: Cluster) -> None:
