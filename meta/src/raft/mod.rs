@@ -16,6 +16,7 @@
 //!   the level. [`retain`]: bounding the size of the log.
 //! * [`membership`]: the local view of the group. [`confirm`]: confirming the leadership. [`committed`], [`error`]: the
 //!   outcomes of proposals. [`election_timer`], [`slow_sync`]: avoiding elections on a slow machine.
+//!   [`election_backoff`]: leaving an election to a longer log.
 //! * [`metrics`], [`round_trip`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
 #![allow(clippy::result_large_err)] // openraft's storage error is large
 
@@ -29,6 +30,7 @@ mod compare;
 mod confirm;
 pub mod digest;
 mod diverged;
+mod election_backoff;
 mod election_timer;
 pub mod error;
 pub mod forward;

@@ -11,7 +11,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
@@ -35,6 +35,7 @@ use tonic::{Code, Request, Status};
 use super::addresses::Addresses;
 use super::channels::{Channels, Lane};
 use super::codec;
+use super::election_backoff::ElectionBackoff;
 use super::error::ReadError;
 use super::levels::{LevelReport, PeerLevels};
 use super::machine::Store;
@@ -84,6 +85,7 @@ pub struct Network {
     addresses: Addresses,
     levels: PeerLevels,
     store: Arc<Store>,
+    election_backoff: Arc<ElectionBackoff>,
 }
 
 impl Network {
@@ -95,8 +97,9 @@ impl Network {
         addresses: Addresses,
         levels: PeerLevels,
         store: Arc<Store>,
+        election_backoff: Arc<ElectionBackoff>,
     ) -> Self {
-        Self { sender: Arc::new(sender), channels, addresses, levels, store }
+        Self { sender: Arc::new(sender), channels, addresses, levels, store, election_backoff }
     }
 }
 
@@ -183,8 +186,9 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         let message = codec::vote_request(self.identity(), &rpc);
         let reply =
             client.vote(Self::request(message, &option)).await.map_err(|e| to_rpc_error(&e))?;
-        codec::decode_vote_reply(reply.get_ref())
-            .map_err(|e| Unreachable::new(&Status::from(e)).into())
+        let reply = codec::decode_vote_reply(reply.get_ref())
+            .map_err(|e| Unreachable::new(&Status::from(e)))?;
+        Ok(self.network.election_backoff.on_vote_reply(&rpc, reply, Instant::now()))
     }
 
     async fn full_snapshot(
@@ -337,7 +341,9 @@ mod tests {
         let raft = RaftConfig::default();
         let channels = Channels::new(&raft);
         let addresses = Addresses::default();
-        let network = Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store);
+        let backoff = Arc::new(ElectionBackoff::new(&raft));
+        let network =
+            Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store, backoff);
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
         let mut line = PeerClient { network, target: 2, peer };
 

@@ -19,13 +19,14 @@ use stela_common::fs::{Disk, Recorder};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::Instant;
 
+use super::election_backoff::ElectionBackoff;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::node::settings;
 use super::snapshot::Snapshots;
 use super::tests::owner;
 use super::types::{Entry, Membership, Peer, Raft, Snapshot, TypeConfig, Vote};
-use crate::config::Config;
+use crate::config::{Config, RaftConfig};
 
 /// The role of the sender of a received message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,16 +35,31 @@ enum SenderRole {
     Candidate,
 }
 
-/// Records what members 2 and 3 receive, and grants every request.
-/// The first field is the receiver's node ID, which is recorded with the sender's role and the time of each message.
+/// Decides how the other members answer a vote request.
+type Voter = fn(&VoteRequest<u64>) -> VoteResponse<u64>;
+
+fn grant(request: &VoteRequest<u64>) -> VoteResponse<u64> {
+    VoteResponse::new(request.vote, request.last_log_id, true)
+}
+
+fn reject_with_longer_log(_: &VoteRequest<u64>) -> VoteResponse<u64> {
+    VoteResponse::new(Vote::new_committed(1, 2), Some(log_id(1, 2, 1)), false)
+}
+
+/// Records what members 2 and 3 receive, and accepts all entries.
 #[derive(Clone)]
-struct AcceptingNetwork(u64, UnboundedSender<(u64, SenderRole, Instant)>);
+struct AcceptingNetwork {
+    target: u64,
+    voter: Voter,
+    /// The receiver, the sender's role and the time of each message.
+    messages: UnboundedSender<(u64, SenderRole, Instant)>,
+}
 
 impl RaftNetworkFactory<TypeConfig> for AcceptingNetwork {
     type Network = Self;
 
     async fn new_client(&mut self, target: u64, _: &Peer) -> Self {
-        Self(target, self.1.clone())
+        Self { target, ..self.clone() }
     }
 }
 
@@ -55,7 +71,7 @@ impl RaftNetwork<TypeConfig> for AcceptingNetwork {
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failed> {
-        let _ = self.1.send((self.0, SenderRole::Leader, Instant::now()));
+        let _ = self.messages.send((self.target, SenderRole::Leader, Instant::now()));
         Ok(AppendEntriesResponse::Success)
     }
 
@@ -64,8 +80,8 @@ impl RaftNetwork<TypeConfig> for AcceptingNetwork {
         rpc: VoteRequest<u64>,
         _: RPCOption,
     ) -> Result<VoteResponse<u64>, Failed> {
-        let _ = self.1.send((self.0, SenderRole::Candidate, Instant::now()));
-        Ok(VoteResponse::new(rpc.vote, rpc.last_log_id, true))
+        let _ = self.messages.send((self.target, SenderRole::Candidate, Instant::now()));
+        Ok((self.voter)(&rpc))
     }
 
     async fn full_snapshot(
@@ -90,7 +106,7 @@ struct Member {
 
 impl Member {
     /// Starts member 1 of three with the default settings.
-    async fn start() -> Self {
+    async fn start(voter: Voter) -> Self {
         let (clock_guard, released) = std::sync::mpsc::channel();
         tokio::task::spawn_blocking(move || released.recv());
 
@@ -107,10 +123,10 @@ impl Member {
         let machine =
             Machine::open(dir.path(), snapshots, &log, owner(dir.path()), Arc::new(())).unwrap();
 
-        let (tell, received) = unbounded_channel();
+        let (messages, received) = unbounded_channel();
+        let network = AcceptingNetwork { target: 0, voter, messages };
         let settings = Arc::new(settings(&config).validate().unwrap());
-        let raft =
-            Raft::new(1, settings, AcceptingNetwork(0, tell), log.clone(), machine).await.unwrap();
+        let raft = Raft::new(1, settings, network, log.clone(), machine).await.unwrap();
         Self { raft, received, log, _clock_guard: clock_guard, _dir: dir }
     }
 
@@ -137,7 +153,7 @@ impl Member {
 
 #[tokio::test(start_paused = true)]
 async fn leader_sends_heartbeat_every_150_ms() {
-    let mut leader = Member::start().await;
+    let mut leader = Member::start(grant).await;
     leader.raft.initialize(Member::members()).await.unwrap();
     let mut beat = async || {
         loop {
@@ -159,12 +175,11 @@ async fn leader_sends_heartbeat_every_150_ms() {
 }
 
 /// Returns the time from the last heartbeat until the follower starts an election.
-async fn silence_before_an_election() -> Duration {
-    let mut follower = Member::start().await;
+async fn silence_before_an_election(follower: &mut Member, term: u64) -> Duration {
     let members = Membership::new(vec![(1..=3).collect()], Member::members());
     let first = Entry { log_id: log_id(0, 0, 0), payload: EntryPayload::Membership(members) };
     let heartbeat = AppendEntriesRequest {
-        vote: Vote::new_committed(1, 2),
+        vote: Vote::new_committed(term, 2),
         prev_log_id: None,
         entries: vec![first],
         leader_commit: None,
@@ -180,7 +195,31 @@ async fn silence_before_an_election() -> Duration {
 async fn an_election_begins_between_650_and_900_ms_after_the_last_heartbeat() {
     // The election timeout is random.
     for _ in 0..16 {
-        let wait = silence_before_an_election().await;
+        let mut follower = Member::start(grant).await;
+        let wait = silence_before_an_election(&mut follower, 1).await;
         assert!((650..=910).contains(&wait.as_millis()), "{wait:?}");
     }
+}
+
+/// Lets a member lose an election and follow the winner. Returns how long it waits once the winner is silent.
+async fn silence_after_a_lost_election(voter: Voter) -> Duration {
+    let mut member = Member::start(voter).await;
+    silence_before_an_election(&mut member, 1).await;
+    // This is the vote request to the other member.
+    member.next_message().await;
+
+    silence_before_an_election(&mut member, 3).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn o24_a_lost_election_does_not_delay_the_next_failover() {
+    let openraft_wait = silence_after_a_lost_election(reject_with_longer_log).await;
+    assert!(openraft_wait.as_millis() >= 1400, "O24 no longer applies: {openraft_wait:?}");
+
+    let through_backoff: Voter = |request| {
+        let backoff = ElectionBackoff::new(&RaftConfig::default());
+        backoff.on_vote_reply(request, reject_with_longer_log(request), Instant::now().into_std())
+    };
+    let wait = silence_after_a_lost_election(through_backoff).await;
+    assert!((650..=910).contains(&wait.as_millis()), "{wait:?}");
 }

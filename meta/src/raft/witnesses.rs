@@ -14,7 +14,7 @@
 //!   tablet from an earlier cluster cannot block an election.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use openraft::raft::{VoteRequest, VoteResponse};
@@ -24,6 +24,7 @@ use stela_proto::raft as pb;
 use tokio::time::sleep;
 
 use super::codec;
+use super::election_backoff::ElectionBackoff;
 use super::election_timer::{ElectionTimer, TICK_INTERVAL};
 use super::introduce::PeerReplies;
 use super::node::{RaftNode, RunningMember};
@@ -193,6 +194,7 @@ pub(super) struct Witnesses {
     /// The member does not stand for election before this time.
     postponed_until: Mutex<Instant>,
     timer: Mutex<ElectionTimer>,
+    pub(super) backoff: Arc<ElectionBackoff>,
     evidence: Mutex<WitnessEvidence>,
 }
 
@@ -202,6 +204,7 @@ impl Witnesses {
             ElectionTimer::new(ms(config.election_min_ms), ms(config.heartbeat_ms), Instant::now());
         Self {
             timer: Mutex::new(timer),
+            backoff: Arc::new(ElectionBackoff::new(config)),
             started: Instant::now(),
             last_leader_message: Mutex::default(),
             postponed_until: Mutex::new(Instant::now()),
@@ -231,11 +234,14 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 
             let term = node.log().vote().map_or(0, |vote| vote.leader_id.term);
             let has_timed_out = node.witnesses().timer.lock().tick(term, is_leader, Instant::now());
+            let is_backing_off = node.witnesses().backoff.is_active(Instant::now());
 
             // The lock is held while elections are switched, so that a concurrent postponement is not undone.
             let postponed_until = node.witnesses().postponed_until.lock();
-            let may_stand =
-                objection.is_none() && has_timed_out && *postponed_until <= Instant::now();
+            let may_stand = objection.is_none()
+                && has_timed_out
+                && !is_backing_off
+                && *postponed_until <= Instant::now();
             member.raft.runtime_config().elect(may_stand);
             drop(postponed_until);
 

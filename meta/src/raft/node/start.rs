@@ -37,6 +37,7 @@ impl RaftNode {
             self.addresses.clone(),
             self.levels.clone(),
             self.store.clone(),
+            self.witnesses.backoff.clone(),
         );
 
         self.log.forget_leadership();
