@@ -123,7 +123,8 @@ impl TabletHome {
                 }
             };
             let outcome = runtime.block_on(server);
-            runtime.shutdown_background();
+            // This waits for blocking tasks, which would otherwise use the directory after a restart or its removal.
+            drop(runtime);
             if let Some(outcome) = outcome {
                 let _ = outcome_sender.send(outcome);
             }
@@ -200,6 +201,11 @@ impl RunningTablet {
 impl Drop for RunningTablet {
     fn drop(&mut self) {
         self.kill.cancel();
+
+        // If the directory is removed while the log syncs it, the tablet exits the process of all tests.
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
     }
 }
 
