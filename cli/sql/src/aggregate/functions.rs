@@ -15,6 +15,7 @@ use datafusion::logical_expr::{
 };
 
 use super::accumulators::{Encoded, Encoding};
+use super::collections::cache_size;
 use super::sliding::{Formula, Sliding};
 use super::statistics::stabilize;
 
@@ -35,7 +36,10 @@ impl FunctionRewrite for CorrectAggregates {
     ) -> Result<Transformed<Expr>> {
         let is_window = matches!(expr, Expr::WindowFunction(_));
         let (function, arguments) = match &mut expr {
-            Expr::AggregateFunction(call) => (&mut call.func, &call.params.args),
+            Expr::AggregateFunction(call) => {
+                cache_size(call);
+                (&mut call.func, &call.params.args)
+            }
             Expr::WindowFunction(call) => match &mut call.fun {
                 WindowFunctionDefinition::AggregateUDF(function) => (function, &call.params.args),
                 WindowFunctionDefinition::WindowUDF(_) => return Ok(Transformed::no(expr)),

@@ -7,11 +7,12 @@
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
 //! the same [`float_order`], and casts have PostgreSQL's [`rounding`]. Further rules correct [`statistics`], the
-//! [`input_order`] of aggregates, and the [`patterns`] of regular expressions.
+//! [`input_order`] of aggregates, the cost of [`collections`], and the [`patterns`] of regular expressions.
 
 mod accumulators;
 mod arithmetic;
 mod buckets;
+mod collections;
 mod exec;
 mod float_map;
 mod float_order;
