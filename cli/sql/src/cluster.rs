@@ -18,7 +18,7 @@ use crate::error::SqlError;
 use crate::error::sqlstate::INVALID_AUTHORIZATION;
 
 /// The SQLSTATE of a login that may succeed later.
-const CANNOT_CONNECT_NOW: &str = "57P03";
+pub const CANNOT_CONNECT_NOW: &str = "57P03";
 /// The SQLSTATE of rejected credentials.
 pub const INVALID_PASSWORD: &str = "28P01";
 

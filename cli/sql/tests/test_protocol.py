@@ -269,3 +269,16 @@ def test_a_shutdown_lets_running_statements_finish(cluster: Cluster) -> None:
         assert idle.exchange() == "<57P01>$"
         assert busy.exchange()[-3:] == "]CZ"
         assert server.process.wait(COMMAND_TIMEOUT_SECONDS) == 0
+
+
+def test_a_shutdown_accepts_only_cancel_requests(cluster: Cluster) -> None:
+    with cluster.sql_server() as server, logged_in(server) as idle, logged_in(server) as busy:
+        busy.start_endless_work()
+        server.process.terminate()
+        assert idle.exchange() == "<57P01>$"
+        assert start_once(server) == "<57P03>$"
+
+        assert start_once(server, CANCEL_REQUEST, busy.last_bodies["K"]) == "$"
+        assert busy.exchange().endswith("<57014>Z")
+        assert server.process.wait(COMMAND_TIMEOUT_SECONDS) == 0
+        assert "aborting" not in server.log.read_text()

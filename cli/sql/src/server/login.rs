@@ -17,11 +17,12 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 
 use super::registry::Registration;
 use super::revocation::{Revocation, Revocations};
 use crate::args::Args;
-use crate::cluster::{self, INVALID_PASSWORD, Identity, Secret, Verifier};
+use crate::cluster::{self, CANNOT_CONNECT_NOW, INVALID_PASSWORD, Identity, Secret, Verifier};
 use crate::control::{CancelKey, Login};
 use crate::error::sqlstate::INVALID_AUTHORIZATION;
 use crate::error::{SqlError, sqlstate};
@@ -42,6 +43,7 @@ pub struct Authenticator {
     args: Args,
     tls: Option<Reloaded<ServerConfig>>,
     revocations: Revocations,
+    shutdown: CancellationToken,
 }
 
 /// A connection that has sent its startup packet.
@@ -54,12 +56,12 @@ struct Handshake {
 
 impl Authenticator {
     /// Loads the certificates, without contacting the cluster.
-    pub fn new(args: Args) -> anyhow::Result<Self> {
+    pub fn new(args: Args, shutdown: CancellationToken) -> anyhow::Result<Self> {
         let files = args.listen_cert.as_deref().zip(args.listen_key.as_deref());
         let tls = files.map(|(certificate, key)| load_tls(certificate, key)).transpose()?;
 
         Security::load(&args.anonymous_credentials())?;
-        Ok(Self { args, tls, revocations: Revocations::new() })
+        Ok(Self { args, tls, revocations: Revocations::new(), shutdown })
     }
 
     /// Logs a client in. Returns `None` if it was rejected, or only wanted to cancel a statement.
@@ -135,6 +137,11 @@ impl Authenticator {
         registration: &Registration,
         deadline: Instant,
     ) -> Result<(Login, Revocation), Failure> {
+        if self.shutdown.is_cancelled() {
+            let message = "the server is shutting down; connect again after its restart";
+            return Err(SqlError::new(CANNOT_CONNECT_NOW, message).into());
+        }
+
         let settings = handshake.negotiate_protocol()?;
         let setting = |wanted: &str| {
             settings.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str())

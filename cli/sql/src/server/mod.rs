@@ -69,23 +69,26 @@ pub async fn run(args: Args) -> Result<()> {
 
     // The additional thread lets a new connection displace the oldest pending login.
     let max_threads = usize::from(args.max_connections) + MAX_PENDING_LOGINS + 1;
+    let shutdown = CancellationToken::new();
     let server = Arc::new(Server {
         registry: Arc::new(Registry::new(args.max_connections.into(), args.limits().memory_bytes)),
         write_timeout: args.write_timeout,
-        authenticator: Authenticator::new(args)?,
+        authenticator: Authenticator::new(args, shutdown.clone())?,
         threads: Arc::new(Semaphore::new(max_threads)),
-        shutdown: CancellationToken::new(),
+        shutdown,
     });
     stela_terminal::print_stdout(&format!("listening on {address}\n"));
 
     tokio::select! {
-        () = server.accept_all(listener) => {}
+        () = server.accept_all(&listener) => {}
         signal = next_termination(&mut signals) => tracing::info!(reason = signal.name(), "shutting down"),
     }
 
     server.shutdown.cancel();
     tokio::select! {
-        _ = server.threads.acquire_many(max_threads as u32) => {}
+        // A cancel request arrives on a new connection.
+        () = server.accept_all(&listener) => {}
+        () = server.registry.until_no_sessions() => {}
         _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, next_termination(&mut signals)) => tracing::warn!("aborting running statements"),
     }
     Ok(())
@@ -102,10 +105,10 @@ async fn next_termination(signals: &mut Signals) -> CaughtSignal {
 }
 
 impl Server {
-    async fn accept_all(self: &Arc<Self>, listener: TcpListener) {
+    async fn accept_all(self: &Arc<Self>, listener: &TcpListener) {
         let warnings = RateLimit::new();
         loop {
-            let Err(error) = self.accept(&listener).await else { continue };
+            let Err(error) = self.accept(listener).await else { continue };
             if let Some(suppressed) = warnings.allow() {
                 tracing::warn!(%error, suppressed, "cannot accept a connection; see ulimit -n and ulimit -u");
             }
@@ -149,14 +152,13 @@ impl Server {
         sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
         let stream = TcpStream::from_std(socket.try_clone()?)?;
 
-        let shutdown = self.shutdown.child_token();
         let login = tokio::select! {
             login = Box::pin(self.authenticator.accept(stream, peer.ip(), &registration)) => login?,
             () = registration.until_displaced() => None,
-            () = shutdown.cancelled() => None,
         };
         let Some((login, revocation, reader, writer)) = login else { return Ok(()) };
 
+        let shutdown = self.shutdown.clone();
         let supervisor = Supervisor { login, revocation, registration, shutdown };
         if supervisor.login.is_relayed {
             return Box::pin(supervisor.relay(reader, writer)).await;

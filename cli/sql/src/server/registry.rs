@@ -81,6 +81,17 @@ impl Registry {
         }
     }
 
+    /// Waits until all sessions have ended.
+    pub async fn until_no_sessions(&self) {
+        loop {
+            let closed = self.connection_closed.notified();
+            if self.sessions.lock().is_empty() {
+                return;
+            }
+            closed.await;
+        }
+    }
+
     /// Cancels the running statement of a session. As in PostgreSQL, an unknown key is ignored.
     ///
     /// The call returns once the worker has the request, so that it cannot hit the client's next statement.
