@@ -63,6 +63,29 @@ pub enum Identity {
     Denied(String),
 }
 
+/// The cluster that has answered. A rejection does not name it.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub struct Site {
+    /// The cluster's ID, which is empty if it is unknown.
+    id: String,
+    /// The group that a primary shares with its standbys.
+    group: Option<u64>,
+}
+
+impl Site {
+    /// Records a later answer. Returns false if it is from an unrelated cluster, to which clients do not move.
+    pub fn follow(&mut self, later: Self) -> bool {
+        if later.id.is_empty() {
+            return true;
+        }
+
+        let is_same_group = self.group.is_some() && self.group == later.group;
+        let is_related = self.id.is_empty() || self.id == later.id || is_same_group;
+        *self = later;
+        is_related
+    }
+}
+
 /// Asks the nameservers whose credentials these are.
 ///
 /// Connecting a [`Client`] is no substitute. It retries a rejected password, does not name the owner of a token, and
@@ -80,11 +103,11 @@ impl Verifier {
     }
 
     /// Returns the verdict of the first nameserver that has one.
-    pub async fn identify(&mut self) -> Result<Identity, SqlError> {
+    pub async fn identify(&mut self) -> Result<(Identity, Site), SqlError> {
         if let Some(channel) = self.preferred.clone()
-            && let Ok(Ok(identity)) = timeout(PREFERRED_TIMEOUT, ask(channel)).await
+            && let Ok(Ok(verdict)) = timeout(PREFERRED_TIMEOUT, ask(channel)).await
         {
-            return Ok(identity);
+            return Ok(verdict);
         }
 
         let addresses = self.options.nameservers.iter();
@@ -92,9 +115,9 @@ impl Verifier {
             .map(|address| Box::pin(connect_and_ask(address.trim(), &self.security)))
             .collect();
         let cause = match timeout(self.options.timeout, select_ok(requests)).await {
-            Ok(Ok(((identity, channel), _))) => {
+            Ok(Ok(((verdict, channel), _))) => {
                 self.preferred = Some(channel);
-                return Ok(identity);
+                return Ok(verdict);
             }
             Ok(Err(error)) => error.root_cause().to_string(),
             Err(_) => "timed out".to_owned(),
@@ -110,13 +133,13 @@ impl Verifier {
 async fn connect_and_ask(
     address: &str,
     security: &Security,
-) -> anyhow::Result<(Identity, Channel)> {
+) -> anyhow::Result<((Identity, Site), Channel)> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let channel = security.connect(&endpoint).await?;
     Ok((ask(channel.clone()).await?, channel))
 }
 
-async fn ask(channel: Channel) -> anyhow::Result<Identity> {
+async fn ask(channel: Channel) -> anyhow::Result<(Identity, Site)> {
     let mut nameserver = NameserverClient::new(channel);
     let mut request = Request::new(ClusterRequest::default());
     request.metadata_mut().insert(CALLER_HEADER, MetadataValue::from_static("?"));
@@ -124,17 +147,21 @@ async fn ask(channel: Channel) -> anyhow::Result<Identity> {
     let reply = match nameserver.cluster(request).await {
         Ok(reply) => reply,
         Err(status) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
-            return Ok(Identity::Denied(status.message().to_owned()));
+            return Ok((Identity::Denied(status.message().to_owned()), Site::default()));
         }
         Err(status) => anyhow::bail!("{}", status.message()),
     };
+
+    let cluster = reply.get_ref();
+    let group = cluster.role.as_ref().map(|role| role.group);
+    let site = Site { id: cluster.cluster_id.clone(), group };
 
     // Callers other than users have names in parentheses.
     let caller = reply.metadata().get(CALLER_HEADER);
     match caller.map(|name| String::from_utf8_lossy(name.as_bytes())).as_deref() {
         Some(UNKNOWN_CALLER) => anyhow::bail!("the access policy is not known yet"),
-        Some(name) if !name.starts_with('(') => Ok(Identity::User(name.to_owned())),
-        _ => Ok(Identity::Anonymous),
+        Some(name) if !name.starts_with('(') => Ok((Identity::User(name.to_owned()), site)),
+        _ => Ok((Identity::Anonymous, site)),
     }
 }
 
@@ -142,4 +169,22 @@ async fn ask(channel: Channel) -> anyhow::Result<Identity> {
 pub async fn connect(options: Options, security: Security) -> Result<Client, SqlError> {
     let client = Client::connect_with(options, security).await;
     client.map_err(|error| SqlError::new(CANNOT_CONNECT_NOW, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unrelated_cluster_ends_a_session() {
+        let site = |id: &str, group| Site { id: id.to_owned(), group };
+        let mut current = Site::default();
+
+        assert!(current.follow(site("primary", None)));
+        assert!(current.follow(site("primary", Some(7))));
+        assert!(current.follow(site("standby", Some(7))));
+        assert!(current.follow(Site::default()));
+        assert!(!current.follow(site("other", Some(8))));
+        assert!(!site("old", None).follow(site("new", None)));
+    }
 }

@@ -62,7 +62,8 @@ pub async fn run(args: &Args, sql: &str) -> Result<()> {
     credentials::apply(|name| args.credential(name))?;
     let security = Security::process_default();
     let options = args.client_options();
-    let user = match Verifier::new(options.clone(), security.clone()).identify().await? {
+    let (identity, _) = Verifier::new(options.clone(), security.clone()).identify().await?;
+    let user = match identity {
         Identity::Anonymous => "stela".to_owned(),
         Identity::User(name) => name,
         Identity::Denied(reason) => return Err(SqlError::new(INVALID_PASSWORD, reason).into()),

@@ -171,9 +171,11 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def start_cluster(directory: Path, *flags: str, tablets: int = 1, secure: bool = False) -> Iterator[Cluster]:
+def start_cluster(
+    directory: Path, *flags: str, tablets: int = 1, secure: bool = False, host: str | None = None
+) -> Iterator[Cluster]:
     """Runs a cluster in an existing directory. All servers get the flags. A secure cluster requires TLS and a login."""
-    host = harness.random_loopback_host()
+    host = host or harness.random_loopback_host()
     nameserver = f"{host}:6527"
     tablet_endpoints = [f"{host}:{9527 + number}" for number in range(tablets)]
 

@@ -1,5 +1,6 @@
 """TLS, logins and roles. The rules for clients outside loopback have a unit test in `server/login.rs`."""
 
+import contextlib
 import select
 from pathlib import Path
 from typing import Any
@@ -126,6 +127,18 @@ def test_disabling_authentication_widens_no_session(tmp_path: Path) -> None:
     ):
         cluster.command("access", "off")
         assert_session_ends(connection)
+
+
+def test_a_session_ends_if_its_cluster_is_replaced(tmp_path_factory: pytest.TempPathFactory) -> None:
+    host = harness.random_loopback_host()
+    with contextlib.ExitStack() as stack:
+        with start_cluster(tmp_path_factory.mktemp("old"), host=host) as old:
+            server = stack.enter_context(old.sql_server())
+            connection = stack.enter_context(server.connect("stela"))
+
+        with start_cluster(tmp_path_factory.mktemp("new"), host=host), server.connect("stela") as later:
+            assert_session_ends(connection)
+            assert later.execute("select count(*) from pg_tables").fetchall() == [(0,)]
 
 
 def test_the_server_has_no_credentials(secure_cluster: Cluster) -> None:

@@ -22,7 +22,9 @@ use tokio_util::sync::CancellationToken;
 use super::registry::Registration;
 use super::revocation::{Revocation, Revocations};
 use crate::args::Args;
-use crate::cluster::{self, CANNOT_CONNECT_NOW, INVALID_PASSWORD, Identity, Secret, Verifier};
+use crate::cluster::{
+    self, CANNOT_CONNECT_NOW, INVALID_PASSWORD, Identity, Secret, Site, Verifier,
+};
 use crate::control::{CancelKey, Login};
 use crate::error::sqlstate::INVALID_AUTHORIZATION;
 use crate::error::{SqlError, sqlstate};
@@ -162,7 +164,8 @@ impl Authenticator {
 
         handshake.writer.flush().await?;
         let verifier = self.verifier(&verdict.secret)?;
-        let revocation = self.revocations.watch(&verdict.secret, verdict.identity, verifier);
+        let revocation =
+            self.revocations.watch(&verdict.secret, verdict.identity, verdict.site, verifier);
         let login = Login {
             user,
             secret: verdict.secret,
@@ -190,8 +193,8 @@ impl Authenticator {
     }
 
     async fn identify(&self, secret: Secret) -> Result<Verdict, SqlError> {
-        let identity = self.verifier(&secret)?.identify().await?;
-        Ok(Verdict { secret, identity })
+        let (identity, site) = self.verifier(&secret)?.identify().await?;
+        Ok(Verdict { secret, identity, site })
     }
 
     fn verifier(&self, secret: &Secret) -> Result<Verifier, SqlError> {
@@ -204,6 +207,7 @@ impl Authenticator {
 struct Verdict {
     secret: Secret,
     identity: Identity,
+    site: Site,
 }
 
 impl Handshake {
