@@ -1,6 +1,7 @@
 """TLS, logins and roles. The rules for clients outside loopback have a unit test in `server/login.rs`."""
 
 import contextlib
+import dataclasses
 import select
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,11 @@ def test_tls_is_optional_on_loopback(secure_server: SqlServer, server: SqlServer
     assert not login_error(secure_server, sslmode="verify-full")
     assert not login_error(secure_server, sslmode="disable")
     assert "does not support SSL" in login_error(server, sslmode="require")
+
+
+def test_a_missing_ca_is_reported_before_the_password_is_sent(secure_cluster: Cluster) -> None:
+    with dataclasses.replace(secure_cluster, is_secure=False).sql_server() as server:
+        assert "start stela-sql with --tls-ca" in login_error(server, password=None)
 
 
 def test_a_token_logs_in_as_its_owner(

@@ -156,6 +156,7 @@ impl Authenticator {
         // Authentication can be enabled or disabled at any time, so each login asks whether it needs a password.
         let mut verdict = self.identify(Secret::None).await?;
         if !matches!(verdict.identity, Identity::Anonymous) {
+            check_cluster_transport(&verdict.identity)?;
             check_password_transport(peer, handshake.is_encrypted)?;
             let password = handshake.request_password().await?;
             verdict = self.verify_password(user, password).await?;
@@ -251,6 +252,16 @@ fn load_tls(certificate: &Path, key: &Path) -> Result<Reloaded<ServerConfig>, Fi
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(config)
     })
+}
+
+/// Fails if the cluster has rejected the connection for its lack of TLS, which no password can remedy.
+fn check_cluster_transport(identity: &Identity) -> Result<(), SqlError> {
+    if matches!(identity, Identity::Denied(reason) if reason.contains("only encrypted connections"))
+    {
+        let message = "the cluster requires TLS; start stela-sql with --tls-ca";
+        return Err(SqlError::new(CANNOT_CONNECT_NOW, message));
+    }
+    Ok(())
 }
 
 /// Checks that a password would not cross the network in plaintext.
