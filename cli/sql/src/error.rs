@@ -102,7 +102,11 @@ impl From<Refusal> for SqlError {
             Code::TooLarge => sqlstate::PROGRAM_LIMIT_EXCEEDED,
             Code::InvalidParameter => sqlstate::INVALID_PARAMETER_VALUE,
             Code::Busy | Code::MemoryFull | Code::RateLimited => sqlstate::INSUFFICIENT_RESOURCES,
-            Code::IndexNotFound | Code::IndexFilling | Code::StaleTable | Code::LevelTooLow => {
+            Code::IndexNotFound => {
+                let message = "the indexes of a table changed during the query; run it again";
+                return Self::new(sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE, message);
+            }
+            Code::IndexFilling | Code::StaleTable | Code::LevelTooLow => {
                 sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE
             }
             // Class 08 would make a pool discard its connection to this server, which is still usable.
