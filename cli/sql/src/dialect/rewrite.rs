@@ -1,6 +1,7 @@
 //! Replaces PostgreSQL's syntax with DataFusion's equivalent, and rejects clauses that DataFusion would ignore.
 
 mod copies;
+mod offsets;
 mod positions;
 mod rows;
 mod windows;
@@ -68,6 +69,7 @@ impl VisitorMut for Rewriter {
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
         let definitions = mem::take(&mut select.named_window);
         self.windows = stop_on_error(Windows::new(definitions, &mut self.copies))?;
+        rows::flatten_groups(&mut select.group_by);
         stop_on_error(positions::resolve(select, &mut self.copies))
     }
 
@@ -108,7 +110,7 @@ impl VisitorMut for Rewriter {
         if let Some(replacement) = stop_on_error(rewrite_expr(expr))? {
             *expr = replacement;
         }
-        ControlFlow::Continue(())
+        stop_on_error(offsets::rewrite_default(expr, &mut self.copies))
     }
 }
 

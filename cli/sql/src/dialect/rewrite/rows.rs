@@ -4,7 +4,7 @@ use datafusion::common::{Result, not_impl_err, plan_err};
 use datafusion::sql::sqlparser::ast::BinaryOperator::{
     self, And, Eq, Gt, GtEq, Lt, LtEq, NotEq, Or,
 };
-use datafusion::sql::sqlparser::ast::{Expr, Value};
+use datafusion::sql::sqlparser::ast::{Expr, GroupByExpr, Value};
 
 use super::copies::CopyBudget;
 use super::positional_arguments;
@@ -40,6 +40,20 @@ pub fn rewrite(expr: &mut Expr, copies: &mut CopyBudget) -> Result<Option<Expr>>
         _ => return Ok(None),
     };
     Ok(Some(replacement))
+}
+
+/// Replaces `GROUP BY (a, b)` with `GROUP BY a, b`.
+pub fn flatten_groups(group_by: &mut GroupByExpr) {
+    if let GroupByExpr::Expressions(keys, _) = group_by {
+        *keys = keys.drain(..).flat_map(flatten).collect();
+    }
+}
+
+fn flatten(key: Expr) -> Vec<Expr> {
+    match key {
+        Expr::Tuple(fields) if !fields.is_empty() => fields.into_iter().flat_map(flatten).collect(),
+        other => vec![other],
+    }
 }
 
 fn is_row(expr: &Expr) -> bool {
