@@ -74,6 +74,7 @@ def first_column(connection: Connection, query: str) -> list[object]:
         (r"\l", ["{db} | root | UTF8", "stela | root | UTF8"]),
         (r"\l+", ["{db} | root | UTF8"]),
         (r"\du", ["root |"]),
+        (r"\dp", ["public | orders | table |", "(2 rows)"]),
         (r"\df", ["(0 rows)"]),
         (r"\d orders", [f"{name} | {kind} |" for name, _, kind in COLUMNS]),
         (r"\d+ orders", ['"orders/by_card" btree (card, at DESC) "orders/by_shop" btree (shop, paid, at DESC)']),

@@ -18,11 +18,17 @@ use super::references::calls_function;
 use super::syntax::{builtin_name, expand, first_select, parser, stop_on_error, take};
 
 /// Expressions of particular clients, and their equivalents for our system tables.
-const IDIOMS: [(&str, &str); 5] = [
+const IDIOMS: [(&str, &str); 6] = [
     // psql appends the options of the TOAST table.
     (
         "c.reloptions || array(select 'toast.' || x from pg_catalog.unnest(tc.reloptions) x)",
         "c.reloptions",
+    ),
+    // psql lists the privileges on columns.
+    (
+        "ARRAY(SELECT attname || E':\\n  ' || pg_catalog.array_to_string(attacl, E'\\n  ') \
+         FROM pg_catalog.pg_attribute a WHERE attrelid = c.oid AND NOT attisdropped AND attacl IS NOT NULL)",
+        "ARRAY[]::text[]",
     ),
     // pgJDBC enumerates the columns of an index.
     ("(information_schema._pg_expandarray(i.indkey)).n", "unnest(i.indpositions)"),
