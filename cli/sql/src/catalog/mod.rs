@@ -145,6 +145,7 @@ impl Catalog {
 
         let context = PlanningContext::new(state, providers, snapshot);
         let plan = context.plan(statement, parameter_types)?;
+        dialect::check_subqueries(&plan)?;
         dependencies.is_single_use = needs_listing || context.is_single_use();
         Ok(Planned { column_names: names.of(plan.schema()), plan, dependencies })
     }

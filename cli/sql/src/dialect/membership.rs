@@ -8,7 +8,7 @@ use std::sync::Arc;
 use datafusion::common::tree_node::{Transformed, TransformedResult, TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, not_impl_err};
 use datafusion::config::ConfigOptions;
-use datafusion::logical_expr::expr::{Exists, InSubquery, SetComparison, SetQuantifier};
+use datafusion::logical_expr::expr::{InSubquery, SetComparison, SetQuantifier};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, LogicalPlanBuilder, Operator};
 use datafusion::optimizer::AnalyzerRule;
 
@@ -24,34 +24,12 @@ impl AnalyzerRule for NullAwareMembership {
     fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
         let rewritten = plan.transform_up_with_subqueries(|node| match node {
             LogicalPlan::Filter(_) | LogicalPlan::Join(_) => {
-                node.apply_expressions(reject_correlated_totals)?;
                 node.map_expressions(|predicate| rewrite_predicate(predicate, true))
             }
             _ => Ok(Transformed::no(node)),
         });
         rewritten.data()
     }
-}
-
-/// Rejects tests such as a correlated `EXISTS (SELECT count(*) ...)`. DataFusion groups the aggregate by the correlated
-/// columns, which loses the row that it must return for an empty input.
-fn reject_correlated_totals(predicate: &Expr) -> Result<TreeNodeRecursion> {
-    predicate.apply(|expr| match expr {
-        Expr::Exists(Exists { subquery, .. })
-        | Expr::InSubquery(InSubquery { subquery, .. })
-        | Expr::SetComparison(SetComparison { subquery, .. })
-            if subquery.subquery.exists(|node| Ok(is_correlated_total(node)))? =>
-        {
-            not_impl_err!("a correlated aggregate in EXISTS, IN, ANY or ALL needs GROUP BY; or use a scalar subquery")
-        }
-        _ => Ok(TreeNodeRecursion::Continue),
-    })
-}
-
-fn is_correlated_total(plan: &LogicalPlan) -> bool {
-    let is_total =
-        matches!(plan, LogicalPlan::Aggregate(aggregate) if aggregate.group_expr.is_empty());
-    is_total && !plan.all_out_ref_exprs().is_empty()
 }
 
 /// Rewrites a predicate for which unknown and false have the same effect.

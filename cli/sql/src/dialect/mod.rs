@@ -2,9 +2,10 @@
 //!
 //! [`names`] and [`rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to queries
 //! that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they replace
-//! subqueries with `NULL` or limit them to one row. [`membership`] and [`unsupported`] correct or reject queries for
-//! which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
+//! subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct or
+//! reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 
+mod correlation;
 mod introspection;
 mod membership;
 mod names;
@@ -26,6 +27,7 @@ use datafusion::sql::sqlparser::ast::{self, ExactNumberInfo};
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ident_udf};
 
+pub use self::correlation::check_subqueries;
 pub use self::introspection::Introspection;
 pub use self::names::ColumnNames;
 pub use self::references::{calls_function, table_references};
