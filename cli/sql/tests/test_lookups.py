@@ -50,3 +50,15 @@ def test_the_table_changes(cluster: Cluster, db: str, connection: Connection) ->
     cluster.client.drop_table("t", db=db)
     with pytest.raises(psycopg.errors.UndefinedTable):
         harness.wait_until("the table disappears", lambda: not width())
+
+
+@pytest.mark.parametrize("pushdown", ["on", "off"])
+def test_a_key_can_be_given_as_it_is_printed(cluster: Cluster, db: str, connection: Connection, pushdown: str) -> None:
+    cluster.ns_client("create pairs 0 1 1", db)
+    cluster.ns_client("put pairs abc 1780000000000 found", db)
+    connection.execute(f"SET stela.pushdown = {pushdown}")
+
+    for key in ["'abc'", r"'\x616263'", r"'\x616263'::bytea", r"'\x616263'::text::bytea"]:
+        query = f"SELECT value FROM pairs WHERE key = {key}"
+        assert connection.execute(query).fetchall() == [(b"found",)]
+        assert ("keys=1" in str(connection.execute(f"EXPLAIN {query}").fetchall())) == (pushdown == "on")

@@ -4,13 +4,17 @@
 //! that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they replace
 //! subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct or
 //! reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
+//! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values.
 
+mod coalesce;
 mod correlation;
 mod introspection;
+mod literals;
 mod membership;
 mod names;
 mod references;
 mod rewrite;
+mod strings;
 mod syntax;
 mod time_zone;
 pub mod times;
@@ -23,6 +27,7 @@ use datafusion::common::Result;
 use datafusion::execution::SessionStateBuilder;
 use datafusion::logical_expr::ScalarUDF;
 use datafusion::logical_expr::planner::TypePlanner;
+use datafusion::optimizer::analyzer::function_rewrite::ApplyFunctionRewrites;
 use datafusion::sql::sqlparser::ast::{self, ExactNumberInfo};
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ident_udf};
@@ -46,10 +51,16 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
         format_type::create_format_type_udf(),
         quote_ident_udf::create_parse_ident_udf(),
         ScalarUDF::from(time_zone::AtTimeZone::new()),
+        ScalarUDF::from(coalesce::Coalesce::default()),
     ];
     times::register(&mut builder);
     builder.scalar_functions().get_or_insert_default().extend(functions.map(Arc::new));
-    builder.with_analyzer_rule(Arc::new(membership::NullAwareMembership))
+    builder.analyzer().get_or_insert_default().rules.insert(0, Arc::new(literals::TypeLiterals));
+
+    let strings = ApplyFunctionRewrites::new(vec![Arc::new(strings::CorrectStrings)]);
+    builder
+        .with_analyzer_rule(Arc::new(strings))
+        .with_analyzer_rule(Arc::new(membership::NullAwareMembership))
 }
 
 /// Resolves the type names that DataFusion lacks or understands differently.

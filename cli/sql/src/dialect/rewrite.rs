@@ -355,6 +355,11 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
                 "to_char does not support '{format}'; use a strftime format such as '%Y-%m-%d'"
             );
         }
+        // DataFusion would take `$1` for a group, which only `\1` is in PostgreSQL.
+        ("regexp_replace", [_, _, replacement, ..]) => {
+            **replacement = expand("replace($1, '$', '$$')", &mut [&mut **replacement])?;
+            return Ok(None);
+        }
         ("date", [_]) => "$1::date",
         ("localtimestamp", []) => "now()::timestamp",
         ("mod", [_, _]) => "$1 % $2",

@@ -212,6 +212,8 @@ fn convert(value: &ScalarValue, column_type: &DataType) -> Option<Constant> {
         (DataType::Binary, ScalarValue::Binary(Some(bytes))) => {
             Some(Constant::Text(bytes.clone().into()))
         }
+        // The analyzer must decode such a literal first.
+        (DataType::Binary, _) if value.try_as_str()??.contains('\\') => None,
         (DataType::Utf8 | DataType::Binary, _) => value.try_as_str()?.map(Constant::text),
         (DataType::Date32, ScalarValue::Date32(Some(days))) if PARSABLE_DAYS.contains(days) => {
             Some(Constant::text(Value::Date(*days).text()))

@@ -4,6 +4,7 @@
 //! as null, spells infinity as `inf`, and parses the time zone again for every value.
 
 mod binary;
+mod bytea;
 pub mod parameters;
 mod text;
 pub mod times;

@@ -8,7 +8,7 @@ use postgres_types::{Kind, Type};
 
 use super::binary::NUMERIC_NEGATIVE;
 use super::times::parse_interval;
-use super::{EPOCH_DAYS, EPOCH_MICROS, Format};
+use super::{EPOCH_DAYS, EPOCH_MICROS, Format, bytea};
 use crate::error::{SqlError, sqlstate};
 
 const MAX_ARRAY_ELEMENTS: usize = 100_000;
@@ -61,11 +61,7 @@ fn decode_text(value_type: &Type, data: &[u8]) -> Result<ScalarValue> {
     }
 
     Ok(match (value_type, text.split_once(' ')) {
-        (&Type::BYTEA, _) => match text.strip_prefix("\\x") {
-            Some(digits) => ScalarValue::Binary(Some(hex::decode(digits)?)),
-            None if text.contains('\\') => bail!("it must be in the hex format, such as \\x00ff"),
-            None => ScalarValue::Binary(Some(data.to_vec())),
-        },
+        (&Type::BYTEA, _) => ScalarValue::Binary(Some(bytea::parse(text)?)),
         (&Type::NUMERIC, _) => decode_decimal(text)?,
         (&Type::INTERVAL, _) => ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)),
         // pgJDBC sends a date with an offset, as in `2026-01-15 +01`.

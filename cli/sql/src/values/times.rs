@@ -8,11 +8,16 @@ use datafusion::arrow::compute::kernels::cast_utils::{
 use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano};
 use datafusion::common::{Result, ScalarValue};
 
+use super::bytea;
+
 /// Casts a constant. Parameters and key lookups use this function, so that they agree with the analyzer.
 pub fn cast_constant(value: &ScalarValue, target: &DataType) -> Result<ScalarValue> {
     let corrected = match (value.try_as_str().flatten(), target) {
         (Some(text), DataType::Interval(_)) => {
             Some(ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)))
+        }
+        (Some(text), _) if target.is_binary() => {
+            Some(ScalarValue::Binary(Some(bytea::parse(text)?)))
         }
         (Some(text), _) => complete_timestamp(text, target).map(ScalarValue::from),
         _ => None,

@@ -1,0 +1,137 @@
+//! Gives a quoted literal the type of the values next to it, before DataFusion's type coercion.
+//!
+//! DataFusion would turn the numbers in `CASE WHEN b THEN n ELSE '0' END` into text.
+
+use std::mem;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::tree_node::{Transformed, TransformedResult as _};
+use datafusion::common::{DFSchema, Result};
+use datafusion::config::ConfigOptions;
+use datafusion::functions::expr_fn::{character_length, encode};
+use datafusion::logical_expr::type_coercion::binary::comparison_coercion;
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{
+    Expr, ExprSchemable as _, LogicalPlan, Projection, Union, cast, lit,
+};
+use datafusion::optimizer::AnalyzerRule;
+
+use crate::scan::rewrite_expressions;
+
+#[derive(Debug)]
+pub(super) struct TypeLiterals;
+
+impl AnalyzerRule for TypeLiterals {
+    fn name(&self) -> &str {
+        "type_literals"
+    }
+
+    fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
+        let mut has_new_types = false;
+        let typed = plan.transform_up_with_subqueries(|node| {
+            let schema = merge_schema(&node.inputs());
+            let node = match node {
+                LogicalPlan::Union(union) => type_union(union)?,
+                _ => rewrite_expressions(node, &|expr| Ok(type_operands(expr, &schema)))?,
+            };
+
+            has_new_types |= node.transformed;
+            if has_new_types {
+                node.data.recompute_schema().map(Transformed::yes)
+            } else {
+                Ok(node)
+            }
+        });
+        typed.data()
+    }
+}
+
+/// A text parameter counts too, so that a statement has the same types before and after its values are bound.
+fn is_untyped(expr: &Expr) -> bool {
+    match expr {
+        Expr::Alias(alias) => is_untyped(&alias.expr),
+        Expr::Literal(..) | Expr::Placeholder(_) => {
+            expr.get_type(&DFSchema::empty()).is_ok_and(|data_type| data_type.is_string())
+        }
+        _ => false,
+    }
+}
+
+/// Returns the type that a literal takes next to values of these types, unless DataFusion finds it too.
+fn literal_type(mut peers: impl Iterator<Item = DataType>) -> Option<DataType> {
+    let common = peers.try_fold(DataType::Null, |common, peer| {
+        comparison_coercion(&common, &peer).filter(|_| !peer.is_string())
+    })?;
+    (common.is_numeric() || common == DataType::Boolean).then_some(common)
+}
+
+fn type_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    let operands: Vec<_> = match &mut expr {
+        Expr::Case(case) => {
+            let results = case.when_then_expr.iter_mut().map(|(_, result)| result);
+            results.chain(&mut case.else_expr).map(Box::as_mut).collect()
+        }
+        Expr::ScalarFunction(call) => match (call.func.name(), &mut call.args[..]) {
+            // Coercion would decode the bytes, after which their characters would be counted.
+            ("character_length", [bytes])
+                if bytes.get_type(schema).is_ok_and(|found| found.is_binary()) =>
+            {
+                let digits = character_length(encode(mem::take(bytes), lit("hex")));
+                return Transformed::yes(digits / lit(2_i32));
+            }
+            ("coalesce" | "greatest" | "least" | "nullif" | "make_array", arguments) => {
+                arguments.iter_mut().collect()
+            }
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    };
+
+    let (literals, peers): (Vec<_>, Vec<_>) =
+        operands.into_iter().partition(|operand| is_untyped(operand));
+    if literals.is_empty() {
+        return Transformed::no(expr);
+    }
+    let Some(target) = literal_type(peers.iter().filter_map(|peer| peer.get_type(schema).ok()))
+    else {
+        return Transformed::no(expr);
+    };
+
+    for literal in literals {
+        *literal = cast(mem::take(literal), target.clone());
+    }
+    Transformed::yes(expr)
+}
+
+/// Types the literals that one operand of a union selects by the columns of the other.
+fn type_union(mut union: Union) -> Result<Transformed<LogicalPlan>> {
+    let schemas: Vec<_> = union.inputs.iter().map(|input| input.schema().clone()).collect();
+    let mut is_changed = false;
+
+    for (input, other) in union.inputs.iter_mut().zip(schemas.iter().rev()) {
+        let LogicalPlan::Projection(projection) = input.as_ref() else { continue };
+        let mut columns = projection.expr.clone();
+        for (column, peer) in columns.iter_mut().zip(other.fields()) {
+            if is_untyped(column)
+                && let Some(target) = literal_type([peer.data_type().clone()].into_iter())
+            {
+                let (_, name) = column.qualified_name();
+                *column = cast(mem::take(column).unalias(), target).alias(name);
+            }
+        }
+
+        if columns != projection.expr {
+            *input = Arc::new(LogicalPlan::Projection(Projection::try_new(
+                columns,
+                projection.input.clone(),
+            )?));
+            is_changed = true;
+        }
+    }
+
+    if is_changed {
+        union = Union::try_new_with_loose_types(union.inputs)?;
+    }
+    Ok(Transformed::new_transformed(LogicalPlan::Union(union), is_changed))
+}
