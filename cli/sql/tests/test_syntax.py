@@ -30,6 +30,7 @@ EXPRESSIONS: list[tuple[str, list[object]]] = [
     (r"regexp_replace(k, '(a)', '$1\1')", ["$1a", "$1a", "b", None]),
     ("encode(k::bytea, 'base64')", ["YQ==", "YQ==", "Yg==", None]),
     (r"k::bytea IN ('\x61', '\xff')", [True, True, False, None]),
+    ("count(*) OVER (ORDER BY (i + 32765)::smallint RANGE BETWEEN CURRENT ROW AND 1 FOLLOWING)", [2, 2, 1, 2]),
     ("-n ^ 2", [1, 4, 9, 16]),
     ("(k, i) = (k, i)", [True, None, True, None]),
     ("ROW(k, i) <> ROW('a', 1)", [False, None, True, None]),

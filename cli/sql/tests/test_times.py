@@ -67,6 +67,9 @@ def test_filters(new_york: Connection, predicate: str, parameters: list[object],
         ("(at - d) / 2", "22:37:35.125000"),
         ("d + -interval '1 day 2 hours'", "2026-03-06 22:00:00"),
         ("'2026-03-08 23:00-05'::date", "2026-03-08"),
+        ("(SELECT count(*) FROM generate_series(timestamptz '2026-03-07 02:30', '2026-03-10', '1 day'))", "3"),
+        ("(SELECT count(*) FROM generate_series(timestamptz '2026-12-01 01:30', '2026-10-01', '-1 month'))", "3"),
+        ("coalesce(nullif(at, at), '2026-01-01')", "2026-01-01 00:00:00-05:00"),
         ("'60'::interval", "0:01:00"),
         ("(SELECT max(g) FROM generate_series(date '2026-03-07', '2026-03-09', '1 day') g) - d", "23:00:00"),
         ("(SELECT x FROM (VALUES (interval '1 day'), (interval '36h')) t (x) ORDER BY x LIMIT 1)", "1 day, 0:00:00"),
@@ -87,3 +90,14 @@ def test_computed_bounds_are_pushed_down(new_york: Connection, bound: str) -> No
     plan = str(new_york.execute(f"EXPLAIN SELECT n FROM r WHERE at > {bound}").fetchall())
     assert "start=" in plan
     assert "FilterExec" not in plan
+
+
+def test_a_range_frame_is_exact_or_fails(new_york: Connection) -> None:
+    def counts(frame: str) -> list[int]:
+        query = f"SELECT count(*) OVER (ORDER BY at RANGE {frame}), rank() OVER (ORDER BY at) FROM r ORDER BY n"
+        return [count for count, _ in new_york.execute(query)]
+
+    assert counts("interval '2 days' PRECEDING") == [1, 2, 2, 1]
+    assert counts("BETWEEN CURRENT ROW AND interval '24 hours' FOLLOWING") == [2, 1, 1, 1]
+    with pytest.raises(psycopg.errors.DatetimeFieldOverflow, match="in hours"):
+        counts("BETWEEN CURRENT ROW AND interval '1 day' FOLLOWING")

@@ -107,6 +107,10 @@ impl ContextProvider for PlanningContext<'_> {
             .into_iter()
             .map(|argument| self.evaluate(argument))
             .collect::<Result<Vec<_>>>()?;
+        if let Some(series) = times::calendar_series(name, &arguments)? {
+            return Ok(provider_as_source(Arc::new(series)));
+        }
+
         function
             .create_table_provider_with_args(TableFunctionArgs::new(&arguments, self.state))
             .map(provider_as_source)

@@ -19,7 +19,7 @@ use datafusion::optimizer::AnalyzerRule;
 use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 
 use super::functions::Operation;
-use super::{INTERVAL, has_offset, is_interval};
+use super::{INTERVAL, frames, has_offset, is_interval};
 use crate::scan::rewrite_expressions;
 use crate::values::times::complete_timestamp;
 
@@ -50,6 +50,8 @@ impl AnalyzerRule for CoerceTimes {
                 let schema = merge_schema(&node.inputs());
                 if let LogicalPlan::Sort(sort) = &mut node {
                     normalize_intervals(sort.expr.iter_mut().map(|key| &mut key.expr), &schema);
+                } else if matches!(node, LogicalPlan::Window(_)) {
+                    node = frames::protect(node, &schema)?;
                 }
                 Ok(Transformed::yes(
                     rewrite_expressions(node, &|expr| correct(expr, &schema))?.data,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use chrono::{DateTime, Months, NaiveDateTime, Offset as _, TimeDelta, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::array::{ArrayRef, AsArray as _, Int64Array, IntervalMonthDayNanoArray};
+use datafusion::arrow::compute::kernels::numeric;
 use datafusion::arrow::compute::{cast_with_options, try_binary};
 use datafusion::arrow::datatypes::DataType::{
     self, Date32, Duration, Float64, Int64, Interval, Timestamp,
@@ -39,6 +40,8 @@ pub(super) enum Operation {
     Convert,
     /// Adds an interval to a `timestamptz`.
     Add,
+    /// Returns a `timestamptz` unchanged, but fails if Arrow cannot add an interval to it.
+    CheckBound,
     /// Multiplies an interval by a double.
     Multiply,
     /// Divides an interval by a double.
@@ -70,6 +73,7 @@ impl ScalarUDFImpl for TimeFunction {
         match self.operation {
             Operation::Convert => "convert_time",
             Operation::Add => "add_interval",
+            Operation::CheckBound => "check_frame_bound",
             Operation::Multiply => "multiply_interval",
             Operation::Divide => "divide_interval",
             Operation::Normalize => "normalize_interval",
@@ -97,6 +101,7 @@ impl ScalarUDFImpl for TimeFunction {
         let result = match self.operation {
             Operation::Convert => convert(&first, &self.result_type),
             Operation::Add => add_intervals(&convert(&first, &self.result_type)?, &second()?),
+            Operation::CheckBound => check_bounds(first, &second()?),
             Operation::Multiply | Operation::Divide => {
                 scale_intervals(&first, self.operation, &second()?)
             }
@@ -148,6 +153,15 @@ pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
     cast(&converted, target)
 }
 
+fn check_bounds(times: ArrayRef, offsets: &ArrayRef) -> Result<ArrayRef> {
+    if numeric::add(&times, offsets).is_err() {
+        let message = "a RANGE frame ends at a local time that the clocks skip or repeat; write its length in hours, \
+                       or SET timezone = 'UTC'";
+        return Err(SqlError::new(DATETIME_FIELD_OVERFLOW, message).into());
+    }
+    Ok(times)
+}
+
 fn add_intervals(times: &ArrayRef, steps: &ArrayRef) -> Result<ArrayRef> {
     let Timestamp(unit, Some(zone)) = times.data_type() else {
         return internal_err!("the times have no zone");
@@ -163,7 +177,7 @@ fn add_intervals(times: &ArrayRef, steps: &ArrayRef) -> Result<ArrayRef> {
 }
 
 /// Adds the months and days in the local calendar, and the rest as elapsed time.
-fn add_interval(
+pub(super) fn add_interval(
     mut time: NaiveDateTime,
     step: IntervalMonthDayNano,
     zone: Tz,
@@ -224,7 +238,7 @@ fn micros_to_nanos(micros: f64) -> Option<i64> {
     (micros.round_ties_even() as i64).checked_mul(1000).filter(|_| !micros.is_nan())
 }
 
-fn total_nanos(interval: IntervalMonthDayNano) -> i128 {
+pub(super) fn total_nanos(interval: IntervalMonthDayNano) -> i128 {
     let days = i128::from(interval.months) * DAYS_PER_MONTH + i128::from(interval.days);
     days * NANOS_PER_DAY + i128::from(interval.nanoseconds)
 }

@@ -2,14 +2,17 @@
 //!
 //! Arrow drops a zone by converting to UTC, rejects local times that the clocks skip or repeat, and compares intervals
 //! field by field. The [`planner`] corrects the expressions for which DataFusion finds no type or the wrong one, and
-//! the [`analyzer`] corrects the rest. Both insert calls of [`functions`].
+//! the [`analyzer`] corrects the rest. Both insert calls of [`functions`]. DataFusion also adds intervals in a
+//! [`series`] and in window [`frames`].
 //!
 //! The difference of two timestamps stays an Arrow duration, which DataFusion can sort, sum and average. It becomes an
 //! Arrow interval where it meets one.
 
 mod analyzer;
+mod frames;
 mod functions;
 mod planner;
+mod series;
 
 use std::sync::Arc;
 
@@ -19,6 +22,7 @@ use datafusion::execution::SessionStateBuilder;
 pub use self::analyzer::{coerce_constant, type_series_arguments};
 pub(super) use self::functions::convert;
 pub use self::planner::rewrite_syntax;
+pub use self::series::calendar_series;
 
 const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 
