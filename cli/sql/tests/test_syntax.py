@@ -107,3 +107,18 @@ def test_values(session: Connection, query: str, values: list[object]) -> None:
 def test_errors(session: Connection, query: str, message: str) -> None:
     with pytest.raises(psycopg.Error, match=message):
         session.execute((TABLE + query).encode())
+
+
+@pytest.mark.parametrize(
+    ("expression", "types"),
+    [
+        ("left(k, $1) || substr(k, $2)", ["int4", "int4"]),
+        ("round(n::numeric, $1)", ["int4"]),
+        ("coalesce(i::int, $1)", ["int4"]),
+        ("date_bin($1, now(), $2)", ["interval", "timestamptz"]),
+    ],
+)
+def test_parameters_of_functions_have_types(session: Connection, expression: str, types: list[str]) -> None:
+    assert not session.pgconn.prepare(b"", f"{TABLE} SELECT {expression} FROM r".encode()).error_message
+    description = session.pgconn.describe_prepared(b"")
+    assert [session.adapters.types[description.param_type(n)].name for n in range(description.nparams)] == types

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use datafusion::arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
 use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
+use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan};
 use datafusion::sql::sqlparser::ast;
@@ -38,33 +39,15 @@ pub fn infer(
     plan.apply_with_subqueries(|node| {
         node.apply_expressions(|root| {
             root.apply(|expression| {
-                let (operand, expected) = match (expression, node) {
-                    (Expr::Cast(cast), _) => {
-                        (cast.expr.as_ref(), Some(cast.field.data_type().clone()))
+                for (operand, expected) in expected_types(expression, node) {
+                    let Expr::Placeholder(placeholder) = operand else { continue };
+                    let position =
+                        position(&placeholder.id).ok_or_else(|| missing(&placeholder.id))?;
+                    types.resize(types.len().max(position + 1), None);
+                    if types[position].is_none() {
+                        let inferred = placeholder.field.as_ref().map(|field| field.data_type());
+                        types[position] = expected.as_ref().or(inferred).and_then(postgres_type);
                     }
-                    // This call stands for `element = ANY($1)` and `element <> ALL($1)`.
-                    (Expr::ScalarFunction(call), _)
-                        if call.name() == "array_has" && call.args.len() == 2 =>
-                    {
-                        (&call.args[0], list_type(&call.args[1], node))
-                    }
-                    (Expr::ScalarFunction(call), _)
-                        if call.name() == "to_timestamp" && call.args.len() == 1 =>
-                    {
-                        (&call.args[0], Some(DataType::Float64))
-                    }
-                    (_, LogicalPlan::Limit(_)) => (expression, Some(DataType::Int64)),
-                    _ => (expression, None),
-                };
-                let Expr::Placeholder(placeholder) = operand else {
-                    return Ok(TreeNodeRecursion::Continue);
-                };
-
-                let position = position(&placeholder.id).ok_or_else(|| missing(&placeholder.id))?;
-                types.resize(types.len().max(position + 1), None);
-                if types[position].is_none() {
-                    let inferred = placeholder.field.as_ref().map(|field| field.data_type());
-                    types[position] = expected.as_ref().or(inferred).and_then(postgres_type);
                 }
                 Ok(TreeNodeRecursion::Continue)
             })
@@ -73,9 +56,43 @@ pub fn infer(
     Ok(types.into_iter().map(|data_type| data_type.unwrap_or(DataType::Utf8)).collect())
 }
 
-fn list_type(element: &Expr, node: &LogicalPlan) -> Option<DataType> {
-    let element_type = element.get_type(&merge_schema(&node.inputs())).ok()?;
-    Some(DataType::new_list(postgres_type(&element_type)?, true))
+/// Returns an expression or its operands, each with the type that its context requires.
+fn expected_types<'a>(
+    expression: &'a Expr,
+    node: &LogicalPlan,
+) -> Vec<(&'a Expr, Option<DataType>)> {
+    match (expression, node) {
+        (Expr::Cast(cast), _) => vec![(cast.expr.as_ref(), Some(cast.field.data_type().clone()))],
+        (Expr::ScalarFunction(call), _) => {
+            let arguments = call.args.iter().enumerate();
+            let parameters =
+                arguments.filter(|(_, argument)| matches!(argument, Expr::Placeholder(_)));
+            parameters
+                .map(|(index, parameter)| (parameter, argument_type(call, index, node)))
+                .collect()
+        }
+        (_, LogicalPlan::Limit(_)) => vec![(expression, Some(DataType::Int64))],
+        _ => vec![(expression, None)],
+    }
+}
+
+fn argument_type(call: &ScalarFunction, index: usize, node: &LogicalPlan) -> Option<DataType> {
+    let schema = merge_schema(&node.inputs());
+    let type_of = |argument: &Expr| postgres_type(&argument.get_type(&schema).ok()?);
+
+    match (call.name(), index) {
+        // This call stands for `element = ANY($1)` and `element <> ALL($1)`.
+        ("array_has", 0) => Some(DataType::new_list(type_of(call.args.get(1)?)?, true)),
+        ("to_timestamp", 0) if call.args.len() == 1 => Some(DataType::Float64),
+        ("abs" | "sqrt" | "power" | "ln" | "exp", _) => Some(DataType::Float64),
+        ("left" | "right" | "lpad" | "rpad" | "repeat" | "round" | "trunc", 1)
+        | ("substr", 1 | 2)
+        | ("split_part", 2) => Some(DataType::Int32),
+        ("date_bin", 0) => Some(DataType::Interval(IntervalUnit::MonthDayNano)),
+        ("date_bin", 2) => type_of(&call.args[1]),
+        ("coalesce" | "greatest" | "least" | "nullif", _) => call.args.iter().find_map(type_of),
+        _ => None,
+    }
 }
 
 /// Returns a type that holds every value that a client may send for an inferred type.
