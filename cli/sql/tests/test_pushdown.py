@@ -236,6 +236,8 @@ def test_a_time_with_a_unit_is_a_timestamp(
     assert ids(connection, "SELECT at FROM t WHERE id = 0") == [START]
     check(connection, "SELECT id FROM t WHERE k = 1 AND at >= '2026-01-01 00:00:00.5'", [1, 2], "start=")
     check(connection, "SELECT id FROM t WHERE k = 1 AND at > '1970-02-01'", [0, 1, 2])
+    check(connection, "SELECT id FROM t WHERE at < '9999-12-31'", [0, 1, 2])
+    check(connection, "SELECT id FROM t WHERE at BETWEEN '0001-01-01' AND '9999-12-31'", [0, 1, 2])
 
 
 def test_a_time_without_a_unit_is_an_integer(cluster: Cluster, db: str, connection: Connection) -> None:

@@ -112,7 +112,7 @@ impl Corrector {
                 self.compare(left, *op, right).or_else(|| self.compare(right, op.swap()?, left))
             }
             Expr::Between(Between { expr, negated, low, high })
-                if as_timestamp_cast(expr).is_some() =>
+                if as_timestamp_cast(expr).is_some() || self.operand(expr).is_some() =>
             {
                 let compare = |operator, bound: &Expr| {
                     let plain = binary_expr(expr.as_ref().clone(), operator, bound.clone());
@@ -159,8 +159,15 @@ impl Corrector {
         Some(operand.expr.clone().in_list(possible, *negated))
     }
 
-    /// Returns the timestamp inside a cast that preserves its point in time.
+    /// Returns the timestamp inside a cast that preserves its point in time. A column of nanoseconds has no cast.
     fn operand<'a>(&self, widened: &'a Expr) -> Option<Timestamp<'a>> {
+        if matches!(widened, Expr::Column(_))
+            && let Ok(DataType::Timestamp(unit @ TimeUnit::Nanosecond, zone)) =
+                widened.get_type(self.schema.as_ref())
+        {
+            return Some(Timestamp { expr: widened, unit, zone });
+        }
+
         let cast = as_timestamp_cast(widened)?;
         let DataType::Timestamp(unit, zone) = cast.expr.get_type(self.schema.as_ref()).ok()? else {
             return None;
