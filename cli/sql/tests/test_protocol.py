@@ -65,20 +65,20 @@ class RawClient:
     def exchange(self, *messages: bytes, until: str = "Z") -> str:
         """Returns the replies' tags, with a row as `[value]`, an error as `<SQLSTATE>` and a disconnection as `$`."""
         self.socket.sendall(b"".join(messages))
-        summary = ""
+        summary: list[str] = []
         while header := self.input.read(5):
             tag = chr(header[0])
             body = self.input.read(int.from_bytes(header[1:], "big") - 4)
             self.last_bodies[tag] = body
             if tag == "D":
-                summary += f"[{body[6:].decode()}]"
+                summary.append(f"[{body[6:].decode()}]")
             elif tag == "E":
-                summary += "<" + body.split(b"\0C")[1][:5].decode() + ">"
+                summary.append("<" + body.split(b"\0C")[1][:5].decode() + ">")
             elif tag != "S":
-                summary += tag
+                summary.append(tag)
             if tag == until:
-                return summary
-        return summary + "$"
+                return "".join(summary)
+        return "".join(summary) + "$"
 
     def start_endless_work(self) -> None:
         """Returns while a statement runs. The large first result makes the server flush its buffer."""
