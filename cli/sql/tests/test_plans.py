@@ -21,6 +21,10 @@ RESULTS: dict[str, list[object]] = {
     f"SELECT array_agg(id) FROM {SORTED} GROUP BY id < 3 ORDER BY id < 3": [[3, 4], [2, 1]],
     f"SELECT row_number() OVER () FROM {SORTED} ORDER BY id": [3, 2, 1, 4],
     "SELECT array_agg(id) FROM (SELECT id FROM r ORDER BY id DESC LIMIT 2 OFFSET 1) x": [[3, 2]],
+    "SELECT array_agg(id ORDER BY v) FROM r GROUP BY id < 3 ORDER BY id < 3": [[3, 4], [2, 1]],
+    f"SELECT array_agg(id ORDER BY v DESC) || array_agg(id ORDER BY v) FROM {UNIQUE}": [[4, 1, 2, 3, 3, 2, 1, 4]],
+    "SELECT string_agg(s, ',' ORDER BY v DESC) || string_agg(s, ',' ORDER BY v) FROM r WHERE id > 1": ["7,abab,7"],
+    "SELECT array_agg(DISTINCT id / 2 ORDER BY id / 2 DESC) FROM r": [[2, 1, 0]],
     # One operand protects another.
     "SELECT id FROM r WHERE i <> 0 AND 10 / i > 1": [1],
     "SELECT id FROM r WHERE i > 2 AND 10 / (id - 4) < 0": [2],
