@@ -34,7 +34,9 @@ fn a_tablet_hands_over_its_leaders_before_it_stops() {
     });
     cluster.tablets[1..].iter().for_each(Server::resume);
     let (status, log) = cluster.tablets.remove(0).wait();
-    assert!(status == 0 && !log.contains("timed out"), "{status}: {log}");
+    // At startup, the tablet may have waited for the nameserver.
+    let is_timeout = |line: &str| line.contains("timed out") && !line.contains("first_contact");
+    assert!(status == 0 && !log.lines().any(is_timeout), "{status}: {log}");
     assert_eq!(cluster.led_by(1, "t") + cluster.led_by(2, "t"), 6);
     assert_eq!(cluster.scan("t", "key"), ["value"]);
 }
