@@ -39,8 +39,8 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         CpuOverload => return None,
         Membership | QuorumLoss | MetadataLoss | AddressChange | OpenmldbAcceptance
         | IndexBackfill | RowReplacement => "",
-        OpenmldbImport | OpenmldbFaults | NameserverLatency | EnableSecurity | Authorization
-        | AuthorizationMixed => "",
+        OpenmldbImport | OpenmldbFaults | NameserverLatency | NameserverBandwidth
+        | EnableSecurity | Authorization | AuthorizationMixed => "",
         HostileClients
         | Alerts
         | Runbook

@@ -32,9 +32,9 @@ const BULK_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
-    /// Short Raft and control messages.
+    /// Raft and control messages.
     Control,
-    /// Snapshots.
+    /// Snapshots, and the heartbeats that would queue behind large entries (O25).
     Bulk,
     /// Client requests that are forwarded to the leader.
     Requests,

@@ -16,7 +16,7 @@
 //!   the level. [`retain`]: bounding the size of the log.
 //! * [`membership`]: the local view of the group. [`confirm`]: confirming the leadership. [`committed`], [`error`]: the
 //!   outcomes of proposals. [`election_timer`], [`slow_sync`]: avoiding elections on a slow machine.
-//!   [`election_backoff`]: leaving an election to a longer log.
+//!   [`election_backoff`]: leaving an election to a longer log. [`large_append`]: replicating over a slow link.
 //! * [`metrics`], [`round_trip`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
 #![allow(clippy::result_large_err)] // openraft's storage error is large
 
@@ -35,6 +35,7 @@ mod election_timer;
 pub mod error;
 pub mod forward;
 pub(crate) mod introduce;
+mod large_append;
 pub mod learners;
 pub(crate) mod level_hold;
 pub mod levels;

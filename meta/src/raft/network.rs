@@ -1,8 +1,8 @@
 //! The openraft network implementation, which sends RPCs to the other members.
 //!
 //! **Invariants**
-//! * Every call identifies the cluster, the sender and the receiver's directory. Calls other than snapshots use
-//!   openraft's deadline.
+//! * Every call identifies the cluster, the sender and the receiver's directory. Calls other than snapshots and
+//!   large appends (O25) use openraft's deadline.
 //! * A snapshot transfer has no deadline as long as it makes progress.
 //! * A member that cannot be reached, or that rejects the call's identity, is reported as *unreachable*, so that
 //!   openraft backs off before retrying (O18). After any other error, openraft retries immediately.
@@ -17,8 +17,7 @@ use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use openraft::StorageIOError;
 use openraft::error::{
-    Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError,
-    Unreachable,
+    Fatal, NetworkError, PayloadTooLarge, ReplicationClosed, StreamingError, Unreachable,
 };
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
@@ -37,9 +36,10 @@ use super::channels::{Channels, Lane};
 use super::codec;
 use super::election_backoff::ElectionBackoff;
 use super::error::ReadError;
+use super::large_append::{self, LargeAppend};
 use super::levels::{LevelReport, PeerLevels};
 use super::machine::Store;
-use super::types::{Peer, Snapshot, StorageError, TypeConfig, Vote};
+use super::types::{Peer, RpcError, Snapshot, StorageError, TypeConfig, Vote};
 
 /// The delay before retrying an unreachable member.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
@@ -49,8 +49,6 @@ const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-
-type RpcError = RPCError<u64, Peer, RaftError<u64>>;
 
 /// The identity of the sender of a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -107,7 +105,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
-        PeerClient { network: self.clone(), target, peer: node.clone() }
+        PeerClient { network: self.clone(), target, peer: node.clone(), large_append: None }
     }
 }
 
@@ -116,6 +114,7 @@ pub struct PeerClient {
     network: Network,
     target: u64,
     peer: Peer,
+    large_append: Option<LargeAppend>,
 }
 
 impl PeerClient {
@@ -127,10 +126,57 @@ impl PeerClient {
         self.network.channels.client(&self.network.addresses.endpoint_of(&self.peer), lane)
     }
 
-    fn request<T>(message: T, option: &RPCOption) -> Request<T> {
+    fn request<T>(message: T, deadline: Duration) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(option.hard_ttl());
+        request.set_timeout(deadline);
         request
+    }
+
+    /// Returns an `AppendEntries` call, which starts when it is polled.
+    fn send_append(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+        lane: Lane,
+        deadline: Duration,
+    ) -> impl Future<Output = Result<AppendEntriesResponse<u64>, RpcError>> + use<> {
+        let client = self.client(lane);
+        let entries = rpc.entries.len() as u64;
+        let level = self.network.store.read(|state| state.level);
+        let message = codec::append(self.identity(), rpc, level);
+        let levels = self.network.levels.clone();
+        let target = self.target;
+
+        async move {
+            let mut client = client.map_err(|e| to_rpc_error(&e))?;
+            // The deadline of the request does not cover the wait for a connection.
+            let call = timeout(deadline, client.append_entries(Self::request(message, deadline)));
+            match call.await.map_err(|e| NetworkError::new(&e))? {
+                Ok(reply) => {
+                    let reply = reply.get_ref();
+                    let report =
+                        LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
+                    levels.record(target, report);
+                    codec::decode_append_reply(reply)
+                        .map_err(|e| Unreachable::new(&Status::from(e)).into())
+                }
+                // The message exceeds the receiver's size limit, so make openraft send fewer entries (O19).
+                Err(status) if status.code() == Code::OutOfRange && entries > 1 => {
+                    Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
+                }
+                Err(status) => Err(to_rpc_error(&status)),
+            }
+        }
+    }
+
+    /// Resets the member's election timer through the snapshot lane, which is idle while the member receives entries.
+    fn spawn_heartbeat(&self, vote: Vote, deadline: Duration) {
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        tokio::spawn(self.send_append(&heartbeat, Lane::Bulk, deadline));
     }
 }
 
@@ -155,26 +201,19 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let mut client = self.client(Lane::Control).map_err(|e| to_rpc_error(&e))?;
-        let entries = rpc.entries.len() as u64;
-        let level = self.network.store.read(|state| state.level);
-        let message = codec::append(self.identity(), &rpc, level);
-
-        match client.append_entries(Self::request(message, &option)).await {
-            Ok(reply) => {
-                let reply = reply.get_ref();
-                let report =
-                    LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
-                self.network.levels.record(self.target, report);
-                codec::decode_append_reply(reply)
-                    .map_err(|e| Unreachable::new(&Status::from(e)).into())
-            }
-            // The message exceeds the receiver's size limit, so make openraft send fewer entries (O19).
-            Err(status) if status.code() == Code::OutOfRange && entries > 1 => {
-                Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
-            }
-            Err(status) => Err(to_rpc_error(&status)),
+        if !rpc.entries.is_empty() {
+            self.large_append.take_if(|append| !append.is_retried_by(&rpc));
         }
+        if self.large_append.as_ref().is_some_and(LargeAppend::needs_heartbeat) {
+            self.spawn_heartbeat(rpc.vote, option.hard_ttl());
+        }
+        if !large_append::is_large(&rpc) {
+            return self.send_append(&rpc, Lane::Control, option.hard_ttl()).await;
+        }
+
+        let call = self.send_append(&rpc, Lane::Control, large_append::CALL_TIMEOUT);
+        let append = self.large_append.get_or_insert_with(|| LargeAppend::new(&rpc));
+        append.reply(&rpc, call).await
     }
 
     async fn vote(
@@ -184,8 +223,10 @@ impl RaftNetwork<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<u64>, RpcError> {
         let mut client = self.client(Lane::Control).map_err(|e| to_rpc_error(&e))?;
         let message = codec::vote_request(self.identity(), &rpc);
-        let reply =
-            client.vote(Self::request(message, &option)).await.map_err(|e| to_rpc_error(&e))?;
+        let reply = client
+            .vote(Self::request(message, option.hard_ttl()))
+            .await
+            .map_err(|e| to_rpc_error(&e))?;
         let reply = codec::decode_vote_reply(reply.get_ref())
             .map_err(|e| Unreachable::new(&Status::from(e)))?;
         Ok(self.network.election_backoff.on_vote_reply(&rpc, reply, Instant::now()))
@@ -345,7 +386,7 @@ mod tests {
         let network =
             Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store, backoff);
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
-        let mut line = PeerClient { network, target: 2, peer };
+        let mut line = PeerClient { network, target: 2, peer, large_append: None };
 
         let mut send = async || {
             let image = Box::new(snapshots.lazy_image());

@@ -40,6 +40,8 @@ pub type SnapshotMeta = openraft::SnapshotMeta<u64, Peer>;
 pub type Snapshot = openraft::Snapshot<TypeConfig>;
 /// A storage error, which stops the process (O15).
 pub type StorageError = openraft::StorageError<u64>;
+/// The error of a call to another member.
+pub(super) type RpcError = openraft::error::RPCError<u64, Peer, openraft::error::RaftError<u64>>;
 /// A handle to the running openraft instance.
 pub type Raft = openraft::Raft<TypeConfig>;
 /// openraft's metrics.

@@ -194,6 +194,8 @@ pub enum Drill {
     /// the nameservers are 220 ms apart, and need different timing settings
     #[value(alias = "far-apart")]
     NameserverLatency,
+    /// a metadata change takes a second to cross the links between the nameservers
+    NameserverBandwidth,
     /// a nameserver is killed at every step of a snapshot install, and restarted
     #[value(alias = "installs")]
     SnapshotInstalls,
@@ -402,6 +404,7 @@ impl Drill {
             Self::OpenmldbSpeed => scale::openmldb_speed::run(plan).await?,
             Self::OpenmldbFaults => compatibility::openmldb_faults::run(plan).await?,
             Self::NameserverLatency => faults::nameserver_latency::run(plan).await?,
+            Self::NameserverBandwidth => faults::nameserver_bandwidth::run(plan).await?,
             Self::SlowCopy => faults::slow_copy::run(plan).await?,
             Self::CpuOverload => faults::cpu_overload::run(plan).await?,
             Self::SlowLink => faults::slow_link::run(plan).await?,

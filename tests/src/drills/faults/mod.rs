@@ -21,6 +21,7 @@ pub(super) mod kill_during_operations;
 pub(super) mod kill_during_snapshots;
 pub(super) mod kill_leader;
 pub(super) mod kill_nameserver;
+pub(super) mod nameserver_bandwidth;
 pub(super) mod nameserver_latency;
 pub(super) mod partial_partitions;
 pub(super) mod pause_leader;
