@@ -7,7 +7,7 @@ use stela_meta_state::reply::Reply;
 pub struct Committed<R = Reply> {
     /// The state machine's reply.
     pub reply: R,
-    /// The log index at which the proposal was applied.
+    /// The log index at which the proposal was applied. A retry may get a later index.
     pub index: u64,
 }
 

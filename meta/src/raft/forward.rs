@@ -89,6 +89,12 @@ impl RaftNode {
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<Committed, ProposeError> {
+        if let Some(request) = proposal.request
+            && let Some(committed) = self.reply_to_earlier_attempt(request, deadline).await?
+        {
+            return Ok(committed);
+        }
+
         let Committed { reply: mut replies, index } =
             self.propose_here_until(vec![proposal], deadline).await?;
         // The state machine replies to each command. There is no reply if the entry was applied before the reply was

@@ -8,7 +8,7 @@
 //! * [`log`], [`machine`], [`applied`], [`snapshot`], [`stored`]: storage, and opening it after a restart.
 //! * [`channels`], [`network`], [`service`]: RPCs between nameservers, each of which identifies its sender and
 //!   receiver. [`addresses`]: the current addresses of the members. [`introduce`]: asking peers for their identity.
-//! * [`node`]: the local Raft member. [`propose`], [`forward`], [`coalesce`]: commands and reads.
+//! * [`node`]: the local Raft member. [`propose`], [`forward`], [`retries`], [`coalesce`]: commands and reads.
 //! * [`learners`]: adding nameservers. [`voters`]: choosing the voters. [`witnesses`]: election eligibility.
 //!   [`transfer`]: transferring the leadership. [`recovery`]: recovery from loss of quorum.
 //! * [`compare`], [`digest`]: detecting a state that differs from the other members'. [`diverged`]: detecting a
@@ -48,6 +48,7 @@ pub mod node;
 pub mod propose;
 pub mod recovery;
 pub mod retain;
+mod retries;
 mod round_trip;
 pub mod service;
 mod slow_sync;

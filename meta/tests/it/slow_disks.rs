@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stela_common::fs::{Disk, Recorder};
-use stela_meta::RaftConfig;
+use stela_meta::{ProposeError, RaftConfig};
+use stela_meta_state::command::RequestId;
+use stela_meta_state::reply::Reply;
 
 use crate::nodes::{Nodes, create_database, until};
 
@@ -46,6 +48,27 @@ fn slow_syncs_cause_no_election_and_do_not_delay_the_confirmation_of_leadership(
     assert!(confirmations.iter().all(Result::is_ok), "{confirmations:?}");
     until("all members have the entry", || (0..3).all(|n| nodes.node(n).databases() == ["shop"]));
     assert_eq!([0, 1, 2].map(|n| nodes.node(n).leadership().term), [term; 3]);
+}
+
+#[test]
+fn retries_of_a_slow_proposal_append_no_further_entries() {
+    let (nodes, disks) = start();
+    let leader = nodes.leader();
+    let node = nodes.node(leader);
+    let before = node.propose(create_database("before")).unwrap();
+    let request = Some(RequestId { client: 7, seq: 1 });
+    let propose = || node.run(node.group.propose(create_database("shop"), request));
+
+    (0..3).filter(|n| *n != leader).for_each(|follower| disks[follower].slow(true));
+    let timed_out = propose();
+    disks.iter().for_each(|disk| disk.slow(false));
+    assert_eq!(timed_out, Err(ProposeError::Unknown));
+
+    // The second of these retries arrives after the entry has been applied.
+    assert_eq!(propose().unwrap().reply, Reply::Done);
+    assert_eq!(propose().unwrap().reply, Reply::Done);
+    let after = node.propose(create_database("after")).unwrap();
+    assert_eq!(after.index, before.index + 2);
 }
 
 #[test]

@@ -431,6 +431,13 @@ impl LogStore {
         Ok(entry)
     }
 
+    /// Returns up to `limit` cached entries after `index`, newest first.
+    pub(super) fn cached_after(&self, index: u64, limit: usize) -> Vec<Entry> {
+        let tail = self.inner.tail.lock();
+        let newest = tail.entries.iter().rev().take_while(|slot| slot.id.index > index).take(limit);
+        newest.filter_map(|slot| slot.entry.as_ref()).map(|(entry, _)| entry.clone()).collect()
+    }
+
     /// Reads the entries in `from..to`, up to about `max_bytes`. The first one is returned whatever its size.
     fn entries(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError> {
         let tail = self.inner.tail.lock();
