@@ -1,9 +1,9 @@
 //! Translates PostgreSQL's dialect into what DataFusion can plan.
 //!
-//! [`names`] and [`rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to queries
-//! that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they replace
-//! subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct or
-//! reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
+//! [`names`] and [`mod@rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to
+//! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
+//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct
+//! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 //! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values.
 
 mod coalesce;

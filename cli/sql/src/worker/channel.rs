@@ -1,4 +1,4 @@
-//! A worker's end of its [control](crate::control) socket.
+//! A worker's end of its [control] socket.
 //!
 //! The calls block, because DataFusion reserves memory synchronously. If the server is gone, the worker exits.
 
