@@ -1,12 +1,15 @@
 //! Checks that queries and partial aggregates are sent as in released versions (`docs/internals/compatibility.md`). A
 //! client merges the partial aggregates of tablets that run other versions.
 
+use std::sync::Arc;
+
 use prost::Message as _;
 use stela_golden::{assert_golden_round_trip, since_level};
 use stela_proto::tablet as pb;
 use stela_types::row::{Value, encode};
-use stela_types::schema::{Column, ColumnType};
+use stela_types::schema::{Column, ColumnType, Table};
 
+use crate::scan::{BatchBuilder, Output, Projection};
 use crate::{Aggregator, Query, QueryText};
 
 const FILE: &str = "queries.txt";
@@ -95,4 +98,28 @@ fn packed_buckets_match_the_released_encoding() {
     let samples = since_level(5, |_| vec![("scalars".to_owned(), packed.clone())]);
     let read = |bytes: &[u8]| query.unpack_partials(bytes, &columns).map(|_| bytes.to_vec());
     assert_golden_round_trip(FILE, "PackedBuckets", samples, Vec::clone, read);
+}
+
+#[test]
+fn a_columnar_scan_matches_the_released_encoding() {
+    let mut columns = columns();
+    columns.push(Column { name: "ok".into(), kind: ColumnType::Bool, not_null: false });
+    let table = Table { columns: columns.clone(), ..Table::new("t1", 1, 1) };
+    let outputs = (0..columns.len()).map(Output::Column).chain([Output::Key, Output::Time]);
+    let projection = Projection::new(Arc::new(table), outputs.collect(), None).unwrap();
+
+    let full = [Value::Int(-6), Value::Varchar("hall".into()), Value::Bool(true)];
+    let full = encode(&columns, &full).unwrap();
+    let nulls = encode(&columns, &[const { Value::Null }; 3]).unwrap();
+    let mut batch = BatchBuilder::new(&projection, 10);
+    batch.add_rows(&[(NOW, &full[..]), (17, &nulls[..])], &[b"c1", b"c\xff"]).unwrap();
+    let reply = batch.finish();
+
+    let samples = since_level(5, |_| vec![("request".to_owned(), *projection.to_wire())]);
+    let read = |bytes: &[u8]| pb::Projection::decode(bytes);
+    assert_golden_round_trip(FILE, "Projection", samples, pb::Projection::encode_to_vec, read);
+
+    let samples = since_level(5, |_| vec![("reply".to_owned(), reply.clone())]);
+    let read = |bytes: &[u8]| pb::ScanColumnsReply::decode(bytes);
+    assert_golden_round_trip(FILE, "Columns", samples, pb::ScanColumnsReply::encode_to_vec, read);
 }

@@ -15,8 +15,8 @@ use stela_types::ids::Offset;
 use super::compression::{compress, decompress};
 use crate::tests::released::{FILE, STREAM, markers};
 
-fn history() -> History {
-    markers(4).history(STREAM, Offset(1 << 33))
+fn history(level: u32) -> History {
+    markers(level).history(STREAM, Offset(1 << 33))
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn history_matches_the_released_encoding() {
         let message = pb::History::decode(bytes).map_err(|e| e.to_string())?;
         stela_standby::wire::history(Some(&message)).map_err(|e| e.to_string())
     };
-    let samples = since_level(4, |_| vec![("markers".into(), history())]);
+    let samples = since_level(4, |level| vec![("markers".into(), history(level))]);
     assert_golden_round_trip(FILE, "History", samples, write, read);
 }
 
@@ -55,7 +55,7 @@ fn compare<M: Message + Default + Clone + PartialEq + Debug>(kind: &str, message
 fn compressed_replies_of_a_release_are_read() {
     let offered = |offer| pb::PartitionData { offer: Some(offer), ..Default::default() };
     let entries = pb::PartitionData {
-        history: Some((&history()).into()),
+        history: Some((&history(4)).into()),
         records: Bytes::from(b"record ".repeat(20)),
         watermark_time: 1_700_000_000_000,
         filled_version: 2,

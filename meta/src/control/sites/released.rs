@@ -9,10 +9,12 @@ use stela_meta_state::mirror::Catalog;
 use stela_meta_state::replication::{CatalogVersion, Membership, Replication, Site};
 use stela_proto::{common, standby as pb};
 use stela_standby::generation::{ClusterId, Generation};
+use stela_standby::revisions::Revisions;
 use stela_standby::role::Role;
 use stela_types::access::{ALL, Role as UserRole, User};
+use stela_types::defaults::TableDefaults;
 use stela_types::ids::{StreamId, TableId};
-use stela_types::schema::{Column, ColumnType, Index, Table, TimeUnit, Ttl};
+use stela_types::schema::{Column, ColumnType, Index, SplitCounts, Table, TimeUnit, Ttl};
 
 use super::wire;
 
@@ -68,9 +70,32 @@ fn catalog(with_users: bool) -> Catalog {
     }
 }
 
+/// Returns a catalog with the fields that level 5 added.
+fn catalog_with_history() -> Catalog {
+    let defaults = BTreeMap::from([("partitions".into(), "2".into())]);
+    let defaults = TableDefaults::default().changed(&defaults).unwrap();
+    let mut catalog = Catalog {
+        table_defaults: BTreeMap::from([("db1".into(), defaults)]),
+        revisions: Revisions::new(&[7, u64::MAX - 3]),
+        ..catalog(false)
+    };
+
+    for (stream, table) in &mut catalog.tables {
+        catalog.repairing.insert(*stream);
+        table.ttl_changed = 1_700_000_000_009;
+        table.split = Some(SplitCounts { initial: 4, target: 16 });
+        table.options.split_size_mb = 4096;
+    }
+    catalog
+}
+
 #[test]
 fn catalog_matches_the_released_encoding() {
-    let samples = |_| vec![("users".into(), catalog(true)), ("tables".into(), catalog(false))];
+    let samples = |level| {
+        let mut samples = vec![("users".into(), catalog(true)), ("tables".into(), catalog(false))];
+        samples.extend((level >= 5).then(|| ("history".into(), catalog_with_history())));
+        samples
+    };
     let write = |catalog: &Catalog| wire::encode_catalog(catalog).encode_to_vec();
     let read = |bytes: &[u8]| {
         let message = pb::Catalog::decode(bytes).map_err(|e| e.to_string())?;

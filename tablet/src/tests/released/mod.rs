@@ -32,6 +32,7 @@ use stela_standby::history::Marker;
 use stela_types::history::{Before, IndexBefore};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, StreamId, TableId};
 use stela_types::level::Level;
+use stela_types::put_rows;
 use stela_types::schema::{
     Column, ColumnType, Hidden, Index, Options, Replace, Table, TimeUnit, Ttl, TtlKind,
 };
@@ -390,6 +391,29 @@ fn the_entries_of_requests() {
     assert_golden_round_trip::<_, Infallible>(FILE, "Request", samples, Clone::clone, |entry| {
         Ok(entry.to_vec())
     });
+}
+
+#[test]
+fn the_packed_rows_of_a_put() {
+    let dimension = |index, key| pb::Dimension { index, key: Bytes::from_static(key) };
+    let dimensions = vec![dimension(0, b"c1"), dimension(300, b"c1|\xff")];
+    let rows = vec![
+        pb::Row { time: NOW, dimensions, value: Bytes::from_static(b"value") },
+        pb::Row { time: 17, dimensions: vec![dimension(0, b"c2")], value: Bytes::new() },
+    ];
+
+    let write = |rows: &Vec<pb::Row>| put_rows::Rows::new(rows, &[]).pack().to_vec();
+    let message = |row: put_rows::Row<'_>| {
+        let dimensions = row
+            .dimensions
+            .map(|it| pb::Dimension { index: it.index, key: Bytes::copy_from_slice(it.key) });
+        let value = Bytes::copy_from_slice(row.value);
+        pb::Row { time: row.time, dimensions: dimensions.collect(), value }
+    };
+    let read =
+        |bytes: &[u8]| Ok::<_, Infallible>(put_rows::Rows::new(&[], bytes).map(message).collect());
+    let samples = since_level(5, |_| vec![("rows".into(), rows.clone())]);
+    assert_golden_round_trip(FILE, "PackedRows", samples, write, read);
 }
 
 /// Compares the file that `write` produces, and the value that `read` parses, with the released recording.
