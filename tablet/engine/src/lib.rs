@@ -119,7 +119,6 @@
 
 pub mod entry;
 pub mod expiry;
-#[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod flush;
 pub mod format;

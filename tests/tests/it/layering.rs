@@ -7,58 +7,11 @@ mod tests;
 mod tokens;
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
-use serde::Deserialize;
 use stela_common::fs;
 
-/// The output of `cargo metadata`.
-#[derive(Deserialize)]
-struct Workspace {
-    workspace_root: PathBuf,
-    packages: Vec<Package>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    manifest_path: PathBuf,
-    targets: Vec<Target>,
-}
-
-#[derive(Deserialize)]
-struct Target {
-    src_path: PathBuf,
-}
-
-impl Workspace {
-    fn load() -> Self {
-        let metadata = cargo(&["metadata", "--no-deps", "--format-version=1"]);
-        serde_json::from_str(&metadata).expect("valid metadata")
-    }
-
-    fn is_under(&self, package: &Package, folder: &str) -> bool {
-        package.manifest_path.starts_with(self.workspace_root.join(folder))
-    }
-}
-
-impl Package {
-    /// Returns the root files of the library and the binaries.
-    fn crate_roots(&self) -> impl Iterator<Item = &Path> {
-        let source_dir = self.manifest_path.with_file_name("src");
-        let roots = self.targets.iter().map(|target| target.src_path.as_path());
-        roots.filter(move |root| root.starts_with(&source_dir))
-    }
-}
-
-fn cargo(args: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO"));
-    command.args(args).arg("--frozen").current_dir(env!("CARGO_MANIFEST_DIR"));
-    let output = command.output().expect("cargo starts");
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
+use super::workspace::{Package, Workspace, cargo};
 
 /// Asserts that building `package` alone builds none of the `forbidden` crates.
 ///

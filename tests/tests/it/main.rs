@@ -3,8 +3,10 @@
 mod compatibility;
 mod docs;
 mod drills;
+mod features;
 mod interleavings;
 mod layering;
 mod scripts;
 mod slots;
 mod time_limit;
+mod workspace;
