@@ -38,6 +38,7 @@ impl Cluster {
         command
             .args(server_args(server.role.word(), &server.endpoint, &nameservers, &server.dir))
             .args(server.zone.map(|zone| format!("--zone={zone}")))
+            .args(self.timeouts.flags(server.role))
             .args(&server.extra.flags)
             .envs(server.extra.environment.iter().map(|(name, value)| (name, value)));
         if self.faults {

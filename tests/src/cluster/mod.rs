@@ -27,7 +27,7 @@ use stela_proto::tablet::tablet_client::TabletClient;
 use stela_test_support::process::hide_user_cluster;
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::setup::{ExtraSettings, Setup};
+pub use self::setup::{ExtraSettings, Setup, Timeouts};
 use crate::faults;
 use crate::net::Net;
 use crate::truthfulness::{Audit, RECOVERY_REPORT_TIMEOUT};
@@ -83,6 +83,7 @@ pub struct Cluster {
     nameservers: String,
     net: Option<Net>,
     ip: [u8; 3],
+    timeouts: Timeouts,
     faults: bool,
     fault_sequence: u64,
     /// The check that the cluster reports its health truthfully.
@@ -190,6 +191,7 @@ impl Cluster {
             nameservers,
             net,
             ip: [a, b, c],
+            timeouts: setup.timeouts,
             faults: setup.faults || setup.power,
             fault_sequence: 0,
             audit: Audit::register(ip.to_string()),

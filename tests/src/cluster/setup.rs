@@ -3,6 +3,32 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use super::Role;
+
+/// The timeouts with which the servers of a cluster detect failures.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Timeouts {
+    /// Timeouts so long that a busy machine causes no election or failover. A killed server is still detected quickly,
+    /// by its closed port.
+    #[default]
+    Generous,
+    /// The defaults of the product, for a drill that is about timing. Releases before 0.3 lack the flags for the others.
+    Production,
+}
+
+impl Timeouts {
+    /// Returns the flags that select these timeouts for a server.
+    pub(super) fn flags(self, role: Role) -> &'static [&'static str] {
+        match (self, role) {
+            (Self::Production, _) => &[],
+            (Self::Generous, Role::Nameserver) => {
+                &["--nameserver_round_trip_ms=200", "--tablet_heartbeat_timeout=5000"]
+            }
+            (Self::Generous, Role::Tablet) => &["--replica_lag_ms=5000", "--slow_follower_ms=2500"],
+        }
+    }
+}
+
 /// Additional settings of a server.
 #[derive(Clone, Default, Debug)]
 pub struct ExtraSettings {
@@ -33,6 +59,8 @@ pub struct Setup {
     pub faults: bool,
     /// Enables fault injection and simulated power loss, for which every server records its unsynced changes.
     pub power: bool,
+    /// The timeouts of all servers, including those that are added later. Their additional flags take precedence.
+    pub timeouts: Timeouts,
     /// Additional settings of every nameserver.
     pub nameserver: ExtraSettings,
     /// Additional settings of every tablet.
@@ -40,22 +68,10 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Lengthens the timeouts that detect failures, so that a busy machine causes no election or failover. Use it in
-    /// drills that are not about timing. A killed server is still detected quickly, by its closed port.
+    /// Returns the default configuration with the product's own timeouts.
     #[must_use]
-    pub fn with_generous_timeouts(mut self) -> Self {
-        let nameserver = ["--nameserver_round_trip_ms=200", "--tablet_heartbeat_timeout=5000"];
-        self.nameserver.flags.extend(nameserver.map(String::from));
-        self.tablet.flags.push("--replica_lag_ms=5000".into());
-        self.tolerating_stragglers()
-    }
-
-    /// Keeps followers in sync that a busy machine delays briefly. Use it in drills that expect exact leaders or
-    /// operations.
-    #[must_use]
-    pub fn tolerating_stragglers(mut self) -> Self {
-        self.tablet.flags.push("--slow_follower_ms=2500".into());
-        self
+    pub fn production() -> Self {
+        Self { timeouts: Timeouts::Production, ..Self::default() }
     }
 }
 
@@ -71,6 +87,7 @@ impl Default for Setup {
             old_tablet: None,
             faults: false,
             power: false,
+            timeouts: Timeouts::default(),
             nameserver: ExtraSettings::default(),
             tablet: ExtraSettings::default(),
         }

@@ -25,6 +25,7 @@ pub use self::compatibility::upgrade::other_version::{binary as release_binary, 
 pub use self::compatibility::upgrade::standbys::REQUIRED_LEVEL as STANDBY_LEVEL;
 pub use self::sizes::Sizes;
 pub use crate::check::Outcome;
+use crate::cluster::Setup;
 use crate::history::History;
 use crate::truthfulness;
 
@@ -290,6 +291,12 @@ impl Plan {
         History::begin(dir, &name, seed)
     }
 
+    /// Returns the default cluster of a drill that measures throughput or latency. A timed run measures the product's own
+    /// timeouts, and an untimed one must tolerate a busy machine.
+    fn measuring_setup(&self) -> Setup {
+        if self.enforce_time_limits { Setup::production() } else { Setup::default() }
+    }
+
     /// Returns whether to inject another fault, given that `done` faults have been injected in `elapsed`.
     /// `default_seconds` is the drill's default duration. The first fault is always injected.
     fn should_continue(&self, done: usize, elapsed: Duration, default_seconds: u64) -> bool {
@@ -324,6 +331,11 @@ impl Drill {
                 | Self::SlowCopy
                 | Self::SplitCost
         )
+    }
+
+    /// Returns whether the short form of the drill runs the binary of a release before the previous one.
+    pub fn needs_earlier_releases(self) -> bool {
+        matches!(self, Self::Split | Self::AuthorizationMixed | Self::OpenmldbFaults)
     }
 
     /// Runs the drill that `plan` names, prints its progress, and returns the verdict.

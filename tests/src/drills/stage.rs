@@ -19,7 +19,7 @@ use super::promise::Promise;
 use super::stall_probe::StallProbe;
 use super::{Outcome, Plan};
 use crate::check;
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, Timeouts};
 use crate::drills::compatibility::upgrade::other_version;
 use crate::history::{History, StoredHistory};
 use crate::workload::{
@@ -74,6 +74,13 @@ pub struct StageConfig {
     pub two_groups: bool,
 }
 
+impl StageConfig {
+    /// Returns the default configuration with the product's own timeouts.
+    pub fn production() -> Self {
+        Self { setup: Setup::production(), ..Self::default() }
+    }
+}
+
 impl Stage {
     /// Starts the cluster, creates the tables, and starts the load.
     ///
@@ -85,7 +92,9 @@ impl Stage {
             .ok()
             .map(|name| other_version::binary(&name))
             .transpose()?;
-        let cluster = Cluster::start(&Setup { old_tablet: old, ..config.setup.clone() }).await?;
+        let timeouts = if old.is_some() { Timeouts::Production } else { config.setup.timeouts };
+        let setup = Setup { old_tablet: old, timeouts, ..config.setup.clone() };
+        let cluster = Cluster::start(&setup).await?;
         let client = cluster.client().await?;
 
         let replicas = u32::try_from(config.setup.tablets.min(3))?;

@@ -27,10 +27,7 @@ pub const LATE_KEY_PREFIX: &str = "too late";
 pub async fn restore_and_import(level: Level) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     pack::unpack(&golden::path(&format!("{}/{ARCHIVE}", level.name())), dir.path())?;
-    let cluster = Cluster::start(
-        &Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts(),
-    )
-    .await?;
+    let cluster = Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: None, dir: dir.path().to_owned() };
     let calls = http::session(&cluster.servers[1].endpoint).await?;

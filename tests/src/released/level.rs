@@ -40,7 +40,7 @@ impl Level {
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
         let zones: &[&str] = if self >= Self(4) { &level_4::manage::ZONES } else { &[] };
         let mut cluster = Cluster::prepare(
-            &Setup { nameservers: 1, tablets, zones, ..Setup::default() }.with_generous_timeouts(),
+            &Setup { nameservers: 1, tablets, zones, ..Setup::default() },
             self.address_suffix(1)?,
         )?;
         if self >= Self(2) {
@@ -59,8 +59,7 @@ impl Level {
 
     /// Configures a primary and its standby, at the addresses that the released servers had.
     pub fn standby_pair(self) -> Result<[Cluster; 2]> {
-        let setup =
-            Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts();
+        let setup = Setup { nameservers: 1, tablets: 1, ..Setup::default() };
         let prepare = |number| Cluster::prepare(&setup, self.address_suffix(number)?);
         Ok([prepare(2)?, prepare(3)?])
     }

@@ -22,8 +22,7 @@ const FILLER: &str = "filler";
 
 /// Writes both backups into `dir`, using a cluster of its own.
 pub async fn record(dir: &Path) -> Result<()> {
-    let mut setup =
-        Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts();
+    let mut setup = Setup { nameservers: 1, tablets: 1, ..Setup::default() };
     setup.tablet.flags.push("--log_keep_mb=1".into());
     setup.tablet.environment.push((crate::SHORT_SEGMENTS_VARIABLE.into(), "1".into()));
     let cluster = Cluster::start(&setup).await?;

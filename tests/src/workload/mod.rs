@@ -7,10 +7,11 @@
 //! * [`tally`] has the statistics that a drill inspects while they run.
 //! * [`mod@read_back`] reads all rows back.
 //! * [`replication`] waits until every partition is fully replicated, and [`level`] until a format level is active.
-//! * [`tables`] creates the workload's tables, and [`bulk`] fills other tables.
+//! * [`tables`] creates the workload's tables, [`bulk`] fills other tables, and [`digest`] checks those.
 //! * [`jobs`] runs operator jobs.
 
 mod bulk;
+mod digest;
 mod jobs;
 mod level;
 mod load;
@@ -20,6 +21,7 @@ mod tables;
 mod tally;
 
 pub use bulk::fill;
+pub use digest::RowDigest;
 pub use jobs::run_job;
 pub use level::{await_level, await_supported_level};
 pub use load::{Load, LoadOptions};

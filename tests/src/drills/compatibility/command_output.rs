@@ -125,8 +125,7 @@ const MASKED_COLUMNS: [&str; 14] = [
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let mut cluster =
-        Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
+    let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
     let work_dir = tempfile::tempdir()?;

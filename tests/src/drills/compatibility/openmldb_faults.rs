@@ -345,7 +345,7 @@ impl Drill {
 async fn check_old_servers(dir: &std::path::Path) -> Result<()> {
     println!("\nthe servers run the first release");
     let program = Some(other_version::binary(FIRST_RELEASE)?);
-    let cluster = Cluster::start(&Setup { program, ..Setup::default() }).await?;
+    let cluster = Cluster::start(&Setup { program, ..Setup::production() }).await?;
     let import = import(cluster.nameservers(), dir, "old", &[])?;
     CommandOutput::wait_for(import).await?.expect(1, "upgrade all servers")?;
     let tables = cluster.client().await?.tables(DB).await?;

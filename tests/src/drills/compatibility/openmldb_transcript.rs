@@ -39,7 +39,7 @@ const MASKED_COLUMNS: [&str; 10] = [
 ];
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let mut cluster = Cluster::start(&Setup::default().tolerating_stragglers()).await?;
+    let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     create_table(&client, "flow", 2, 3).await?;
     await_fully_replicated(&client, Duration::from_secs(30)).await?;

@@ -30,7 +30,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     }
 
     println!("{OTHER} is not set: a rolling restart, no upgrade");
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
     let rounds = plan.rounds.unwrap_or(usize::MAX);
     let mut pauses: Vec<(String, Duration)> = Vec::new();
 

@@ -31,7 +31,7 @@ const EXPIRING_ROWS: u64 = 20;
 const MAX_WRITE_PAUSE: Duration = Duration::from_millis(1500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { faults: true, ..Setup::default() };
+    let setup = Setup { faults: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let expiring = put_expiring_rows(&stage).await?;
     let initial_epochs = epochs(&stage).await?;

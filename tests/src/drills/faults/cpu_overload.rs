@@ -47,7 +47,7 @@ impl Drop for BusyLoops {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let parties = LoadOptions { writers: 32, readers: 16, ..LoadOptions::default() };
-    let stage = Stage::start(plan, StageConfig { parties, ..StageConfig::default() }).await?;
+    let stage = Stage::start(plan, StageConfig { parties, ..StageConfig::production() }).await?;
     let seconds = plan.seconds.unwrap_or(DEFAULT_SECONDS);
     let first_term = raft_term(&stage.client).await?;
 

@@ -38,7 +38,7 @@ struct Measurements {
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { faults: true, ..Setup::default() };
+    let setup = Setup { faults: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
 
     let mut measurements = Measurements::default();

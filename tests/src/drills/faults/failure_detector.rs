@@ -26,7 +26,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let cluster = Cluster::start(&Setup::default()).await?;
+    let cluster = Cluster::start(&Setup::production()).await?;
     let scenario = Box::pin(run_scenario(&cluster)).await;
     Ok(verdict::conclude(plan, cluster, scenario))
 }

@@ -20,7 +20,7 @@ const ISOLATED_CLIENT_GROUP: u8 = 3;
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { links: true, ..Setup::default() };
+    let setup = Setup { links: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let client = stage.cluster.client_of(ISOLATED_CLIENT_GROUP, Duration::from_secs(60)).await?;
     let table = client.table(DB, TABLES[0]).await?;

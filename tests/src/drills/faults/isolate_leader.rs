@@ -30,7 +30,7 @@ const MINORITY_CLIENT_GROUP: u8 = 1;
 const MAX_TIME_TO_REJECT: Duration = Duration::from_millis(2500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { links: true, ..Setup::default() };
+    let setup = Setup { links: true, ..Setup::production() };
     let config = StageConfig { setup, two_groups: true, ..StageConfig::default() };
     let mut stage = Stage::start(plan, config).await?;
     let phase_duration = Duration::from_secs(plan.max_fault_seconds.unwrap_or(8));

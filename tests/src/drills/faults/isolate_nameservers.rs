@@ -23,7 +23,7 @@ const MAX_FAILOVER_GAP: Duration = Duration::from_millis(3200);
 const MAX_WRITE_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { links: true, ..Setup::default() };
+    let setup = Setup { links: true, ..Setup::production() };
     let stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let isolation_time = Duration::from_secs(plan.max_fault_seconds.unwrap_or(8));
     let nameservers: Vec<Party> =

@@ -16,7 +16,7 @@ use crate::drills::{Outcome, Plan};
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
     let mut recovery_times = Gaps::default();
     let mut rounds = 0;
     while plan.should_continue(rounds, stage.elapsed(), 30) {

@@ -15,7 +15,7 @@ use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
 
     let mut gaps = Gaps::default();
     let mut rounds = 0;

@@ -17,7 +17,7 @@ const MIN_KILL_INTERVAL: Duration = Duration::from_secs(5);
 const DOWNTIME: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
 
     let mut gaps = Gaps::default();
     let mut kills = 0;

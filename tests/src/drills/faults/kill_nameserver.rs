@@ -31,7 +31,7 @@ struct CatalogHistory {
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
     let catalog = Arc::new(Mutex::new(CatalogHistory::default()));
     let stop = CancellationToken::new();
     let client = stage.cluster.client().await?;

@@ -19,7 +19,7 @@ const COLUMN_NAME_BYTES: usize = 250;
 const MIN_TRANSFER_TIME: Duration = Duration::from_millis(900);
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let cluster = Cluster::start(&Setup { links: true, tablets: 1, ..Setup::default() }).await?;
+    let cluster = Cluster::start(&Setup { links: true, tablets: 1, ..Setup::production() }).await?;
     let client = cluster.client().await?;
     client.create_table(NewTable::new("narrow").partitions(1).replicas(1)).await?;
     let count_takeovers = || cluster.log_lines_containing("became controller").len();

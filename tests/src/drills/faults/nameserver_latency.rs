@@ -19,7 +19,7 @@ const ROUND_TRIP_FLAG: &str = "--nameserver_round_trip_ms=";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let setup = Setup { links: true, tablets: 1, ..Setup::default() };
+    let setup = Setup { links: true, tablets: 1, ..Setup::production() };
     let mut cluster = Cluster::start(&setup).await?;
     let nameservers = cluster.servers_with_role(Role::Nameserver);
     let parties: Vec<Party> = nameservers.iter().copied().map(Party::Server).collect();

@@ -32,7 +32,7 @@ enum Fault {
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { links: true, ..Setup::default() };
+    let setup = Setup { links: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let fault_duration =
         Duration::from_secs(plan.max_fault_seconds.unwrap_or(16)).max(SETTLE_TIME * 2);

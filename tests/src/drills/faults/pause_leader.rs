@@ -15,7 +15,7 @@ use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
     let max_pause_secs = plan.max_fault_seconds.unwrap_or(8);
 
     let mut gaps = Gaps::default();

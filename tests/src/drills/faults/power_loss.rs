@@ -21,7 +21,7 @@ use crate::faults::Cut;
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { power: true, ..Setup::default() };
+    let setup = Setup { power: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
 
     let mut recovery_times = Gaps::default();

@@ -44,7 +44,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     use Scenario::*;
 
     let config = StageConfig {
-        setup: Setup { links: true, ..Setup::default() },
+        setup: Setup { links: true, ..Setup::production() },
         options: Options { min_insync: 2, ..Options::default() },
         ..StageConfig::default()
     };

@@ -2,15 +2,15 @@
 //! copy is made from the leader's log, and the second from a snapshot. Meanwhile, another table is written across the
 //! same links. Each link has one deep queue for all its connections.
 //!
-//! Pass: the other table keeps its in-sync sets, its p99 put latency is at most three times that without a copy, and the
-//! copy uses at least a third of the link.
+//! Pass: the new replica has every row. The other table keeps its in-sync sets, its p99 put latency is at most three
+//! times that without a copy, and the copy uses at least a third of the link.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use rand::{Rng as _, SeedableRng as _};
 use stela_client::{Client, TableHandle};
-use stela_proto::nameserver::{PartitionRow, TableName};
+use stela_proto::nameserver::{PartitionRow, ShowTimelineRequest, TableName};
 
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
@@ -19,7 +19,9 @@ use crate::drills::{Outcome, Plan, verdict};
 use crate::net::{Flow, Party, between};
 use crate::truthfulness::observe;
 use crate::wait::until_ok;
-use crate::workload::{DB, await_fully_replicated, create_table, fill, key_per_partition};
+use crate::workload::{
+    DB, RowDigest, await_fully_replicated, create_table, fill, key_per_partition,
+};
 
 const BYTES_PER_SECOND: u32 = 12_500_000;
 const LARGE_TABLE: &str = "archive";
@@ -58,7 +60,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         }
 
         let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
-        let setup = Setup { links: true, nameservers: 1, tablet, ..Setup::default() };
+        let setup = Setup { links: true, nameservers: 1, tablet, ..plan.measuring_setup() };
         let cluster = Cluster::start(&setup).await?;
         let promises = Box::pin(copy_under_load(plan, &cluster, source)).await;
         outcome = outcome.max(verdict::conclude(plan, cluster, promises));
@@ -69,7 +71,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Result<Vec<Promise>> {
     let client = cluster.client_of(0, REPLICATION_TIMEOUT).await?;
     let live = create_table(&client, LIVE_TABLE, 3, 3).await?;
-    let copied_bytes = fill_large_table(plan, &client).await?;
+    let written = fill_large_table(plan, &client).await?;
+    let copied_bytes = written.rows() * ROW_BYTES as u64;
     if source == Source::Snapshot {
         client.admin().make_snapshot(large_table(), 0).await?;
     }
@@ -98,6 +101,7 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
         measure_puts(&client, &live, &mut copying).await?;
     }
     let copy_time = started.elapsed();
+    verify_replica(&client, target, written).await?;
 
     let idle_p99 = idle.quantile(990);
     let p99 = copying.quantile(990);
@@ -121,19 +125,34 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
     ])
 }
 
-/// Creates the table that is copied, and returns the size of its rows. Random values cannot be compressed.
-async fn fill_large_table(plan: Plan, client: &Client) -> Result<u64> {
+/// Makes the new replica the leader, and reads all of its rows.
+async fn verify_replica(client: &Client, endpoint: &str, written: RowDigest) -> Result<()> {
+    let tid = client.table(DB, LARGE_TABLE).await?.tid();
+    until_ok("the new replica leads", REPLICATION_TIMEOUT, async || {
+        if !client.admin().leads(tid, 0, endpoint).await? {
+            client.admin().hand_over(tid, 0, endpoint).await?;
+            bail!("{endpoint} does not lead yet");
+        }
+        Ok(())
+    })
+    .await?;
+    written.verify(client, LARGE_TABLE, "").await
+}
+
+/// Creates the table that is copied, and returns the digest of its rows. Random values cannot be compressed.
+async fn fill_large_table(plan: Plan, client: &Client) -> Result<RowDigest> {
     let table = create_table(client, LARGE_TABLE, 1, 1).await?;
     let count = plan.sizes.copied_mb * 1_000_000 / ROW_BYTES as u64;
     let mut random = rand::rngs::StdRng::seed_from_u64(plan.seed);
 
+    let mut written = RowDigest::default();
     let rows = (0..count).map(|n| {
         let mut value = vec![0; ROW_BYTES];
         random.fill_bytes(&mut value);
-        table.plain(format!("key-{n}"), value, 1)
+        written.row(&table, format!("key-{n}"), value, 1)
     });
     fill(client, &table, rows, ROWS_PER_REQUEST).await?;
-    Ok(count * ROW_BYTES as u64)
+    Ok(written)
 }
 
 /// Waits until the snapshot, if any, is complete, and the tablets have stopped writing.
@@ -171,7 +190,11 @@ async fn measure_puts(client: &Client, live: &TableHandle, latencies: &mut Gaps)
     }
 
     let in_sync = in_sync_replicas(client, LIVE_TABLE).await?;
-    ensure!(in_sync == 9, "only {in_sync} of the 9 replicas of the other table are in sync");
+    if in_sync != 9 {
+        let filter = ShowTimelineRequest { kinds: vec!["in-sync".into()], ..Default::default() };
+        let events = client.admin().show_timeline(&filter).await?.events;
+        bail!("only {in_sync} of the 9 replicas of the other table are in sync: {events:#?}");
+    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(10);
 const LATENCY_TOLERANCE: Duration = Duration::from_millis(25);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { faults: true, ..Setup::default() };
+    let setup = Setup { faults: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
 
     let mut rounds = 0;

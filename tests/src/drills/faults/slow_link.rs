@@ -28,7 +28,7 @@ const REPLY_BYTES: usize = 1_000_000;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let cluster =
-        Cluster::start(&Setup { links: true, nameservers: 1, ..Setup::default() }).await?;
+        Cluster::start(&Setup { links: true, nameservers: 1, ..Setup::production() }).await?;
     let client = cluster.client_of(0, TIMEOUT).await?;
     create_table(&client, "large", 1, 3).await?;
     await_fully_replicated(&client, TIMEOUT).await?;

@@ -25,7 +25,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const TRAILING_WRITES: usize = 500;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
     let mut pauses = Gaps::default();
     while plan.should_continue(pauses.len(), stage.elapsed(), 60) {
         let max_delay_us = MAX_DELAYS_US[pauses.len() % MAX_DELAYS_US.len()];

@@ -19,7 +19,7 @@ use crate::net::{Flow, Party, between};
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(15);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { links: true, ..Setup::default() };
+    let setup = Setup { links: true, ..Setup::production() };
     let mut stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let all_parties: Vec<Party> =
         (0..stage.cluster.servers.len()).map(Party::Server).chain([Party::Clients(0)]).collect();

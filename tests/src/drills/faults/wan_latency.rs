@@ -72,7 +72,7 @@ async fn start_clusters(launchers: &[PathBuf; 2], flags: &[String]) -> Result<[C
             tablets: servers,
             address: Some(wan::address(site)),
             program: Some(launchers[site].clone()),
-            ..Setup::default()
+            ..Setup::production()
         };
         setup.nameserver.flags.extend_from_slice(flags);
         setup.tablet.flags.extend_from_slice(flags);

@@ -80,7 +80,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         "prometheus is not on the PATH: install the Debian package prometheus"
     );
 
-    let mut cluster = Cluster::start(&Setup { faults: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::start(&Setup { faults: true, ..Setup::production() }).await?;
     let client = cluster.client().await?;
     let table = create_table(&client, "watched", 4, 3).await?;
     create_table(&client, UNREPLICATED_TABLE, 3, 1).await?;
@@ -213,7 +213,7 @@ async fn raise_thresholds(rules: &str, alerts: &mut AlertTracker) -> Result<()> 
 /// Adds a standby that can never create its tables, waits for the alert, and removes the standby.
 async fn add_standby_without_tablets(client: &Client, alerts: &mut AlertTracker) -> Result<()> {
     let mut standby =
-        Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
+        Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::production() }).await?;
     standby.audit.allow_broken_end("the standby must lag, so its only tablet stays down");
     standby.kill(standby.servers_with_role(Role::Tablet)[0])?;
     let add = AddStandby {

@@ -81,7 +81,7 @@ pub(crate) async fn run_with_azure(plan: Plan) -> Result<Outcome> {
 }
 
 async fn back_up_and_restore(plan: Plan, location: &Location) -> Result<Outcome> {
-    let mut cluster = Cluster::start(&Setup::default().with_generous_timeouts()).await?;
+    let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     let table = create_readings_table(&client).await?;
 
@@ -394,8 +394,7 @@ async fn restore_and_verify(
     written: &BTreeMap<String, WriteTimes>,
     restore_points: &RestorePoints,
 ) -> Result<Vec<String>> {
-    let mut cluster =
-        Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
+    let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
     let time = restore_time.to_string();
     let args = ["restore", "--from", &location.url, "--schedule", "--at", &time];
     let mut interrupted = stela_command(cluster.nameservers(), location, &args)?;

@@ -72,7 +72,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let flags = vec!["--log_keep_mb=1".to_owned()];
     let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
     let setup = Setup { nameservers: 1, tablets: 1, tablet, ..Setup::default() };
-    let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+    let cluster = Cluster::start(&setup).await?;
     let promises = Box::pin(back_up_and_restore(&cluster)).await;
     Ok(verdict::conclude(plan, cluster, promises))
 }

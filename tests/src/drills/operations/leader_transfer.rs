@@ -15,7 +15,7 @@ use crate::drills::{Outcome, Plan};
 use crate::workload::DB;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut stage = Stage::start(plan, StageConfig::default()).await?;
+    let mut stage = Stage::start(plan, StageConfig::production()).await?;
     let mut gaps = Gaps::default();
     let mut switches = 0;
     let admin = stage.client.admin();

@@ -40,8 +40,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tablets: u32 = if plan.rounds == Some(1) { 2 } else { 3 };
-    let mut setup = Setup { nameservers: 1, tablets: tablets as usize, ..Setup::default() }
-        .with_generous_timeouts();
+    let mut setup = Setup { nameservers: 1, tablets: tablets as usize, ..Setup::default() };
     setup.tablet.flags.push("--threads=1".into());
     let config = StageConfig {
         setup: setup.clone(),

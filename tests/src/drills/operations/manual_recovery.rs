@@ -73,7 +73,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 async fn run_case(plan: Plan, procedure: Procedure, work: Work) -> Result<Outcome> {
     let mut setup = Setup { nameservers: 1, tablets: 4, ..Setup::default() };
     setup.tablet.flags.push("--snapshot_transfer_mb_s=1".into());
-    let mut cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+    let mut cluster = Cluster::start(&setup).await?;
 
     let name = format!("{procedure:?} during {work:?}");
     let result = run_scenario(&mut cluster, plan.seed, procedure, work).await;

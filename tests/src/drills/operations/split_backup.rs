@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { nameservers: 1, tablets: 2, ..Setup::default() };
-    let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+    let cluster = Cluster::start(&setup).await?;
     let promises = Box::pin(split_and_restore(&cluster)).await;
     Ok(verdict::conclude(plan, cluster, promises))
 }

@@ -4,8 +4,9 @@
 //! The table is backed up twice: right after it is loaded, while the tablets still flush and merge, and again when they
 //! are idle. `--stored-mb` sets its size.
 //!
-//! Pass: both backups and the restore are each at least half as fast as `dd`, and the first backup at most doubles the
-//! 99th percentile of put latency. The latency during the second backup is only reported.
+//! Pass: the restored table has every row. The first backup at most doubles the 99th percentile of put latency. The
+//! second backup and the restore are each at least half as fast as `dd` was just before them. The throughput of the
+//! first backup is only reported, because flushes and merges take a share of the disk that `dd` has to itself.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use anyhow::{Context as _, Result, ensure};
 use stela_client::{Client, TableHandle};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Role, Setup, stela};
+use crate::cluster::{Cluster, Role, stela};
 use crate::drills::{Outcome, Plan};
 use crate::truthfulness::observe;
-use crate::workload::{DB, await_fully_replicated, create_table, fill};
+use crate::workload::{DB, RowDigest, await_fully_replicated, create_table, fill};
 
 const TABLE: &str = "large";
 const VALUE_BYTES: usize = 1 << 10;
@@ -27,7 +28,9 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of writers that run during the backup.
 const WRITERS: u64 = 4;
 const PUT_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the latency of puts is measured before a backup. An untimed run only reports it, and takes a tenth of that.
 const BASELINE_DURATION: Duration = Duration::from_secs(20);
+const MAX_DD_MB: u64 = 4_000;
 /// The tablets count as idle if they read and write less than `MAX_IDLE_BYTES` in this period.
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 const MAX_IDLE_BYTES: u64 = 8 << 20;
@@ -54,10 +57,8 @@ impl BackupTiming {
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let mb = plan.sizes.stored_mb;
-    let disk = measure_disk_throughput(home.path(), mb.min(4_000)).await?;
-    println!("dd writes {disk:.0} MB/s");
 
-    let cluster = Cluster::start(&Setup::default()).await?;
+    let cluster = Cluster::start(&plan.measuring_setup()).await?;
     let client = cluster.client().await?;
     create_table(&client, TABLE, 12, 1).await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
@@ -65,32 +66,37 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     let started = Instant::now();
     let rows = mb * 1_000_000 / VALUE_BYTES as u64;
-    let row = |n: u64| table.plain(format!("key{}", n % 10_000), random_value(), 1 + n);
+    let mut written = RowDigest::default();
+    let row = |n: u64| written.row(&table, format!("key{}", n % 10_000), random_value(), 1 + n);
     fill(&client, &table, (0..rows).map(row), 64).await?;
     println!("{mb} MB in {rows} rows written in {:.1?}", started.elapsed());
 
     let first_dir = tempfile::tempdir()?;
-    let first_location = first_dir.path().to_string_lossy();
-    let busy = measure_backup(&cluster, &client, &table, &first_location, mb).await?;
-    busy.print("beside flushes and merges", disk);
+    let first_location = first_dir.path().to_string_lossy().into_owned();
+    let busy = measure_backup(&cluster, &client, &table, &first_location, plan).await?;
+    drop(first_dir);
 
     await_idle_tablets(&cluster).await?;
+    let disk = measure_disk_throughput(home.path(), mb).await?;
+    busy.print("beside flushes and merges", disk);
     let location = home.path().to_string_lossy().into_owned();
-    let idle = measure_backup(&cluster, &client, &table, &location, mb).await?;
+    let idle = measure_backup(&cluster, &client, &table, &location, plan).await?;
     idle.print("of idle tablets", disk);
     ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
     drop(client);
     drop(cluster);
 
-    let cluster = Cluster::start(&Setup::default()).await?;
+    let cluster = Cluster::start(&plan.measuring_setup()).await?;
+    await_idle_tablets(&cluster).await?;
+    let restore_disk = measure_disk_throughput(home.path(), mb).await?;
     let restore = ["restore", "--from", &location, "--nameservers", cluster.nameservers()];
     let restored = mb as f64 / time_stela_command(&restore).await?.as_secs_f64();
-    println!("restore: {restored:.0} MB/s, {:.2} of the disk", restored / disk);
+    println!("restore: {restored:.0} MB/s, {:.2} of the disk", restored / restore_disk);
     let client = cluster.client().await?;
     await_fully_replicated(&client, REPLICATION_TIMEOUT).await?;
+    written.verify(&client, TABLE, "key").await?;
 
-    let slowest = busy.mb_per_second.min(idle.mb_per_second).min(restored);
-    let is_fast_enough = slowest >= disk / 2.0;
+    let is_fast_enough = idle.mb_per_second >= disk / 2.0 && restored >= restore_disk / 2.0;
     let is_latency_ok = busy.backup_p99 <= busy.baseline_p99 * 2;
     Ok(if is_fast_enough && is_latency_ok || !plan.enforce_time_limits {
         Outcome::Pass
@@ -99,21 +105,23 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     })
 }
 
-/// Backs up `mb` megabytes of rows to an empty location, and measures the puts before and during the backup.
+/// Backs up the table to an empty location, and measures the puts before and during the backup.
 async fn measure_backup(
     cluster: &Cluster,
     client: &Client,
     table: &Arc<TableHandle>,
     location: &str,
-    mb: u64,
+    plan: Plan,
 ) -> Result<BackupTiming> {
-    let baseline = tokio::time::sleep(BASELINE_DURATION);
+    let baseline =
+        if plan.enforce_time_limits { BASELINE_DURATION } else { BASELINE_DURATION / 10 };
+    let baseline = tokio::time::sleep(baseline);
     let ((), baseline_p99) = with_concurrent_puts(client, table, baseline).await?;
 
     let create = ["backup", "create", "--to", location, "--nameservers", cluster.nameservers()];
     let backup = time_stela_command(&create);
     let (elapsed, backup_p99) = with_concurrent_puts(client, table, backup).await?;
-    let mb_per_second = mb as f64 / elapsed?.as_secs_f64();
+    let mb_per_second = plan.sizes.stored_mb as f64 / elapsed?.as_secs_f64();
     Ok(BackupTiming { mb_per_second, baseline_p99, backup_p99 })
 }
 
@@ -157,6 +165,7 @@ fn random_value() -> Vec<u8> {
 
 /// Measures the throughput of the disk in MB/s by writing one large file with `dd`.
 async fn measure_disk_throughput(dir: &Path, mb: u64) -> Result<f64> {
+    let mb = mb.min(MAX_DD_MB);
     let file = dir.join("dd");
     let mut dd = Command::new("dd");
     dd.arg("if=/dev/zero").arg(format!("of={}", file.display()));
@@ -167,7 +176,9 @@ async fn measure_disk_throughput(dir: &Path, mb: u64) -> Result<f64> {
     let seconds = started.elapsed().as_secs_f64();
 
     stela_common::fs::remove(&stela_common::fs::Disk::real(), &file)?;
-    Ok(mb as f64 / seconds)
+    let mb_per_second = mb as f64 / seconds;
+    println!("dd writes {mb_per_second:.0} MB/s");
+    Ok(mb_per_second)
 }
 
 async fn time_stela_command(args: &[&str]) -> Result<Duration> {

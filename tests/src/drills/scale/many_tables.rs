@@ -29,7 +29,7 @@ const MAX_FAILOVER_ENTRIES: f64 = 50.0;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tables = plan.rounds.unwrap_or(DEFAULT_TABLES);
-    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let mut cluster = Cluster::start(&Setup::production()).await?;
     let client = cluster.client().await?;
     create_table(&client, "first", 1, 3).await?;
 

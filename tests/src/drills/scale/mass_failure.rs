@@ -30,7 +30,7 @@ const NAMESERVER_PAUSE: Duration = Duration::from_secs(15);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let setup = Setup { tablets: 0, ..Setup::default() };
+    let setup = Setup { tablets: 0, ..Setup::production() };
     let cluster = Cluster::start(&setup).await?;
     let nameservers = cluster.nameservers().to_owned();
     let address = nameservers.split(':').next().context("no nameserver")?.parse()?;

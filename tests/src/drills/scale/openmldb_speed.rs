@@ -1,14 +1,15 @@
 //! Imports a table of four partitions from OpenMLDB's files, and then imports the same rows from Parquet for
 //! comparison.
 //!
-//! Pass: the OpenMLDB import, including its verification of all rows, is at least half as fast as the Parquet import
-//! and uses less than 1 GiB of memory.
+//! Pass: both tables have all rows. The OpenMLDB import, including its verification of them, is at least half as fast
+//! as the Parquet import and uses less than 1 GiB of memory.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use stela_client::{ColumnType, NewTable};
+use futures::TryStreamExt as _;
+use stela_client::{ColumnType, NewTable, TableHandle};
 use stela_common::fs;
 use stela_openmldb::rows::Value;
 use stela_openmldb::survey::{Column, DataType, Index, Ttl};
@@ -16,7 +17,7 @@ use stela_stand_in::write::{Writer, table};
 use stela_types::route::partition_of;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Setup, stela};
+use crate::cluster::{Cluster, stela};
 use crate::drills::{Outcome, Plan};
 
 const PARTITIONS: u32 = 4;
@@ -26,7 +27,7 @@ const MAX_MEMORY_KIB: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let cluster = Cluster::start(&Setup::default()).await?;
+    let cluster = Cluster::start(&plan.measuring_setup()).await?;
     let dir = cluster.root().join("openmldb");
     let file = cluster.root().join("rows.parquet");
     let rows = plan.sizes.imported;
@@ -45,6 +46,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     cluster.client().await?.create_table(parquet_table).await?;
     let (parquet_time, _) = measure(&cluster, "import --table=again", &file).await?;
 
+    let client = cluster.client().await?;
+    for (db, name) in [("db", "moved"), ("", "again")] {
+        let stored = count_rows(&*client.table(db, name).await?).await?;
+        ensure!(stored == rows, "the table {name} has {stored} of {rows} rows");
+    }
+
     let ratio = parquet_time.as_secs_f64() / openmldb_time.as_secs_f64();
     println!(
         "{rows} rows from OpenMLDB: {openmldb_time:.1?} and {} MiB; from Parquet: {parquet_time:.1?}; \
@@ -56,6 +63,11 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     } else {
         Outcome::Fail
     })
+}
+
+async fn count_rows(table: &TableHandle) -> Result<u64> {
+    let batches = table.scan_columns().select(["at"]).await?;
+    Ok(batches.try_fold(0, async |rows, batch| Ok(rows + batch.rows as u64)).await?)
 }
 
 fn write_openmldb_files(dir: &Path, rows: u64) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Measures what a split from 4 to 32 partitions costs without faults, for a table of `--split-rows` rows and for one of
 //! a tenth of that. Each row has its own key, which is the most work for a split.
 //!
-//! Pass: no write pauses for 250 ms, and the median pause does not grow with the table. The runs and manifests of each
+//! Pass: both tables keep their rows. No write pauses for 250 ms, and the median pause does not grow with the table. The runs and manifests of each
 //! tablet stay below 1.3 times their original size. After a `scaleout` from three to six tablets, each holds about half
 //! of that size, and at most twice the necessary operations have run.
 
@@ -21,7 +21,7 @@ use stela_types::split::KeySpace;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Role, Setup};
+use crate::cluster::{Cluster, Role};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stall_probe::StallProbe;
@@ -29,7 +29,7 @@ use crate::drills::{Outcome, Plan, verdict};
 use crate::site;
 use crate::truthfulness::observe;
 use crate::wait::until_ok;
-use crate::workload::{DB, await_fully_replicated, create_table, fill};
+use crate::workload::{DB, RowDigest, await_fully_replicated, create_table, fill};
 
 const INITIAL_PARTITIONS: u32 = 4;
 const FINAL_PARTITIONS: u32 = 32;
@@ -44,7 +44,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let mut cluster = Cluster::start(&plan.measuring_setup()).await?;
     let scenario = Box::pin(measure(&mut cluster, plan.sizes.split_rows)).await;
     Ok(verdict::conclude(plan, cluster, scenario))
 }
@@ -52,12 +52,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Promise>> {
     let client = cluster.client().await?;
     let mut promises = Vec::new();
-    let small = load_table(cluster, &client, "small", rows / 10).await?;
+    let (small, small_rows) = load_table(cluster, &client, "small", rows / 10).await?;
     let small_pause = split(cluster, &client, &small, &mut promises).await?;
     await_unshared(cluster, &small).await?;
 
     // The sampling covers the split and the merges that follow it.
-    let large = load_table(cluster, &client, "large", rows).await?;
+    let (large, large_rows) = load_table(cluster, &client, "large", rows).await?;
     let dirs = tablet_dirs(cluster);
     let tid = large.tid();
     let original_bytes = DiskUse::of(&dirs[0], tid).bytes as f64;
@@ -86,6 +86,9 @@ async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Promise>> {
         job.done
     );
     promises.push(Promise::new(operations, job.done <= 2 * NECESSARY_OPERATIONS));
+
+    small_rows.verify(&client, small.name(), "key").await?;
+    large_rows.verify(&client, large.name(), "key").await?;
     Ok(promises)
 }
 
@@ -95,15 +98,16 @@ async fn load_table(
     client: &Client,
     name: &str,
     rows: u64,
-) -> Result<Arc<TableHandle>> {
+) -> Result<(Arc<TableHandle>, RowDigest)> {
     let table = create_table(client, name, INITIAL_PARTITIONS, 3).await?;
-    let row = |n| table.plain(format!("key{n}"), rand::random::<[u8; 24]>().to_vec(), 1);
+    let mut written = RowDigest::default();
+    let row = |n| written.row(&table, format!("key{n}"), rand::random::<[u8; 24]>().to_vec(), 1);
     fill(client, &table, (0..rows).map(row), 500).await?;
 
     await_fully_replicated(client, SETTLE_TIMEOUT).await?;
     site::run(cluster, &format!("table merge {DB}.{name}")).await?;
     await_fully_replicated(client, SETTLE_TIMEOUT).await?;
-    Ok(table)
+    Ok((table, written))
 }
 
 /// Splits a table while each future partition has a writer. Returns the median pause of the children.

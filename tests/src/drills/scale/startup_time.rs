@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use stela_client::Client;
 use stela_types::schema::{Column, ColumnType, Options, Table};
 
-use crate::cluster::{Cluster, Role, Setup};
+use crate::cluster::{Cluster, Role};
 use crate::drills::promise::Promise;
 use crate::drills::scale::many_tables::{await_alive_replicas, await_served};
 use crate::drills::{Outcome, Plan};
@@ -32,7 +32,7 @@ const MAX_MESSAGE_BYTES: usize = 4 << 20;
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tables = plan.rounds.unwrap_or(DEFAULT_TABLES);
     let partitions = tables * PARTITIONS as usize;
-    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let mut cluster = Cluster::start(&plan.measuring_setup()).await?;
     let client = cluster.client().await?;
     create_tables(&client, tables).await?;
 

@@ -113,7 +113,7 @@ async fn start_cluster(home: &Path) -> Result<Cluster> {
         tablet: extra,
         ..Setup::default()
     };
-    Cluster::start(&setup.with_generous_timeouts()).await
+    Cluster::start(&setup).await
 }
 
 fn table_definition() -> NewTable {

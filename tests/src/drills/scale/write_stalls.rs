@@ -86,7 +86,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     // Remove dropped tables immediately.
     let nameserver =
         ExtraSettings { flags: vec!["--drop_keep=0".into()], ..ExtraSettings::default() };
-    let setup = Setup { nameserver, ..Setup::default() };
+    let setup = Setup { nameserver, ..plan.measuring_setup() };
     let control = Cluster::start(&setup).await?;
     let stage =
         Stage::start(plan, StageConfig { parties, setup, ..StageConfig::default() }).await?;

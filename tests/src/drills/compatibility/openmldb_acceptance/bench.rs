@@ -32,10 +32,8 @@ pub struct Bench {
 
 impl Bench {
     pub async fn start() -> Result<Self> {
-        let cluster = Cluster::start(
-            &Setup { tablets: 4, links: true, ..Setup::default() }.tolerating_stragglers(),
-        )
-        .await?;
+        let cluster =
+            Cluster::start(&Setup { tablets: 4, links: true, ..Setup::default() }).await?;
         let client = cluster.client_of(0, CONDITION_TIMEOUT).await?;
         create_table(&client, "t", PARTITIONS, 3).await?;
         create_table(&client, "one", 2, 1).await?;

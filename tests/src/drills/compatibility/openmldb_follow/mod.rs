@@ -25,7 +25,7 @@ use stela::process::Process;
 use tokio::time::{sleep, timeout};
 
 use self::source::Source;
-use crate::cluster::{Cluster, Setup, stela};
+use crate::cluster::{Cluster, stela};
 use crate::drills::{Outcome, Plan};
 
 const CHANGES_PER_SECOND: u64 = 1000;
@@ -43,7 +43,7 @@ const COMPARED_MESSAGE: &str = "rows so far: counted and compared";
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let cluster = Cluster::start(&Setup::default()).await?;
+    let cluster = Cluster::start(&plan.measuring_setup()).await?;
     check_failure_cases(&cluster, plan.seed).await?;
     migrate_from_snapshots(&cluster, plan.seed).await?;
 

@@ -39,7 +39,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let lanes = seeds.div_ceil(2).min(MAX_CLUSTERS);
     let lane = async |lane: usize| {
         let setup = Setup { nameservers: 1, tablets: 1, ..Setup::default() };
-        let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+        let cluster = Cluster::start(&setup).await?;
         let mut results = Vec::new();
         for seed in (lane..seeds).step_by(lanes).map(|offset| plan.seed + offset as u64) {
             let result = migrate(&cluster, seed).await;

@@ -27,7 +27,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const ROWS: usize = 200;
 
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
-    let setup = Setup { tablets: 4, ..Setup::default() }.tolerating_stragglers();
+    let setup = Setup { tablets: 4, ..Setup::default() };
     let mut cluster = Cluster::start(&setup).await?;
     let client = cluster.client().await?;
 

@@ -61,7 +61,7 @@ struct Upgrade {
 
 /// Upgrades the cluster from the binary `old` to this version, rolls it back, and upgrades it again.
 pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
-    let setup = Setup { tablets: 4, program: Some(old.clone()), ..Setup::default() };
+    let setup = Setup { tablets: 4, program: Some(old.clone()), ..Setup::production() };
     let stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let writes = MetadataWriter::start(stage.cluster.client().await?);
     let rounds = plan.rounds.unwrap_or(usize::MAX);

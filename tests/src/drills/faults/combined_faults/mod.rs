@@ -55,7 +55,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         links: true,
         power: true,
         program: old_binary.clone(),
-        ..Setup::default()
+        ..Setup::production()
     };
     let parties = LoadOptions { writers: 2, readers: 1, ..LoadOptions::default() };
     let mut stage =

@@ -2,8 +2,8 @@
 //! announced but never sent, floods of HTTP/2 frames, deeply nested messages, forged identities, path traversal, and a
 //! read-only user who calls every method.
 //!
-//! Pass: every server survives with bounded memory, and every attempt is rejected. The latency of concurrent writes at
-//! most doubles, and no log contains a secret.
+//! Pass: every server survives with bounded memory, and every attempt is rejected. Concurrent writes are stored, their
+//! latency at most doubles, and no log contains a secret.
 
 mod impostors;
 
@@ -28,7 +28,7 @@ use tonic_prost::ProstCodec;
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
 use crate::truthfulness::observe;
-use crate::workload::{DB, await_fully_replicated, create_table};
+use crate::workload::{DB, RowDigest, await_fully_replicated, create_table};
 
 const TABLE: &str = "guarded";
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -232,7 +232,7 @@ const READER_METHODS: [&str; 13] = [
     "Traverse",
 ];
 
-pub(crate) async fn run(_: Plan) -> Result<Outcome> {
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let secrets = home.path().join("secrets");
     fs::write(&secrets, SECRET)?;
@@ -240,7 +240,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
         flags: vec![format!("--peer_secrets={}", secrets.display())],
         ..ExtraSettings::default()
     };
-    let setup = Setup { nameserver: extra.clone(), tablet: extra, ..Setup::default() };
+    let setup = Setup { nameserver: extra.clone(), tablet: extra, ..plan.measuring_setup() };
     let cluster = Cluster::start(&setup).await?;
 
     let anonymous = cluster.client().await?;
@@ -252,7 +252,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     anonymous.admin().set_access(Some(true), None).await?;
     let client = Client::connect_with(Options::from(cluster.nameservers()), root.clone()).await?;
 
-    let mut violations = check_hostile_traffic(&cluster, &client).await?;
+    let mut violations = check_hostile_traffic(plan, &cluster, &client).await?;
 
     let allowed = call_every_method(&cluster, &reader).await?;
     println!("a reader may call {}", allowed.join(", "));
@@ -300,7 +300,11 @@ async fn create_user(anonymous: &Client, name: &str, db: &str, role: &str) -> Re
 }
 
 /// Compares write latency and memory use with and without hostile traffic. Returns the violations.
-async fn check_hostile_traffic(cluster: &Cluster, client: &Client) -> Result<Vec<String>> {
+async fn check_hostile_traffic(
+    plan: Plan,
+    cluster: &Cluster,
+    client: &Client,
+) -> Result<Vec<String>> {
     let mut violations = Vec::new();
     let baseline_p99 = measure_write_p99(client).await?;
     let baseline_mib = max_memory_mib(cluster)?;
@@ -320,9 +324,17 @@ async fn check_hostile_traffic(cluster: &Cluster, client: &Client) -> Result<Vec
     println!(
         "99 % of writes take {baseline_p99:.1?} alone, {loaded_p99:.1?} beside it; {growth_mib} MB more memory"
     );
-    if loaded_p99 > ACCEPTABLE_LATENCY.max(baseline_p99 * 2) || growth_mib > MAX_MEMORY_GROWTH_MIB {
+    if plan.enforce_time_limits && loaded_p99 > ACCEPTABLE_LATENCY.max(baseline_p99 * 2) {
+        violations.push("hostile traffic raised the write latency beyond its limit".into());
+    }
+    if growth_mib > MAX_MEMORY_GROWTH_MIB {
+        violations.push("hostile traffic raised the memory use beyond its limit".into());
+    }
+
+    let stored = RowDigest::of_table(client, TABLE, "").await?.rows();
+    if stored != 2 * LATENCY_SAMPLES {
         violations
-            .push("hostile traffic raised write latency or memory use beyond the limit".into());
+            .push(format!("{stored} of {} acknowledged rows are stored", 2 * LATENCY_SAMPLES));
     }
     Ok(violations)
 }

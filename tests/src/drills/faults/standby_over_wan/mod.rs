@@ -74,7 +74,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let mut setup = Setup {
             address: Some(wan::address(site)),
             program: Some(wan.launcher(site, home.path())?),
-            ..Setup::default()
+            ..Setup::production()
         };
         for extra in [&mut setup.nameserver, &mut setup.tablet] {
             extra.flags.push(format!("--replication_secrets={}", secrets.display()));

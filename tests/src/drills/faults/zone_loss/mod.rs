@@ -34,7 +34,7 @@ const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let mut setup = Setup { tablets: 6, zones: &ZONES, links: true, ..Setup::default() };
+    let mut setup = Setup { tablets: 6, zones: &ZONES, links: true, ..Setup::production() };
     setup.nameserver.flags.push("--replace_after=1".into());
 
     // Each partition has its own writer. The load is light, because up to eleven servers share the machine.

@@ -412,7 +412,7 @@ async fn start_cluster(older: Option<PathBuf>, flags: &[String]) -> Result<Clust
         tablets: 1,
         nameserver: extra.clone(),
         tablet: extra,
-        ..Setup::default()
+        ..if older.is_some() { Setup::production() } else { Setup::default() }
     };
 
     let [a, b, c]: [u8; 3] = rand::random();

@@ -38,7 +38,7 @@ struct Tables {
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let mut cluster =
-        Cluster::start(&Setup { tablets: TABLETS as usize, ..Setup::default() }).await?;
+        Cluster::start(&Setup { tablets: TABLETS as usize, ..plan.measuring_setup() }).await?;
     let scenario = Box::pin(run_scenario(&mut cluster, plan)).await;
     Ok(verdict::conclude(plan, cluster, scenario))
 }

@@ -52,7 +52,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 fn small_setup(tablets: usize) -> Setup {
-    Setup { nameservers: 1, tablets, faults: true, ..Setup::default() }.with_generous_timeouts()
+    Setup { nameservers: 1, tablets, faults: true, ..Setup::default() }
 }
 
 async fn start(tablets: usize) -> Result<Cluster> {

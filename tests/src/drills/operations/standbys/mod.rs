@@ -24,7 +24,7 @@ const KEY: &str = "key";
 
 /// Returns the configuration of the smallest cluster.
 fn small_setup() -> Setup {
-    Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts()
+    Setup { nameservers: 1, tablets: 1, ..Setup::default() }
 }
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {

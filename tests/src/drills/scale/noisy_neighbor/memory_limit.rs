@@ -22,8 +22,7 @@ const OBSERVATION_PERIOD: Duration = Duration::from_millis(1500);
 
 /// Runs the check on a cluster with a single tablet, so that no leader can move away.
 pub async fn run(plan: Plan) -> Result<Outcome> {
-    let mut setup =
-        Setup { nameservers: 1, tablets: 1, ..Setup::default() }.with_generous_timeouts();
+    let mut setup = Setup { nameservers: 1, tablets: 1, ..Setup::default() };
     setup.tablet.flags.push(format!("--max_memory_mb={MEMORY_LIMIT_MB}"));
     let cluster = Cluster::start(&setup).await?;
     cluster.audit.allow_broken_end("a table must stay at the memory limit");

@@ -6,9 +6,9 @@
 //! load has ended, and most of all after the native load on the second cluster, which is the fastest. Four rounds
 //! therefore cover every combination of the two protocols' orders, so that both sides are equally exposed to that work.
 //!
-//! Pass: for each protocol, the small table's p99 latency beside the bulk load is at most twice that with the load on
-//! the second cluster. The drill prints both values, their ratio and the bulk throughputs. In addition, a table at the
-//! memory limit does not stop puts to a small table.
+//! Pass: the small table has every acknowledged row. For each protocol, its p99 latency beside the bulk load is at most
+//! twice that with the load on the second cluster. The drill prints both values, their ratio and the bulk throughputs.
+//! In addition, a table at the memory limit does not stop puts to a small table.
 
 mod bulk;
 mod memory_limit;
@@ -17,7 +17,7 @@ mod writer;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use stela_types::schema::{Options, Ttl};
 
 use self::bulk::BulkLoad;
@@ -27,7 +27,7 @@ use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::workload::{
-    await_fully_replicated, create_defined_table, create_table, key_per_partition, plain,
+    RowDigest, await_fully_replicated, create_defined_table, create_table, key_per_partition, plain,
 };
 
 const SMALL_TABLE: &str = "small";
@@ -83,9 +83,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 async fn start_cluster() -> Result<Cluster> {
-    let cluster =
-        Cluster::start(&Setup { nameservers: 1, ..Setup::default() }.with_generous_timeouts())
-            .await?;
+    let cluster = Cluster::start(&Setup { nameservers: 1, ..Setup::default() }).await?;
 
     let client = cluster.client().await?;
     create_table(&client, SMALL_TABLE, 3, 3).await?;
@@ -104,6 +102,7 @@ async fn run_round(
     is_reversed: [bool; PROTOCOLS.len()],
     comparisons: &mut [Comparison],
 ) -> Result<()> {
+    let mut acknowledged = 0;
     let protocols = PROTOCOLS.into_iter().zip(is_reversed);
     for ((protocol, is_reversed), comparison) in protocols.zip(comparisons) {
         let small = Writer::connect(own.nameservers(), SMALL_TABLE, protocol).await?;
@@ -114,29 +113,33 @@ async fn run_round(
         }
 
         for (target, phases) in phases {
-            phases
+            acknowledged += phases
                 .measure(&small, target, protocol)
                 .await
                 .with_context(|| format!("through {protocol}"))?;
         }
     }
+
+    let stored = RowDigest::of_table(&own.client().await?, SMALL_TABLE, "").await?.rows();
+    ensure!(stored == acknowledged, "the small table has {stored} of {acknowledged} rows");
     Ok(())
 }
 
 impl Phases {
-    /// Adds a phase in which `small` writes while the bulk load runs on `target`.
+    /// Adds a phase in which `small` writes while the bulk load runs on `target`. Returns the number of its rows.
     async fn measure(
         &mut self,
         small: &Writer,
         target: &Cluster,
         protocol: Protocol,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let keys = key_per_partition(small.table(), "key");
         let batches: Vec<_> = keys.iter().map(|key| small.batch(key, 1)).collect();
         // These puts open the connections.
         for batch in &batches {
             small.put(batch).await?;
         }
+        let mut rows = batches.len() as u64;
 
         let bulk = BulkLoad::start(target.nameservers(), protocol).await?;
         let started = Instant::now();
@@ -149,11 +152,13 @@ impl Phases {
             let sent_at = Instant::now();
             small.put(batch).await.context("a put to the small table failed")?;
             self.latencies.add(sent_at.elapsed(), "");
+            rows += 1;
         }
 
         self.bulk_bytes += bulk.acked_bytes() - bytes_before;
         self.duration += started.elapsed();
-        bulk.finish().await
+        bulk.finish().await?;
+        Ok(rows)
     }
 
     fn p99(&self) -> Duration {
@@ -188,8 +193,9 @@ impl Comparison {
         );
         println!("{promise}");
 
+        let min_puts = if plan.enforce_time_limits { MIN_PUTS } else { 1 };
         let has_evidence =
-            |phases: &Phases| phases.latencies.len() >= MIN_PUTS && phases.bulk_bytes > 0;
+            |phases: &Phases| phases.latencies.len() >= min_puts && phases.bulk_bytes > 0;
         if promise.is_violated(plan.enforce_time_limits) {
             Outcome::Fail
         } else if has_evidence(same_cluster) && has_evidence(other_cluster) {

@@ -65,7 +65,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         vec![format!("--memtable_mb={MEMTABLE_MIB}"), format!("--log_keep_mb={LOG_KEEP_MIB}")];
     let tablet = ExtraSettings { flags, ..ExtraSettings::default() };
     let setup = Setup { nameservers: 1, tablets: 2, tablet, ..Setup::default() };
-    let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+    let cluster = Cluster::start(&setup).await?;
 
     let duration =
         Duration::from_secs(plan.seconds.unwrap_or(DEFAULT_SECONDS).min(DEFAULT_SECONDS));

@@ -66,7 +66,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         tablet: extra,
         ..Setup::default()
     };
-    let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+    let cluster = Cluster::start(&setup).await?;
 
     let crowd_time =
         Duration::from_secs(plan.seconds.unwrap_or(u64::MAX).min(DEFAULT_CROWD_SECONDS));

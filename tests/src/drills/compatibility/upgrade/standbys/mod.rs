@@ -89,7 +89,7 @@ async fn check_lower_level_is_rejected(new: &Cluster, old: &Cluster) -> Result<V
 }
 
 fn setup(program: Option<PathBuf>) -> Setup {
-    Setup { nameservers: 1, tablets: 2, program, ..Setup::default() }.with_generous_timeouts()
+    Setup { nameservers: 1, tablets: 2, program, ..Setup::default() }
 }
 
 async fn run_scenario(east: &mut Cluster, west: &mut Cluster) -> Result<Vec<Promise>> {
