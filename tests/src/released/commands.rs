@@ -90,6 +90,41 @@ pub const LEVEL_4_COMMANDS: &[&str] = &[
 /// The commands of level 4 whose values differ between runs.
 pub const LEVEL_4_JSON_COMMANDS: &[&str] = &["cluster placement", "quota show"];
 
+/// The commands for what level 5 added.
+pub const LEVEL_5_COMMANDS: &[&str] = &[
+    "table list --db db5",
+    "table list --db db5 --output=json",
+    "table show trades --db db5",
+    "table show db5/trades --output=json",
+    "table create db5.made sensor:string at:timestamp celsius:double --key sensor --time at",
+    "table create db5.made sensor:string at:timestamp celsius:double --key sensor --time at",
+    "table create db5.made sensor:string at:timestamp celsius:double --key sensor --time at --if-not-exists",
+    "table create db5.invalid sensor:text --key sensor",
+    "table set db5.made split_size_mb=0",
+    "table drop db5.made --yes",
+    "table drop db5.made --yes",
+    "table drop db5.made --yes --if-exists",
+    "table split db5.trades --partitions 6",
+    "table check-indexes db5.trades --settle 0",
+    "table merge db5.none",
+    "defaults show db5",
+    "defaults show db5 --output=json",
+    "defaults set db5 ttl_rows=9",
+    "defaults set db5 ttl_rows=",
+    "defaults set db5 colour=red",
+    "defaults show none",
+    "cluster timeline --kind none",
+    "export --db db5 --table clock --to -",
+];
+
+/// The commands of level 5 whose values differ between runs.
+pub const LEVEL_5_JSON_COMMANDS: &[&str] = &[
+    "cluster timeline --kind table --table db5/trades",
+    "table split db5.trades --partitions 8 --dry-run",
+    "table check-indexes db2.readings --settle 0",
+    "table merge db5.trades --partition 0",
+];
+
 /// The commands that do not connect to a cluster.
 const OFFLINE_COMMANDS: [&str; 7] = [
     "backup list",

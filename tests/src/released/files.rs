@@ -10,8 +10,8 @@ use super::commands::Runner;
 use super::level::Level;
 use super::level_2::{self, data};
 use super::{
-    WAIT_TIMEOUT, ensure_same_facts, http, level_1, level_3, level_4, listing_path, pack, sessions,
-    shared_runs,
+    WAIT_TIMEOUT, ensure_same_facts, http, level_1, level_3, level_4, level_5, listing_path, pack,
+    sessions, shared_runs,
 };
 use crate::cluster::{Cluster, Setup};
 use crate::workload::await_fully_replicated;
@@ -70,6 +70,11 @@ pub async fn restore_and_import(level: Level) -> Result<usize> {
             released.lines().filter(|line| line.starts_with(level_4::DB)).collect();
         ensure_same_facts(&facts.join("\n"), &level_4::data::read(&client).await?)?;
         shared_runs::restore(&stela, &client).await?;
+    }
+    if level >= Level(5) {
+        let facts: Vec<&str> =
+            released.lines().filter(|line| line.starts_with(level_5::DB)).collect();
+        ensure_same_facts(&facts.join("\n"), &level_5::data::read(&client).await?)?;
     }
 
     let readings = data::rows(&*client.table(level_2::DB, "readings").await?).await?;

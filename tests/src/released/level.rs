@@ -8,7 +8,7 @@ use stela_client::{Client, ConnectError};
 use stela_common::fs;
 use stela_golden as golden;
 
-use super::{WAIT_TIMEOUT, level_1, level_2, level_3, level_4};
+use super::{WAIT_TIMEOUT, level_1, level_2, level_3, level_4, level_5};
 use crate::cluster::{Cluster, Role, Setup};
 
 /// The secret with which the servers of a cluster authenticate each other.
@@ -115,6 +115,10 @@ impl Level {
             facts += &level_4::data::read(client).await?;
             facts += &level_4::manage::read(client).await?;
         }
+        if self >= Self(5) {
+            facts += &level_5::data::read(client).await?;
+            facts += &level_5::manage::read(client).await?;
+        }
         Ok(facts)
     }
 
@@ -131,6 +135,9 @@ impl Level {
         }
         if self >= Self(4) {
             Box::pin(level_4::run(client, tablet)).await?;
+        }
+        if self >= Self(5) {
+            Box::pin(level_5::run(client, tablet)).await?;
         }
         Ok(())
     }

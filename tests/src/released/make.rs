@@ -18,7 +18,7 @@ use super::files::{ARCHIVE, EXPORT_EXTENSIONS, LATE_KEY_PREFIX};
 use super::level::Level;
 use super::{
     MOVED_TABLET, SHUTDOWN_MODES, WAIT_TIMEOUT, archive_path, ensure_same_facts, level_1, level_2,
-    level_3, level_4, listing_path, pack, shared_runs, standby_pair,
+    level_3, level_4, level_5, listing_path, pack, shared_runs, standby_pair,
 };
 use crate::cluster::{Cluster, Role};
 use crate::workload::await_fully_replicated;
@@ -53,6 +53,7 @@ pub async fn record_level(level: Level) -> Result<()> {
     level_2::data::write(&client, level_2::DB).await?;
     level_3::data::write(&client).await?;
     Box::pin(level_4::write(&client, &cluster.servers[0].endpoint)).await?;
+    Box::pin(level_5::write(&client, &cluster.servers[0].endpoint)).await?;
     // Otherwise the tablet that is to be forgotten would get replicas.
     client.admin().conf_set("auto_balance", "false").await?;
     add_and_forget_tablet(&mut cluster, forgotten, &client).await?;
@@ -142,6 +143,8 @@ async fn back_up_and_export(cluster: &mut Cluster, client: &Client, stela: &Runn
     let tablet = cluster.servers_with_role(Role::Tablet)[0];
     cluster.kill(tablet)?;
     restart(cluster, tablet, client).await?;
+    // The new partitions inherit the chunks of the first backup.
+    level_5::data::split(client).await?;
     let plain = client.table(DB, "plain").await?;
     let put = async |plain: &TableHandle, key: &str| {
         let rows = (0..20).map(|n| plain.plain(format!("{key} {n}"), "x", 4_102_444_900_000));

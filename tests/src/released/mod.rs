@@ -23,6 +23,7 @@ mod level_1;
 mod level_2;
 mod level_3;
 mod level_4;
+mod level_5;
 mod make;
 mod pack;
 mod sessions;
@@ -174,6 +175,10 @@ async fn compare_outputs(
         await_resource_reports(client).await?;
         session += &stela.session(commands::LEVEL_4_COMMANDS).await?;
         session += &stela.json_lines_session(commands::LEVEL_4_JSON_COMMANDS).await?;
+    }
+    if level >= Level(5) {
+        session += &stela.session(commands::LEVEL_5_COMMANDS).await?;
+        session += &stela.json_lines_session(commands::LEVEL_5_JSON_COMMANDS).await?;
     }
     sessions::compare(name, "stela", &session)
 }

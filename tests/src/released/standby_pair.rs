@@ -2,7 +2,7 @@
 //!
 //! The recorded pair has been through a first copy, a failover that removed a row, and a switchover. The standby was
 //! then stopped, and the primary was killed after further writes. This version must let the standby catch up, and
-//! switch over.
+//! switch over. From level 5 on, the pair also has a table that has split.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use super::commands::Runner;
 use super::level::Level;
 use super::level_4::data::{self, METERS};
 use super::level_4::{DB, standbys};
-use super::{WAIT_TIMEOUT, ensure_same_facts, pack, sessions, snapshots};
+use super::{WAIT_TIMEOUT, ensure_same_facts, level_5, pack, sessions, snapshots};
 use crate::cluster::Cluster;
 use crate::site::{self, await_standbys};
 use crate::wait::until_ok;
@@ -33,10 +33,19 @@ fn listing_path(level: Level, role: &str) -> PathBuf {
     golden::path(&format!("{}/{role}.txt", level.name()))
 }
 
-async fn list_facts(cluster: &Cluster) -> Result<String> {
+async fn list_rows(level: Level, cluster: &Cluster) -> Result<String> {
+    let client = cluster.client().await?;
+    let mut facts = data::read(&client).await?;
+    if level >= Level(5) {
+        facts += &level_5::data::read(&client).await?;
+    }
+    Ok(facts)
+}
+
+async fn list_facts(level: Level, cluster: &Cluster) -> Result<String> {
     let client = cluster.client().await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
-    Ok(standbys::read(&client).await? + &data::read(&client).await?)
+    Ok(standbys::read(&client).await? + &list_rows(level, cluster).await?)
 }
 
 fn kill_all(cluster: &mut Cluster) -> Result<()> {
@@ -59,19 +68,23 @@ pub async fn record(level: Level) -> Result<()> {
     standbys::add(&client, west.nameservers()).await?;
     await_standbys(&east).await?;
 
+    // The standby follows the split of this table.
+    Box::pin(level_5::data::write(&client)).await?;
+    await_standbys(&east).await?;
+
     fail_over_and_return(&mut east, &mut west).await?;
     data::flush(&client, METERS).await?;
     data::put(&*meters().await?, "water", 3..4).await?;
     await_standbys(&east).await?;
 
-    fs::write(listing_path(level, STANDBY), list_facts(&west).await?)?;
+    fs::write(listing_path(level, STANDBY), list_facts(level, &west).await?)?;
     (0..west.servers.len()).rev().try_for_each(|at| west.stop(at))?;
     pack::pack(west.root(), &archive_path(level, STANDBY))?;
 
     // The standby lacks these entries, one of which deletes rows from a run.
     data::put(&*meters().await?, "water", 4..5).await?;
     data::trim(&*meters().await?, 4).await?;
-    fs::write(listing_path(level, PRIMARY), list_facts(&east).await?)?;
+    fs::write(listing_path(level, PRIMARY), list_facts(level, &east).await?)?;
     kill_all(&mut east)?;
     pack::pack(east.root(), &archive_path(level, PRIMARY))
 }
@@ -101,7 +114,7 @@ async fn unpack_and_start(level: Level, role: &str, cluster: &mut Cluster) -> Re
 
     cluster.launch_all().await?;
     let listing = fs::read_to_string(listing_path(level, role))?;
-    ensure_same_facts(&listing, &list_facts(cluster).await?).context(role.to_owned())?;
+    ensure_same_facts(&listing, &list_facts(level, cluster).await?).context(role.to_owned())?;
     Ok(listing)
 }
 
@@ -113,7 +126,7 @@ pub async fn check(level: Level) -> Result<usize> {
     let of_primary = unpack_and_start(level, PRIMARY, &mut east).await?;
 
     await_standbys(&east).await?;
-    let rows = async |cluster: &Cluster| data::read(&cluster.client().await?).await;
+    let rows = async |cluster: &Cluster| list_rows(level, cluster).await;
     ensure_same_facts(&rows(&east).await?, &rows(&west).await?).context("after catching up")?;
     let saved = site::saved_rows(&east, &format!("{DB}.{METERS}")).await?;
     let is_lost_row = |row: &String| row.starts_with(LOST_METER);
@@ -151,6 +164,9 @@ async fn operate(east: &Cluster, west: &Cluster) -> Result<String> {
         "replication switchover --abort",
         "replication failover --yes",
         "replication remove west",
+        "replication repair --table db4.meters --from north --yes",
+        "replication repair --table db4.meters --cancel",
+        "replication allow none",
         "replication switchover west",
     ];
     session += &on_east.session(&on_primary).await?;
