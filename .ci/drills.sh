@@ -1,15 +1,13 @@
 # shellcheck shell=bash
-# The drills tier: every drill in its short form, optimized and timed, the upgrades from each release, and the
-# simulations of placement, of splits and of replication between clusters.
+# The drills tier: every drill in its short form and optimized, the upgrade from the previous release, the operators'
+# scripts, and the simulations of placement, of splits and of replication between clusters.
 source .ci/lib.sh
 need_rust
-need_program git git
-need_program ip iproute2
-need_program prometheus prometheus
-need_object_stores
+need_drill_tools
 
-step "compiling the release build"
+step "compiling the release build and the released versions"
 build_release
+target/release/stela-tests build-releases
 
 part target/release/stela-tests placement --seeds 500
 part target/release/stela-tests sim --splits

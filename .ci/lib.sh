@@ -108,14 +108,19 @@ need_object_stores() {
     PATH=$dir/bin:$PATH
 }
 
+need_drill_tools() {
+    need_program git git
+    need_program ip iproute2
+    need_program prometheus prometheus
+    need_object_stores
+}
+
 # with_clippy COMMAND...: runs the command with the settings of the one debug build that all tiers share. Clippy checks
 # the workspace while it compiles it, so no separate pass is needed. A panic names its line without debug information.
 with_clippy() {
     CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings "$@"
 }
 
-# Cargo selects the features of dependencies by the targets. With the tests, they are those of `cargo test` and of
-# python/prepare, so that neither compiles anything a second time.
 build_debug() { with_clippy cargo build --workspace --lib --bins --tests --bench '*' --locked; }
 
 build_release() { cargo build --release --locked -p stela-tests -p stela; }

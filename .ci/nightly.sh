@@ -5,12 +5,29 @@ CARGO_DENY_VERSION=0.19.0
 ACTIONLINT_VERSION=1.7.12
 PATH=$PWD/target/cargo-deny/bin:$PWD/target/actionlint/bin:$PATH
 
+# long_drills GROUP: runs the long forms of a group of drills, one at a time and with all of their limits.
 long_drills() {
-    need_program git git
-    need_program prometheus prometheus
-    need_object_stores
+    need_drill_tools
     build_release
-    in_memory target/release/stela-tests nightly --again --seeds 2 --seconds 90
+    target/release/stela-tests build-releases
+    in_memory target/release/stela-tests nightly --group "$1" --dir "target/nightly/$1" --again --seeds 2 --seconds 90
+}
+
+failover_drills() { long_drills failover; }
+detection_drills() { long_drills detection; }
+correctness_drills() { long_drills correctness; }
+speed_drills() { long_drills speed; }
+
+# The drills tier upgrades from the previous release.
+earlier_upgrades() {
+    need_program git git
+    build_release
+    in_memory target/release/stela-tests suite --earlier-releases
+}
+
+replication_simulation() {
+    build_release
+    target/release/stela-tests sim --seeds 4000
 }
 
 placement_simulation() {
@@ -122,8 +139,8 @@ workflow_lint() {
 
 parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
-    package_build long_storage_tests fuzzing placement_simulation split_simulation planning_time cpu_regression
-    long_drills
+    package_build long_storage_tests fuzzing replication_simulation placement_simulation split_simulation planning_time
+    cpu_regression earlier_upgrades speed_drills failover_drills detection_drills correctness_drills
 )
 for name; do
     [[ $name != *' '* && " ${parts[*]} " = *" $name "* ]] || fail "'$name' is not a part. The parts are: ${parts[*]}"

@@ -82,8 +82,10 @@ enum Command {
     /// Simulate replication, switchovers and failovers between clusters
     #[command(alias = "sites")]
     StandbySim(standby_sim::Args),
-    /// Run the short form of every drill, timed and one at a time, including upgrades from each release
+    /// Run the short form of every drill, including an upgrade from the previous release
     Suite(suite::Args),
+    /// Build the released versions that drills need, unless they are cached
+    BuildReleases,
     /// Run every drill and the simulation with many seeds, resume after an interruption, and print a summary table
     Nightly(nightly::Args),
     /// Run puts through the leader and follower code in one thread, without a network, for tests/bench/cost
@@ -172,6 +174,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
         Command::Placement(args) => Ok(placement::run_command(&args)),
         Command::StandbySim(args) => Ok(standby_sim::run_command(&args)),
         Command::Suite(args) => suite::run(&args),
+        Command::BuildReleases => suite::build_releases().map(|()| Outcome::Pass),
         Command::Nightly(args) => nightly::run(&args),
         Command::PutCost { puts } => put_cost::run(puts).map(|()| Outcome::Pass),
         Command::ComparisonLoad(system) => {

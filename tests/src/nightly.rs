@@ -15,7 +15,7 @@ use stela_common::fs::{self, Disk};
 
 use crate::check::Outcome;
 use crate::drills::Drill;
-use crate::suite::drill_command;
+use crate::suite::{Group, drill_command, short_form};
 
 /// The file with a line for each verdict: part, seed, verdict and seconds, separated by tabs.
 const RESULTS: &str = "results";
@@ -31,6 +31,9 @@ const SIM: &str = "sim";
 pub struct Args {
     /// Run only these tests: names of drills, or sim
     parts: Vec<String>,
+    /// Run only the drills of this group
+    #[arg(long, conflicts_with = "parts")]
+    group: Option<Group>,
     /// Number of seeds for each test
     #[arg(long, default_value_t = 3)]
     seeds: u64,
@@ -81,7 +84,10 @@ impl SeedResult {
 pub fn run(args: &Args) -> Result<Outcome> {
     let drills = Drill::value_variants().iter().map(Drill::to_string);
     let parts: Vec<String> = drills.chain([SIM.to_owned()]).collect();
-    let selected: Vec<String> = args.parts.iter().map(|part| current_name(part)).collect();
+    let selected: Vec<String> = match args.group {
+        Some(group) => drills_of(group),
+        None => args.parts.iter().map(|part| current_name(part)).collect(),
+    };
     if let Some(unknown) = selected.iter().find(|part| !parts.contains(part)) {
         anyhow::bail!("there is no '{unknown}': give sim, or a drill that `drill --help` lists");
     }
@@ -102,8 +108,9 @@ pub fn run(args: &Args) -> Result<Outcome> {
             if ended.iter().any(|result| (&result.part, result.seed) == (part, seed)) {
                 continue;
             }
-            println!("{part}, seed {seed}");
-            ended.push(run_seed(part, seed, args)?);
+            let result = run_seed(part, seed, args)?;
+            println!("{} {part}, seed {seed}: {} s", result.outcome, result.seconds);
+            ended.push(result);
             let text: String = ended.iter().map(SeedResult::line).collect();
             fs::write(&results, text)?;
         }
@@ -112,6 +119,11 @@ pub fn run(args: &Args) -> Result<Outcome> {
     ended.retain(|result| is_selected(&&result.part) && result.seed <= args.seeds);
     println!("{}", table(&ended, &args.dir));
     Ok(ended.iter().map(|result| result.outcome).max().unwrap_or(Outcome::Unknown))
+}
+
+fn drills_of(group: Group) -> Vec<String> {
+    let drills = Drill::value_variants().iter().filter(|drill| short_form(**drill).group == group);
+    drills.map(Drill::to_string).collect()
 }
 
 /// Translates the former name of a drill, and returns any other name unchanged.
@@ -204,6 +216,7 @@ mod tests {
 
         let args = Args {
             parts: vec!["old-image".into()],
+            group: None,
             seeds: 1,
             seconds: 1,
             dir: dir.path().into(),

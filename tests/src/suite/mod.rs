@@ -1,0 +1,181 @@
+//! The drills tier, which runs every drill in its short form.
+//!
+//! [`short_forms`] assigns each drill to a group, and [`invocation`] runs one in a process of its own. The suite has
+//! three phases, so that no drill disturbs the timing of another: the failover drills run one at a time, the detection
+//! drills run beside each other, and all others run concurrently at the end.
+
+mod invocation;
+mod short_forms;
+
+use std::cmp::Reverse;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum as _;
+use parking_lot::Mutex;
+use stela_common::fs::{self, Disk};
+use stela_types::level::Level;
+
+use self::invocation::Invocation;
+pub use self::invocation::drill_command;
+use self::short_forms::ShortForm;
+pub use self::short_forms::{Group, short_form};
+use crate::check::Outcome;
+use crate::drills::{Drill, STANDBY_LEVEL, release_binary, releases};
+
+/// Most drills wait for much of their time, so two for each core keep the machine busy.
+const DRILLS_PER_CORE: usize = 2;
+/// More drills than this would need too much memory for their servers' data.
+const MAX_CONCURRENT_DRILLS: usize = 8;
+
+/// The arguments of `suite`.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Run only these drills
+    drills: Vec<Drill>,
+    /// Run only the drills of this group
+    #[arg(long, conflicts_with = "drills")]
+    group: Option<Group>,
+    /// Run only the upgrades from the releases before the previous one
+    #[arg(long, conflicts_with_all = ["drills", "group"])]
+    earlier_releases: bool,
+    /// The number of drills that run concurrently, unless they are timed (default: two per core, at most 8)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: Option<u8>,
+    /// The directory for the output of each drill
+    #[arg(long, default_value = "target/suite")]
+    dir: PathBuf,
+}
+
+/// Runs the drills, and prints a line for each. The suite passes only if every drill passes.
+///
+/// # Errors
+/// Fails if a selected drill has no short form, a release cannot be built, or the output cannot be stored.
+pub fn run(args: &Args) -> Result<Outcome> {
+    let mut runs = if args.earlier_releases { earlier_upgrades()? } else { select(&args.drills)? };
+    runs.retain(|run| args.group.is_none_or(|group| group == run.group));
+    runs.sort_by_key(|run| Reverse(run.seconds));
+    fs::create_dir_all(&Disk::real(), &args.dir)?;
+
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let default_jobs = (DRILLS_PER_CORE * cores).min(MAX_CONCURRENT_DRILLS);
+    let jobs = args.jobs.map_or(default_jobs, usize::from);
+    let phases: [(&[Group], usize); 3] = [
+        (&[Group::Failover], 1),
+        (&[Group::Detection], jobs),
+        (&[Group::Correctness, Group::Speed], jobs),
+    ];
+
+    let mut failed = Vec::new();
+    for (groups, jobs) in phases {
+        let phase: Vec<&Invocation> =
+            runs.iter().filter(|run| groups.contains(&run.group)).collect();
+        if !phase.is_empty() {
+            let started = Instant::now();
+            failed.extend(execute_all(&phase, jobs, &args.dir)?);
+            let seconds = started.elapsed().as_secs();
+            println!("{} drills of {groups:?} took {seconds} s, {jobs} at a time", phase.len());
+        }
+    }
+
+    if !failed.is_empty() {
+        println!("FAIL: {}", failed.join(", "));
+    }
+    println!("{} passed, {} failed", runs.len() - failed.len(), failed.len());
+    Ok(if failed.is_empty() { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Builds the binaries of all releases that are not cached yet.
+///
+/// # Errors
+/// Fails if a release cannot be built.
+pub fn build_releases() -> Result<()> {
+    releases(Level::FIRST).iter().try_for_each(|commit| release_binary(commit).map(drop))
+}
+
+/// Lists the runs of the selected drills. Releases are built here, so that no compiler runs beside a drill.
+fn select(selected: &[Drill]) -> Result<Vec<Invocation>> {
+    let drills = if selected.is_empty() { Drill::value_variants() } else { selected };
+    if drills.iter().any(|drill| drill.needs_earlier_releases()) {
+        build_releases()?;
+    }
+    let previous = releases(Level::FIRST).pop().context("there is no release")?;
+
+    let mut runs = Vec::new();
+    for &drill in drills {
+        let ShortForm { group, arguments, seconds } = short_form(drill);
+        let Some(arguments) = arguments else {
+            ensure!(selected.is_empty(), "{drill} has no short form: run `nightly {drill}`");
+            continue;
+        };
+
+        if drill == Drill::StandbyUpgrade {
+            runs.push(standby_upgrade(&previous)?);
+            continue;
+        }
+        let name = drill.to_string();
+        runs.push(Invocation { name, drill, group, arguments, seconds, upgrade_from: None });
+        if drill == Drill::RollingRestart {
+            runs.push(rolling_upgrade(&previous)?);
+        }
+    }
+    Ok(runs)
+}
+
+/// Lists the upgrades that [`select`] omits.
+fn earlier_upgrades() -> Result<Vec<Invocation>> {
+    let earlier = |level| releases(level).into_iter().rev().skip(1);
+    let rolling = earlier(Level::FIRST).map(|commit| rolling_upgrade(&commit));
+    let standbys = earlier(STANDBY_LEVEL).map(|commit| standby_upgrade(&commit));
+    rolling.chain(standbys).collect()
+}
+
+/// Releases are built without optimization, so only a rolling restart of this version is timed.
+fn rolling_upgrade(commit: &str) -> Result<Invocation> {
+    Ok(Invocation {
+        name: format!("upgrade-from-{commit}"),
+        drill: Drill::RollingRestart,
+        group: Group::Detection,
+        arguments: "--rounds 1",
+        seconds: 80,
+        upgrade_from: Some(release_binary(commit)?),
+    })
+}
+
+fn standby_upgrade(commit: &str) -> Result<Invocation> {
+    let drill = Drill::StandbyUpgrade;
+    let ShortForm { group, arguments, seconds } = short_form(drill);
+    Ok(Invocation {
+        name: format!("standby-with-{commit}"),
+        drill,
+        group,
+        arguments: arguments.unwrap_or_default(),
+        seconds,
+        upgrade_from: Some(release_binary(commit)?),
+    })
+}
+
+/// Executes the runs in order, `jobs` at a time. Returns the names of those that did not pass.
+fn execute_all(runs: &[&Invocation], jobs: usize, dir: &Path) -> Result<Vec<String>> {
+    let queue = Mutex::new(runs.iter());
+    let next_run = || queue.lock().next();
+    let work = || -> Result<Vec<String>> {
+        let mut failed = Vec::new();
+        while let Some(run) = next_run() {
+            if !run.execute(dir)? {
+                failed.push(run.name.clone());
+            }
+        }
+        Ok(failed)
+    };
+
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        let mut failed = Vec::new();
+        for worker in workers {
+            failed.extend(worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        }
+        Ok(failed)
+    })
+}

@@ -1,0 +1,148 @@
+//! The group and the short form of every drill.
+
+use crate::drills::Drill;
+
+/// What a drill checks, which decides what may run beside its short form.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Group {
+    /// Kills and failovers with a time limit. They are timed, and run alone.
+    Failover,
+    /// Reactions to the product's own timeouts. These drills mostly wait, and run only beside each other.
+    Detection,
+    /// Results that do not depend on the speed of the machine. These drills run beside any load.
+    Correctness,
+    /// Comparisons of throughput or latency. Only `nightly` enforces their limits, so their short forms check the rows,
+    /// and run beside any load.
+    Speed,
+}
+
+/// How the suite runs a drill.
+#[derive(Clone, Copy)]
+pub struct ShortForm {
+    pub group: Group,
+    /// The arguments that shorten the drill, or `None` if only `nightly` runs it.
+    pub arguments: Option<&'static str>,
+    /// Roughly how long the short form takes. The longest ones start first, so that none runs alone at the end.
+    pub seconds: u32,
+}
+
+/// Returns the short form of a drill. The match has no wildcard, so a new drill does not compile until it has one.
+pub fn short_form(drill: Drill) -> ShortForm {
+    use Drill::*;
+    use Group::*;
+
+    let (group, seconds, arguments) = match drill {
+        ClockSkew => (Failover, 30, "--rounds 5"),
+        DiskFaults => (Failover, 30, "--rounds 3"),
+        FailureDetector => (Failover, 30, ""),
+        HalfOpenConnections => (Failover, 30, "--rounds 1"),
+        IsolateLeader => (Failover, 30, "--rounds 1 --longest 6"),
+        IsolateNameservers => (Failover, 30, "--rounds 1 --longest 6"),
+        KillAll => (Failover, 30, "--rounds 2"),
+        KillBothLeaders => (Failover, 30, "--rounds 3"),
+        KillLeader => (Failover, 30, "--rounds 3"),
+        KillNameserver => (Failover, 30, "--rounds 3"),
+        LeaderTransfer => (Failover, 30, "--rounds 16"),
+        ManyTables => (Failover, 30, "--rounds 200"),
+        PauseLeader => (Failover, 30, "--rounds 2 --longest 5"),
+        PowerLoss => (Failover, 30, "--rounds 2"),
+        RollingRestart => (Failover, 30, ""),
+        SecondFailures => (Failover, 30, ""),
+        StandbyOverWan => (Failover, 30, ""),
+        StopBothLeaders => (Failover, 30, "--rounds 10"),
+        SwizzleClog => (Failover, 30, "--rounds 1"),
+        ZoneLoss => (Failover, 30, "--rounds 1"),
+
+        Alerts => (Detection, 90, ""),
+        // An odd seed would also upgrade from an early release.
+        CombinedFaults => (Detection, 70, "--rounds 2 --seed 2"),
+        LeadersTogether => (Detection, 100, "--rounds 1"),
+        MassFailure => (Detection, 50, "--rounds 2"),
+        NameserverBandwidth => (Detection, 30, ""),
+        NameserverLatency => (Detection, 30, ""),
+        PartialPartitions => (Detection, 50, "--rounds 3 --longest 12"),
+        Runbook => (Detection, 100, ""),
+        SlowFollower => (Detection, 40, "--rounds 1"),
+        SlowLink => (Detection, 30, ""),
+        WanLatency => (Detection, 60, ""),
+
+        AddressChange => (Correctness, 30, ""),
+        AggregateQueries => (Correctness, 30, "--rounds 1"),
+        Authorization => (Correctness, 30, ""),
+        AuthorizationMixed => (Correctness, 30, ""),
+        Backup => (Correctness, 30, "--rounds 3"),
+        BackupAzure => (Correctness, 30, "--rounds 3"),
+        BackupS3 => (Correctness, 30, "--rounds 3"),
+        BackwardCompatibility => (Correctness, 30, ""),
+        ClientFailover => (Correctness, 30, "--rounds 2"),
+        CommandOutput => (Correctness, 30, ""),
+        CrashConsistency => (Correctness, 30, "--rounds 1000"),
+        DataRoundTrip => (Correctness, 30, "--rounds 2"),
+        DiskCorruption => (Correctness, 30, "--rounds 4"),
+        DiskLoss => (Correctness, 30, "--rounds 2"),
+        EnableSecurity => (Correctness, 30, ""),
+        FailoverSetting => (Correctness, 30, "--rounds 1"),
+        IncrementalBackup => (Correctness, 30, ""),
+        IndexBackfill => (Correctness, 30, ""),
+        KillDuringOperations => (Correctness, 100, "--rounds 9"),
+        KillDuringSnapshots => (Correctness, 30, "--rounds 2"),
+        LargerThanMemory => (Correctness, 30, "--longest 128"),
+        ManualRecovery => (Correctness, 60, ""),
+        Membership => (Correctness, 30, ""),
+        MetadataLoss => (Correctness, 30, ""),
+        OneReplica => (Correctness, 30, "--rounds 2"),
+        OpenmldbAcceptance => (Correctness, 100, ""),
+        OpenmldbFaults => (Correctness, 30, ""),
+        OpenmldbHistory => (Correctness, 30, "--rounds 24"),
+        OpenmldbImport => (Correctness, 30, ""),
+        OpenmldbTool => (Correctness, 30, ""),
+        OpenmldbTranscript => (Correctness, 30, ""),
+        QuorumLoss => (Correctness, 30, ""),
+        RandomCommands => (Correctness, 30, "--seconds 10"),
+        RowReplacement => (Correctness, 30, ""),
+        SnapshotInstalls => (Correctness, 30, "--rounds 20"),
+        Split => (Correctness, 100, ""),
+        SplitBackup => (Correctness, 30, ""),
+        SplitStandby => (Correctness, 30, ""),
+        StaleDisk => (Correctness, 30, "--rounds 2"),
+        StandbyDisasters => (Correctness, 60, ""),
+        StandbyUpgrade => (Correctness, 60, ""),
+        Standbys => (Correctness, 30, ""),
+        SteadyState => (Correctness, 110, "--seconds 100"),
+        ToggleFailover => (Correctness, 30, "--rounds 3"),
+        TwoReplicas => (Correctness, 30, "--rounds 2"),
+        UnreadResponses => (Correctness, 30, ""),
+        WriteAmplification => (Correctness, 30, "--stored-mb 1000 --log-keep-mb 64"),
+
+        BackupSpeed => (Speed, 30, "--stored-mb 100"),
+        // This drill runs for ten minutes and occupies every core.
+        CpuOverload => return ShortForm { group: Speed, arguments: None, seconds: 0 },
+        HostileClients => (Speed, 30, ""),
+        NoisyNeighbor => (Speed, 30, "--rounds 1"),
+        OpenmldbFollow => (Speed, 30, "--seconds 10"),
+        OpenmldbSpeed => (Speed, 30, "--imported 200000"),
+        Quotas => (Speed, 30, "--rounds 2"),
+        SlowCopy => (Speed, 50, "--copied-mb 50"),
+        SplitCost => (Speed, 50, "--split-rows 500000"),
+        StartupTime => (Speed, 30, "--rounds 100"),
+        WorstRequests => (Speed, 200, "--seconds 2"),
+        WriteStalls => (Speed, 80, "--keys 300000 --rows 100000 --imported 200000"),
+    };
+    ShortForm { group, arguments: Some(arguments), seconds }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Parser as _, ValueEnum as _};
+
+    use super::*;
+
+    #[test]
+    fn every_short_form_is_a_valid_command_line() {
+        for &drill in Drill::value_variants() {
+            let arguments = short_form(drill).arguments.unwrap_or("");
+            let line = format!("stela-tests drill {drill} --untimed {arguments}");
+            assert!(crate::Command::try_parse_from(line.split_whitespace()).is_ok(), "{line}");
+        }
+    }
+}
