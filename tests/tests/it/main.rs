@@ -1,5 +1,6 @@
 //! End-to-end tests on clusters of real processes, and checks of the layering and of the documentation's references.
 
+mod changed;
 mod compatibility;
 mod docs;
 mod drills;
