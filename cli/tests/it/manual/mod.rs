@@ -9,10 +9,11 @@ mod shell;
 use std::path::Path;
 
 use stela_common::fs;
+use stela_test_support::process::server_args;
 
 use self::shell::Shell;
 use crate::process::{address, spawn};
-use crate::servers::{as_strs, nameserver, tablet};
+use crate::servers::{as_strs, nameserver};
 
 /// A Markdown page whose commands are tested.
 struct Page {
@@ -30,7 +31,7 @@ const README: Page = Page {
     substitutes: &[
         // With `--keep`, the demo would take the ports of 127.0.0.1, and its servers could outlive the test.
         // `python/tests/test_readme.py` runs the examples against `demo --keep`.
-        ("cargo run --profile quick -- demo --keep\n", "stela demo\n"),
+        ("cargo run -- demo --keep\nexport PATH=$PWD/target/debug:$PATH\n", "stela demo\n"),
         ("cargo test --workspace\n", "true\n"),
     ],
 };
@@ -38,10 +39,7 @@ const README: Page = Page {
 const TUTORIAL: Page = Page {
     path: "docs/start/tutorial.md",
     ip: "127.0.0.2",
-    substitutes: &[(
-        "cargo build --profile quick\nexport PATH=$PWD/target/quick:$PATH\n",
-        "true\n",
-    )],
+    substitutes: &[("cargo build\nexport PATH=$PWD/target/debug:$PATH\n", "true\n")],
 };
 
 /// A block of commands, and the output that the page shows for it.
@@ -98,8 +96,16 @@ fn readme_commands_print_the_documented_output() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let mut nameserver = spawn(&as_strs(&nameserver(&ip, root.path())));
     nameserver.line();
-    let mut tablet = spawn(&as_strs(&tablet(&ip, root.path())));
-    tablet.line();
+
+    let start_tablet = |port: u16| {
+        let dir = root.path().join(port.to_string());
+        let args = server_args("tablet", &format!("{ip}:{port}"), &format!("{ip}:6527"), &dir);
+        spawn(&as_strs(&args))
+    };
+    let mut tablets = [9527, 9528, 9529].map(start_tablet);
+    for tablet in &mut tablets {
+        tablet.line();
+    }
     check_page(&README, &ip);
 }
 
