@@ -590,7 +590,7 @@ fn the_position_of_the_scrub() {
         ("replica", json!({"Replica": key})),
         ("file", json!({"File": {"key": key, "id": u64::MAX, "chunk": 3}})),
         ("entries", json!({"Entries": {"key": key, "next": 9, "last": 300}})),
-        ("state files", json!("StateFiles")),
+        ("state_files", json!("StateFiles")),
         ("finished", json!("Finished")),
     ];
     let sample = |(name, next): (&str, serde_json::Value)| {

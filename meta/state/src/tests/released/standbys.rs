@@ -136,10 +136,15 @@ pub(super) fn repair_history() -> World {
 
     let version = CatalogVersion { generation: generation(), index: 9 };
     let copy = Table { stream: Some(STREAM), ..table("t", 1, 1) };
+    let defaults = serde_json::from_str(r#"{"ttl_minutes":"60"}"#).unwrap();
     for change in [
         Mirror(version, Box::new(MirrorChange::Record(catalog_record()))),
+        Mirror(version, Box::new(MirrorChange::CreateDatabase("second".into()))),
+        Mirror(version, Box::new(MirrorChange::TableDefaults("second".into(), defaults))),
         Mirror(version, Box::new(MirrorChange::CreateTable(copy, vec![vec![tablet(1)]]))),
         RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)])),
+        BeginRepair { stream: STREAM, repair: Repair { id: 6, ..repair() }, restored: None },
+        CancelRepair(6),
         BeginRepair { stream: STREAM, repair: repair(), restored: None },
         EndRepair { id: 7, partitions: repair().partitions },
         RecordClockSkew(EAST, -20_000),
