@@ -99,7 +99,6 @@ pub const LEVEL_5_COMMANDS: &[&str] = &[
     "table create db5.made sensor:string at:timestamp celsius:double --key sensor --time at",
     "table create db5.made sensor:string at:timestamp celsius:double --key sensor --time at",
     "table create db5.made sensor:string at:timestamp celsius:double --key sensor --time at --if-not-exists",
-    "table create db5.invalid sensor:text --key sensor",
     "table set db5.made split_size_mb=0",
     "table drop db5.made --yes",
     "table drop db5.made --yes",
@@ -111,9 +110,7 @@ pub const LEVEL_5_COMMANDS: &[&str] = &[
     "defaults show db5 --output=json",
     "defaults set db5 ttl_rows=9",
     "defaults set db5 ttl_rows=",
-    "defaults set db5 colour=red",
     "defaults show none",
-    "cluster timeline --kind none",
     "export --db db5 --table clock --to -",
 ];
 

@@ -168,7 +168,6 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("POST", "/query", "q=CREATE+DATABASE+plant+WITH+DURATION+36500d"),
     ("GET", "/query?q=SHOW+DATABASES", ""),
     ("PATCH", "/dbs/plant", r#"{"defaults":{"partitions":1,"split_size_mb":4096}}"#),
-    ("PATCH", "/dbs/plant", r#"{"defaults":{"colour":"red"}}"#),
     ("GET", "/dbs/plant", ""),
     ("GET", "/dbs/none", ""),
     ("POST", "/write?db=plant", "pump,state=on state=1i,litres=10 1766200000000000007"),

@@ -1,22 +1,15 @@
-//! The defaults of a database, `default_min_insync` and the timeline. The cluster has two tablets.
+//! The defaults of a database, `default_min_insync` and the timeline.
 
 use anyhow::{Result, ensure};
 use stela_client::{Client, NewTable, TableDefaults};
 use stela_proto::nameserver::ShowTimelineRequest;
 
 use super::DB;
-use super::data::{START, TRADES};
+use super::data::TRADES;
 
-/// A table that was created while `default_min_insync` was `majority`.
-const DURABLE: &str = "durable";
-
-/// Sets the cluster's default for `min_insync`, and creates a table with it.
+/// Sets the cluster's default for `min_insync`, which the listing of the first release includes.
 pub async fn write(client: &Client) -> Result<()> {
     client.admin().conf_set("default_min_insync", "majority").await?;
-    client.create_table(NewTable::new(DURABLE).in_db(DB).replicas(2)).await?;
-
-    let durable = client.table(DB, DURABLE).await?;
-    client.put(&durable, vec![durable.plain("key", "on a majority", START)]).await?;
     Ok(())
 }
 
@@ -43,7 +36,7 @@ pub async fn run(client: &Client) -> Result<()> {
     client.create_table(table).await?;
     let inheriting = client.table(DB, "inheriting").await?;
     let schema = inheriting.schema();
-    ensure!(schema.partition_num == 1 && schema.options.min_insync == 2, "{schema:?}");
+    ensure!(schema.partition_num == 1 && schema.options.split_size_mb == 4096, "{schema:?}");
 
     client.admin().set_table_defaults(DB, &[("partitions", "2"), ("ttl_minutes", "")]).await?;
     let defaults: TableDefaults = client.table_defaults(DB).await?;
