@@ -6,6 +6,7 @@ use super::workspace::{Workspace, cargo};
 
 /// The crate that enables the features. The Python module needs only a part of it.
 const FEATURES_CRATE: &str = "stela-features";
+const PYTHON_CRATE: &str = "stela-python";
 
 /// The features of each crate in a build, by the crate's name and version, and by whether the build itself runs it.
 type Selection = BTreeMap<(String, Use), BTreeSet<String>>;
@@ -66,15 +67,24 @@ fn missing_features(all: &Selection, part: &Selection) -> Vec<String> {
     part.iter().filter_map(describe).collect()
 }
 
+/// Describes each crate that only build scripts use in `part`, although both uses share its artifact in `all`. Cargo
+/// compiles an artifact that is not shared with other settings.
+fn unshared_crates(all: &Selection, part: &Selection) -> Vec<String> {
+    let describe = |(name, usage): &(String, Use)| {
+        let as_dependency = (name.clone(), Use::Dependency);
+        let is_shared = all.get(&as_dependency)? == all.get(&(name.clone(), *usage))?;
+        let is_missing = is_shared && !part.contains_key(&as_dependency);
+        is_missing.then(|| format!("{name} is only a {usage:?}, but must also be a Dependency"))
+    };
+    part.keys().filter_map(describe).collect()
+}
+
 #[test]
 fn every_command_selects_the_features_of_the_workspace() {
     let workspace = Workspace::load();
-    let mut commands = vec![
-        ("cargo build".to_owned(), vec!["--edges=no-dev"]),
-        ("maturin build".to_owned(), vec!["--edges=no-dev", "--package", "stela-python"]),
-    ];
-    for package in workspace.packages.iter().filter(|package| package.name != FEATURES_CRATE) {
-        let name = package.name.as_str();
+    let mut commands = vec![("cargo build".to_owned(), vec!["--edges=no-dev"])];
+    let names = workspace.packages.iter().map(|package| package.name.as_str());
+    for name in names.filter(|name| ![FEATURES_CRATE, PYTHON_CRATE].contains(name)) {
         commands.push((format!("cargo test -p {name}"), vec!["--package", name]));
     }
 
@@ -83,10 +93,17 @@ fn every_command_selects_the_features_of_the_workspace() {
     for (command, arguments) in commands {
         let part = selection(&arguments);
         assert!(part.len() > 1, "cargo tree {arguments:?} lists no dependency");
-        for difference in missing_features(&all, &part) {
+        for difference in [missing_features(&all, &part), unshared_crates(&all, &part)].concat() {
             differences += &format!("{command}: {difference}\n");
         }
     }
+
+    // Maturin makes a release build, in which build scripts share no artifacts because they are not optimized.
+    let python = selection(&["--edges=no-dev", "--package", PYTHON_CRATE]);
+    for difference in missing_features(&all, &python) {
+        differences += &format!("maturin build: {difference}\n");
+    }
+
     assert!(
         differences.is_empty(),
         "these commands would compile crates again; enable the features in common/features/Cargo.toml, and make \
@@ -114,4 +131,16 @@ fn features_are_compared_for_each_use() {
         missing_features(&all, &tree("kv")),
         [r#"log v0.4.0 as a Dependency lacks ["std"]"#]
     );
+}
+
+#[test]
+fn a_crate_that_only_a_build_script_uses_is_reported() {
+    let build_script = "[build-dependencies]\n`-- log v0.4.0|std\n";
+    let part = parse_tree(&format!("app v1.0.0|\n{build_script}"));
+    let all =
+        |features| parse_tree(&format!("app v1.0.0|\n`-- log v0.4.0|{features}\n{build_script}"));
+
+    assert_eq!(unshared_crates(&all("std"), &part).len(), 1);
+    assert_eq!(unshared_crates(&all("std"), &all("std")), [""; 0]);
+    assert_eq!(unshared_crates(&all("kv,std"), &part), [""; 0]);
 }
