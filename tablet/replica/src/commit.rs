@@ -44,8 +44,8 @@ impl CommitSet {
     ) -> Self {
         let sets: [&[Member]; 2] = match proposed {
             None => [decided, &[]],
-            Some(ProposedSet::Removal(set)) if V::ACK_BEFORE_REMOVAL => [set, &[]],
-            Some(ProposedSet::Addition(_)) if V::FORGET_CANDIDATE => [decided, &[]],
+            Some(ProposedSet::Removal(set)) if V::ack_before_removal() => [set, &[]],
+            Some(ProposedSet::Addition(_)) if V::forget_candidate() => [decided, &[]],
             Some(proposal) => [decided, proposal.in_sync()],
         };
 
@@ -84,11 +84,15 @@ mod tests {
 
     struct B1;
     impl Mutations for B1 {
-        const ACK_BEFORE_REMOVAL: bool = true;
+        fn ack_before_removal() -> bool {
+            true
+        }
     }
     struct B5a;
     impl Mutations for B5a {
-        const FORGET_CANDIDATE: bool = true;
+        fn forget_candidate() -> bool {
+            true
+        }
     }
 
     fn members(tablets: &[u32]) -> Vec<Member> {

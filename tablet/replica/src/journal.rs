@@ -91,7 +91,7 @@ impl Journal {
     /// Returns the last offset that is as durable as the table's `sync` option requires: synced, or merely written.
     pub(crate) fn durable_offset<V: Mutations>(&self, sync: Sync) -> Offset {
         match sync {
-            Sync::Commit if !V::ACK_BEFORE_SYNC => self.synced,
+            Sync::Commit if !V::ack_before_sync() => self.synced,
             _ => self.last,
         }
     }

@@ -7,7 +7,7 @@
 //! run the same code.
 //!
 //! Comments cite the protocol's rules by number, such as R6. A condition on a constant of `V`, such as
-//! `V::RESUME_EPOCH`, enables a deliberate bug for the simulation. All of these constants are `false` on a tablet.
+//! `V::resume_epoch()`, enables a deliberate bug for the simulation. All of these switches are `false` on a tablet.
 
 mod commit;
 pub mod core;

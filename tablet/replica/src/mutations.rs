@@ -1,55 +1,120 @@
 //! Deliberate bugs that the simulation enables one at a time, to prove that its checks detect them.
 //!
-//! Tablets always use [`NoMutations`]. Each switch is a constant, so the compiler removes the mutated code. The
+//! Tablets always use [`NoMutations`]. Its switches are all `false`, so the compiler removes the mutated code. The
 //! mutations from `B1` to `B23` that are missing here are in the meta group's code.
 
 /// Selects the active mutations. Each constant violates one rule.
 pub trait Mutations {
     /// B1: a member leaves the commit set as soon as its removal is proposed (violates R6).
-    const ACK_BEFORE_REMOVAL: bool = false;
+    fn ack_before_removal() -> bool {
+        false
+    }
+
     /// B3: a follower checks only the offsets of records, not their epoch or sender (violates R3, R5).
-    const NO_EPOCH_CHECK: bool = false;
+    fn no_epoch_check() -> bool {
+        false
+    }
+
     /// B4a: a new leader immediately serves its entire log (violates R10).
-    const SERVE_LOG_END: bool = false;
+    fn serve_log_end() -> bool {
+        false
+    }
+
     /// B4b: a new leader immediately serves up to its previous commit offset (violates R10).
-    const SERVE_OLD_COMMIT: bool = false;
+    fn serve_old_commit() -> bool {
+        false
+    }
+
     /// B5a: a candidate is not in the commit set while its addition is pending (violates R8).
-    const FORGET_CANDIDATE: bool = false;
+    fn forget_candidate() -> bool {
+        false
+    }
+
     /// B5c: a leader adds members before its barrier, using an outdated commit offset (violates R8).
-    const ADD_BEFORE_BARRIER: bool = false;
+    fn add_before_barrier() -> bool {
+        false
+    }
+
     /// B6: a restarted leader continues in its old epoch (violates R1).
-    const RESUME_EPOCH: bool = false;
+    fn resume_epoch() -> bool {
+        false
+    }
+
     /// B7: a follower obeys every truncation request, including duplicates (violates R4).
-    const REPEAT_TRUNCATE: bool = false;
+    fn repeat_truncate() -> bool {
+        false
+    }
+
     /// B8: a new leader does not wait for the permits that it granted to expire (violates R11).
-    const SKIP_GRANT_WAIT: bool = false;
+    fn skip_grant_wait() -> bool {
+        false
+    }
+
     /// B9: a leader counts acknowledgements of earlier epochs (violates R3).
-    const OLD_ACKS: bool = false;
+    fn old_acks() -> bool {
+        false
+    }
+
     /// B11: a write counts as durable before it is synced (violates R6, R24).
-    const ACK_BEFORE_SYNC: bool = false;
+    fn ack_before_sync() -> bool {
+        false
+    }
+
     /// B12: a leader continues to lead after surrendering (violates R12).
-    const RESUME_AFTER_SURRENDER: bool = false;
+    fn resume_after_surrender() -> bool {
+        false
+    }
+
     /// B13: a leader reads without permits (violates R11).
-    const READ_WITHOUT_PERMIT: bool = false;
+    fn read_without_permit() -> bool {
+        false
+    }
+
     /// B15: a table's `ack=leader` overrides a stronger level that a write requests (violates R34).
-    const WEAKER_LEVEL: bool = false;
+    fn weaker_level() -> bool {
+        false
+    }
+
     /// B16: a leader checks `min_insync_zones` on admission, but not on acknowledgement (violates R36).
-    const ZONES_ONLY_AT_ADMISSION: bool = false;
+    fn zones_only_at_admission() -> bool {
+        false
+    }
+
     /// B17: a write that requests `ack=leader` is exempt from `min_insync_zones` (violates R36b).
-    const LEADER_ACK_IGNORES_ZONES: bool = false;
+    fn leader_ack_ignores_zones() -> bool {
+        false
+    }
+
     /// B18: a leader checks `min_insync` on admission, but not on acknowledgement (violates R36).
-    const REPLICAS_ONLY_AT_ADMISSION: bool = false;
+    fn replicas_only_at_admission() -> bool {
+        false
+    }
+
     /// B19: a leader commits entries that an eligible replica lacks, and only withholds their acknowledgements
     /// (violates R47).
-    const COMMIT_WITHOUT_ELIGIBLE: bool = false;
+    fn commit_without_eligible() -> bool {
+        false
+    }
+
     /// B20: a leader from outside the in-sync set serves before its predecessors are fenced (violates R50).
-    const SKIP_FENCING: bool = false;
+    fn skip_fencing() -> bool {
+        false
+    }
+
     /// B21: a leader reads without a lease although an eligible replica may have replaced it (violates R50).
-    const READ_WITHOUT_LEASE: bool = false;
+    fn read_without_lease() -> bool {
+        false
+    }
+
     /// B24: a replica of a child leads although it lacks the split point (violates S8).
-    const LEAD_WITHOUT_SPLIT_POINT: bool = false;
+    fn lead_without_split_point() -> bool {
+        false
+    }
+
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
-    const KEEP_JOINED: bool = false;
+    fn keep_joined() -> bool {
+        false
+    }
 }
 
 /// The correct behavior, which every tablet uses.

@@ -91,7 +91,7 @@ impl Step<'_> {
 
         let mut in_sync = partition.in_sync.clone();
         in_sync.retain(|member| !member.untrusted && self.state.is_healthy(member.tablet));
-        if R::ELECT_OUTSIDE && in_sync.iter().all(|member| member.tablet != elect.leader) {
+        if R::elect_outside() && in_sync.iter().all(|member| member.tablet != elect.leader) {
             in_sync.push(leader);
         }
 
@@ -176,7 +176,7 @@ impl Step<'_> {
             return Err(Code::TabletNotHealthy.into());
         }
 
-        if R::ELECT_OUTSIDE {
+        if R::elect_outside() {
             return Ok(());
         }
         match &elect.unclean {

@@ -151,7 +151,7 @@ impl Step<'_> {
         if replica.held {
             return Err(Refusal::new(Code::InvalidParameter, "the replica is held"));
         }
-        if tablet.incarnation != member.incarnation && !R::ADD_ANY_INCARNATION {
+        if tablet.incarnation != member.incarnation && !R::add_any_incarnation() {
             return Err(Refusal::new(
                 Code::InvalidParameter,
                 "another run of the tablet is registered",

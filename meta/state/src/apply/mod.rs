@@ -5,7 +5,7 @@
 //! rejected shrink of the in-sync set, which is recorded; see R20b.) Every object that a command changes gets the Raft
 //! index as its version, and its key is reported to the caller.
 //!
-//! The type parameter `R: Mutations` lets tests enable deliberate bugs, such as `R::ELECT_OUTSIDE`. In a real
+//! The type parameter `R: Mutations` lets tests enable deliberate bugs, such as `R::elect_outside()`. In a real
 //! nameserver, all of these constants are false.
 //!
 //! The callers are the Raft state machine, the simulation and tests. Each family of commands has its own file.

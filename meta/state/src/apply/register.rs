@@ -39,7 +39,7 @@ impl<'a> DiskEvidence<'a> {
         // Below level 3, neither log position is known.
         let is_rolled_back = !register.log_end.is_start()
             && register.log_end < previous.synced
-            && !R::TRUST_OLD_DISK;
+            && !R::trust_old_disk();
         let names_predecessor = register.starts.contains(&previous.incarnation)
             || previous.incarnation == UNKNOWN_INCARNATION;
         let is_same_boot = !register.boot_id.is_empty() && register.boot_id == previous.boot_id;
@@ -214,7 +214,7 @@ impl Step<'_> {
                 let earlier_doubt = member.untrusted.then(|| replica.doubt.unwrap_or(Doubt::Disk));
                 // The worse doubt remains. `None` orders before any doubt.
                 let doubt = earlier_doubt.max(evidence.doubt(*key, partition.may_lose_tail));
-                if doubt.is_none() || R::TRUST_ALL {
+                if doubt.is_none() || R::trust_all() {
                     member.incarnation = incarnation;
                 } else {
                     member.untrusted = true;
@@ -224,7 +224,7 @@ impl Step<'_> {
 
             // Before it learns of the current epoch, the new incarnation may obey a former leader and truncate its log.
             partition.confirmed_eligible.retain(|tablet| *tablet != id);
-            if evidence.doubt(*key, partition.may_lose_tail).is_some() && !R::KEEP_ELIGIBILITY {
+            if evidence.doubt(*key, partition.may_lose_tail).is_some() && !R::keep_eligibility() {
                 partition.revoke_eligibility(&[id]);
             }
 

@@ -396,7 +396,7 @@ impl Pass<'_> {
             .member(id)
             .is_some_and(|member| !member.untrusted && member.incarnation == tablet.incarnation);
         let is_safe = is_trusted && !partition.is_held(id);
-        (is_safe || R::ELECT_OUTSIDE).then_some(tablet.incarnation)
+        (is_safe || R::elect_outside()).then_some(tablet.incarnation)
     }
 
     /// Like `candidate`, for a replica that is eligible instead of being in the in-sync set (R49).

@@ -34,7 +34,7 @@ impl Pass<'_> {
             .report(key, tablet)
             .is_some_and(|report| report.eligible_version == partition.version);
         partition.is_confirmed_eligible(tablet)
-            || (partition.is_eligible(tablet) && (has_reported || R::CONFIRM_WITHOUT_PROOF))
+            || (partition.is_eligible(tablet) && (has_reported || R::confirm_without_proof()))
     }
 
     /// Records the proofs of a partition that needs a leader. Operator commands that elect directly depend on them too.

@@ -24,7 +24,7 @@ impl Pass<'_> {
         partition: &Partition,
         id: TabletId,
     ) -> bool {
-        if self.state.level < DISTRUST_LEVEL || R::TRUST_OLD_DISK {
+        if self.state.level < DISTRUST_LEVEL || R::trust_old_disk() {
             return false;
         }
 

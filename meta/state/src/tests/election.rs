@@ -176,7 +176,9 @@ fn health_changes_apply_only_to_the_named_incarnation() {
 fn check_detects_an_election_outside_the_in_sync_set() {
     struct Outside;
     impl crate::mutations::Mutations for Outside {
-        const ELECT_OUTSIDE: bool = true;
+        fn elect_outside() -> bool {
+            true
+        }
     }
     let (mut w, key, [_, _, c]) = three();
     w.shrink(key, &[c]);

@@ -54,7 +54,7 @@ impl Leader {
         if now >= deadline {
             self.drain = Drain::Off;
         } else if self.serving && is_drained {
-            self.drain = if V::RESUME_AFTER_SURRENDER { Drain::Off } else { Drain::Surrendered };
+            self.drain = if V::resume_after_surrender() { Drain::Off } else { Drain::Surrendered };
             out.push(Output::Surrendered(base.log.epoch()));
         }
     }

@@ -42,7 +42,7 @@ impl CommonState {
 
     /// Returns the highest offset that the eligible replicas allow a leader to commit.
     pub(super) fn max_commit<V: Mutations>(&self) -> Offset {
-        if self.eligible_replicas().is_empty() || V::COMMIT_WITHOUT_ELIGIBLE {
+        if self.eligible_replicas().is_empty() || V::commit_without_eligible() {
             return UNLIMITED_COMMIT;
         }
         self.commit_limit().unwrap_or_default().max(self.commit)

@@ -82,7 +82,7 @@ impl Follower {
     /// Asserts the invariants of a follower.
     pub(super) fn check_invariants<V: Mutations>(&self, base: &CommonState) {
         debug_assert!(
-            self.acked <= base.log.last() || V::REPEAT_TRUNCATE,
+            self.acked <= base.log.last() || V::repeat_truncate(),
             "the log lacks entries that were acknowledged in this epoch"
         );
 
@@ -200,7 +200,7 @@ impl Follower {
             self.leave(epoch, base, ctx, out);
             base.store_epoch(epoch, false, out);
             *self = Self { leader: Some(leader), ..Self::default() };
-        } else if !V::RESUME_EPOCH
+        } else if !V::resume_epoch()
             && self.leader.is_some_and(|current_leader| current_leader != leader)
         {
             // An epoch belongs to one incarnation of one tablet (R1).
@@ -251,7 +251,7 @@ impl Follower {
             return;
         }
         if let ToFollower::Records { entries, commit, .. } = &message
-            && V::NO_EPOCH_CHECK
+            && V::no_epoch_check()
         {
             return self.append_unchecked::<V>(entries, *commit, base, out);
         }
@@ -272,7 +272,7 @@ impl Follower {
             ToFollower::CommonPoint { nonce, offset, unclean, .. } => {
                 let is_expected =
                     handshake.awaits_reply(nonce) && !base.corrupt && !self.snapshot_conflicts;
-                if is_expected || (V::REPEAT_TRUNCATE && handshake.stage != JoinStage::Storing) {
+                if is_expected || (V::repeat_truncate() && handshake.stage != JoinStage::Storing) {
                     self.truncate_divergent_tail::<V>(handshake, offset, unclean, base, out);
                 }
             }
@@ -321,7 +321,7 @@ impl Follower {
         }
 
         if common_offset < last {
-            if !V::REPEAT_TRUNCATE && self.check_divergence(common_offset, unclean, base, out) {
+            if !V::repeat_truncate() && self.check_divergence(common_offset, unclean, base, out) {
                 return;
             }
             if common_offset < base.snapshot {
@@ -377,7 +377,7 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
-        debug_assert!(!base.corrupt || V::REPEAT_TRUNCATE, "a corrupt replica must not append");
+        debug_assert!(!base.corrupt || V::repeat_truncate(), "a corrupt replica must not append");
 
         let Some(present_count) = count_present_entries(base, prev, entries) else {
             // There is a gap, or the leader's log differs from the one that was joined. Repeat the handshake, so that
@@ -432,7 +432,7 @@ impl Follower {
         };
 
         let offset = base.log.durable_offset::<V>(base.me.options.sync);
-        let may_send = base.log.is_settled() || V::ACK_BEFORE_SYNC;
+        let may_send = base.log.is_settled() || V::ack_before_sync();
         if *last_ack == Some(offset) || !may_send {
             return;
         }

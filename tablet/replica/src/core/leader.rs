@@ -77,7 +77,7 @@ impl Leader {
         let surrendered = base.view.as_ref().and_then(|view| view.surrendered);
         let last_grant = base.past_grants.last(surrendered).max(ctx.env.grants.start());
         let wait =
-            if V::SKIP_GRANT_WAIT { Duration::ZERO } else { base.me.timing.read_lease_grantor };
+            if V::skip_grant_wait() { Duration::ZERO } else { base.me.timing.read_lease_grantor };
 
         let mut leader = Self {
             barrier_offset: base.log.last(),
@@ -279,7 +279,7 @@ impl Leader {
                 self.propose_membership::<V>(base, ctx, out);
             }
             ToLeader::Ack { epoch, nonce, offset }
-                if epoch == own_epoch || (V::OLD_ACKS && epoch < own_epoch) =>
+                if epoch == own_epoch || (V::old_acks() && epoch < own_epoch) =>
             {
                 let is_old_epoch = epoch < own_epoch;
                 if self.on_ack(index, is_old_epoch, nonce, offset, base, ctx.now) {

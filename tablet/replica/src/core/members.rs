@@ -125,7 +125,7 @@ impl Leader {
             for follower in &mut self.followers {
                 let is_outside = view.replicas.contains(&follower.tablet)
                     && view.in_sync.iter().all(|member| member.tablet != follower.tablet);
-                if is_outside && !V::KEEP_JOINED {
+                if is_outside && !V::keep_joined() {
                     follower.restart_handshake(base.log.epoch(), ctx.now, out);
                 }
             }
@@ -471,7 +471,7 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
-        if !self.serving && !V::ADD_BEFORE_BARRIER {
+        if !self.serving && !V::add_before_barrier() {
             return None;
         }
 

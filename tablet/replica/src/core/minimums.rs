@@ -72,5 +72,5 @@ impl Leader {
 
 /// Returns whether a write may be acknowledged before it is committed (R34). The leader alone is in only one zone.
 pub(super) fn allows_leader_ack<V: Mutations>(options: &Options) -> bool {
-    options.min_insync_zones <= 1 || V::LEADER_ACK_IGNORES_ZONES
+    options.min_insync_zones <= 1 || V::leader_ack_ignores_zones()
 }

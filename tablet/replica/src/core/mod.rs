@@ -197,7 +197,7 @@ impl<V: Mutations> Replica<V> {
 
         let epoch = view.epoch;
         let is_elected = CommonState::is_elected(&view, &base.me)
-            || (V::RESUME_EPOCH && view.leader == base.me.tablet);
+            || (V::resume_epoch() && view.leader == base.me.tablet);
         let known_epoch = base.known_epoch();
         base.set_view(view);
         base.clear_divergence_before(epoch, out);
@@ -211,9 +211,9 @@ impl<V: Mutations> Replica<V> {
         }
 
         // A replica leads only in an epoch that it has not entered before, so it never resumes one (R1).
-        let is_new_epoch = epoch > stored_epoch || (V::RESUME_EPOCH && epoch == stored_epoch);
+        let is_new_epoch = epoch > stored_epoch || (V::resume_epoch() && epoch == stored_epoch);
         if is_elected && is_new_epoch && !base.is_quarantined() {
-            if base.lacks_split_point() && !V::LEAD_WITHOUT_SPLIT_POINT {
+            if base.lacks_split_point() && !V::lead_without_split_point() {
                 self.decline_election(epoch, ctx, out);
             } else {
                 self.become_leader(epoch, ctx, out);
@@ -227,7 +227,7 @@ impl<V: Mutations> Replica<V> {
     /// R10).
     fn become_leader(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
         debug_assert!(
-            epoch > self.base.log.epoch() || V::RESUME_EPOCH,
+            epoch > self.base.log.epoch() || V::resume_epoch(),
             "cannot lead in epoch {epoch}, which was entered before"
         );
 
@@ -300,7 +300,7 @@ impl<V: Mutations> Replica<V> {
         } else if let Role::Follower(follower) = &mut self.role {
             // Ignore messages of an epoch that this replica has left or never joined (R3).
             let is_current = epoch == stored_epoch && epoch == known_epoch;
-            let is_unchecked = V::NO_EPOCH_CHECK && matches!(message, ToFollower::Records { .. });
+            let is_unchecked = V::no_epoch_check() && matches!(message, ToFollower::Records { .. });
             if is_current || is_unchecked {
                 follower.on_message::<V>(sender, message, &mut self.base, out);
             }
@@ -309,7 +309,7 @@ impl<V: Mutations> Replica<V> {
 
     /// Returns whether `sender` may be the leader in `epoch`, according to the last known view.
     fn may_follow(&self, sender: Sender, epoch: Epoch) -> bool {
-        if V::RESUME_EPOCH {
+        if V::resume_epoch() {
             return true;
         }
         match &self.base.view {
@@ -329,7 +329,7 @@ impl<V: Mutations> Replica<V> {
         }
 
         let table_level = self.base.me.options.ack;
-        if V::WEAKER_LEVEL && table_level == Ack::Leader {
+        if V::weaker_level() && table_level == Ack::Leader {
             table_level
         } else {
             requested.unwrap_or(table_level)

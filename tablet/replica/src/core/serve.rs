@@ -82,14 +82,14 @@ impl Leader {
 
         // A new leader first commits the inherited entries that a predecessor may have acknowledged (R10).
         if !self.serving {
-            let skips_barrier = V::SERVE_LOG_END || V::SERVE_OLD_COMMIT;
+            let skips_barrier = V::serve_log_end() || V::serve_old_commit();
             if !skips_barrier && !self.has_passed_barrier::<V>(replicated, base, ctx.now) {
                 return;
             }
 
             self.serving = true;
             out.push(Output::Serving { epoch: base.log.epoch(), start: self.barrier_offset });
-            if !V::SERVE_OLD_COMMIT {
+            if !V::serve_old_commit() {
                 self.commit(self.initial_commit(base), base, ctx.now, out);
             }
         }
@@ -119,7 +119,7 @@ impl Leader {
     ) -> bool {
         let is_confirmed = replicated.is_some_and(|offset| offset >= self.barrier_offset);
         let awaits_fencing = base.view.as_ref().is_some_and(|view| view.eligibility.awaits_fencing);
-        let has_no_rival = now >= self.wait_until && (!awaits_fencing || V::SKIP_FENCING);
+        let has_no_rival = now >= self.wait_until && (!awaits_fencing || V::skip_fencing());
 
         is_confirmed && has_no_rival && self.initial_commit(base) <= base.max_commit::<V>()
     }
@@ -199,8 +199,8 @@ impl Leader {
         base: &CommonState,
         now: Millis,
     ) -> Result<(), Refusal> {
-        let has_replicas = self.minimums.has_replicas || V::REPLICAS_ONLY_AT_ADMISSION;
-        let has_zones = self.minimums.has_zones || V::ZONES_ONLY_AT_ADMISSION;
+        let has_replicas = self.minimums.has_replicas || V::replicas_only_at_admission();
+        let has_zones = self.minimums.has_zones || V::zones_only_at_admission();
 
         if !self.serving() {
             Err(Refusal::NotServing)
@@ -286,7 +286,7 @@ impl Leader {
         if !self.serving() {
             return Err(Refusal::NotServing);
         }
-        if V::READ_WITHOUT_PERMIT {
+        if V::read_without_permit() {
             return Ok(());
         }
         if base.me.options.ack == Ack::Leader {
@@ -316,7 +316,7 @@ impl Leader {
         let may_be_replaced = !base.eligible_replicas().is_empty() && !base.has_lease(ctx.now);
         if has_all_permits
             && self.may_commit(base, ctx.now)
-            && (!may_be_replaced || V::READ_WITHOUT_LEASE)
+            && (!may_be_replaced || V::read_without_lease())
         {
             Ok(())
         } else {

@@ -1,12 +1,21 @@
 //! Deliberate mistakes for mutation testing. Each one breaks a rule of the protocol, and the simulation must detect it.
 
+use std::cell::Cell;
+
 use stela_meta_state::mutations as metadata;
 use stela_replica::mutations as replication;
 
-use super::nameserver::MetaLogic;
 use super::profile::{self, Profile};
-use super::replica::{MakeCore, make_core};
 use super::split::SplitMistake;
+
+thread_local! {
+    /// The mistake of the run on this thread.
+    static ACTIVE: Cell<Option<Id>> = const { Cell::new(None) };
+}
+
+/// The mutations of the mistake that was last [activated](Mistake::activate) on this thread. One type serves all
+/// mistakes, because the replica core and the planner are compiled once for each type.
+pub(super) struct ActiveMutations;
 
 macro_rules! mistakes {
     (
@@ -14,15 +23,17 @@ macro_rules! mistakes {
         metadata { $($r:ident: $rule:ident $(+ $with:ident)?, $rwhat:literal, $rprofile:expr;)* }
         splits { $($s:ident: $variant:ident, $swhat:literal;)* }
     ) => {
-        $(
-            struct $b;
-            impl replication::Mutations for $b { const $switch: bool = true; }
-        )*
-        $(
-            struct $r;
-            impl metadata::Mutations for $r { const $rule: bool = true; }
-            impl replication::Mutations for $r { $(const $with: bool = true;)? }
-        )*
+        #[derive(Clone, Copy, PartialEq, Eq)]
+        enum Id { $($b,)* $($r,)* $($s,)* }
+
+        impl replication::Mutations for ActiveMutations {
+            $(fn $switch() -> bool { ACTIVE.get() == Some(Id::$b) })*
+            $($(fn $with() -> bool { ACTIVE.get() == Some(Id::$r) })?)*
+        }
+
+        impl metadata::Mutations for ActiveMutations {
+            $(fn $rule() -> bool { ACTIVE.get() == Some(Id::$r) })*
+        }
 
         /// All mistakes: those in the replica cores, in the metadata group, and in the tablets' handling of splits.
         pub const ALL: &[Mistake] = &[
@@ -30,22 +41,22 @@ macro_rules! mistakes {
                 name: stringify!($b),
                 description: $what,
                 profile: $profile,
-                make_core: make_core::<$b>,
-                meta_logic: || MetaLogic::with_mutations::<metadata::NoMutations>(true),
+                id: Id::$b,
+                is_in_metadata: false,
             },)*
             $(Mistake {
                 name: stringify!($r),
                 description: $rwhat,
                 profile: $rprofile,
-                make_core: make_core::<$r>,
-                meta_logic: || MetaLogic::with_mutations::<$r>(false),
+                id: Id::$r,
+                is_in_metadata: true,
             },)*
             $(Mistake {
                 name: stringify!($s),
                 description: $swhat,
                 profile: Profile { split_mistake: Some(SplitMistake::$variant), ..profile::SPLITS },
-                make_core: make_core::<replication::NoMutations>,
-                meta_logic: || MetaLogic::with_mutations::<metadata::NoMutations>(true),
+                id: Id::$s,
+                is_in_metadata: false,
             },)*
         ];
     };
@@ -60,43 +71,49 @@ pub struct Mistake {
     pub description: &'static str,
     /// The profile whose faults expose the mistake.
     pub profile: Profile,
-    /// Builds replica cores that contain the mutation.
-    pub make_core: MakeCore,
-    /// Returns the logic of the metadata group with the mutation.
-    pub meta_logic: fn() -> MetaLogic,
+    id: Id,
+    /// Whether the metadata group makes the mistake, which then breaks the invariants of its own state.
+    pub(super) is_in_metadata: bool,
+}
+
+impl Mistake {
+    /// Makes [`ActiveMutations`] stand for this mistake on the current thread.
+    pub(super) fn activate(&self) {
+        ACTIVE.set(Some(self.id));
+    }
 }
 
 mistakes! {
     replication {
-        B1: ACK_BEFORE_REMOVAL, "acknowledges before the removal of a member is committed", profile::PROPOSALS;
-        B3: NO_EPOCH_CHECK, "a follower accepts records from any sender", profile::RECONNECTS;
-        B4a: SERVE_LOG_END, "a new leader serves its log end before the barrier", profile::SWITCHES;
-        B4b: SERVE_OLD_COMMIT, "a new leader serves at its old commit offset", profile::SWITCHES;
-        B5a: FORGET_CANDIDATE, "a leader does not wait for a member while its addition is open", profile::PROPOSALS;
-        B5c: ADD_BEFORE_BARRIER, "a leader adds members before its barrier", profile::SHRINKS;
-        B6: RESUME_EPOCH, "a restarted leader resumes its epoch", profile::CRASHES;
-        B7: REPEAT_TRUNCATE, "a follower obeys every order to truncate", profile::LATE_ORDERS;
-        B8: SKIP_GRANT_WAIT, "a new leader ignores permits that it granted before", profile::STALE_READS;
-        B9: OLD_ACKS, "a leader counts acknowledgements of earlier epochs", profile::LATE_ACKS;
-        B11: ACK_BEFORE_SYNC, "acknowledges before the sync has ended", profile::CRASHES;
-        B12: RESUME_AFTER_SURRENDER, "a leader continues after its surrender", profile::DRAINS;
-        B13: READ_WITHOUT_PERMIT, "a leader reads without permits", profile::SWITCHES;
-        B15: WEAKER_LEVEL, "the leader acknowledges alone what all must have", profile::LEADER_ALONE;
-        B16: ZONES_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has lost a required zone", profile::TWO_ZONES;
-        B17: LEADER_ACK_IGNORES_ZONES, "a write with ack=leader bypasses min_insync_zones", profile::TWO_ZONES;
-        B18: REPLICAS_ONLY_AT_ADMISSION, "acknowledges after the in-sync set has shrunk below min_insync", profile::TWO_COPIES;
-        B19: COMMIT_WITHOUT_ELIGIBLE, "commits entries that an eligible replica lacks", profile::OUTAGES;
-        B20: SKIP_FENCING, "a leader from outside the in-sync set ignores its predecessor's lease", profile::IDLE;
-        B21: READ_WITHOUT_LEASE, "a leader reads without a lease while another replica is eligible", profile::IDLE;
-        B24: LEAD_WITHOUT_SPLIT_POINT, "a replica of a child leads without the split point", profile::LOST_SEEDS;
+        B1: ack_before_removal, "acknowledges before the removal of a member is committed", profile::PROPOSALS;
+        B3: no_epoch_check, "a follower accepts records from any sender", profile::RECONNECTS;
+        B4a: serve_log_end, "a new leader serves its log end before the barrier", profile::SWITCHES;
+        B4b: serve_old_commit, "a new leader serves at its old commit offset", profile::SWITCHES;
+        B5a: forget_candidate, "a leader does not wait for a member while its addition is open", profile::PROPOSALS;
+        B5c: add_before_barrier, "a leader adds members before its barrier", profile::SHRINKS;
+        B6: resume_epoch, "a restarted leader resumes its epoch", profile::CRASHES;
+        B7: repeat_truncate, "a follower obeys every order to truncate", profile::LATE_ORDERS;
+        B8: skip_grant_wait, "a new leader ignores permits that it granted before", profile::STALE_READS;
+        B9: old_acks, "a leader counts acknowledgements of earlier epochs", profile::LATE_ACKS;
+        B11: ack_before_sync, "acknowledges before the sync has ended", profile::CRASHES;
+        B12: resume_after_surrender, "a leader continues after its surrender", profile::DRAINS;
+        B13: read_without_permit, "a leader reads without permits", profile::SWITCHES;
+        B15: weaker_level, "the leader acknowledges alone what all must have", profile::LEADER_ALONE;
+        B16: zones_only_at_admission, "acknowledges after the in-sync set has lost a required zone", profile::TWO_ZONES;
+        B17: leader_ack_ignores_zones, "a write with ack=leader bypasses min_insync_zones", profile::TWO_ZONES;
+        B18: replicas_only_at_admission, "acknowledges after the in-sync set has shrunk below min_insync", profile::TWO_COPIES;
+        B19: commit_without_eligible, "commits entries that an eligible replica lacks", profile::OUTAGES;
+        B20: skip_fencing, "a leader from outside the in-sync set ignores its predecessor's lease", profile::IDLE;
+        B21: read_without_lease, "a leader reads without a lease while another replica is eligible", profile::IDLE;
+        B24: lead_without_split_point, "a replica of a child leads without the split point", profile::LOST_SEEDS;
     }
     metadata {
-        B2: ELECT_OUTSIDE, "elects outside the in-sync set", profile::PROPOSALS;
-        B5b: ADD_ANY_INCARNATION + KEEP_JOINED, "adds a member although another incarnation was proposed", profile::RETURNS;
-        B10: TRUST_ALL, "a tablet that cannot prove its copy after a restart stays trusted", profile::INTERVAL;
-        B14: TRUST_OLD_DISK, "an older image of a disk counts as the disk", profile::IMAGES;
-        B22: KEEP_ELIGIBILITY, "a replica that has lost its disk stays eligible", profile::IDLE;
-        B23: CONFIRM_WITHOUT_PROOF, "an eligible replica is trusted to have the entry at the commit limit", profile::OUTAGES;
+        B2: elect_outside, "elects outside the in-sync set", profile::PROPOSALS;
+        B5b: add_any_incarnation + keep_joined, "adds a member although another incarnation was proposed", profile::RETURNS;
+        B10: trust_all, "a tablet that cannot prove its copy after a restart stays trusted", profile::INTERVAL;
+        B14: trust_old_disk, "an older image of a disk counts as the disk", profile::IMAGES;
+        B22: keep_eligibility, "a replica that has lost its disk stays eligible", profile::IDLE;
+        B23: confirm_without_proof, "an eligible replica is trusted to have the entry at the commit limit", profile::OUTAGES;
     }
     splits {
         B25: WriteBeforeSplitEntry, "a leader accepts writes before its split entry";

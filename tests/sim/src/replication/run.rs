@@ -7,7 +7,7 @@ use stela_meta_state::mutations as metadata;
 use stela_replica::mutations as replication;
 
 use super::coverage::Coverage;
-use super::mistake::Mistake;
+use super::mistake::{ActiveMutations, Mistake};
 use super::nameserver::MetaLogic;
 use super::profile::Profile;
 use super::replica::{MakeCore, make_core};
@@ -32,12 +32,18 @@ impl fmt::Display for Violation {
 
 /// Runs one seed. A panic counts as a safety violation.
 pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> SeedResult {
-    let make_core = mistake
-        .map_or(make_core::<replication::NoMutations> as MakeCore, |mistake| mistake.make_core);
-    let logic = mistake.map_or_else(
-        || MetaLogic::with_mutations::<metadata::NoMutations>(true),
-        |mistake| (mistake.meta_logic)(),
-    );
+    let (make_core, logic): (MakeCore, MetaLogic) = match mistake {
+        Some(mistake) => {
+            mistake.activate();
+            let check_invariants = !mistake.is_in_metadata;
+            let logic = MetaLogic::with_mutations::<ActiveMutations>(check_invariants);
+            (make_core::<ActiveMutations>, logic)
+        }
+        None => {
+            let logic = MetaLogic::with_mutations::<metadata::NoMutations>(true);
+            (make_core::<replication::NoMutations>, logic)
+        }
+    };
 
     let simulate = || World::new(seed, profile, make_core, logic, traced).run();
     catch_unwind(AssertUnwindSafe(simulate)).unwrap_or_else(|panic| {

@@ -10,30 +10,32 @@ macro_rules! planted {
             #[derive(Clone, Debug)]
             struct $name;
             impl Mutations for $name {
-                const $switch: bool = true;
+                fn $switch() -> bool {
+                    true
+                }
             }
         )*
     };
 }
 
 planted! {
-    B1: ACK_BEFORE_REMOVAL,
-    B3: NO_EPOCH_CHECK,
-    B4a: SERVE_LOG_END,
-    B4b: SERVE_OLD_COMMIT,
-    B5a: FORGET_CANDIDATE,
-    B5c: ADD_BEFORE_BARRIER,
-    B6: RESUME_EPOCH,
-    B7: REPEAT_TRUNCATE,
-    B8: SKIP_GRANT_WAIT,
-    B9: OLD_ACKS,
-    B11: ACK_BEFORE_SYNC,
-    B12: RESUME_AFTER_SURRENDER,
-    B13: READ_WITHOUT_PERMIT,
-    B15: WEAKER_LEVEL,
-    B16: ZONES_ONLY_AT_ADMISSION,
-    B17: LEADER_ACK_IGNORES_ZONES,
-    B18: REPLICAS_ONLY_AT_ADMISSION,
+    B1: ack_before_removal,
+    B3: no_epoch_check,
+    B4a: serve_log_end,
+    B4b: serve_old_commit,
+    B5a: forget_candidate,
+    B5c: add_before_barrier,
+    B6: resume_epoch,
+    B7: repeat_truncate,
+    B8: skip_grant_wait,
+    B9: old_acks,
+    B11: ack_before_sync,
+    B12: resume_after_surrender,
+    B13: read_without_permit,
+    B15: weaker_level,
+    B16: zones_only_at_admission,
+    B17: leader_ack_ignores_zones,
+    B18: replicas_only_at_admission,
 }
 
 fn bench<V: Mutations>(stored: Stored) -> Harness<V> {
