@@ -14,6 +14,16 @@ use stela_common::fs::{self, Disk};
 use stela_golden as golden;
 use stela_types::level::Level;
 
+/// Early releases optimize every crate in their debug profile, which takes several times as long to compile. With these
+/// settings, all releases also share most of their dependencies.
+const FAST_BUILD_SETTINGS: [&str; 5] = [
+    "profile.dev.opt-level=0",
+    "profile.dev.debug=false",
+    "profile.dev.lto='off'",
+    "profile.dev.package.'*'.opt-level=0",
+    "profile.dev.package.'*'.debug=false",
+];
+
 /// Returns the commits of the releases that support `level`, oldest first.
 pub fn releases(level: Level) -> Vec<String> {
     let releases = golden::releases().into_iter().filter(|release| release.level >= level.0);
@@ -108,13 +118,13 @@ fn extract(repository: &Path, commit: &str, source: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Builds `stela` without debug information, and returns the path of the binary.
+/// Builds `stela` without optimization, and returns the path of the binary.
 fn build(source: &Path, target: &Path, name: &str) -> Result<PathBuf> {
     let status = Command::new("cargo")
         .args(["build", "--locked", "--package", "stela", "--bin", "stela", "--target-dir"])
         .arg(target)
+        .args(FAST_BUILD_SETTINGS.iter().flat_map(|setting| ["--config", setting]))
         .current_dir(source)
-        .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .env("CARGO_INCREMENTAL", "0")
         // The caller's lints and directories are meant for the current source. An empty value also overrides Cargo's
         // configuration files.
