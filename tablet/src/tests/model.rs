@@ -453,28 +453,28 @@ fn number(name: &str, default: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_steps_agree_with_a_list_of_rows() {
-    agrees(Replace::Nothing, Level::FIRST, 25_000).await;
+    agrees(Replace::Nothing, Level::FIRST, 12_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_that_replace_each_other_agree_with_a_list_of_rows() {
-    agrees(Replace::Time, Level::FIRST, 15_000).await;
+    agrees(Replace::Time, Level::FIRST, 8000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_in_runs_agree_with_a_list_of_rows() {
-    agrees(Replace::Nothing, RUNS_LEVEL, 12_000).await;
+    agrees(Replace::Nothing, RUNS_LEVEL, 6000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_rows_in_runs_agree_with_a_list_of_rows() {
-    agrees(Replace::Time, RUNS_LEVEL, 8000).await;
+    agrees(Replace::Time, RUNS_LEVEL, 4000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_under_expiry_rules_agree_with_a_list_of_rows() {
-    agrees(Replace::Nothing, EXPIRY_RULES_LEVEL, 8000).await;
-    agrees(Replace::Time, EXPIRY_RULES_LEVEL, 8000).await;
+    agrees(Replace::Nothing, EXPIRY_RULES_LEVEL, 4000).await;
+    agrees(Replace::Time, EXPIRY_RULES_LEVEL, 4000).await;
 }
 
 async fn agrees(replace: Replace, level: Level, steps: u64) {

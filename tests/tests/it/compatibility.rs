@@ -6,10 +6,10 @@ use super::drills::drill;
 
 #[test]
 fn every_command_prints_its_golden_output() {
-    drill(&["golden"]);
+    drill(&["command-output"]);
 }
 
 #[test]
 fn data_and_programs_of_every_release_still_work() {
-    drill(&["released"]);
+    drill(&["backward-compatibility"]);
 }

@@ -1,7 +1,7 @@
 //! The core drills, which exercise the README's guarantees and the documented recovery procedures on every commit.
 //!
-//! The servers are unoptimized and share the machine, so durations are not checked here. `stela-tests suite` runs every
-//! drill with its time limits.
+//! The servers are unoptimized and share the machine, so durations are not checked here. The drills tier runs these and
+//! all other drills, including those of backups, standbys, quotas and migrations.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -34,8 +34,8 @@ fn has_passed(output: &Output) -> bool {
 /// Runs a drill, and fails the test unless it passes.
 pub(crate) fn drill(args: &[&str]) {
     let _slots = ClusterSlots::acquire(match args[0] {
-        // These drills run several clusters concurrently.
-        "backward-compatibility" | "standbys" => 2,
+        // This drill runs several clusters concurrently.
+        "backward-compatibility" => 2,
         _ => 1,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
@@ -108,35 +108,10 @@ fn every_call_is_denied_to_users_without_its_role() {
     drill(&["authorization"]);
 }
 
-#[test]
-fn quotas_are_enforced_before_and_after_a_nameserver_failover() {
-    drill(&["quotas", "--rounds", "1"]);
-}
-
-#[test]
-fn standby_clusters_are_added_promoted_and_removed() {
-    drill(&["standbys"]);
-}
-
-#[test]
-fn a_backup_is_restored_to_a_point_in_time() {
-    drill(&["backup", "--rounds", "1"]);
-}
-
-#[test]
-fn a_backup_copies_each_run_once() {
-    drill(&["incremental-backup"]);
-}
-
 /// Runs the recovery procedures of OpenMLDB's manual, with `auto_failover` on and off.
 #[test]
 fn the_recovery_procedures_print_the_golden_transcripts() {
     drill(&["openmldb-transcript"]);
-}
-
-#[test]
-fn a_migration_from_openmldb_is_exact_or_reports_its_loss() {
-    drill(&["openmldb-history", "--rounds", "4"]);
 }
 
 #[test]
