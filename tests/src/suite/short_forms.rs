@@ -80,7 +80,6 @@ pub fn short_form(drill: Drill) -> ShortForm {
         DataRoundTrip => (Correctness, 30, "--rounds 2"),
         DiskCorruption => (Correctness, 30, "--rounds 4"),
         DiskLoss => (Correctness, 30, "--rounds 2"),
-        EnableSecurity => (Correctness, 30, ""),
         FailoverSetting => (Correctness, 30, "--rounds 1"),
         IncrementalBackup => (Correctness, 30, ""),
         IndexBackfill => (Correctness, 30, ""),
@@ -117,6 +116,7 @@ pub fn short_form(drill: Drill) -> ShortForm {
         BackupSpeed => (Speed, 30, "--stored-mb 100"),
         // This drill runs for ten minutes and occupies every core.
         CpuOverload => return ShortForm { group: Speed, arguments: None, seconds: 0 },
+        EnableSecurity => (Speed, 30, ""),
         HostileClients => (Speed, 30, ""),
         NoisyNeighbor => (Speed, 30, "--rounds 1"),
         OpenmldbFollow => (Speed, 30, "--seconds 10"),

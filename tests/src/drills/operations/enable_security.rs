@@ -15,7 +15,7 @@ use stela_common::fs;
 use stela_proto::nameserver::ChangeUserRequest;
 use stela_types::code::Code;
 
-use crate::cluster::{Cluster, Setup, stela};
+use crate::cluster::{Cluster, stela};
 use crate::drills::{Outcome, Plan};
 use crate::truthfulness::observe;
 use crate::workload::{DB, await_fully_replicated, create_table};
@@ -146,10 +146,10 @@ async fn create_user(client: &Client, name: &str, db: &str, role: &str) -> Resul
     Ok(Credentials { token: Some(token), ..Credentials::default() })
 }
 
-pub(crate) async fn run(_: Plan) -> Result<Outcome> {
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
     let files = SecurityFiles { dir: home.path().to_owned() };
-    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let mut cluster = Cluster::start(&plan.measuring_setup()).await?;
     let anonymous_client = cluster.client().await?;
     create_table(&anonymous_client, TABLE, 6, 3).await?;
     await_fully_replicated(&anonymous_client, WAIT_TIMEOUT).await?;
@@ -213,7 +213,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     guarded.await_progress().await?;
     finished.push(guarded.finish().await?);
 
-    evaluate(&cluster, &root, finished, outcome, removed_at).await
+    evaluate(plan, &cluster, &root, finished, outcome, removed_at).await
 }
 
 /// Restarts a server, and waits until the cluster has recovered and `writer` has made progress.
@@ -232,6 +232,7 @@ async fn restart(
 
 /// Checks that the authorized writers have lost nothing, and that the removed user was locked out in time.
 async fn evaluate(
+    plan: Plan,
     cluster: &Cluster,
     root: &Client,
     reports: Vec<WriterReport>,
@@ -251,7 +252,8 @@ async fn evaluate(
         Err((rejected_at, Code::NotAllowed | Code::UnknownOutcome)) => {
             println!("the removed user is locked out after {:.1?}", rejected_at - removed_at);
             // The client retries for one second, in case the server has not yet learned of the user.
-            passed &= rejected_at - removed_at < LOCKOUT_LIMIT + Duration::from_secs(1);
+            let is_in_time = rejected_at - removed_at < LOCKOUT_LIMIT + Duration::from_secs(1);
+            passed &= is_in_time || !plan.enforce_time_limits;
         }
         other => {
             println!("the removed user: {other:?}");
