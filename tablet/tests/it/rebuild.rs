@@ -98,9 +98,17 @@ fn installed_snapshot_count(home: &TabletHome) -> usize {
     paths.iter().filter(|path| path.extension().is_some_and(|e| e == "installed")).count()
 }
 
+/// Compares the rows once the follower has learned of the last commit. Reports cannot show that, because those of both
+/// replicas may agree and still precede the last write.
 async fn assert_same_rows(leader: &mut Client, second: &RunningTablet) {
     let rows = leader.rows("k", pb::ReadFrom::Leader).await;
+    let commit = leader.scan("k", 0, 0, 1, pb::ReadFrom::Leader).await.commit;
+
     let mut follower = second.client().await;
+    let poller = Poller::start(Duration::from_secs(20), Duration::from_millis(5));
+    while follower.scan("k", 0, 0, 1, pb::ReadFrom::Any).await.commit < commit {
+        assert!(poller.next_attempt_async().await, "the follower does not reach commit {commit}");
+    }
     assert_eq!(follower.rows("k", pb::ReadFrom::Any).await, rows);
 }
 
@@ -138,8 +146,9 @@ async fn lagging_follower_catches_up_from_snapshot_during_writes() {
     assert!(homes[1].lost_and_found().is_empty(), "no entries may be discarded");
     assert!(incoming_files(&homes[1]).is_empty());
 
-    // The rebuilt replica survives a restart and can become leader.
+    // The rebuilt replica survives a restart and can become leader. Its last report must not count for the new process.
     second.kill().await;
+    nameserver.change(|state| state.reports.retain(|(tablet, ..), _| *tablet != 2));
     let second = homes[1].start_with(follower_config(&homes[1])).await;
     until("the restarted follower catches up", || is_fully_replicated(&nameserver)).await;
     first.kill().await;
