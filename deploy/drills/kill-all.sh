@@ -16,7 +16,10 @@ for ((round = 1; round <= rounds; round++)); do
     log 'all servers are killed'
     start_ms=$(now)
     start
-    is_fully_replicated || fail 'start-all.sh has ended, but not every replica is back'
+    if ! is_fully_replicated; then
+        log_replicas
+        fail 'start-all.sh has ended, but not every replica is back'
+    fi
     await_recovery "$start_ms" 'the start of everything'
     ((elapsed_ms <= longest)) || longest=$elapsed_ms
     await_written

@@ -159,6 +159,12 @@ is_fully_replicated() {
         END { exit !(NR == 3 * want && alive == 3 * want && leaders == want) }'
 }
 
+# Prints the replicas, and the latest changes of leaders and in-sync sets with their reasons.
+log_replicas() {
+    rows
+    "$bin" cluster timeline --kind election,in-sync --limit 10 --nameservers "$nameservers" --cluster "$zk_root_path" || true
+}
+
 # Prints the number of partitions that a tablet leads.
 leads() { rows | awk -v at="$1" '$4 == at && $5 == "leader" && $6 == "yes"' | wc -l; }
 
