@@ -260,7 +260,8 @@ while True:
 def test_a_blocked_stream_releases_the_gil_and_ends_on_ctrl_c(own_cluster: Cluster) -> None:
     arguments = [own_cluster.nameservers, *map(str, own_cluster.tablets.values())]
     command = [sys.executable, "-c", INTERRUPTED_APPLICATION, *arguments]
-    result = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, timeout=60)
+    package_dir = Path(stela.__file__).parents[1]
+    result = subprocess.run(command, cwd=package_dir, capture_output=True, text=True, timeout=60)
     assert result.returncode == -signal.SIGINT, result.stderr
 
 
