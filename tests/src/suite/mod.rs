@@ -48,34 +48,47 @@ pub struct Args {
     dir: PathBuf,
 }
 
+/// A part of the suite, named after the load beside each of its drills.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    Alone,
+    Quiet,
+    Busy,
+}
+
+impl Phase {
+    fn of(run: &Invocation) -> Self {
+        match run.group {
+            // Servers run expensive requests at a low CPU priority, at which any other drill would starve them.
+            _ if run.drill == Drill::WorstRequests => Self::Alone,
+            Group::Failover => Self::Alone,
+            Group::Detection => Self::Quiet,
+            Group::Correctness | Group::Speed => Self::Busy,
+        }
+    }
+}
+
 /// Runs the drills, and prints a line for each. The suite passes only if every drill passes.
 ///
 /// # Errors
 /// Fails if a selected drill has no short form, a release cannot be built, or the output cannot be stored.
 pub fn run(args: &Args) -> Result<Outcome> {
-    let mut runs = if args.earlier_releases { earlier_upgrades()? } else { select(&args.drills)? };
-    runs.retain(|run| args.group.is_none_or(|group| group == run.group));
+    let mut runs = if args.earlier_releases { earlier_upgrades()? } else { select(args)? };
     runs.sort_by_key(|run| Reverse(run.seconds));
     fs::create_dir_all(&Disk::real(), &args.dir)?;
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let default_jobs = (DRILLS_PER_CORE * cores).min(MAX_CONCURRENT_DRILLS);
     let jobs = args.jobs.map_or(default_jobs, usize::from);
-    let phases: [(&[Group], usize); 3] = [
-        (&[Group::Failover], 1),
-        (&[Group::Detection], jobs),
-        (&[Group::Correctness, Group::Speed], jobs),
-    ];
 
     let mut failed = Vec::new();
-    for (groups, jobs) in phases {
-        let phase: Vec<&Invocation> =
-            runs.iter().filter(|run| groups.contains(&run.group)).collect();
-        if !phase.is_empty() {
+    for (phase, jobs) in [(Phase::Alone, 1), (Phase::Quiet, jobs), (Phase::Busy, jobs)] {
+        let runs: Vec<&Invocation> = runs.iter().filter(|run| Phase::of(run) == phase).collect();
+        if !runs.is_empty() {
             let started = Instant::now();
-            failed.extend(execute_all(&phase, jobs, &args.dir)?);
+            failed.extend(execute_all(&runs, jobs, &args.dir)?);
             let seconds = started.elapsed().as_secs();
-            println!("{} drills of {groups:?} took {seconds} s, {jobs} at a time", phase.len());
+            println!("{phase:?}: {} drills took {seconds} s, {jobs} at a time", runs.len());
         }
     }
 
@@ -95,11 +108,9 @@ pub fn build_releases() -> Result<()> {
 }
 
 /// Lists the runs of the selected drills. Releases are built here, so that no compiler runs beside a drill.
-fn select(selected: &[Drill]) -> Result<Vec<Invocation>> {
+fn select(args: &Args) -> Result<Vec<Invocation>> {
+    let selected = &args.drills[..];
     let drills = if selected.is_empty() { Drill::value_variants() } else { selected };
-    if drills.iter().any(|drill| drill.needs_earlier_releases()) {
-        build_releases()?;
-    }
     let previous = releases(Level::FIRST).pop().context("there is no release")?;
 
     let mut runs = Vec::new();
@@ -120,6 +131,11 @@ fn select(selected: &[Drill]) -> Result<Vec<Invocation>> {
             runs.push(rolling_upgrade(&previous)?);
         }
     }
+
+    runs.retain(|run| args.group.is_none_or(|group| group == run.group));
+    if runs.iter().any(|run| run.drill.needs_earlier_releases()) {
+        build_releases()?;
+    }
     Ok(runs)
 }
 
@@ -138,7 +154,7 @@ fn rolling_upgrade(commit: &str) -> Result<Invocation> {
         drill: Drill::RollingRestart,
         group: Group::Detection,
         arguments: "--rounds 1",
-        seconds: 80,
+        seconds: 50,
         upgrade_from: Some(release_binary(commit)?),
     })
 }
