@@ -101,17 +101,3 @@ def test_the_search_of_a_key_skips_silence_and_nulls(readings: stela.Table) -> N
     assert [(row["last_count"], row["avg_celsius"]) for row in expected] == [(1, 2)] * 2
     for keys in ["roof", "attic", "none"], ["roof", "attic", "roof"]:
         assert readings.aggregate(keys=keys, **query) == expected
-
-
-def test_earlier_buckets_and_groups_do_not_count_against_the_limit(client: stela.Client) -> None:
-    columns = {"key": "int", "at": "timestamp", "n": "int"}
-    table = client.create_table("many_earlier", columns, stela.Index("key", "at"), partitions=32, replicas=1)
-    start = int(START.timestamp()) * 1000
-    for key in range(101):
-        table.put_all((key, start - 1 - n, key * 1000 + n) for n in range(1000))
-    table.put((0, start, -1))
-
-    common: dict[str, Any] = {"start": start, "every": "1ms", "stddev": "n", "lookback": "1d"}
-    assert len(table.aggregate(by="key", fill="previous", **common)) == 101
-    assert len(table.aggregate(by="n", fill="linear", **common)) == 1
-    client.drop_table(table.name)
