@@ -151,6 +151,8 @@ async fn within_budget(
     head.extensions.insert(account.clone());
 
     let served = async move {
+        // If the caller leaves, work on the bulk threads continues until it next waits, and still needs its memory.
+        let _memory = memory;
         let (mut head, body) = next.run(Request::from_parts(head, body)).await.into_parts();
         let body = budget::charge_frames(body, account);
         // The frames have charges of their own now, so the one that the service handed over is released.

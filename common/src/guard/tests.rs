@@ -317,6 +317,38 @@ async fn long_read_is_aborted_when_permission_is_revoked() {
     }
 }
 
+#[tokio::test]
+async fn aborted_request_holds_its_memory_until_its_work_ends() {
+    let token = new_token();
+    let guard = Arc::new(Guard::new(CLUSTER, &SecurityFiles::default()).unwrap());
+    guard.update_policy(&Access::default());
+
+    let (began, mut begins) = mpsc::unbounded_channel();
+    let uninterruptible = async move || {
+        crate::bulk_threads::enter().await.keep();
+        let (finish, finishes) = std::sync::mpsc::channel::<()>();
+        began.send(finish).unwrap();
+        let _ = finishes.recv();
+    };
+    let routes = ApiRouter::default().route(Route::ReadRows, uninterruptible);
+    let at = serve_routes(guard.clone(), routes).await;
+
+    let credentials = Credentials { token: Some(token), ..Default::default() };
+    let security = Security::new(&credentials).unwrap();
+    let reading = tokio::spawn(async move { security.get(&at, "/dbs/d/tables/t/rows").await });
+    let finish = begins.recv().await.unwrap();
+    let held_bytes = guard.budget.used();
+    assert!(held_bytes > 0);
+
+    // A revocation aborts the request like a disconnect, and its response shows that this has happened.
+    guard.update_policy(&Access { on: true, ..Access::default() });
+    reading.await.unwrap().unwrap_err();
+    assert_eq!(guard.budget.used(), held_bytes);
+
+    drop(finish);
+    until("the memory is released", async || guard.budget.used() == 0).await;
+}
+
 /// Polls until the condition holds.
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poller = Poller::start(Duration::from_secs(30), Duration::from_millis(50));
