@@ -12,6 +12,7 @@ pub mod budget;
 pub mod bulk_threads;
 pub mod clock;
 pub mod credential_problems;
+mod descriptors;
 pub mod discovery;
 pub mod failpoint;
 pub mod grpc_stream;

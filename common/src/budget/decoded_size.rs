@@ -6,7 +6,9 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+
+use crate::descriptors::POOL;
 
 /// The decoder rejects messages that are nested more deeply.
 const MAX_DEPTH: usize = 100;
@@ -51,8 +53,7 @@ struct Layouts {
 }
 
 static LAYOUTS: LazyLock<Layouts> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR).unwrap_or_default();
-    let messages: Vec<MessageDescriptor> = pool.all_messages().collect();
+    let messages: Vec<MessageDescriptor> = POOL.all_messages().collect();
     let number_of = |message: &MessageDescriptor| {
         messages.iter().position(|candidate| candidate == message).unwrap_or(0)
     };
@@ -67,7 +68,7 @@ static LAYOUTS: LazyLock<Layouts> = LazyLock::new(|| {
         layouts.messages.push(fields);
     }
 
-    for service in pool.services() {
+    for service in POOL.services() {
         for method in service.methods() {
             let path = format!("/{}/{}", service.full_name(), method.name());
             layouts.requests.insert(path, number_of(&method.input()));

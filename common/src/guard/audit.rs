@@ -3,8 +3,6 @@
 //!
 //! **Invariant**: passwords, tokens and object store credentials are never logged.
 
-use std::sync::OnceLock;
-
 use axum::body::{Body, Bytes};
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
@@ -15,7 +13,7 @@ use http_body_util::{BodyExt as _, Full};
 use parking_lot::Mutex;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, Value};
+use prost_reflect::{DynamicMessage, MethodDescriptor, Value};
 
 use stela_proto::nameserver::TableName;
 
@@ -23,6 +21,7 @@ use super::passwords::TOKEN_PREFIX;
 use super::{Caller, Origin};
 use crate::clock::Millis;
 use crate::code::{Code, Refusal};
+use crate::descriptors::POOL;
 
 /// The fields that are redacted from the log.
 const SECRET_FIELDS: [&str; 4] = ["password", "token", "secret", "settings"];
@@ -50,11 +49,8 @@ pub(super) struct Message {
 }
 
 fn method_descriptor(path: &str) -> Option<MethodDescriptor> {
-    static POOL: OnceLock<Option<DescriptorPool>> = OnceLock::new();
-    let pool =
-        POOL.get_or_init(|| DescriptorPool::decode(stela_proto::DESCRIPTOR).ok()).as_ref()?;
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
-    pool.get_service_by_name(service)?.methods().find(|method| method.name() == name)
+    POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)
 }
 
 /// Returns the last value of a length-delimited field and the number of its values, without decoding the other fields.

@@ -7,6 +7,8 @@ use std::sync::OnceLock;
 
 use stela_types::access::Role::{self, Admin, Operator, Reader, Writer};
 
+use crate::descriptors::POOL;
+
 /// Streaming methods, whose duration is not a meaningful latency.
 const STREAMING_METHODS: [&str; 10] = [
     "Copy",
@@ -26,9 +28,7 @@ const STREAMING_METHODS: [&str; 10] = [
 pub fn label(path: &str) -> Option<&'static str> {
     static NAMES: OnceLock<BTreeMap<String, &'static str>> = OnceLock::new();
     let names = NAMES.get_or_init(|| {
-        let pool =
-            prost_reflect::DescriptorPool::decode(stela_proto::DESCRIPTOR).unwrap_or_default();
-        let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+        let methods = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());
         let path = |method: prost_reflect::MethodDescriptor| {
             let name: &'static str = method.name().to_owned().leak();
             (format!("/{}/{name}", method.parent_service().full_name()), name)
@@ -136,15 +136,12 @@ fn tablet_requirement(method: &str) -> Option<RequiredAccess> {
 
 #[cfg(test)]
 mod tests {
-    use prost_reflect::DescriptorPool;
-
     use super::*;
 
     #[test]
     fn every_method_is_listed_and_names_a_field_that_exists() {
-        let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR).unwrap();
         let mut seen = 0;
-        for method in pool.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
+        for method in POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
             let service = method.parent_service().full_name().to_owned();
             let need = grpc_requirement(&service, method.name());
             let need = need.unwrap_or_else(|| panic!("{} is not listed", method.full_name()));
