@@ -38,7 +38,7 @@ use stela_terminal::{credentials, eprint_error, eprint_status, print, print_stdo
 
 pub use invocation::main_with;
 pub use local::process;
-pub use server::set_log_segment_bytes;
+pub use server::{set_log_segment_bytes, shorten_log_segments_if_requested};
 
 /// The version, as `--version` prints it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -3,5 +3,9 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    // Tests start the debug build. A release ignores their settings.
+    if cfg!(debug_assertions) {
+        stela::shorten_log_segments_if_requested();
+    }
     stela::main_with(std::env::args_os())
 }

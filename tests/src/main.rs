@@ -37,7 +37,6 @@ use crate::history::StoredHistory;
 /// If this environment variable is set, the servers of this binary use short log segments. `cargo test` sets it, and the
 /// drills tier uses the default length.
 const SHORT_SEGMENTS_VARIABLE: &str = "STELA_TESTS_SHORT_SEGMENTS";
-const SHORT_SEGMENT_BYTES: u64 = 2 << 20;
 
 /// Fault drills and checks for Stela. Each prints its progress and then a verdict: PASS (exit status 0), FAIL (1) or
 /// UNKNOWN (2, too little evidence). Exit status 3 means invalid arguments, or an error before the verdict.
@@ -108,9 +107,7 @@ fn main() -> ExitCode {
             eprintln!("the harness failed: {e:#}");
             return ExitCode::from(3);
         }
-        if std::env::var_os(SHORT_SEGMENTS_VARIABLE).is_some() {
-            stela::set_log_segment_bytes(SHORT_SEGMENT_BYTES);
-        }
+        stela::shorten_log_segments_if_requested();
         return stela::main_with(args.into_iter().skip(1).map(Into::into));
     }
 

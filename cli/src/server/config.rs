@@ -24,13 +24,23 @@ const MAX_LEASE_MS: u64 = 10_000;
 /// The upper limit of `--threads`, which exceeds the core count of any machine.
 const MAX_THREADS: u64 = 1024;
 
+/// Tests set this environment variable to make their servers use log segments of [`SHORT_SEGMENT_BYTES`].
+const SHORT_SEGMENTS_VARIABLE: &str = "STELA_TESTS_SHORT_SEGMENTS";
+const SHORT_SEGMENT_BYTES: u64 = 2 << 20;
+
 /// The log segment size of both servers, if the test harness has overridden the defaults.
 static LOG_SEGMENT_BYTES: OnceLock<u64> = OnceLock::new();
 
+/// Selects short log segments if the environment requests them. A server zero-fills two segments at startup, which would
+/// make short tests wait for the disk.
+#[doc(hidden)]
+pub fn shorten_log_segments_if_requested() {
+    if std::env::var_os(SHORT_SEGMENTS_VARIABLE).is_some() {
+        set_log_segment_bytes(SHORT_SEGMENT_BYTES);
+    }
+}
+
 /// Sets the log segment size of the servers that this process starts. Only the first call has an effect.
-///
-/// The test harness uses this because a server zero-fills two segments at startup, which makes short tests wait for the
-/// disk.
 #[doc(hidden)]
 pub fn set_log_segment_bytes(bytes: u64) {
     LOG_SEGMENT_BYTES.get_or_init(|| bytes);

@@ -34,7 +34,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, reload};
 
-pub use self::config::set_log_segment_bytes;
+pub use self::config::{set_log_segment_bytes, shorten_log_segments_if_requested};
 use self::log_queue::LogQueue;
 use self::output::{LogOutput, Rotation};
 use crate::flags::{FlagError, Flags, Role};

@@ -10,7 +10,7 @@ pub fn hide_user_cluster(command: &mut Command) {
     command.env_remove("STELA_NAMESERVERS").env_remove("STELA_ZK_CLUSTER");
 }
 
-/// Captures the output of a command, and hides the test's `STELA_` variables from it.
+/// Captures the output of a command, and hides the test's `STELA_` variables from it. Servers use short log segments.
 pub fn isolate(command: &mut Command) {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     for (name, _) in
@@ -22,6 +22,7 @@ pub fn isolate(command: &mut Command) {
 
     // Interactive sessions must not write a history file.
     command.env("STELA_LOG", "warn").env("STELA_HISTFILE", "");
+    command.env("STELA_TESTS_SHORT_SEGMENTS", "1");
 }
 
 /// Returns a random loopback IP address, so that the fixed ports of concurrent tests do not collide.
