@@ -18,7 +18,9 @@ for ((round = 1; round <= rounds; round++)); do
     start
     if ! is_fully_replicated; then
         log_replicas
-        fail 'start-all.sh has ended, but not every replica is back'
+        # A stall of the disk or the CPU removes followers from their in-sync sets, even as the recovery ends.
+        has_late_follower "$start_ms" || fail 'start-all.sh has ended, but not every replica is back'
+        await 60 'the return of the late followers' is_fully_replicated
     fi
     await_recovery "$start_ms" 'the start of everything'
     ((elapsed_ms <= longest)) || longest=$elapsed_ms

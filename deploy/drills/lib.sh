@@ -165,6 +165,14 @@ log_replicas() {
     "$bin" cluster timeline --kind election,in-sync --limit 10 --nameservers "$nameservers" --cluster "$zk_root_path" || true
 }
 
+# has_late_follower MS: succeeds if, since this time, a follower has left an in-sync set because it acknowledged too late.
+has_late_follower() {
+    local events
+    events=$("$bin" cluster timeline --kind in-sync --since "$(date -u -d "@$(($1 / 1000))" +%FT%TZ)" \
+        --nameservers "$nameservers" --cluster "$zk_root_path")
+    [[ $events == *'did not acknowledge'* ]]
+}
+
 # Prints the number of partitions that a tablet leads.
 leads() { rows | awk -v at="$1" '$4 == at && $5 == "leader" && $6 == "yes"' | wc -l; }
 
