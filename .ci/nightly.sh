@@ -5,17 +5,18 @@ CARGO_DENY_VERSION=0.19.0
 ACTIONLINT_VERSION=1.7.12
 PATH=$PWD/target/cargo-deny/bin:$PWD/target/actionlint/bin:$PATH
 
-# long_drills GROUP: runs the long forms of a group of drills, one at a time and with all of their limits.
+# long_drills GROUP [ARGUMENT...]: runs the long forms of a group of drills, with all of their limits.
 long_drills() {
     need_drill_tools
     build_release
     target/release/stela-tests build-releases
-    in_memory target/release/stela-tests nightly --group "$1" --dir "target/nightly/$1" --again --seeds 2 --seconds 90
+    in_memory target/release/stela-tests nightly --group "$1" --dir "target/nightly/$1" --again --seeds 2 --seconds 90 \
+        "${@:2}"
 }
 
 failover_drills() { long_drills failover; }
 detection_drills() { long_drills detection; }
-correctness_drills() { long_drills correctness; }
+correctness_drills() { long_drills correctness --jobs 4; }
 speed_drills() { long_drills speed; }
 
 # The drills tier upgrades from the previous release.

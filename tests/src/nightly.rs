@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
+use parking_lot::Mutex;
 use stela_common::fs::{self, Disk};
 
 use crate::check::Outcome;
 use crate::drills::Drill;
-use crate::suite::{Group, drill_command, short_form};
+use crate::suite::{Group, drill_command, run_concurrently, short_form};
 
 /// The file with a line for each verdict: part, seed, verdict and seconds, separated by tabs.
 const RESULTS: &str = "results";
@@ -40,6 +41,9 @@ pub struct Args {
     /// Duration of each open-ended drill per seed, in seconds
     #[arg(long, default_value_t = 180)]
     seconds: u64,
+    /// Number of tests that run concurrently; more than one can make a drill miss its time limits
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
     /// Directory for results and logs
     #[arg(long, default_value = "target/nightly")]
     dir: PathBuf,
@@ -100,22 +104,30 @@ pub fn run(args: &Args) -> Result<Outcome> {
     } else {
         fs::read_to_string(&results)?
     };
-    let mut ended: Vec<SeedResult> = stored.lines().filter_map(SeedResult::parse).collect();
+    let ended: Vec<SeedResult> = stored.lines().filter_map(SeedResult::parse).collect();
 
     // Seeds are the outer loop, so that every test has run at least once if the run is interrupted early.
+    let mut pending = Vec::new();
     for seed in 1..=args.seeds {
         for part in parts.iter().filter(is_selected) {
-            if ended.iter().any(|result| (&result.part, result.seed) == (part, seed)) {
-                continue;
+            if !ended.iter().any(|result| (&result.part, result.seed) == (part, seed)) {
+                pending.push((part, seed));
             }
-            let result = run_seed(part, seed, args)?;
-            println!("{} {part}, seed {seed}: {} s", result.outcome, result.seconds);
-            ended.push(result);
-            let text: String = ended.iter().map(SeedResult::line).collect();
-            fs::write(&results, text)?;
         }
     }
 
+    let ended = Mutex::new(ended);
+    run_concurrently(&pending, args.jobs.into(), |&(part, seed)| {
+        let result = run_seed(part, seed, args)?;
+        println!("{} {part}, seed {seed}: {} s", result.outcome, result.seconds);
+
+        let mut ended = ended.lock();
+        ended.push(result);
+        let text: String = ended.iter().map(SeedResult::line).collect();
+        Ok(fs::write(&results, text)?)
+    })?;
+
+    let mut ended = ended.into_inner();
     ended.retain(|result| is_selected(&&result.part) && result.seed <= args.seeds);
     println!("{}", table(&ended, &args.dir));
     Ok(ended.iter().map(|result| result.outcome).max().unwrap_or(Outcome::Unknown))
@@ -219,6 +231,7 @@ mod tests {
             group: None,
             seeds: 1,
             seconds: 1,
+            jobs: 1,
             dir: dir.path().into(),
             again: false,
         };

@@ -174,24 +174,32 @@ fn standby_upgrade(commit: &str) -> Result<Invocation> {
 
 /// Executes the runs in order, `jobs` at a time. Returns the names of those that did not pass.
 fn execute_all(runs: &[&Invocation], jobs: usize, dir: &Path) -> Result<Vec<String>> {
-    let queue = Mutex::new(runs.iter());
-    let next_run = || queue.lock().next();
-    let work = || -> Result<Vec<String>> {
-        let mut failed = Vec::new();
-        while let Some(run) = next_run() {
-            if !run.execute(dir)? {
-                failed.push(run.name.clone());
-            }
+    let failed = Mutex::new(Vec::new());
+    run_concurrently(runs, jobs, |run| {
+        if !run.execute(dir)? {
+            failed.lock().push(run.name.clone());
         }
-        Ok(failed)
-    };
+        Ok(())
+    })?;
+    Ok(failed.into_inner())
+}
+
+/// Calls `work` for the items in order, on `jobs` threads. A thread stops at its first error.
+///
+/// # Errors
+/// Returns an error of `work` once all threads have ended.
+pub fn run_concurrently<T: Sync>(
+    items: &[T],
+    jobs: usize,
+    work: impl Fn(&T) -> Result<()> + Sync,
+) -> Result<()> {
+    let queue = Mutex::new(items.iter());
+    let work_off_queue = || std::iter::from_fn(|| queue.lock().next()).try_for_each(&work);
 
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
-        let mut failed = Vec::new();
-        for worker in workers {
-            failed.extend(worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        }
-        Ok(failed)
+        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work_off_queue)).collect();
+        workers.into_iter().try_for_each(|worker| {
+            worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     })
 }
