@@ -1,9 +1,9 @@
 //! Measures what a split from 4 to 32 partitions costs without faults, for a table of `--split-rows` rows and for one of
 //! a tenth of that. Each row has its own key, which is the most work for a split.
 //!
-//! Pass: both tables keep their rows. No write pauses for 250 ms, and the median pause does not grow with the table. The runs and manifests of each
-//! tablet stay below 1.3 times their original size. After a `scaleout` from three to six tablets, each holds about half
-//! of that size, and at most twice the necessary operations have run.
+//! Pass: both tables keep their rows. No write pauses for 250 ms, and the median pause does not grow with the table.
+//! The runs and manifests of each tablet stay below 1.3 times their original size. After a `scaleout` from three to six
+//! tablets, each holds about half of that size, and at most twice the necessary operations have run.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
