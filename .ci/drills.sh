@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The drills tier: every drill in its short form and optimized, the upgrade from the previous release, the operators'
-# scripts, and the simulations of placement, of splits and of replication between clusters.
+# scripts, and the simulations with their checks of coverage.
 source .ci/lib.sh
 need_rust
 need_drill_tools
@@ -10,6 +10,7 @@ build_release
 target/release/stela-tests build-releases
 
 part target/release/stela-tests placement --seeds 500
+part target/release/stela-tests sim --seeds 500
 part target/release/stela-tests sim --splits
 part target/release/stela-tests standby-sim
 part in_memory target/release/stela-tests suite

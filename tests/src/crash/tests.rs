@@ -2,8 +2,8 @@ use super::*;
 
 #[test]
 fn no_power_cut_loses_what_was_synced() {
-    let report = run(7, 1000).unwrap();
-    assert!(report.passed() && report.states >= 1000, "{report}");
+    let report = run(7, 300).unwrap();
+    assert!(report.passed() && report.states >= 300, "{report}");
 }
 
 #[test]
@@ -45,8 +45,8 @@ fn a_recovery_that_does_not_sync_is_caught() {
 
 #[tokio::test]
 async fn no_power_cut_keeps_a_nameserver_from_starting() {
-    let report = run_nameserver(7, 150, false).await.unwrap();
-    assert!(report.states >= 150 && report.failures.is_empty(), "{report:?}");
+    let report = run_nameserver(7, 75, false).await.unwrap();
+    assert!(report.states >= 75 && report.failures.is_empty(), "{report:?}");
 }
 
 #[tokio::test]

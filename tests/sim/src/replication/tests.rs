@@ -8,17 +8,19 @@ use super::profile::{self, Profile};
 use super::report::run_batch;
 use super::run::{find_detecting_seed, run};
 
-/// Enough seeds for every fault to hit every role many times. `stela-tests sim` runs more.
+/// Several seeds for each profile. `stela-tests sim` runs more, and also checks their coverage.
+const BATCH_SEEDS: u64 = 120;
+/// The most seeds in which a deliberate mistake or obstacle is searched.
 const SEEDS: u64 = 500;
 /// One seed for each profile. `stela-tests sim --splits` runs more, and also checks their coverage.
 const SPLIT_SEEDS: u64 = (profile::ALL.len() + profile::SPLIT_ONLY.len()) as u64;
 
 #[test]
 fn invariants_hold_under_all_faults() {
-    let report = run_batch(1, SEEDS, None, profile::for_seed);
+    let report = run_batch(1, BATCH_SEEDS, None, profile::for_seed);
     println!("{report}");
     assert!(report.violations.is_empty(), "{report}");
-    assert!(report.coverage_gaps().is_empty(), "the runs did not cover enough:\n{report}");
+    assert!(report.coverage.steps > 1000 * BATCH_SEEDS, "{report}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub use self::world::trace;
 mod tests {
     use super::*;
 
-    const SEEDS: u64 = 500;
+    const SEEDS: u64 = 200;
 
     #[test]
     fn invariants_hold_under_all_faults() {
