@@ -146,7 +146,7 @@ fn check_skips(run: &Run, seed: u64) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn any_rows_are_read_back_unchanged(seed: u64, count in prop_oneof![0..20usize, 0..3000usize, 20_000..21_000usize], has_schema: bool) {
+    fn any_rows_are_read_back_unchanged(seed: u64, count in prop_oneof![3 => 0..20usize, 3 => 0..3000usize, 1 => 20_000..21_000usize], has_schema: bool) {
         let mut rows = random_rows(seed, count);
         let run = Run::open(write(if has_schema { TYPES.to_vec() } else { Vec::new() }, &mut rows)).unwrap();
         prop_assert!(read_all(&run).unwrap() == rows);

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::SeedableRng;
-use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng};
 use stela_common::fs::{self, Disk};
 use stela_proto::replication as repl;
 use stela_proto::replication::replication_client::ReplicationClient;
@@ -180,6 +179,16 @@ async fn interrupted_run_transfer_resumes() {
     check_that_transfer_resumes(4).await;
 }
 
+/// Returns text with six random bits in each character. Sampling each one would take seconds in a debug build.
+fn random_text(random: &mut StdRng, length: usize) -> String {
+    let mut bytes = vec![0; length];
+    random.fill_bytes(&mut bytes);
+    for byte in &mut bytes {
+        *byte = b'0' + *byte % 64;
+    }
+    String::from_utf8(bytes).unwrap()
+}
+
 /// Bytes that were already received are not sent again, whether the follower or the leader crashes.
 async fn check_that_transfer_resumes(level: u32) {
     const MIB: u64 = 1 << 20;
@@ -204,7 +213,7 @@ async fn check_that_transfer_resumes(level: u32) {
     // Random values keep the snapshot large in spite of compression.
     let mut random = StdRng::seed_from_u64(1);
     for n in 2..=2000 {
-        leader.store("k", n, &Alphanumeric.sample_string(&mut random, 6000)).await;
+        leader.store("k", n, &random_text(&mut random, 6000)).await;
     }
 
     // A restarted leader has only its newest snapshot, so the transfer must begin with that one.
