@@ -3,12 +3,12 @@
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread::available_parallelism;
 
-const MAX_SLOTS: usize = 4;
-/// There is one slot more than there are cores. With more unoptimized clusters per core, a Raft message takes longer
-/// than its timeout, and the nameservers cannot keep a leader.
+const MAX_SLOTS: usize = 6;
+/// An unoptimized cluster needs up to half a core. With more clusters than these, a Raft message could take longer
+/// than its timeout, and the nameservers could not keep a leader.
 static FREE_SLOTS: LazyLock<Mutex<usize>> = LazyLock::new(|| {
     let cores = available_parallelism().map_or(1, usize::from);
-    Mutex::new((cores + 1).min(MAX_SLOTS))
+    Mutex::new((2 * cores).min(MAX_SLOTS))
 });
 static SLOTS_RELEASED: Condvar = Condvar::new();
 
