@@ -12,7 +12,7 @@ target/release/stela-tests build-releases
 part target/release/stela-tests placement --seeds 500
 part target/release/stela-tests sim --seeds 500
 part target/release/stela-tests sim --splits
-part target/release/stela-tests standby-sim
+part target/release/stela-tests standby-sim --seeds 4000
 part in_memory target/release/stela-tests suite
 
 for script in rolling-restart kill-tablets kill-all manual-failover switchover; do

@@ -41,6 +41,11 @@ split_simulation() {
     target/release/stela-tests sim --splits --seeds 20000
 }
 
+standby_simulation() {
+    build_release
+    target/release/stela-tests standby-sim
+}
+
 planning_time() {
     build_release
     target/release/stela-tests placement --benchmark
@@ -140,8 +145,9 @@ workflow_lint() {
 
 parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
-    package_build long_storage_tests fuzzing replication_simulation placement_simulation split_simulation planning_time
-    cpu_regression earlier_upgrades speed_drills failover_drills detection_drills correctness_drills
+    package_build long_storage_tests fuzzing replication_simulation placement_simulation split_simulation
+    standby_simulation planning_time cpu_regression earlier_upgrades speed_drills failover_drills detection_drills
+    correctness_drills
 )
 for name; do
     [[ $name != *' '* && " ${parts[*]} " = *" $name "* ]] || fail "'$name' is not a part. The parts are: ${parts[*]}"

@@ -24,8 +24,8 @@ pub use self::short_forms::{Group, short_form};
 use crate::check::Outcome;
 use crate::drills::{Drill, STANDBY_LEVEL, release_binary, releases};
 
-/// Most drills wait for much of their time, so two for each core keep the machine busy.
-const DRILLS_PER_CORE: usize = 2;
+/// Most drills wait for much of their time, so three for each core keep the machine busy.
+const DRILLS_PER_CORE: usize = 3;
 /// More drills than this would need too much memory for their servers' data.
 const MAX_CONCURRENT_DRILLS: usize = 8;
 
@@ -40,7 +40,7 @@ pub struct Args {
     /// Run only the upgrades from the releases before the previous one
     #[arg(long, conflicts_with_all = ["drills", "group"])]
     earlier_releases: bool,
-    /// The number of drills that run concurrently, unless they are timed (default: two per core, at most 8)
+    /// The number of drills that run concurrently, unless they are timed (default: three per core, at most 8)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     jobs: Option<u8>,
     /// The directory for the output of each drill

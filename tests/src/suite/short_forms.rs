@@ -49,7 +49,8 @@ pub fn short_form(drill: Drill) -> ShortForm {
         PowerLoss => (Failover, 10, "--rounds 2"),
         RollingRestart => (Failover, 10, ""),
         SecondFailures => (Failover, 30, ""),
-        StandbyOverWan => (Failover, 160, ""),
+        // The drill has eight kinds of fault.
+        StandbyOverWan => (Failover, 140, "--rounds 8"),
         StopBothLeaders => (Failover, 20, "--rounds 10"),
         SwizzleClog => (Failover, 10, "--rounds 1"),
         ZoneLoss => (Failover, 80, "--rounds 1"),
