@@ -134,6 +134,12 @@ all_documentation() {
 }
 
 workflow_lint() {
+    local name
+    for name in "${all_parts[@]}"; do
+        grep -qE "^ *parts:.* $name( |$)" .github/workflows/nightly.yml ||
+            fail "no job runs the part $name: add it to .github/workflows/nightly.yml"
+    done
+
     if [ "$(actionlint --version 2>/dev/null | head -n 1)" != "$ACTIONLINT_VERSION" ]; then
         micromamba create --quiet --yes --prefix "$PWD/target/actionlint" --channel conda-forge \
             "actionlint==$ACTIONLINT_VERSION" ||
@@ -143,15 +149,17 @@ workflow_lint() {
     actionlint .github/workflows/*.yml
 }
 
-parts=(
+all_parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
     package_build long_storage_tests fuzzing replication_simulation placement_simulation split_simulation
     standby_simulation planning_time cpu_regression earlier_upgrades speed_drills failover_drills detection_drills
     correctness_drills
 )
 for name; do
-    [[ $name != *' '* && " ${parts[*]} " = *" $name "* ]] || fail "'$name' is not a part. The parts are: ${parts[*]}"
+    [[ $name != *' '* && " ${all_parts[*]} " = *" $name "* ]] ||
+        fail "'$name' is not a part. The parts are: ${all_parts[*]}"
 done
+parts=("${all_parts[@]}")
 if (($#)); then parts=("$@"); fi
 
 need_rust clippy

@@ -9,6 +9,22 @@ permissions:
 
 jobs:
   nightly:
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # All parts together exceed the six hours that a job may run. The part workflow_lint checks this list.
+        include:
+          - name: checks
+            parts: workflow_lint all_documentation dependency_audit instruction_budget long_storage_tests fuzzing
+          - name: packages
+            parts: long_package_test long_image_test package_build
+          - name: simulations
+            parts: replication_simulation placement_simulation split_simulation standby_simulation planning_time
+          - name: speed
+            parts: cpu_regression speed_drills
+          - name: drills
+            parts: earlier_upgrades failover_drills detection_drills correctness_drills
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     # The tier installs packages of Debian 12, and its package tests start containers.
@@ -27,8 +43,8 @@ jobs:
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
-      - run: .ci/run nightly
-      - if: failure()
+      - run: .ci/run nightly ${{ matrix.parts }}
+      - if: failure() && matrix.name == 'checks'
         uses: actions/upload-artifact@v4
         with:
           name: fuzz-failures
