@@ -14,7 +14,7 @@ settings() {
 }
 
 # shellcheck source=env.sh
-source <(settings "$deploy_dir/env.sh")
+source <(settings "${stela_env:-$deploy_dir/env.sh}")
 
 die() {
     echo "${0##*/}: $*" >&2

@@ -12,14 +12,15 @@ rounds=${1:-2}
 [[ $rounds =~ ^[1-9][0-9]{0,3}$ ]] || { echo "$drill: the number of rounds must be between 1 and 9999" >&2; exit 1; }
 
 export openmldb_bin_path=${openmldb_bin_path:-$deploy/../target/release/stela}
-export zk_cluster='' zk_root_path=/drill stela_conf=/nonexistent stela_hosts
-# No command may find the operator's own cluster, in the environment or in the cluster.conf of the Debian package.
-export STELA_CLUSTER_CONF=
-unset STELA_NAMESERVERS STELA_ZK_CLUSTER
-# Checks the binary, and sets bin.
 # shellcheck source=../lib.sh
 source "$deploy/lib.sh"
+# Checks the binary, and sets bin.
 find_binary
+
+# No command may find the operator's own cluster: in env.sh, the environment, or the cluster.conf of the Debian package.
+export stela_env=/dev/null zk_cluster='' zk_root_path=/drill stela_conf=/nonexistent stela_hosts=/nonexistent
+export STELA_CLUSTER_CONF=
+unset STELA_NAMESERVERS STELA_ZK_CLUSTER
 
 partitions=4
 tablets=()
