@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stela_common::budget::{Account, MAX_OVERDRAFT_BYTES, Reservation, Stage};
+use stela_common::budget::{Account, Charge, MAX_OVERDRAFT_BYTES, Reservation, Stage};
 use stela_common::bulk_threads;
 use stela_common::clock::Millis;
 use stela_engine::rows::error::{ReadFailure, ReadMemory, Unmetered};
@@ -103,14 +103,15 @@ pub(super) async fn serve_read<R: Read>(
                 continue;
             }
 
-            // Many reads can be on other threads at a time, so they are charged in advance.
             let is_deferred = is_long
                 || request.is_long()
                 || node.resources.exceeds_page_cache.load(Ordering::Relaxed);
-            let _estimate = is_deferred.then(|| account.charge(estimate));
             let read = if is_deferred {
                 let memory = DeferredMemory { estimate, reservation: reservation.clone() };
-                read_on_other_thread::<R>(node.clone(), view, worker.take(), memory).await
+                let node = node.clone();
+                let work = move || R::read(view, &node.log, &memory);
+                // Many reads can be on other threads at a time, so they are charged in advance.
+                run_on_other_thread(worker.take(), account.charge(estimate), work).await
             } else if is_large {
                 R::read(view, &node.log, &Unmetered)
             } else {
@@ -134,20 +135,22 @@ pub(super) async fn serve_read<R: Read>(
     }
 }
 
-/// Reads the rows on a worker, or without one on a blocking thread.
-async fn read_on_other_thread<R: Read>(
-    node: Arc<Node>,
-    view: R::Found,
+/// Runs `work` on a worker, or without one on a blocking thread. The work continues if the caller stops waiting, so the
+/// charge stays with it and with its result.
+async fn run_on_other_thread<T: Send + 'static>(
     worker: Option<WorkerPermit>,
-    memory: DeferredMemory,
-) -> Result<(R::Reply, usize), ReadFailure> {
-    let work = move || R::read(view, &node.log, &memory);
+    charge: Charge,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let work = move || (work(), charge);
 
     let task = match worker {
         Some(worker) => worker.run(work),
         None => tokio::task::spawn_blocking(work),
     };
-    task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    let (result, _charge) =
+        task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+    result
 }
 
 /// Returns the reply of a read that has ended. Otherwise waits until the read can start over, and returns `None`.
@@ -253,5 +256,30 @@ pub(super) fn try_serve_read<R: Read>(
         ReadStep::Answer(reply) => Ok(reply),
         ReadStep::Reserve(bytes) => Err(NotServed::NeedsBytes(bytes)),
         ReadStep::Park(..) | ReadStep::Read(..) | ReadStep::Retry => Err(NotServed::Deferred),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use stela_common::budget::Budget;
+
+    use super::*;
+
+    #[test]
+    fn cancelled_read_stays_charged_until_its_work_ends() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let budget = Arc::new(Budget::default());
+        let charge = budget.account("reader", None).charge(SHORT_QUERY_BYTES);
+        let (finish, finishes) = std::sync::mpsc::channel::<()>();
+
+        let read = run_on_other_thread(None, charge, move || finishes.recv());
+        assert_eq!(runtime.block_on(async { read.now_or_never() }), None);
+        assert_eq!(budget.used(), SHORT_QUERY_BYTES);
+
+        drop(finish);
+        // The runtime waits for its blocking threads.
+        drop(runtime);
+        assert_eq!(budget.used(), 0);
     }
 }
