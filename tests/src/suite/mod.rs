@@ -28,6 +28,8 @@ use crate::drills::{Drill, STANDBY_LEVEL, release_binary, releases};
 const DRILLS_PER_CORE: usize = 3;
 /// More drills than this would need too much memory for their servers' data.
 const MAX_CONCURRENT_DRILLS: usize = 8;
+/// Releases are built without optimization, so only a rolling restart of this version is timed.
+const ROLLING_UPGRADE_GROUP: Group = Group::Detection;
 
 /// The arguments of `suite`.
 #[derive(clap::Args)]
@@ -112,6 +114,7 @@ fn select(args: &Args) -> Result<Vec<Invocation>> {
     let selected = &args.drills[..];
     let drills = if selected.is_empty() { Drill::value_variants() } else { selected };
     let previous = releases(Level::FIRST).pop().context("there is no release")?;
+    let is_selected = |group| args.group.is_none_or(|selected| selected == group);
 
     let mut runs = Vec::new();
     for &drill in drills {
@@ -121,18 +124,20 @@ fn select(args: &Args) -> Result<Vec<Invocation>> {
             continue;
         };
 
-        if drill == Drill::StandbyUpgrade {
-            runs.push(standby_upgrade(&previous)?);
+        if drill == Drill::RollingRestart && is_selected(ROLLING_UPGRADE_GROUP) {
+            runs.push(rolling_upgrade(&previous)?);
+        }
+        if !is_selected(group) {
             continue;
         }
-        let name = drill.to_string();
-        runs.push(Invocation { name, drill, group, arguments, seconds, upgrade_from: None });
-        if drill == Drill::RollingRestart {
-            runs.push(rolling_upgrade(&previous)?);
+        if drill == Drill::StandbyUpgrade {
+            runs.push(standby_upgrade(&previous)?);
+        } else {
+            let name = drill.to_string();
+            runs.push(Invocation { name, drill, group, arguments, seconds, upgrade_from: None });
         }
     }
 
-    runs.retain(|run| args.group.is_none_or(|group| group == run.group));
     if runs.iter().any(|run| run.drill.needs_earlier_releases()) {
         build_releases()?;
     }
@@ -147,12 +152,11 @@ fn earlier_upgrades() -> Result<Vec<Invocation>> {
     rolling.chain(standbys).collect()
 }
 
-/// Releases are built without optimization, so only a rolling restart of this version is timed.
 fn rolling_upgrade(commit: &str) -> Result<Invocation> {
     Ok(Invocation {
         name: format!("upgrade-from-{commit}"),
         drill: Drill::RollingRestart,
-        group: Group::Detection,
+        group: ROLLING_UPGRADE_GROUP,
         arguments: "--rounds 1",
         seconds: 50,
         upgrade_from: Some(release_binary(commit)?),
