@@ -1,13 +1,14 @@
 //! The nightly tier, which runs every drill and the simulation with many seeds.
 //!
 //! Each seed of each test runs in its own process for a few minutes. Its output is saved to a log file, and its verdict
-//! to `results`. An interrupted run resumes after the last verdict, and a summary table is printed at the end.
+//! to `results`. An interrupted run resumes after the last verdict, if its binary and `--seconds` are the same. A summary
+//! table is printed at the end.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
@@ -18,7 +19,7 @@ use crate::check::Outcome;
 use crate::drills::Drill;
 use crate::suite::{Group, drill_command, run_concurrently, short_form};
 
-/// The file with a line for each verdict: part, seed, verdict and seconds, separated by tabs.
+/// The file with a header, and then a line for each verdict: part, seed, verdict and seconds, separated by tabs.
 const RESULTS: &str = "results";
 /// The number of simulation seeds that one process runs.
 const SIM_SEEDS_PER_PROCESS: u64 = 2000;
@@ -98,20 +99,16 @@ pub fn run(args: &Args) -> Result<Outcome> {
     let is_selected = |part: &&String| selected.is_empty() || selected.contains(part);
 
     fs::create_dir_all(&Disk::real(), &args.dir)?;
-    let results = args.dir.join(RESULTS);
-    let stored = if args.again || !fs::exists(&results) {
-        String::new()
-    } else {
-        fs::read_to_string(&results)?
-    };
-    let ended: Vec<SeedResult> = stored.lines().filter_map(SeedResult::parse).collect();
+    let header = header(args.seconds)?;
+    let ended = resume(args, &header)?;
 
     // Seeds are the outer loop, so that every test has run at least once if the run is interrupted early.
     let mut pending = Vec::new();
     for seed in 1..=args.seeds {
         for part in parts.iter().filter(is_selected) {
-            if !ended.iter().any(|result| (&result.part, result.seed) == (part, seed)) {
-                pending.push((part, seed));
+            match ended.iter().find(|result| (&result.part, result.seed) == (part, seed)) {
+                Some(result) => println!("{} {part}, seed {seed}: an earlier run", result.outcome),
+                None => pending.push((part, seed)),
             }
         }
     }
@@ -123,14 +120,40 @@ pub fn run(args: &Args) -> Result<Outcome> {
 
         let mut ended = ended.lock();
         ended.push(result);
-        let text: String = ended.iter().map(SeedResult::line).collect();
-        Ok(fs::write(&results, text)?)
+        store(&args.dir, &header, &ended)
     })?;
 
     let mut ended = ended.into_inner();
     ended.retain(|result| is_selected(&&result.part) && result.seed <= args.seeds);
     println!("{}", table(&ended, &args.dir));
     Ok(ended.iter().map(|result| result.outcome).max().unwrap_or(Outcome::Unknown))
+}
+
+/// Returns the line that identifies what the verdicts apply to. This binary is also the server under test.
+fn header(seconds: u64) -> Result<String> {
+    let built = fs::open_read(std::env::current_exe()?)?.metadata()?.modified()?;
+    let built_ms = built.duration_since(UNIX_EPOCH)?.as_millis();
+    Ok(format!("# --seconds {seconds}, binary built at {built_ms}\n"))
+}
+
+/// Returns the stored verdicts that still apply, and deletes the others.
+fn resume(args: &Args, header: &str) -> Result<Vec<SeedResult>> {
+    let results = args.dir.join(RESULTS);
+    let stored = if args.again || !fs::exists(&results) {
+        String::new()
+    } else {
+        fs::read_to_string(&results)?
+    };
+
+    let verdicts = stored.strip_prefix(header).unwrap_or_default();
+    let ended: Vec<SeedResult> = verdicts.lines().filter_map(SeedResult::parse).collect();
+    store(&args.dir, header, &ended)?;
+    Ok(ended)
+}
+
+fn store(dir: &Path, header: &str, ended: &[SeedResult]) -> Result<()> {
+    let lines: String = ended.iter().map(SeedResult::line).collect();
+    Ok(fs::write(dir.join(RESULTS), format!("{header}{lines}"))?)
 }
 
 fn drills_of(group: Group) -> Vec<String> {
@@ -221,21 +244,43 @@ mod tests {
         );
     }
 
-    #[test]
-    fn former_name_selects_and_resumes_its_drill() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(RESULTS), ended("old-image", 1, Outcome::Pass).line()).unwrap();
-
-        let args = Args {
-            parts: vec!["old-image".into()],
+    /// Stores a verdict, and returns the arguments that resume its run.
+    fn with_passed_run(dir: &Path, part: &str) -> Args {
+        store(dir, &header(1).unwrap(), &[ended(part, 1, Outcome::Pass)]).unwrap();
+        Args {
+            parts: vec![part.into()],
             group: None,
             seeds: 1,
             seconds: 1,
             jobs: 1,
-            dir: dir.path().into(),
+            dir: dir.into(),
             again: false,
-        };
+        }
+    }
+
+    #[test]
+    fn former_name_selects_and_resumes_its_drill() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = with_passed_run(dir.path(), "old-image");
         assert_eq!(run(&args).unwrap(), Outcome::Pass);
+    }
+
+    #[test]
+    fn verdicts_of_another_duration_are_not_resumed() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = with_passed_run(dir.path(), SIM);
+        assert_eq!(resume(&args, &header(1).unwrap()).unwrap().len(), 1);
+        assert_eq!(resume(&args, &header(540).unwrap()).unwrap(), []);
+    }
+
+    #[test]
+    fn discarded_verdicts_do_not_return_after_an_interruption() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut args = with_passed_run(dir.path(), SIM);
+        for again in [true, false] {
+            args.again = again;
+            assert_eq!(resume(&args, &header(1).unwrap()).unwrap(), []);
+        }
     }
 
     #[test]
