@@ -3,8 +3,9 @@
 source .ci/lib.sh
 need_program git git
 
-base=${1-'@{upstream}'}
-ancestor=$(git merge-base HEAD "$base" 2>/dev/null) ||
+# The upstream of a topic branch is that branch itself, which has all changes once they are pushed.
+base=${1-origin/HEAD}
+ancestor=$(git merge-base --end-of-options HEAD "$base" 2>/dev/null) ||
     fail "'$base' is not a commit that shares history with HEAD: name the commit before your changes, as in .ci/run changed HEAD~3"
 
 # A renamed file counts under both of its paths.
@@ -21,6 +22,16 @@ while read -r tier path; do
     echo "== Chosen: $tier, because of $path"
     chosen+=("$tier")
 done <<<"$affected"
+
+while read -r path; do
+    case $path in
+    .github/* | .ci/nightly.sh) nightly_part=workflow_lint ;;
+    deny.toml) nightly_part=dependency_audit ;;
+    tests/fuzz/*) nightly_part=fuzzing ;;
+    *) continue ;;
+    esac
+    echo "== Not checked: $path, which needs .ci/run nightly $nightly_part"
+done <<<"$paths"
 
 for tier in "${chosen[@]}"; do
     part .ci/run "$tier"

@@ -62,13 +62,16 @@ fn tiers_that_ran(output: &str) -> Vec<&str> {
 
 #[test]
 fn a_path_selects_its_tiers() {
-    let cases: [(&str, &[&str]); 8] = [
+    let cases: [(&str, &[&str]); 11] = [
         ("docs/operate/backup.md", &["default"]),
         ("meta/state/src/tests/jobs.rs", &["default"]),
         ("meta/src/raft/mod.rs", &["default", "drills"]),
         ("cli/sql/tests/test_clients.py", &["default", "sql"]),
         ("deploy/helm/tests/scripts.py", &["default", "packages"]),
         ("proto/proto/tablet.proto", &["default", "drills", "clients", "sql"]),
+        ("cli/openmldb/tests/data/table", &["default", "drills"]),
+        ("client/java/released/level_5/example.md", &["default", "clients"]),
+        ("cli/src/ns/commands.rs", &ALL_TIERS),
         ("Cargo.lock", &ALL_TIERS),
         ("a new folder/größe.rs", &ALL_TIERS),
     ];
@@ -93,6 +96,20 @@ fn a_committed_move_counts_under_its_former_path() {
 }
 
 #[test]
+fn pushed_changes_of_a_topic_branch_count() {
+    let repository = Repository::new();
+    repository.succeed(
+        "git clone --quiet --bare . .git/remote && git remote add --fetch origin .git/remote &&
+        git remote set-head origin --auto && git switch --quiet --create topic",
+    );
+    repository.write("tablet/src/lib.rs", "changed");
+    repository
+        .succeed("git commit --quiet --all --message topic && git push --quiet -u origin topic");
+
+    assert_eq!(tiers_that_ran(&repository.succeed(".ci/run changed")), ["default", "drills"]);
+}
+
+#[test]
 fn a_failed_tier_fails_the_run_but_hides_no_other() {
     let repository = Repository::new();
     repository.write("tablet/src/lib.rs", "changed");
@@ -106,7 +123,7 @@ fn a_failed_tier_fails_the_run_but_hides_no_other() {
 #[test]
 fn a_missing_base_is_an_error() {
     let repository = Repository::new();
-    for script in [".ci/run changed", ".ci/run changed none"] {
+    for script in [".ci/run changed", ".ci/run changed none", ".ci/run changed --octopus"] {
         let output = repository.run(script);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains("name the commit"), "{output:?}");
