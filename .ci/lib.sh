@@ -136,7 +136,15 @@ in_memory() {
     # Some tests execute files in TMPDIR.
     if [ -w /dev/shm ] && ! grep -qE '^[^ ]+ /dev/shm .*noexec' /proc/mounts &&
         (($(df --output=avail -BG /dev/shm | tr -dc 0-9) >= 8)); then
-        TMPDIR=/dev/shm "$@"
+        (
+            TMPDIR=$(mktemp -d /dev/shm/ci-XXXX)
+            chmod 1777 "$TMPDIR"
+            # A failed test leaves its data for inspection, but an interrupted one would only occupy memory.
+            trap 'rmdir --ignore-fail-on-non-empty "$TMPDIR"' EXIT
+            trap 'trap - EXIT; rm -rf "$TMPDIR"; exit 130' INT TERM
+            export TMPDIR
+            "$@"
+        )
     else
         "$@"
     fi
