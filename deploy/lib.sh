@@ -13,28 +13,30 @@ settings() {
     sed $'1s/^\xef\xbb\xbf//; s/\r$//' "$1"
 }
 
-# shellcheck source=env.sh
-source <(settings "${stela_env:-$deploy_dir/env.sh}")
-
 die() {
     echo "${0##*/}: $*" >&2
     exit 1
 }
 
+env_file=${stela_env:-$deploy_dir/env.sh}
+[[ -r $env_file && ! -d $env_file ]] || die "cannot read the settings in $env_file: correct stela_env, or unset it"
+# shellcheck source=env.sh
+source <(settings "$env_file")
+
 # Sets bin to the absolute path of the binary, and checks that it is Stela.
 find_binary() {
-    [[ -n $openmldb_bin_path ]] || die "openmldb_bin_path is empty: set it in $deploy_dir/env.sh to the stela binary"
+    [[ -n $openmldb_bin_path ]] || die "openmldb_bin_path is empty: set it in $env_file to the stela binary"
     bin=$(command -v -- "$openmldb_bin_path") && [[ -f $bin ]] \
-        || die "there is no program $openmldb_bin_path: set openmldb_bin_path in $deploy_dir/env.sh to the stela binary"
+        || die "there is no program $openmldb_bin_path: set openmldb_bin_path in $env_file to the stela binary"
     bin=$(realpath -- "$bin")
     [[ $("$bin" --version 2>/dev/null) == stela\ * ]] \
-        || die "$bin is not Stela: set openmldb_bin_path in $deploy_dir/env.sh to the stela binary"
+        || die "$bin is not Stela: set openmldb_bin_path in $env_file to the stela binary"
 }
 
 # Reads the hosts file into roles, endpoints, dirs and zones.
 read_hosts() {
     roles=() endpoints=() dirs=() zones=()
-    [[ -r $stela_hosts ]] || die "cannot read the hosts file $stela_hosts: write one, or set stela_hosts in $deploy_dir/env.sh"
+    [[ -r $stela_hosts ]] || die "cannot read the hosts file $stela_hosts: write one, or set stela_hosts in $env_file"
     local line section='' number=0 endpoint dir rest zone at
     while read -r line || [[ -n $line ]]; do
         number=$((number + 1))

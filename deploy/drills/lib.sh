@@ -3,7 +3,7 @@
 # replicas, a writer that records the acknowledged rows, a check that reads all of them back, and the verdict.
 #
 # The last line of a drill begins with PASS (status 0), FAIL (1) or UNKNOWN (2: the writer ended before the drill did).
-#   openmldb_bin_path   the binary to test; default: target/release/stela
+#   openmldb_bin_path   the binary to test; default: target/release/stela, target/debug/stela, or that of env.sh
 #   drill_untimed=1     print times without checking them: for a machine that is busy with other work
 
 drill=$(basename "$0" .sh)
@@ -11,9 +11,15 @@ deploy=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 rounds=${1:-2}
 [[ $rounds =~ ^[1-9][0-9]{0,3}$ ]] || { echo "$drill: the number of rounds must be between 1 and 9999" >&2; exit 1; }
 
-export openmldb_bin_path=${openmldb_bin_path:-$deploy/../target/release/stela}
+if [[ -z ${openmldb_bin_path-} ]]; then
+    unset openmldb_bin_path
+    for built in "$deploy"/../target/{release,debug}/stela; do
+        [[ ! -x $built ]] || { openmldb_bin_path=$built && break; }
+    done
+fi
 # shellcheck source=../lib.sh
 source "$deploy/lib.sh"
+export openmldb_bin_path
 # Checks the binary, and sets bin.
 find_binary
 
