@@ -8,7 +8,8 @@
 //!
 //! Pass: one tablet of the idle cluster ends up leading everything, and the saturated tablet hands some of its leaders
 //! to another one. No tablet goes offline, and no write is lost. With `--rounds 1`, each cluster has two tablets
-//! instead of three, so that the leaders gather in a single step.
+//! instead of three, so that the leaders gather in a single step. A tablet is saturated only if it has a core to itself,
+//! so an untimed run omits the busy cluster.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -42,6 +43,12 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let tablets: u32 = if plan.rounds == Some(1) { 2 } else { 3 };
     let mut setup = Setup { nameservers: 1, tablets: tablets as usize, ..Setup::default() };
     setup.tablet.flags.push("--threads=1".into());
+    if !plan.enforce_time_limits {
+        let idle = Cluster::start(&setup).await?;
+        let gathered = Box::pin(gather_leaders(&idle, tablets)).await;
+        return Ok(verdict::conclude(plan, idle, gathered));
+    }
+
     let config = StageConfig {
         setup: setup.clone(),
         parties: LoadOptions { writers: 4, readers: 1, short: true, ..LoadOptions::default() },
