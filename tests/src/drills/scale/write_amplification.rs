@@ -6,12 +6,12 @@
 //! written.
 //!
 //! Pass: the cumulative write amplification is below 4 (`--most-written`) at 10 %, 50 % and 100 % of `--stored-mb`. The
-//! same limit applies to the last 10 % on their own.
+//! same limit applies to the last 10 % on their own, and the table has every row. The merges that a tablet chooses depend
+//! on how fast the rows arrive, so an untimed run checks only the rows.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use stela_common::fs;
@@ -20,8 +20,9 @@ use stela_proto::tablet as pb;
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::promise::Promise;
 use crate::drills::{Outcome, Plan};
-use crate::workload::{create_table, fill};
+use crate::workload::{RowDigest, create_table, fill};
 
+const TABLE: &str = "rewrites";
 const PARTITIONS: u32 = 24;
 const KEYS: u64 = 24_000;
 /// The size of every value. Keys and timestamps do not count as stored bytes.
@@ -51,8 +52,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     );
 
     let client = cluster.client().await?;
-    let table = create_table(&client, "rewrites", PARTITIONS, 1).await?;
-    let row = |n: u64| table.plain(format!("key{}", n % KEYS), random_value(n), 1 + n);
+    let table = create_table(&client, TABLE, PARTITIONS, 1).await?;
+    let mut digest = RowDigest::default();
 
     let size = VALUE_BYTES as u64;
     let mut previous = Checkpoint::default();
@@ -60,6 +61,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     for tenths in [1, 5, 9, 10] {
         let started = Instant::now();
         let stored = total / 10 * tenths;
+        let row = |n: u64| digest.row(&table, format!("key{}", n % KEYS), random_value(n), 1 + n);
         fill(&client, &table, (previous.stored / size..stored / size).map(row), BATCH_ROWS).await?;
         let load_time = started.elapsed();
         let checkpoint = Checkpoint { stored, written: await_idle(&cluster).await? };
@@ -89,6 +91,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         previous = checkpoint;
     }
 
+    digest.verify(&client, TABLE, "").await?;
+    if !plan.enforce_time_limits {
+        promises.clear();
+    }
     for promise in &promises {
         println!("{promise}");
     }
@@ -98,10 +104,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 }
 
 /// Returns the value of row `n`. Compressible values would hide the cost of merges.
-fn random_value(n: u64) -> Bytes {
+fn random_value(n: u64) -> Vec<u8> {
     let mut value = vec![0; VALUE_BYTES];
     SmallRng::seed_from_u64(n).fill_bytes(&mut value);
-    Bytes::from(value)
+    value
 }
 
 /// The bytes of rows stored so far, and the bytes that the tablet's process had written at that point.
