@@ -9,7 +9,7 @@ use rand::seq::SliceRandom as _;
 use stela_client::Client;
 use stela_common::fs;
 
-use super::{FINAL_PARTITIONS, INITIAL_PARTITIONS};
+use super::{FINAL_PARTITIONS, INITIAL_PARTITIONS, TABLES};
 use crate::cluster::Cluster;
 use crate::drills::promise::Promise;
 use crate::drills::stage::Stage;
@@ -26,11 +26,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Killer {
     dir: PathBuf,
     kills: BTreeMap<String, usize>,
+    /// The number of tables in whose split each failpoint is armed.
+    rounds: usize,
 }
 
 impl Killer {
     /// Splits a small table without faults, to learn which failpoints the servers pass.
-    pub(super) async fn discover(stage: &Stage, dir: &Path) -> Result<Self> {
+    pub(super) async fn discover(stage: &Stage, dir: &Path, rounds: usize) -> Result<Self> {
         let table = create_table(&stage.client, "probe", 1, 3).await?;
         stage.client.put(&table, vec![table.plain("key", "value", 1)]).await?;
         stage.await_fully_replicated().await?;
@@ -45,23 +47,29 @@ impl Killer {
         );
 
         let kills = failpoints.into_iter().map(|name| (name, 0)).collect();
-        Ok(Self { dir: dir.to_owned(), kills })
+        Ok(Self { dir: dir.to_owned(), kills, rounds })
     }
 
-    /// Splits a table, and restarts each server that a failpoint kills.
-    pub(super) async fn split(&mut self, stage: &mut Stage, table: &str) -> Result<()> {
+    /// Splits the table at a position of [`TABLES`], and restarts each server that a failpoint kills.
+    pub(super) async fn split(&mut self, stage: &mut Stage, position: usize) -> Result<()> {
+        let table = TABLES[position];
         let partitions = stage.client.table(DB, table).await?.schema().partition_num;
         ensure!(partitions == INITIAL_PARTITIONS, "the table has {partitions} partitions");
-        let mut failpoints: Vec<String> = self.kills.keys().cloned().collect();
+
+        // The failpoints are dealt to the tables in turn.
+        let numbered = self.kills.keys().enumerate();
+        let dealt = numbered.filter(|(number, _)| (number + position) % TABLES.len() < self.rounds);
+        let mut failpoints: Vec<String> = dealt.map(|(_, name)| name.clone()).collect();
         failpoints.shuffle(&mut stage.random);
 
         let started = Instant::now();
         let scenario = async {
-            self.run_job(&stage.client, table, failpoints).await?;
+            self.run_job(&stage.client, table, failpoints.clone()).await?;
 
             // A failpoint whose file is gone has killed a server.
-            for (name, kills) in &mut self.kills {
-                *kills += usize::from(fs::remove_file(self.dir.join(name)).is_err());
+            for name in failpoints {
+                let has_killed = fs::remove_file(self.dir.join(&name)).is_err();
+                *self.kills.entry(name).or_default() += usize::from(has_killed);
             }
             await_fully_replicated(&stage.client, SPLIT_TIMEOUT).await.map(drop)
         };

@@ -3,7 +3,8 @@
 //! clients are [`writers`], [`readers`] of an entire table, and the binary of each release ([`released`]).
 //!
 //! Pass: no row is lost or duplicated on any replica, on the standby or in a restored backup. No current client gets a
-//! wrong result, and a released one gets the right result or an error that names the split.
+//! wrong result, and a released one gets the right result or an error that names the split. `--rounds` sets in how many of
+//! the five tables each step has a kill.
 
 mod kills;
 mod readers;
@@ -55,7 +56,8 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let standby = Cluster::start(&Setup { nameservers: 1, ..Setup::default() }).await?;
 
     let scenario = Box::pin(async {
-        let killer = Killer::discover(&stage, failpoint_dir.path()).await?;
+        let rounds = plan.rounds.unwrap_or(TABLES.len());
+        let killer = Killer::discover(&stage, failpoint_dir.path(), rounds).await?;
         split_tables(&mut stage, &standby, killer, releases).await
     })
     .await;
@@ -113,8 +115,8 @@ async fn split_tables(
     client.admin().conf_set("backup_schedule", &schedule.to_string()).await?;
     site::await_standbys(&stage.cluster).await?;
 
-    for table in TABLES {
-        killer.split(stage, table).await.with_context(|| format!("splitting {table}"))?;
+    for (position, table) in TABLES.iter().enumerate() {
+        killer.split(stage, position).await.with_context(|| format!("splitting {table}"))?;
         stop_readers.cancel();
     }
 
