@@ -158,7 +158,7 @@ fn rolling_upgrade(commit: &str) -> Result<Invocation> {
         drill: Drill::RollingRestart,
         group: ROLLING_UPGRADE_GROUP,
         arguments: "--rounds 1",
-        seconds: 50,
+        seconds: 130,
         upgrade_from: Some(release_binary(commit)?),
     })
 }

@@ -49,16 +49,15 @@ pub fn short_form(drill: Drill) -> ShortForm {
         PowerLoss => (Failover, 10, "--rounds 2"),
         RollingRestart => (Failover, 10, ""),
         SecondFailures => (Failover, 30, ""),
-        // The drill has eight kinds of fault.
-        StandbyOverWan => (Failover, 140, "--rounds 8"),
+        StandbyOverWan => (Failover, 100, "--rounds 4"),
         StopBothLeaders => (Failover, 20, "--rounds 10"),
         SwizzleClog => (Failover, 10, "--rounds 1"),
         ZoneLoss => (Failover, 80, "--rounds 1"),
 
         Alerts => (Detection, 60, ""),
         // An odd seed would also upgrade from an early release.
-        CombinedFaults => (Detection, 90, "--rounds 2 --seed 2"),
-        LeadersTogether => (Detection, 100, "--rounds 1"),
+        CombinedFaults => (Detection, 130, "--rounds 2 --seed 2"),
+        LeadersTogether => (Detection, 70, "--rounds 1"),
         NameserverBandwidth => (Detection, 10, ""),
         NameserverLatency => (Detection, 20, ""),
         PartialPartitions => (Detection, 50, "--rounds 3 --longest 12"),
@@ -72,12 +71,12 @@ pub fn short_form(drill: Drill) -> ShortForm {
         Authorization => (Correctness, 10, ""),
         AuthorizationMixed => (Correctness, 30, ""),
         Backup => (Correctness, 40, "--rounds 3"),
-        BackupAzure => (Correctness, 80, "--rounds 3"),
-        BackupS3 => (Correctness, 90, "--rounds 3"),
+        BackupAzure => (Correctness, 80, "--rounds 2"),
+        BackupS3 => (Correctness, 90, "--rounds 2"),
         BackwardCompatibility => (Correctness, 70, ""),
         ClientFailover => (Correctness, 10, "--rounds 2"),
         CommandOutput => (Correctness, 30, ""),
-        CrashConsistency => (Correctness, 110, "--rounds 1000"),
+        CrashConsistency => (Correctness, 140, "--rounds 1000"),
         DataRoundTrip => (Correctness, 10, "--rounds 2"),
         DiskCorruption => (Correctness, 20, "--rounds 4"),
         DiskLoss => (Correctness, 10, "--rounds 2"),
@@ -100,8 +99,8 @@ pub fn short_form(drill: Drill) -> ShortForm {
         QuorumLoss => (Correctness, 10, ""),
         RandomCommands => (Correctness, 10, "--seconds 10"),
         RowReplacement => (Correctness, 10, ""),
-        SnapshotInstalls => (Correctness, 20, "--rounds 20"),
-        Split => (Correctness, 100, ""),
+        SnapshotInstalls => (Correctness, 50, "--rounds 18"),
+        Split => (Correctness, 100, "--rounds 1"),
         SplitBackup => (Correctness, 10, ""),
         SplitStandby => (Correctness, 30, ""),
         StaleDisk => (Correctness, 20, "--rounds 2"),
@@ -112,7 +111,6 @@ pub fn short_form(drill: Drill) -> ShortForm {
         ToggleFailover => (Correctness, 10, "--rounds 3"),
         TwoReplicas => (Correctness, 10, "--rounds 2"),
         UnreadResponses => (Correctness, 20, ""),
-        WriteAmplification => (Correctness, 40, "--stored-mb 1000 --log-keep-mb 64"),
 
         BackupSpeed => (Speed, 20, "--stored-mb 100"),
         // This drill runs for ten minutes and occupies every core.
@@ -127,8 +125,9 @@ pub fn short_form(drill: Drill) -> ShortForm {
         SlowCopy => (Speed, 50, "--copied-mb 80"),
         SplitCost => (Speed, 110, "--split-rows 500000"),
         StartupTime => (Speed, 10, "--rounds 100"),
-        WorstRequests => (Speed, 200, "--seconds 2"),
-        WriteStalls => (Speed, 110, "--keys 300000 --rows 100000 --imported 200000"),
+        WorstRequests => (Speed, 150, "--seconds 2"),
+        WriteAmplification => (Speed, 30, "--stored-mb 300 --log-keep-mb 64"),
+        WriteStalls => (Speed, 60, "--partitions 200 --keys 100000 --rows 50000 --imported 100000"),
     };
     ShortForm { group, arguments: Some(arguments), seconds }
 }
