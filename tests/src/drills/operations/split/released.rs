@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::readers::{KEYS, ROWS, TABLE};
 use crate::cluster::isolated_command;
 use crate::drills::{release_binary, releases};
+use crate::site::WAIT_TIMEOUT;
 use crate::workload::DB;
 
 /// The pause between two rounds. Releases are built without optimization, so their commands are expensive.
@@ -82,6 +83,8 @@ impl Session {
         let mut command = Command::from(isolated_command(&self.release.binary));
         command.args(["--role=ns_client", "--interactive=false"]).args([
             format!("--zk_cluster={}", self.nameservers),
+            // An election under generous timeouts can outlast the default of two seconds.
+            format!("--zk_session_timeout={}", WAIT_TIMEOUT.as_millis()),
             format!("--database={DB}"),
             format!("--cmd={line}"),
         ]);
