@@ -141,7 +141,11 @@ in_memory() {
             chmod 1777 "$TMPDIR"
             # A failed test leaves its data for inspection, but an interrupted one would only occupy memory.
             trap 'rmdir --ignore-fail-on-non-empty "$TMPDIR"' EXIT
-            trap 'trap - EXIT; rm -rf "$TMPDIR"; exit 130' INT TERM
+            # The signal is raised again, because Bash continues a script whose command has merely exited.
+            for signal in HUP INT TERM; do
+                # shellcheck disable=SC2064
+                trap "trap - EXIT $signal; rm -rf \"\$TMPDIR\"; kill -$signal \$BASHPID" "$signal"
+            done
             export TMPDIR
             "$@"
         )
