@@ -28,6 +28,8 @@ while read -r path; do
     .github/* | .ci/nightly.sh) nightly_part=workflow_lint ;;
     deny.toml) nightly_part=dependency_audit ;;
     tests/fuzz/*) nightly_part=fuzzing ;;
+    tests/bench/regression | tests/bench/request_kinds.py) nightly_part=cpu_regression ;;
+    tests/bench/cost) nightly_part=instruction_budget ;;
     *) continue ;;
     esac
     echo "== Not checked: $path, which needs .ci/run nightly $nightly_part"
