@@ -22,6 +22,9 @@ env_file=${stela_env:-$deploy_dir/env.sh}
 [[ -r $env_file && ! -d $env_file ]] || die "cannot read the settings in $env_file: correct stela_env, or unset it"
 # shellcheck source=env.sh
 source <(settings "$env_file")
+# The file may omit settings.
+: "${openmldb_bin_path=stela}" "${zk_cluster=}" "${zk_root_path=/openmldb}"
+: "${stela_hosts=$deploy_dir/hosts}" "${stela_conf=$deploy_dir/conf}"
 
 # Sets bin to the absolute path of the binary, and checks that it is Stela.
 find_binary() {

@@ -11,22 +11,21 @@ deploy=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 rounds=${1:-2}
 [[ $rounds =~ ^[1-9][0-9]{0,3}$ ]] || { echo "$drill: the number of rounds must be between 1 and 9999" >&2; exit 1; }
 
-if [[ -z ${openmldb_bin_path-} ]]; then
-    unset openmldb_bin_path
-    for built in "$deploy"/../target/{release,debug}/stela; do
-        [[ ! -x $built ]] || { openmldb_bin_path=$built && break; }
-    done
-fi
+preferred_bin=${openmldb_bin_path-}
+unset openmldb_bin_path
+for built in "$deploy"/../target/{release,debug}/stela; do
+    if [[ -z $preferred_bin && -x $built ]]; then preferred_bin=$built; fi
+done
 # shellcheck source=../lib.sh
 source "$deploy/lib.sh"
-export openmldb_bin_path
+export openmldb_bin_path=${preferred_bin:-$openmldb_bin_path}
 # Checks the binary, and sets bin.
 find_binary
 
 # No command may find the operator's own cluster: in env.sh, the environment, or the cluster.conf of the Debian package.
 export stela_env=/dev/null zk_cluster='' zk_root_path=/drill stela_conf=/nonexistent stela_hosts=/nonexistent
+unset "${!STELA_@}"
 export STELA_CLUSTER_CONF=
-unset STELA_NAMESERVERS STELA_ZK_CLUSTER
 
 partitions=4
 tablets=()
