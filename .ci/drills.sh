@@ -13,11 +13,12 @@ part target/release/stela-tests placement --seeds 500
 part target/release/stela-tests sim --seeds 500
 part target/release/stela-tests sim --splits
 part target/release/stela-tests standby-sim --seeds 4000
-part in_memory target/release/stela-tests suite
 
-# The scripts must ignore the cluster that an operator's settings name. They fail if they use these.
+# The drills must ignore the cluster that an operator's settings name. They fail if they use these.
 export stela_env=$PWD/target/operator-env.sh
 printf '%s\n' zk_cluster=127.0.0.1:1 zk_root_path=/operator stela_hosts=/nonexistent >"$stela_env"
+
+part in_memory target/release/stela-tests suite
 for script in rolling-restart kill-tablets kill-all manual-failover switchover; do
     part in_memory "deploy/drills/$script.sh" 1
 done

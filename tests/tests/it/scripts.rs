@@ -49,6 +49,8 @@ impl Deployment {
         deployment.write_wrapper("");
         chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
         deployment.write("hosts", &deployment.hosts());
+        // The repository's env.sh may name the user's own cluster.
+        deployment.write("env.sh", "");
 
         // The tests count the replicas in sync, so a follower that a busy machine delays must not become a straggler.
         let flags = |role: &str| {
@@ -91,6 +93,7 @@ impl Deployment {
     fn command(&self, name: &str) -> Command {
         let mut command = Command::new(script(name));
         command
+            .env("stela_env", self.path("env.sh"))
             .env("openmldb_bin_path", self.path("stela"))
             .env("stela_hosts", self.path("hosts"))
             .env("stela_conf", self.root.path())

@@ -107,6 +107,8 @@ impl Site {
             .args(["-c", command])
             .current_dir(&self.repository)
             .env("PATH", format!("{}:{path}", self.root.path().display()))
+            // The repository's env.sh may name the user's own cluster.
+            .env("stela_env", "/dev/null")
             .env("openmldb_bin_path", self.path("stela"))
             .env("stela_hosts", self.path("hosts"))
             .env("zk_root_path", "/runbook")
