@@ -12,8 +12,8 @@ step "compiling with clippy"
 build_debug
 
 step "Rust tests and documentation"
-# The documentation of the libraries is built with the CPU time that the tests leave unused.
-RUSTDOC=$PWD/.ci/rustdoc with_clippy nice -n 19 cargo test --quiet --workspace --doc --locked &
+# The documentation of the libraries is built beside the tests. At the lowest priority, a busy machine would starve it.
+RUSTDOC=$PWD/.ci/rustdoc with_clippy nice -n 5 cargo test --quiet --workspace --doc --locked &
 doc=$!
 trap wait EXIT
 in_memory with_clippy cargo test --workspace --locked
