@@ -167,7 +167,7 @@ impl Cluster {
     }
 
     /// Creates a table in database `db`, and the database if necessary. Returns the table ID once every partition is
-    /// served.
+    /// served, and every replica has received its assignment.
     pub fn create(&self, name: &str, partitions: u32, replicas: u32) -> u32 {
         self.create_table(&table(name, partitions, replicas))
     }
@@ -178,8 +178,10 @@ impl Cluster {
             self.block_on(admin.create_db("db")).unwrap();
         }
         let reply = self.block_on(admin.create(table)).unwrap();
-        until("all partitions are served", || {
-            self.show_partitions(&table.name).iter().all(|partition| partition.serving)
+        until("all partitions are served, and all replicas are reported", || {
+            self.show_partitions(&table.name).iter().all(|partition| {
+                partition.serving && partition.replicas.iter().all(|replica| replica.known)
+            })
         });
         reply.tid
     }
