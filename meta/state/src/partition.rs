@@ -217,7 +217,7 @@ impl Partition {
             && self.history.last().is_some_and(|leadership| leadership.surrendered.is_none())
     }
 
-    /// Returns whether an operator chose the current leader.
+    /// Returns whether the previous leader handed over for a reason other than balancing, as it does for an operator.
     #[must_use]
     pub fn is_leader_chosen(&self) -> bool {
         self.history

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use stela_types::ids::{PartitionKey, TabletId};
-use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
 use super::capacity::{self, Footprint, Headroom};
+use super::chosen_leaders::ChosenLeaders;
 use super::conditions::{Conditions, Impairment, LeaderCount, Suitability};
 use super::spread::{Concentration, DomainNumbers, Domains, NO_ZONE, ZoneId};
 use super::{Move, MoveKind, locality_of};
@@ -234,7 +234,7 @@ impl<'a> Layout<'a> {
         let indexes: BTreeMap<TabletId, TabletIndex> =
             self.tablets.iter().zip(0..).map(|(tablet, index)| (tablet.id, index)).collect();
         let is_automatic = self.initiator == Initiator::Cluster;
-        let switched_by_jobs = switched_by_jobs(state);
+        let chosen_leaders = ChosenLeaders::new(state);
         let mut reports = observed.replicas.iter().peekable();
 
         for table in state.tables.values() {
@@ -266,12 +266,6 @@ impl<'a> Layout<'a> {
                     let electable = state.is_electable(partition, replica.tablet);
                     Some(ReplicaModel { tablet: *indexes.get(&replica.tablet)?, electable })
                 });
-                let is_pinned = if state.level < Level(3) {
-                    // Earlier levels do not record whether an operator ordered a switch.
-                    !partition.failed_over()
-                } else {
-                    partition.is_leader_chosen() && !switched_by_jobs.contains(&key)
-                };
 
                 let index = self.add_partition(PartitionModel {
                     key,
@@ -283,7 +277,7 @@ impl<'a> Layout<'a> {
                     busy: !partition.queue.is_empty()
                         || matches!(table.hidden, Some(Hidden::Restoring(_))),
                     paused: is_automatic && observed.paused.contains(&key),
-                    pinned: is_automatic && is_pinned,
+                    pinned: is_automatic && chosen_leaders.contains(key, partition),
                 });
                 self.apply_queue(index, partition, &indexes);
             }
@@ -504,18 +498,4 @@ impl<'a> Layout<'a> {
 fn count_within(sorted: &[PartitionIndex], range: &Range<PartitionIndex>) -> usize {
     sorted.partition_point(|index| *index < range.end)
         - sorted.partition_point(|index| *index < range.start)
-}
-
-/// Returns the partitions whose last leader switch was made by a job. Below level 3, the history of a partition records
-/// such a switch like an operator's choice, so the leaders would be pinned after an upgrade.
-fn switched_by_jobs(state: &State) -> BTreeSet<PartitionKey> {
-    let mut switched = BTreeSet::new();
-    for op in state.ops.values().filter(|op| op.kind == OpKind::ChangeLeader) {
-        if op.job.is_some() {
-            switched.insert(op.key);
-        } else {
-            switched.remove(&op.key);
-        }
-    }
-    switched
 }

@@ -17,6 +17,7 @@
 
 mod balance;
 mod capacity;
+mod chosen_leaders;
 mod conditions;
 mod create;
 mod degraded;

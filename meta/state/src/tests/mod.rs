@@ -1,6 +1,7 @@
 //! Tests of the state machine: scenarios for each rule, and random commands checked against the invariants.
 
 mod catalog;
+mod chosen_leaders;
 mod columns;
 mod consolidate;
 mod defaults;
