@@ -13,11 +13,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use foldhash::HashSet;
 use stela_common::clock::Millis;
 use stela_meta_state::observed::{Observed, PassedOver, Report};
 use stela_meta_state::state::{Partition, State};
 use stela_types::backoff::Backoff;
-use stela_types::ids::{Epoch, PartitionKey};
+use stela_types::ids::{Epoch, Incarnation, PartitionKey, TabletId};
 
 /// The time that a leader gets to start serving on its first attempt.
 const INITIAL_SERVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,10 +60,11 @@ impl LeaderTimeouts {
         observed.passed_over.retain(|(key, _), _| state.partitions.contains_key(key));
         observed.stalled.clear();
 
+        let alive = alive_incarnations(state, observed);
         let mut serving = Vec::new();
         let mut starting = Vec::new();
         for (key, partition, report) in observed.with_leaders(state) {
-            match leader_stage(state, observed, partition, report) {
+            match leader_stage(&alive, partition, report) {
                 // Serving leaders are collected only to clear their marks, so they are skipped if there are no marks.
                 LeaderStage::Serving if observed.passed_over.is_empty() => {}
                 LeaderStage::Serving => serving.push((key, partition.leader)),
@@ -145,19 +147,20 @@ fn creation_allowance(state: &State, key: PartitionKey, partition: &Partition) -
     }
 }
 
+/// Returns the incarnations that are sending heartbeats from healthy tablets.
+fn alive_incarnations(state: &State, observed: &Observed) -> HashSet<(TabletId, Incarnation)> {
+    let tablets = observed.tablets.iter();
+    let alive = tablets.filter(|(id, liveness)| liveness.alive && state.is_healthy(**id));
+    alive.map(|(id, liveness)| (*id, liveness.incarnation)).collect()
+}
+
 fn leader_stage(
-    state: &State,
-    observed: &Observed,
+    alive: &HashSet<(TabletId, Incarnation)>,
     partition: &Partition,
     report: Option<&Report>,
 ) -> LeaderStage {
-    let leader = partition.leader;
     let incarnation = partition.leader_incarnation;
-    let alive = observed
-        .tablets
-        .get(&leader)
-        .is_some_and(|liveness| liveness.alive && liveness.incarnation == incarnation);
-    if !alive || !state.is_healthy(leader) {
+    if !alive.contains(&(partition.leader, incarnation)) {
         return LeaderStage::Blocked;
     }
 
@@ -175,7 +178,6 @@ fn leader_stage(
 #[cfg(test)]
 mod tests {
     use stela_meta_state::observed::TabletLiveness;
-    use stela_types::ids::{Incarnation, TabletId};
     use stela_types::schema::Table;
 
     use super::*;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use stela_common::clock::Millis;
 use stela_meta_state::observed::{Observed, Resources};
 use stela_meta_state::state::State;
@@ -116,15 +117,15 @@ impl TabletUsage {
 
     /// Sums the size of each tablet's replicas.
     pub(super) fn update_data_bytes(&mut self, state: &State, observed: &Observed) {
-        self.tablets.retain(|tablet, _| state.tablets.contains_key(tablet));
-        for usage in self.tablets.values_mut() {
-            usage.data_bytes = 0;
+        let mut totals: HashMap<TabletId, u64> = HashMap::default();
+        for ((_, tablet), report) in &observed.replicas {
+            let total = totals.entry(*tablet).or_default();
+            *total = total.saturating_add(report.live_bytes());
         }
 
-        for ((_, tablet), report) in &observed.replicas {
-            if let Some(usage) = self.tablets.get_mut(tablet) {
-                usage.data_bytes = usage.data_bytes.saturating_add(report.live_bytes());
-            }
+        self.tablets.retain(|tablet, _| state.tablets.contains_key(tablet));
+        for (tablet, usage) in &mut self.tablets {
+            usage.data_bytes = totals.get(tablet).copied().unwrap_or(0);
         }
     }
 

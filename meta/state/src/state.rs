@@ -362,10 +362,9 @@ impl State {
     /// trusted, healthy and not held (R13).
     #[must_use]
     pub fn is_electable(&self, partition: &Partition, tablet: TabletId) -> bool {
-        let Some(member) = partition.member(tablet) else { return false };
-        let Some(registered) = self.tablets.get(&tablet) else { return false };
-        let is_trusted = !member.untrusted && member.incarnation == registered.incarnation;
-        is_trusted && registered.healthy && !partition.is_held(tablet)
+        self.tablets
+            .get(&tablet)
+            .is_some_and(|registered| partition.is_electable(tablet, registered))
     }
 
     /// Returns whether the tablet is known and healthy.

@@ -3,9 +3,11 @@
 //!
 //! Tablets and partitions are addressed by their positions in the model, because a pass may examine 100,000 partitions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
+use foldhash::HashMap;
+use smallvec::SmallVec;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::schema::{Hidden, Table};
 
@@ -17,7 +19,7 @@ use super::{Move, MoveKind, locality_of};
 use crate::command::Work;
 use crate::observed::{Observed, Resources};
 use crate::op::OpKind;
-use crate::state::{Partition, State};
+use crate::state::{Partition, State, Tablet};
 
 /// The memory and disk capacity that is assumed if no tablet reports one.
 const DEFAULT_CAPACITY: [f64; 2] = [(8_u64 << 30) as f64, (256_u64 << 30) as f64];
@@ -26,6 +28,9 @@ const DEFAULT_CAPACITY: [f64; 2] = [(8_u64 << 30) as f64, (256_u64 << 30) as f64
 pub(super) type TabletIndex = usize;
 /// The position of a partition in [`Layout::partitions`].
 pub(super) type PartitionIndex = usize;
+
+/// The position and the metadata of each tablet.
+type TabletLookup<'a> = HashMap<TabletId, (TabletIndex, &'a Tablet)>;
 
 /// The origin of the planned moves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -103,7 +108,7 @@ pub(super) struct PartitionModel {
     pub(super) key: PartitionKey,
     /// The position of its table in [`Layout::tables`].
     pub(super) table: usize,
-    pub(super) replicas: Vec<ReplicaModel>,
+    pub(super) replicas: SmallVec<[ReplicaModel; 3]>,
     pub(super) leader: TabletIndex,
     /// The size of the leader's index and live rows, which is balanced. A new replica that replays the log can briefly
     /// be many times larger. If its size counted, each move would cause further moves.
@@ -231,8 +236,9 @@ impl<'a> Layout<'a> {
 
     fn load_partitions(&mut self) {
         let Conditions { state, observed, .. } = self.conditions;
-        let indexes: BTreeMap<TabletId, TabletIndex> =
-            self.tablets.iter().zip(0..).map(|(tablet, index)| (tablet.id, index)).collect();
+        let positions = self.tablets.iter().map(|tablet| tablet.id).zip(0..);
+        let tablets: TabletLookup<'_> =
+            positions.map(|(id, index)| (id, (index, &state.tablets[&id]))).collect();
         let is_automatic = self.initiator == Initiator::Cluster;
         let chosen_leaders = ChosenLeaders::new(state);
         let mut reports = observed.replicas.iter().peekable();
@@ -263,15 +269,16 @@ impl<'a> Layout<'a> {
                 }
 
                 let replicas = partition.replicas.iter().filter_map(|replica| {
-                    let electable = state.is_electable(partition, replica.tablet);
-                    Some(ReplicaModel { tablet: *indexes.get(&replica.tablet)?, electable })
+                    let (tablet, registered) = *tablets.get(&replica.tablet)?;
+                    let electable = partition.is_electable(replica.tablet, registered);
+                    Some(ReplicaModel { tablet, electable })
                 });
 
                 let index = self.add_partition(PartitionModel {
                     key,
                     table: self.tables.len() - 1,
                     replicas: replicas.collect(),
-                    leader: indexes.get(&partition.leader).copied().unwrap_or_default(),
+                    leader: tablets.get(&partition.leader).map_or(0, |(index, _)| *index),
                     size: leader_size.unwrap_or(largest),
                     copy_size: Footprint { disk: largest.disk.max(file_bytes), ..largest },
                     busy: !partition.queue.is_empty()
@@ -279,7 +286,7 @@ impl<'a> Layout<'a> {
                     paused: is_automatic && observed.paused.contains(&key),
                     pinned: is_automatic && chosen_leaders.contains(key, partition),
                 });
-                self.apply_queue(index, partition, &indexes);
+                self.apply_queue(index, partition, &tablets);
             }
         }
     }
@@ -304,11 +311,11 @@ impl<'a> Layout<'a> {
         &mut self,
         index: PartitionIndex,
         partition: &Partition,
-        indexes: &BTreeMap<TabletId, TabletIndex>,
+        tablets: &TabletLookup<'_>,
     ) {
         let state = self.conditions.state;
         for op in partition.queue.iter().filter_map(|id| state.ops.get(id)) {
-            let target = op.to.and_then(|to| indexes.get(&to)).copied();
+            let target = op.to.and_then(|to| tablets.get(&to)).map(|(index, _)| *index);
             match target {
                 Some(to) if op.kind.is_transfer() => self.add_replica(index, to),
                 Some(to) if op.kind.is_switch() => self.set_leader(index, to),
@@ -316,7 +323,7 @@ impl<'a> Layout<'a> {
             }
 
             if matches!(op.kind, OpKind::Migrate | OpKind::DelReplica)
-                && let Some(from) = indexes.get(&op.tablet)
+                && let Some((from, _)) = tablets.get(&op.tablet)
             {
                 self.remove_replica(index, *from);
             }

@@ -159,10 +159,10 @@ impl Pass<'_> {
     /// the current batch marks it offline, returns the maximum, so that no existing report or operation counts as
     /// later.
     pub(super) fn gone_since(&self, partition: &Partition) -> Version {
-        if self.state.is_leader_running(partition) && !self.healthy.contains(&partition.leader) {
+        if self.state.is_leader_running(partition) && !self.will_be_healthy(partition.leader) {
             return Version(u64::MAX);
         }
-        self.state.tablets.get(&partition.leader).map_or(Version(0), |tablet| tablet.version)
+        self.registered(partition.leader).map_or(Version(0), |tablet| tablet.version)
     }
 
     /// Returns whether the leader has surrendered, and so will not lead again in this epoch (R12).
@@ -204,10 +204,10 @@ impl Pass<'_> {
 
     /// Like `has_leader`, for a caller that already has the leader's report.
     fn is_leader_active(&self, partition: &Partition, report: Option<&Report>) -> bool {
-        let leader = self.state.tablets.get(&partition.leader);
+        let leader = self.registered(partition.leader);
         let is_running = leader
             .is_some_and(|tablet| tablet.incarnation == partition.leader_incarnation)
-            && self.healthy.contains(&partition.leader);
+            && self.will_be_healthy(partition.leader);
         let report = report.filter(|report| report.incarnation == partition.leader_incarnation);
         is_running
             && report.is_none_or(|report| {
@@ -228,12 +228,15 @@ impl Pass<'_> {
     /// Returns whether the leader is offline but may still hold a lease (R18b), and its table uses `ack=leader`. Such a
     /// leader serves reads and acknowledges writes without its followers, so only the end of its lease stops it (R34).
     fn awaits_lease_expiry(&self, key: PartitionKey, partition: &Partition) -> bool {
+        if !self.acks_early(key.tid) {
+            return false;
+        }
+
         let Some(liveness) = self.observed.tablets.get(&partition.leader) else { return false };
-        let may_still_serve = liveness.incarnation == partition.leader_incarnation
-            && !self.healthy.contains(&partition.leader)
+        liveness.incarnation == partition.leader_incarnation
+            && !self.will_be_healthy(partition.leader)
             && liveness.may_hold_lease()
-            && !self.has_surrendered(key, partition);
-        may_still_serve && self.acks_early(key.tid)
+            && !self.has_surrendered(key, partition)
     }
 
     /// Returns whether the table's leaders acknowledge writes without waiting for their followers.
@@ -378,7 +381,7 @@ impl Pass<'_> {
         partition: &Partition,
         id: TabletId,
     ) -> Option<Incarnation> {
-        let tablet = self.state.tablets.get(&id)?;
+        let tablet = self.registered(id).filter(|_| self.is_alive(id))?;
         // R20b applies only to the leading incarnation. A later incarnation of the same tablet does not lead, and may
         // be the only candidate left (R1).
         let leads = (id, tablet.incarnation) == (partition.leader, partition.leader_incarnation);
@@ -386,9 +389,7 @@ impl Pass<'_> {
             && self.needs_replacement(key, partition)
             && !self.has_surrendered(key, partition);
 
-        let is_excluded =
-            is_contested || self.is_quarantined(key, id) || self.is_behind::<R>(key, partition, id);
-        if !self.is_alive(id) || is_excluded {
+        if is_contested || self.is_quarantined(key, id) || self.is_behind::<R>(key, partition, id) {
             return None;
         }
 
@@ -411,7 +412,7 @@ impl Pass<'_> {
             && !partition.is_held(id)
             && !self.is_quarantined(key, id)
             && !self.is_behind::<R>(key, partition, id);
-        let tablet = self.state.tablets.get(&id)?;
+        let tablet = self.registered(id)?;
         is_candidate.then_some(tablet.incarnation)
     }
 }

@@ -67,6 +67,12 @@ impl Pass<'_> {
     }
 
     fn is_leader_isolated(&self, key: PartitionKey, partition: &Partition) -> bool {
+        // The leader reaches all trusted members. This check needs no reports, and nearly all partitions pass it.
+        let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
+        if self.state.meets_minimums(key.tid, trusted.map(|member| member.tablet)) {
+            return false;
+        }
+
         let leader = partition.leader;
         let has_started = self.report(key, leader).is_some_and(|report| {
             // A lone leader may be deferring its commit limit (R48).
@@ -151,7 +157,7 @@ impl Pass<'_> {
             *incarnation == tablet.incarnation && *index >= partition.version.0
         });
 
-        match self.liveness(id, tablet).map(|liveness| liveness.lease_holders) {
+        match self.liveness(id).map(|liveness| liveness.lease_holders) {
             Some(LeaseHolders::AllExpired) => true,
             Some(LeaseHolders::OnlyRegistered) => is_informed,
             Some(LeaseHolders::Any) | None => false,

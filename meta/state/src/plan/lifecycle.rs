@@ -74,12 +74,10 @@ impl Pass<'_> {
     /// Returns whether a healthy tablet has no heartbeat stream, although nothing shows that it has failed. That is the
     /// state of every tablet just after the nameservers have changed their leader.
     pub(super) fn is_reconnecting(&self, id: TabletId) -> bool {
-        let Some(tablet) = self.state.tablets.get(&id).filter(|tablet| tablet.healthy) else {
-            return false;
-        };
-        self.liveness(id, tablet).is_none_or(|liveness| {
-            !liveness.alive && !liveness.suspected && liveness.may_hold_lease()
-        })
+        self.state.is_healthy(id)
+            && self.liveness(id).is_none_or(|liveness| {
+                !liveness.alive && !liveness.suspected && liveness.may_hold_lease()
+            })
     }
 
     /// Returns whether a replica is not in sync yet, and another replica can bring it up to date. A member of the

@@ -56,7 +56,7 @@ impl Pass<'_> {
                 return None;
             }
             let has_returned = partition.doubt(member.tablet) == Some(Doubt::Tail)
-                && self.healthy.contains(&member.tablet);
+                && self.will_be_healthy(member.tablet);
             if !has_returned {
                 return None;
             }

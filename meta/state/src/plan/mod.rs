@@ -30,6 +30,7 @@ mod wait;
 
 use std::collections::BTreeSet;
 
+use foldhash::HashMap;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 
@@ -113,12 +114,22 @@ pub fn locality_updates(state: &State, observed: &Observed) -> Vec<Command> {
     updates
 }
 
+/// The metadata and the observations of one tablet.
+#[derive(Clone, Copy)]
+struct TabletStatus<'a> {
+    registered: &'a Tablet,
+    /// The observations of the registered incarnation. Those of other incarnations are ignored.
+    liveness: Option<&'a TabletLiveness>,
+    /// Whether the tablet will be healthy once the commands planned so far are applied.
+    healthy: bool,
+}
+
 /// One pass of the planner over the state.
 struct Pass<'a> {
     state: &'a State,
     observed: &'a Observed,
-    /// The tablets that will be healthy once the commands planned so far are applied.
-    healthy: BTreeSet<TabletId>,
+    /// A pass looks up tablets for every partition, which would dominate its time with an ordered map.
+    tablets: HashMap<TabletId, TabletStatus<'a>>,
     conditions: Conditions<'a>,
     /// The tablets that come back online with this batch.
     back_online: BTreeSet<TabletId>,
@@ -129,12 +140,16 @@ struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     fn new(state: &'a State, observed: &'a Observed) -> Self {
-        let healthy =
-            state.tablets.iter().filter(|(_, tablet)| tablet.healthy).map(|(id, _)| *id).collect();
+        let tablets = state.tablets.iter().map(|(id, registered)| {
+            let liveness = observed.tablets.get(id);
+            let liveness = liveness.filter(|seen| seen.incarnation == registered.incarnation);
+            (*id, TabletStatus { registered, liveness, healthy: registered.healthy })
+        });
+
         Self {
             state,
             observed,
-            healthy,
+            tablets: tablets.collect(),
             conditions: Conditions::new(state, observed),
             back_online: BTreeSet::new(),
             open: Vec::new(),
@@ -142,18 +157,25 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns the observations of the registered incarnation. Those of other incarnations are ignored.
-    fn liveness(&self, id: TabletId, tablet: &Tablet) -> Option<&'a TabletLiveness> {
-        self.observed.tablets.get(&id).filter(|liveness| liveness.incarnation == tablet.incarnation)
+    fn registered(&self, id: TabletId) -> Option<&'a Tablet> {
+        self.tablets.get(&id).map(|tablet| tablet.registered)
+    }
+
+    /// Returns the observations of the registered incarnation.
+    fn liveness(&self, id: TabletId) -> Option<&'a TabletLiveness> {
+        self.tablets.get(&id)?.liveness
+    }
+
+    /// Returns whether the tablet will be healthy once the commands planned so far are applied.
+    fn will_be_healthy(&self, id: TabletId) -> bool {
+        self.tablets.get(&id).is_some_and(|tablet| tablet.healthy)
     }
 
     /// Returns whether the tablet is healthy and its registered incarnation sent a heartbeat recently.
     fn is_alive(&self, id: TabletId) -> bool {
-        let registered = self.state.tablets.get(&id);
-        self.healthy.contains(&id)
-            && registered.is_some_and(|tablet| {
-                self.liveness(id, tablet).is_some_and(|liveness| liveness.alive)
-            })
+        self.tablets.get(&id).is_some_and(|tablet| {
+            tablet.healthy && tablet.liveness.is_some_and(|liveness| liveness.alive)
+        })
     }
 
     fn endpoint(&self, id: TabletId) -> String {
@@ -162,16 +184,17 @@ impl<'a> Pass<'a> {
 
     fn update_tablet_health(&mut self) {
         for (id, tablet) in &self.state.tablets {
-            let Some(liveness) = self.liveness(*id, tablet) else { continue };
+            let Some(status) = self.tablets.get_mut(id) else { continue };
+            let Some(liveness) = status.liveness else { continue };
             let incarnation = tablet.incarnation;
             let seems_down =
                 !liveness.alive && (liveness.silent || liveness.refused || liveness.suspected);
 
             if tablet.healthy && seems_down {
-                self.healthy.remove(id);
+                status.healthy = false;
                 self.commands.push(Command::Offline { tablet: *id, incarnation, auto: true });
             } else if !tablet.healthy && liveness.alive {
-                self.healthy.insert(*id);
+                status.healthy = true;
                 self.back_online.insert(*id);
                 self.commands.push(Command::Online { tablet: *id, incarnation });
             }
@@ -180,7 +203,7 @@ impl<'a> Pass<'a> {
 
     /// Returns the replica's report, if it comes from the registered incarnation.
     fn report(&self, key: PartitionKey, id: TabletId) -> Option<&'a Report> {
-        let tablet = self.state.tablets.get(&id)?;
+        let tablet = self.registered(id)?;
         self.observed
             .replicas
             .get(&(key, id))

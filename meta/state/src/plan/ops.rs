@@ -101,7 +101,7 @@ impl Pass<'_> {
         let is_target_ready = op.copies_to().is_none_or(|to| {
             self.is_gone(to)
                 || (self.state.is_healthy(to)
-                    && self.healthy.contains(&to)
+                    && self.will_be_healthy(to)
                     && !self.is_being_dropped(key, to))
         });
         // A replica is not deleted while it may be the only intact one.
@@ -198,7 +198,7 @@ impl Pass<'_> {
         }
 
         // If another replica goes offline in this batch, the next pass decides whether the move is still safe.
-        let is_current = |tablet| self.state.is_healthy(tablet) == self.healthy.contains(&tablet);
+        let is_current = |tablet| self.state.is_healthy(tablet) == self.will_be_healthy(tablet);
         let is_stable = partition.replicas.iter().all(|replica| is_current(replica.tablet));
         let is_ready = self.state.is_alive(partition, to)
             && is_stable

@@ -298,7 +298,7 @@ impl<'a> Pass<'a> {
     /// Returns the members that stay in sync in the next epoch. The child serves only once they have seeded it.
     fn seeding_tablets(&self, parent: &Partition) -> Vec<TabletId> {
         let trusted = parent.in_sync.iter().filter(|member| !member.untrusted);
-        trusted.map(|member| member.tablet).filter(|tablet| self.healthy.contains(tablet)).collect()
+        trusted.map(|member| member.tablet).filter(|tablet| self.will_be_healthy(*tablet)).collect()
     }
 
     fn unprepared_tablets(&self, next: &NextSplit<'_>) -> Vec<TabletId> {

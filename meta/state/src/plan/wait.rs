@@ -67,8 +67,7 @@ impl Pass<'_> {
     /// Explains why a partition gets no leader. If several reasons apply, it names the first to resolve.
     fn obstacle(&self, key: PartitionKey, partition: &Partition) -> String {
         // `changeleader` is no remedy if an election is already ordered, or if it could only be an unclean one.
-        let is_intact =
-            |member: &Member| !member.untrusted && self.healthy.contains(&member.tablet);
+        let is_intact = |member: &Member| !member.untrusted && self.will_be_healthy(member.tablet);
         let is_lost = |member: &Member| {
             partition.doubt(member.tablet).is_some_and(|doubt| doubt > Doubt::Tail)
         };
