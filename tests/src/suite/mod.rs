@@ -29,7 +29,7 @@ const DRILLS_PER_CORE: usize = 3;
 /// More drills than this would need too much memory for their servers' data.
 const MAX_CONCURRENT_DRILLS: usize = 8;
 /// Releases are built without optimization, so only a rolling restart of this version is timed.
-const ROLLING_UPGRADE_GROUP: Group = Group::Detection;
+const ROLLING_UPGRADE_GROUP: Group = Group::Correctness;
 
 /// The arguments of `suite`.
 #[derive(clap::Args)]
@@ -80,7 +80,9 @@ pub fn run(args: &Args) -> Result<Outcome> {
     fs::create_dir_all(&Disk::real(), &args.dir)?;
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let default_jobs = (DRILLS_PER_CORE * cores).min(MAX_CONCURRENT_DRILLS);
+    // The first releases have only the production timeouts, which their unoptimized builds miss on a busy machine.
+    let max_jobs = if args.earlier_releases { 1 } else { MAX_CONCURRENT_DRILLS };
+    let default_jobs = (DRILLS_PER_CORE * cores).min(max_jobs);
     let jobs = args.jobs.map_or(default_jobs, usize::from);
 
     let mut failed = Vec::new();

@@ -19,7 +19,7 @@ pub mod states;
 mod writes;
 mod zones;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -31,7 +31,7 @@ use stela_types::level::Level;
 use self::states::StateChecker;
 use self::writes::MetadataWriter;
 use self::zones::zone_of;
-use crate::cluster::{Role, Setup};
+use crate::cluster::{Role, Setup, Timeouts, isolated_command};
 use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
@@ -61,7 +61,8 @@ struct Upgrade {
 
 /// Upgrades the cluster from the binary `old` to this version, rolls it back, and upgrades it again.
 pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
-    let setup = Setup { tablets: 4, program: Some(old.clone()), ..Setup::production() };
+    let timeouts = choose_timeouts(plan, &old)?;
+    let setup = Setup { tablets: 4, program: Some(old.clone()), timeouts, ..Setup::default() };
     let stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let writes = MetadataWriter::start(stage.cluster.client().await?);
     let rounds = plan.rounds.unwrap_or(usize::MAX);
@@ -109,6 +110,16 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     }
     promises.extend(collect_promises(&mut upgrade, &written));
     upgrade.stage.conclude(&promises).await
+}
+
+/// Returns generous timeouts for an untimed run, if the old version has the flags for them.
+fn choose_timeouts(plan: Plan, old: &Path) -> Result<Timeouts> {
+    let version = isolated_command(old).arg("--version").output()?;
+    // The flags and the format level in this output both appeared in 0.3.
+    let has_flags = String::from_utf8_lossy(&version.stdout).contains("format level");
+
+    let is_generous = has_flags && !plan.enforce_time_limits;
+    Ok(if is_generous { Timeouts::Generous } else { Timeouts::Production })
 }
 
 /// Returns the pass criteria on client errors, metadata writes and the nameservers' states.
