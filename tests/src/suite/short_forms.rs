@@ -125,7 +125,7 @@ pub fn short_form(drill: Drill) -> ShortForm {
         SlowCopy => (Speed, 50, "--copied-mb 80"),
         SplitCost => (Speed, 110, "--split-rows 500000"),
         StartupTime => (Speed, 10, "--rounds 100"),
-        WorstRequests => (Speed, 150, "--seconds 2"),
+        WorstRequests => (Speed, 150, "--seconds 1"),
         WriteAmplification => (Speed, 30, "--stored-mb 300 --log-keep-mb 64"),
         WriteStalls => (Speed, 60, "--partitions 200 --keys 100000 --rows 50000 --imported 100000"),
     };
