@@ -9,16 +9,27 @@ step "compiling the release build and the released versions"
 build_release
 target/release/stela-tests build-releases
 
-part target/release/stela-tests placement --seeds 500
-part target/release/stela-tests sim --seeds 500
-part target/release/stela-tests sim --splits
-part target/release/stela-tests standby-sim --seeds 4000
-
 # The drills must ignore the cluster that an operator's settings name. They fail if they use these.
 export stela_env=$PWD/target/operator-env.sh
 printf '%s\n' zk_cluster=127.0.0.1:1 zk_root_path=/operator stela_hosts=/nonexistent >"$stela_env"
 
-part in_memory target/release/stela-tests suite
+# The detection drills mostly wait, so the simulations use the idle time beside them.
+simulations() {
+    local simulate=(chrt --idle 0 target/release/stela-tests)
+    part "${simulate[@]}" placement --seeds 500
+    part "${simulate[@]}" sim --seeds 500
+    part "${simulate[@]}" sim --splits
+    part "${simulate[@]}" standby-sim --seeds 4000
+    check_parts
+}
+# Unlike a background job, a process substitution receives an interrupt from the terminal.
+: <(simulations >target/simulations.log 2>&1)
+simulating=$!
+part in_memory target/release/stela-tests suite --group detection
+wait "$simulating" || failed_parts+=(simulations)
+cat target/simulations.log
+
+part in_memory target/release/stela-tests suite --group failover,correctness,speed
 for script in rolling-restart kill-tablets kill-all manual-failover switchover; do
     part in_memory "deploy/drills/$script.sh" 1
 done

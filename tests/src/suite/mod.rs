@@ -36,10 +36,10 @@ const ROLLING_UPGRADE_GROUP: Group = Group::Correctness;
 pub struct Args {
     /// Run only these drills
     drills: Vec<Drill>,
-    /// Run only the drills of this group
-    #[arg(long, conflicts_with = "drills")]
-    group: Option<Group>,
-    /// Run only the upgrades from the releases before the previous one
+    /// Run only the drills of these groups, separated by commas
+    #[arg(long, conflicts_with = "drills", value_delimiter = ',')]
+    group: Vec<Group>,
+    /// Run only the upgrades from the releases before the previous one, one at a time unless --jobs is given
     #[arg(long, conflicts_with_all = ["drills", "group"])]
     earlier_releases: bool,
     /// The number of drills that run concurrently, unless they are timed (default: three per core, at most 8)
@@ -116,7 +116,7 @@ fn select(args: &Args) -> Result<Vec<Invocation>> {
     let selected = &args.drills[..];
     let drills = if selected.is_empty() { Drill::value_variants() } else { selected };
     let previous = releases(Level::FIRST).pop().context("there is no release")?;
-    let is_selected = |group| args.group.is_none_or(|selected| selected == group);
+    let is_selected = |group| args.group.is_empty() || args.group.contains(&group);
 
     let mut runs = Vec::new();
     for &drill in drills {
