@@ -7,8 +7,6 @@ use stela_types::level::Level;
 use stela_types::split::SplitPoint;
 use stela_types::wire::{Member, View};
 
-use crate::state::Tablet;
-
 /// The maximum number of epochs in a partition's history.
 pub const MAX_HISTORY_EPOCHS: usize = 64;
 /// The number of unclean elections that one failover between clusters counts as.
@@ -210,13 +208,6 @@ impl Partition {
     #[must_use]
     pub fn is_held(&self, tablet: TabletId) -> bool {
         self.replica(tablet).is_some_and(|replica| replica.held)
-    }
-
-    /// Like [`State::is_electable`](crate::state::State::is_electable), for a caller that has looked up the tablet.
-    pub(crate) fn is_electable(&self, tablet: TabletId, registered: &Tablet) -> bool {
-        let Some(member) = self.member(tablet) else { return false };
-        let is_trusted = !member.untrusted && member.incarnation == registered.incarnation;
-        is_trusted && registered.healthy && !self.is_held(tablet)
     }
 
     /// Returns whether the current leader was elected by a failover, as opposed to a planned switch.

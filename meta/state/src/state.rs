@@ -214,6 +214,13 @@ pub const MAX_PAST_INCARNATIONS: usize = 64;
 pub(crate) const DISPLACED_PREFIX: &str = "former-";
 
 impl Tablet {
+    /// Like [`State::is_electable`], for a caller that has already looked up the tablet with this `id`.
+    pub(crate) fn is_electable(&self, partition: &Partition, id: TabletId) -> bool {
+        let Some(member) = partition.member(id) else { return false };
+        let is_trusted = !member.untrusted && member.incarnation == self.incarnation;
+        is_trusted && self.healthy && !partition.is_held(id)
+    }
+
     /// Returns whether another tablet has taken this tablet's address. A displaced tablet must register again.
     #[must_use]
     pub fn is_displaced(&self) -> bool {
@@ -364,7 +371,7 @@ impl State {
     pub fn is_electable(&self, partition: &Partition, tablet: TabletId) -> bool {
         self.tablets
             .get(&tablet)
-            .is_some_and(|registered| partition.is_electable(tablet, registered))
+            .is_some_and(|registered| registered.is_electable(partition, tablet))
     }
 
     /// Returns whether the tablet is known and healthy.

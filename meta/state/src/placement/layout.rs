@@ -270,7 +270,7 @@ impl<'a> Layout<'a> {
 
                 let replicas = partition.replicas.iter().filter_map(|replica| {
                     let (tablet, registered) = *tablets.get(&replica.tablet)?;
-                    let electable = partition.is_electable(replica.tablet, registered);
+                    let electable = registered.is_electable(partition, replica.tablet);
                     Some(ReplicaModel { tablet, electable })
                 });
 
