@@ -1,9 +1,10 @@
 //! Determines which leaders an operator has chosen. Balancing leaves them where they are.
 //!
-//! The history of a partition marks only the switches of balancing and of jobs, so it records every other handover like
-//! an operator's choice. The retained operations show which of those handovers the cluster has made by itself.
+//! The history of a partition marks only the switches of balancing and of jobs. It records every other handover like an
+//! operator's choice, and every election without a handover like a failover. It therefore decides only if the retained
+//! operations do not.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use stela_types::ids::PartitionKey;
 use stela_types::level::Level;
@@ -11,36 +12,38 @@ use stela_types::level::Level;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{Partition, State};
 
+/// Who selected the new leader in a leader change.
+#[derive(Clone, Copy)]
+enum Selector {
+    Cluster,
+    Operator,
+    Unknown,
+}
+
 pub(super) struct ChosenLeaders {
     level: Level,
-    /// The partitions whose last leader change no operator has ordered.
-    changed_by_cluster: BTreeSet<PartitionKey>,
+    /// The selector in the last retained leader change of each partition.
+    selectors: BTreeMap<PartitionKey, Selector>,
 }
 
 impl ChosenLeaders {
     pub(super) fn new(state: &State) -> Self {
         let mut last_migrations: BTreeMap<PartitionKey, &Op> = BTreeMap::new();
-        let mut changed_by_cluster = BTreeSet::new();
+        let mut selectors = BTreeMap::new();
 
         for op in state.ops.values() {
             if op.kind == OpKind::Migrate && op.is_automatic_move() {
                 last_migrations.insert(op.key, op);
             }
-            if op.kind != OpKind::ChangeLeader || op.status != OpStatus::Done {
-                continue;
-            }
-
-            let migration = last_migrations.get(&op.key);
-            let is_by_cluster = op.is_automatic_move()
-                || has_stepped_down(state, op)
-                || migration.is_some_and(|migration| releases_source(op, migration));
-            if is_by_cluster {
-                changed_by_cluster.insert(op.key);
-            } else {
-                changed_by_cluster.remove(&op.key);
+            if op.kind == OpKind::ChangeLeader
+                && op.status == OpStatus::Done
+                && let Some(partition) = state.partitions.get(&op.key)
+            {
+                let migration = last_migrations.get(&op.key).copied();
+                selectors.insert(op.key, selector_of(op, partition, migration));
             }
         }
-        Self { level: state.level, changed_by_cluster }
+        Self { level: state.level, selectors }
     }
 
     /// Returns whether an operator has chosen the partition's leader, or may have.
@@ -49,14 +52,35 @@ impl ChosenLeaders {
         if self.level < Level(3) {
             return !partition.failed_over();
         }
-        partition.is_leader_chosen() && !self.changed_by_cluster.contains(&key)
+
+        match self.selectors.get(&key) {
+            Some(Selector::Cluster) => false,
+            Some(Selector::Operator) => true,
+            Some(Selector::Unknown) | None => partition.is_leader_chosen(),
+        }
+    }
+}
+
+/// Classifies a completed leader change. `migration` is the partition's last automatic move before it.
+fn selector_of(change: &Op, partition: &Partition, migration: Option<&Op>) -> Selector {
+    let is_by_cluster = change.is_automatic_move()
+        || has_stepped_down(change, partition)
+        || migration.is_some_and(|migration| releases_source(change, migration));
+    // A recovery elects its replica in a child operation, because the partition has no other leader.
+    let names_leader = change.to == Some(partition.leader) && change.parent.is_none();
+
+    if is_by_cluster {
+        Selector::Cluster
+    } else if names_leader {
+        Selector::Operator
+    } else {
+        Selector::Unknown
     }
 }
 
 /// Returns whether the current leader was elected without a planned switch, as when a tablet shuts down. The record of
 /// such an election names the new leader, whereas a switch without a target names the old one.
-fn has_stepped_down(state: &State, change: &Op) -> bool {
-    let Some(partition) = state.partitions.get(&change.key) else { return false };
+fn has_stepped_down(change: &Op, partition: &Partition) -> bool {
     let is_forced = partition.history.last().is_some_and(|leadership| leadership.unclean);
 
     change.to.is_none() && change.tablet == partition.leader && !is_forced

@@ -42,6 +42,25 @@ fn a_leader_that_an_operator_has_changed_stays() {
 }
 
 #[test]
+fn a_leader_that_an_operator_has_named_after_a_failure_stays() {
+    for (candidate, stays) in [(Candidate::Endpoint("b:1".into()), true), (Candidate::Auto, false)]
+    {
+        let (mut world, key, [a, b]) = balanced();
+        world.auto_failover("false");
+        world.offline(a);
+        let table = TableRef::Id(key.tid);
+        world.done(Command::Order(Order::ChangeLeader { table, pid: 0, candidate, always: false }));
+        settle(&mut world);
+
+        world.online(a);
+        world.auto_failover("true");
+        settle(&mut world);
+        assert_eq!(world.of(key).leader, b);
+        assert_eq!(rebalanced_to(&world, key), (!stays).then_some(a));
+    }
+}
+
+#[test]
 fn a_leader_returns_to_a_tablet_that_has_handed_over_to_shut_down() {
     let (mut world, key, [a, b]) = balanced();
     let mut observed = reports(&world);
