@@ -12,9 +12,9 @@ use stela_types::level::Level;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{Partition, State};
 
-/// Who selected the new leader in a leader change.
+/// The party that chose the new leader in a leader change.
 #[derive(Clone, Copy)]
-enum Selector {
+enum ChosenBy {
     Cluster,
     Operator,
     Unknown,
@@ -22,14 +22,14 @@ enum Selector {
 
 pub(super) struct ChosenLeaders {
     level: Level,
-    /// The selector in the last retained leader change of each partition.
-    selectors: BTreeMap<PartitionKey, Selector>,
+    /// The classification of the last retained leader change of each partition.
+    last_changes: BTreeMap<PartitionKey, ChosenBy>,
 }
 
 impl ChosenLeaders {
     pub(super) fn new(state: &State) -> Self {
         let mut last_migrations: BTreeMap<PartitionKey, &Op> = BTreeMap::new();
-        let mut selectors = BTreeMap::new();
+        let mut last_changes = BTreeMap::new();
 
         for op in state.ops.values() {
             if op.kind == OpKind::Migrate && op.is_automatic_move() {
@@ -40,10 +40,10 @@ impl ChosenLeaders {
                 && let Some(partition) = state.partitions.get(&op.key)
             {
                 let migration = last_migrations.get(&op.key).copied();
-                selectors.insert(op.key, selector_of(op, partition, migration));
+                last_changes.insert(op.key, classify(op, partition, migration));
             }
         }
-        Self { level: state.level, selectors }
+        Self { level: state.level, last_changes }
     }
 
     /// Returns whether an operator has chosen the partition's leader, or may have.
@@ -53,16 +53,16 @@ impl ChosenLeaders {
             return !partition.failed_over();
         }
 
-        match self.selectors.get(&key) {
-            Some(Selector::Cluster) => false,
-            Some(Selector::Operator) => true,
-            Some(Selector::Unknown) | None => partition.is_leader_chosen(),
+        match self.last_changes.get(&key) {
+            Some(ChosenBy::Cluster) => false,
+            Some(ChosenBy::Operator) => true,
+            Some(ChosenBy::Unknown) | None => partition.is_leader_chosen(),
         }
     }
 }
 
 /// Classifies a completed leader change. `migration` is the partition's last automatic move before it.
-fn selector_of(change: &Op, partition: &Partition, migration: Option<&Op>) -> Selector {
+fn classify(change: &Op, partition: &Partition, migration: Option<&Op>) -> ChosenBy {
     let is_by_cluster = change.is_automatic_move()
         || has_stepped_down(change, partition)
         || migration.is_some_and(|migration| releases_source(change, migration));
@@ -70,11 +70,11 @@ fn selector_of(change: &Op, partition: &Partition, migration: Option<&Op>) -> Se
     let names_leader = change.to == Some(partition.leader) && change.parent.is_none();
 
     if is_by_cluster {
-        Selector::Cluster
+        ChosenBy::Cluster
     } else if names_leader {
-        Selector::Operator
+        ChosenBy::Operator
     } else {
-        Selector::Unknown
+        ChosenBy::Unknown
     }
 }
 
