@@ -138,7 +138,7 @@ pub struct Event {
 
 impl Event {
     /// Returns a single occurrence, which gets its time when it is recorded.
-    pub(crate) fn new(kind: EventKind, text: impl Into<String>, reason: impl Into<String>) -> Self {
+    pub fn new(kind: EventKind, text: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
             kind,
             is_warning: false,
@@ -154,7 +154,8 @@ impl Event {
         }
     }
 
-    pub(crate) fn warning(self) -> Self {
+    /// Marks the event as a warning.
+    pub fn warning(self) -> Self {
         self.warning_if(true)
     }
 
@@ -162,21 +163,25 @@ impl Event {
         Self { is_warning, ..self }
     }
 
-    pub(crate) fn with_server(self, endpoint: impl Into<String>) -> Self {
+    /// Names the server that the event is about.
+    pub fn with_server(self, endpoint: impl Into<String>) -> Self {
         Self { server: truncated(endpoint.into()), ..self }
     }
 
-    pub(crate) fn with_target(mut self, endpoint: String) -> Self {
+    /// Adds a server to which a leadership or a replica went.
+    pub fn with_target(mut self, endpoint: String) -> Self {
         self.targets.insert(endpoint);
         self
     }
 
-    pub(crate) fn with_table(mut self, db: &str, name: &str) -> Self {
+    /// Adds a table that the event is about.
+    pub fn with_table(mut self, db: &str, name: &str) -> Self {
         self.tables.insert(if db.is_empty() { name.to_owned() } else { format!("{db}/{name}") });
         self
     }
 
-    pub(crate) fn with_partition(self, key: PartitionKey) -> Self {
+    /// Names the partition that the event is about.
+    pub fn with_partition(self, key: PartitionKey) -> Self {
         Self { partitions: Some(Partitions::One(key)), ..self }
     }
 

@@ -19,7 +19,7 @@ impl State {
     }
 
     /// Returns the open job that splits a table.
-    pub(crate) fn split_job(&self, tid: TableId) -> Option<(JobId, &SplitJob)> {
+    pub fn split_job(&self, tid: TableId) -> Option<(JobId, &SplitJob)> {
         self.split_jobs().find(|(_, split)| split.tid == tid)
     }
 
@@ -31,7 +31,7 @@ impl State {
     }
 
     /// Returns whether the table follows that of another cluster.
-    pub(crate) fn follows_primary(&self, table: &Table) -> bool {
+    pub fn follows_primary(&self, table: &Table) -> bool {
         table.stream.is_some()
             && self.replication().is_some_and(|replication| replication.is_standby())
     }
@@ -99,7 +99,7 @@ impl State {
 
     /// Returns the table's definition after its next partition has split, or the reason why that must wait. Only a
     /// standby splits without a job.
-    pub(crate) fn after_next_split(
+    pub fn after_next_split(
         &self,
         table: &Table,
         target: u32,

@@ -28,7 +28,7 @@ const MAX_REORDERING_MS: u64 = 10_000;
 
 impl State {
     /// Records an event that occurred at `now`.
-    pub(crate) fn record_event(&mut self, mut event: Event, now: u64, changed: &mut Changed) {
+    pub fn record_event(&mut self, mut event: Event, now: u64, changed: &mut Changed) {
         let now = self.ordered_time(now);
         event.time = now;
         if event.first_time == 0 {
