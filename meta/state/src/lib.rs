@@ -47,6 +47,3 @@ pub mod roster;
 mod split;
 pub mod state;
 pub mod timeline;
-
-#[cfg(test)]
-mod tests;

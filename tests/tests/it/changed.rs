@@ -64,7 +64,7 @@ fn tiers_that_ran(output: &str) -> Vec<&str> {
 fn a_path_selects_its_tiers() {
     let cases: [(&str, &[&str]); 11] = [
         ("docs/operate/backup.md", &["default"]),
-        ("meta/state/src/tests/jobs.rs", &["default"]),
+        ("meta/state/tests/split.rs", &["default"]),
         ("meta/src/raft/mod.rs", &["default", "drills"]),
         ("cli/sql/tests/test_clients.py", &["default", "sql"]),
         ("deploy/helm/tests/scripts.py", &["default", "packages"]),
