@@ -79,7 +79,7 @@ fn has_drill(name: &str) -> bool {
 /// Returns whether a deliberate mistake with this name exists, and a test requires the simulation to detect it.
 fn has_mistake(name: &str) -> bool {
     read_file("tests/sim/src/replication/mistake.rs").contains(&format!(" {name}: "))
-        && read_file("tests/sim/src/replication/tests.rs").contains(&format!("\"{name}\","))
+        && read_file("tests/sim/tests/it/replication.rs").contains(&format!("\"{name}\","))
 }
 
 fn exists(document: &Document, reference: &str) -> bool {

@@ -61,8 +61,6 @@ mod split;
 mod stale_disks;
 mod streams;
 mod tablet;
-#[cfg(test)]
-mod tests;
 mod timing;
 mod wire;
 mod world;

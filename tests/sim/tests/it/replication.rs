@@ -1,12 +1,11 @@
 //! Checks that a batch of seeds violates no invariant, and that the simulation detects each deliberate mistake.
 
+use stela_sim::replication::liveness::LastingFault;
+use stela_sim::replication::mistake;
+use stela_sim::replication::profile::{self, Profile};
+use stela_sim::replication::report::run_batch;
+use stela_sim::replication::run::{find_detecting_seed, run};
 use stela_types::level::Level;
-
-use super::liveness::LastingFault;
-use super::mistake;
-use super::profile::{self, Profile};
-use super::report::run_batch;
-use super::run::{find_detecting_seed, run};
 
 /// Several seeds for each profile. `stela-tests sim` runs more, and also checks their coverage.
 const BATCH_SEEDS: u64 = 120;
