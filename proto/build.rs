@@ -11,6 +11,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let set = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptor.bin"), set.encode_to_vec())?;
+
+    let mut compact = set.clone();
+    for file in &mut compact.file {
+        file.source_code_info = None;
+    }
+    std::fs::write(out.join("compact_descriptor.bin"), compact.encode_to_vec())?;
+
     let has_transport = std::env::var_os("CARGO_FEATURE_TRANSPORT").is_some();
     // Default stubs let test services implement only some calls. Tests with real processes cover every call of the
     // servers. Session frames use hand-written types (`src/session.rs`).

@@ -43,6 +43,10 @@ pub const PROGRESS_ID: u64 = 0;
 /// The encoded `FileDescriptorSet` of all protobuf files.
 pub const DESCRIPTOR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptor.bin"));
 
+/// The same set as [`DESCRIPTOR`] without comments and source positions, which take most of the time to decode.
+pub const COMPACT_DESCRIPTOR: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/compact_descriptor.bin"));
+
 impl nameserver::ShowReplicationReply {
     /// Returns the standbys whose lag this reply has: all of them on the primary, and only itself on a standby.
     pub fn standbys(&self) -> impl Iterator<Item = &nameserver::SiteRow> {
