@@ -5,8 +5,10 @@
 //! are idle. `--stored-mb` sets its size.
 //!
 //! Pass: the restored table has every row. The first backup at most doubles the 99th percentile of put latency. The
-//! second backup and the restore are each at least half as fast as `dd` was just before them. The throughput of the
-//! first backup is only reported, because flushes and merges take a share of the disk that `dd` has to itself.
+//! second backup is at least half as fast as `dd` writes a file just before it. A backup is not in the page cache, so
+//! the restore reads and writes every byte on the same disk, and must be at least half as fast as `dd` copies a file.
+//! The throughput of the first backup is only reported, because flushes and merges take a share of the disk that `dd`
+//! has to itself.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use stela_client::{Client, TableHandle};
+use stela_common::fs::Disk;
 use tokio::process::Command;
 
 use crate::cluster::{Cluster, Role, stela};
@@ -77,7 +80,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     drop(first_dir);
 
     await_idle_tablets(&cluster).await?;
-    let disk = measure_disk_throughput(home.path(), mb).await?;
+    let disk = measure_write_throughput(mb).await?;
     busy.print("beside flushes and merges", disk);
     let location = home.path().to_string_lossy().into_owned();
     let idle = measure_backup(&cluster, &client, &table, &location, plan).await?;
@@ -88,7 +91,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     let cluster = Cluster::start(&plan.measuring_setup()).await?;
     await_idle_tablets(&cluster).await?;
-    let restore_disk = measure_disk_throughput(home.path(), mb).await?;
+    let restore_disk = measure_copy_throughput(mb).await?;
     let restore = ["restore", "--from", &location, "--nameservers", cluster.nameservers()];
     let restored = mb as f64 / time_stela_command(&restore).await?.as_secs_f64();
     println!("restore: {restored:.0} MB/s, {:.2} of the disk", restored / restore_disk);
@@ -163,22 +166,36 @@ fn random_value() -> Vec<u8> {
     value
 }
 
-/// Measures the throughput of the disk in MB/s by writing one large file with `dd`.
-async fn measure_disk_throughput(dir: &Path, mb: u64) -> Result<f64> {
+/// Returns the MB/s at which `dd` writes one large file.
+async fn measure_write_throughput(mb: u64) -> Result<f64> {
+    let dir = tempfile::tempdir()?;
+    let mb_per_second = run_dd(Path::new("/dev/zero"), &dir.path().join("written"), mb).await?;
+    println!("dd writes {mb_per_second:.0} MB/s");
+    Ok(mb_per_second)
+}
+
+/// Returns the MB/s at which `dd` copies one large file that is not in the page cache.
+async fn measure_copy_throughput(mb: u64) -> Result<f64> {
+    let dir = tempfile::tempdir()?;
+    let source = dir.path().join("source");
+    let written = run_dd(Path::new("/dev/zero"), &source, mb).await?;
+    Disk::real().open(&source)?.drop_from_cache()?;
+
+    let copied = run_dd(&source, &dir.path().join("copy"), mb).await?;
+    println!("dd writes {written:.0} MB/s, and copies {copied:.0} MB/s");
+    Ok(copied)
+}
+
+/// Copies `mb` megabytes, but at most [`MAX_DD_MB`], and syncs them. Returns the throughput in MB/s.
+async fn run_dd(source: &Path, destination: &Path, mb: u64) -> Result<f64> {
     let mb = mb.min(MAX_DD_MB);
-    let file = dir.join("dd");
     let mut dd = Command::new("dd");
-    dd.arg("if=/dev/zero").arg(format!("of={}", file.display()));
+    dd.arg(format!("if={}", source.display())).arg(format!("of={}", destination.display()));
     dd.args(["bs=1MB", "conv=fsync", "status=none"]).arg(format!("count={mb}"));
 
     let started = Instant::now();
     ensure!(dd.status().await?.success(), "dd failed");
-    let seconds = started.elapsed().as_secs_f64();
-
-    stela_common::fs::remove(&stela_common::fs::Disk::real(), &file)?;
-    let mb_per_second = mb as f64 / seconds;
-    println!("dd writes {mb_per_second:.0} MB/s");
-    Ok(mb_per_second)
+    Ok(mb as f64 / started.elapsed().as_secs_f64())
 }
 
 async fn time_stela_command(args: &[&str]) -> Result<Duration> {
