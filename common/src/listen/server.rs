@@ -20,6 +20,13 @@ use super::{Connection, MAX_CONCURRENT_STREAMS};
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The flow-control window of a request, which holds two of the frames that clients aim at. A request that waits for
+/// the memory budget fills its window, and the budget cannot count these bytes. Copies of replicas do not depend on
+/// this window, because they travel in responses.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+/// The window of a connection is larger, so that a waiting request does not block the others.
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+
 /// The protocol settings of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerOptions {
@@ -47,8 +54,8 @@ impl ServerOptions {
         if self.large_windows {
             builder
                 .http2()
-                .initial_stream_window_size(4 << 20)
-                .initial_connection_window_size(8 << 20)
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .max_frame_size(1 << 20);
         }
         builder
