@@ -8,19 +8,21 @@
 //! restores the file, because replacing such a server is the operator's task.
 
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use stela_common::fs::{self, Disk};
+use stela_engine::snapshot::{IndexRuns, Snapshot, files};
 
 use crate::cluster::{ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
 use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
+use crate::wait::until_ok;
 
 /// Phrases in a server's output that show that it detected corruption.
 const CORRUPTION_PHRASES: [&str; 7] = [
@@ -33,6 +35,8 @@ const CORRUPTION_PHRASES: [&str; 7] = [
     "is readable",
 ];
 const PAGE_BYTES: usize = 4096;
+/// An automatic snapshot runs at a low CPU priority for its first 30 s, so a busy machine delays it.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
 enum Target {
@@ -70,8 +74,13 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
         stage.load.await_acked(3000).await?;
         let server = pick_server(&mut stage, target).await?;
-        stage.cluster.kill(server)?;
         let dir = stage.cluster.servers[server].dir.clone();
+        if matches!(target, Target::Snapshot) {
+            let find_files = async || active_snapshot_files(&dir);
+            until_ok("the tablet has a snapshot", SNAPSHOT_TIMEOUT, find_files).await?;
+        }
+
+        stage.cluster.kill(server)?;
         let file = pick_file(&dir, target, &mut stage.random)?;
         let original = fs::read(&file)?;
         corrupt_file(&file, &original, target, corruption, &mut stage.random)?;
@@ -87,10 +96,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
         let phrase = CORRUPTION_PHRASES.iter().find(|phrase| output.contains(**phrase));
 
         if let Err(error) = startup {
-            ensure!(
-                stage.cluster.await_exit(server, std::time::Duration::ZERO).await?,
-                "{error:#}"
-            );
+            ensure!(stage.cluster.await_exit(server, Duration::ZERO).await?, "{error:#}");
             println!(
                 "round {rounds}: {description}: it refuses to start ({})",
                 phrase.unwrap_or(&"?")
@@ -136,16 +142,10 @@ fn pick_file(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf>
     let mut files = match target {
         Target::TabletLog | Target::RaftLog => fs::read_dir(dir.join("log"))?,
         Target::Fences => vec![dir.join("fences")],
-        Target::Snapshot => {
-            let mut files = Vec::new();
-            for partition_dir in fs::read_dir(dir.join("snapshots"))? {
-                files.extend(fs::read_dir(partition_dir)?);
-            }
-            files
-        }
+        Target::Snapshot => active_snapshot_files(dir)?,
     };
 
-    files.retain(|file| file.extension().is_none_or(|e| e != "tmp" && e != "merging"));
+    files.retain(|file| file.extension().is_none_or(|e| e != "tmp"));
     if matches!(target, Target::TabletLog | Target::RaftLog) {
         // Skip preallocated segments, which are still empty.
         let mut used = Vec::new();
@@ -157,6 +157,29 @@ fn pick_file(dir: &Path, target: Target, random: &mut StdRng) -> Result<PathBuf>
         files = used;
     }
     files.choose(random).cloned().with_context(|| format!("no file for {target:?}"))
+}
+
+/// Returns a tablet's active snapshots and their runs, or an error if it has none. A kill also leaves unfinished and
+/// obsolete files, which the tablet removes without reading them.
+fn active_snapshot_files(dir: &Path) -> Result<Vec<PathBuf>> {
+    let is_snapshot =
+        |path: &&PathBuf| path.extension().is_some_and(|e| e == "snap" || e == "installed");
+
+    let mut active = Vec::new();
+    for (partition, paths) in files::list(&dir.join("snapshots"))? {
+        // A partition has two snapshots while one replaces the other.
+        let snapshots: Vec<&PathBuf> = paths.iter().filter(is_snapshot).collect();
+        let [path] = snapshots[..] else { continue };
+
+        let snapshot = Snapshot::open(&Disk::real(), path)?;
+        let partition_dir = dir.join("snapshots").join(partition.to_string());
+        let layers = snapshot.runs().iter().flat_map(IndexRuns::layers);
+        active.push(path.clone());
+        active.extend(layers.map(|layer| files::run(&partition_dir, layer.file.id())));
+    }
+
+    ensure!(!active.is_empty(), "{} has no snapshot", dir.display());
+    Ok(active)
 }
 
 /// Returns the length of `bytes` without trailing zeros.
