@@ -20,11 +20,12 @@ use super::{Connection, MAX_CONCURRENT_STREAMS};
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The flow-control window of a request, which holds two of the frames that clients aim at. A request that waits for
-/// the memory budget fills its window, and the budget cannot count these bytes. Copies of replicas do not depend on
+/// The HTTP/2 flow-control window of a request, which holds two of a client's batches of 1 MiB. A request that waits
+/// for the memory budget fills its window, and the budget cannot count these bytes. Copies of replicas do not depend on
 /// this window, because they travel in responses.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The window of a connection is larger, so that a waiting request does not block the others.
+/// The window that all requests of a connection share. One waiting request cannot fill it, but several can, and they
+/// then block the connection's other requests.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// The protocol settings of a server.
