@@ -104,7 +104,8 @@ def released_chart(directory: Path) -> None:
             release.stela("ns-client", "--strict_exit", f"--cmd={command}")
 
         release.kubectl("delete", "statefulset", f"{NAME}-tablet", "--cascade=orphan")
-        replace_pods("upgrade", NAME, CHART, "--reuse-values")
+        # The empty tag selects this version's image. Otherwise, no pod would change unless its template had changed.
+        replace_pods("upgrade", NAME, CHART, "--reuse-values", "--set=image.tag=")
         replace_pods("rollback", NAME, 1)
 
 
