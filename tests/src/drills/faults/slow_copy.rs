@@ -3,8 +3,10 @@
 //! same links. Each link has one deep queue for all its connections.
 //!
 //! Pass: the new replica has every row. The other table keeps its in-sync sets, its p99 put latency is at most three
-//! times that without a copy, and the copy uses at least a third of the link.
+//! times that without a copy, and the copy uses at least a third of the link. A follower may leave an in-sync set only
+//! right after the disk has stalled without any load, and must then rejoin it.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,6 +17,7 @@ use stela_proto::nameserver::{PartitionRow, ShowTimelineRequest, TableName};
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup};
 use crate::drills::gaps::Gaps;
 use crate::drills::promise::Promise;
+use crate::drills::stall_probe::StallProbe;
 use crate::drills::{Outcome, Plan, verdict};
 use crate::net::{Flow, Party, between};
 use crate::truthfulness::observe;
@@ -34,6 +37,12 @@ const IDLE_PUTS: usize = 1000;
 const PUT_PAUSE: Duration = Duration::from_millis(5);
 /// The number of puts between two checks of the in-sync sets. A removed replica stays out for at least a second.
 const PUTS_PER_CHECK: usize = 20;
+/// The three partitions of the live table have three replicas each.
+const LIVE_REPLICAS: usize = 9;
+/// The time within which a removal that a stall has caused appears in the table's listing.
+const REMOVAL_DELAY: Duration = Duration::from_millis(500);
+/// A straggler stays out for at most 10 s.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which the tablets must be idle. It exceeds the second by which a log delays its preallocation.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -83,10 +92,13 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
     let parties: Vec<Party> = tablets.iter().copied().map(Party::Server).collect();
     cluster.net()?.set(between(&parties, &parties, Flow::Bottleneck(BYTES_PER_SECOND)));
 
+    let probe_file = cluster.root().join("stall-probe");
+    let probe = plan.enforce_time_limits.then(|| StallProbe::start(&probe_file)).transpose()?;
+
     let mut idle = Gaps::default();
     let mut copying = Gaps::default();
     while idle.len() < IDLE_PUTS {
-        measure_puts(&client, &live, &mut idle).await?;
+        measure_puts(&client, &live, probe.as_ref(), &mut idle).await?;
     }
 
     // The copy lasts until the added replica is in sync.
@@ -98,7 +110,7 @@ async fn copy_under_load(plan: Plan, cluster: &Cluster, source: Source) -> Resul
     let line_time = Duration::from_secs(copied_bytes) / BYTES_PER_SECOND;
     while in_sync_replicas(&client, LARGE_TABLE).await? < 2 {
         ensure!(started.elapsed() < line_time * 10 + REPLICATION_TIMEOUT, "the copy has stalled");
-        measure_puts(&client, &live, &mut copying).await?;
+        measure_puts(&client, &live, probe.as_ref(), &mut copying).await?;
     }
     let copy_time = started.elapsed();
     verify_replica(&client, target, written).await?;
@@ -181,7 +193,13 @@ fn bytes_written_by_tablets(cluster: &Cluster) -> Result<u64> {
 }
 
 /// Times a few puts to each partition of the live table, and checks that all its replicas are still in sync.
-async fn measure_puts(client: &Client, live: &TableHandle, latencies: &mut Gaps) -> Result<()> {
+async fn measure_puts(
+    client: &Client,
+    live: &TableHandle,
+    probe: Option<&StallProbe>,
+    latencies: &mut Gaps,
+) -> Result<()> {
+    let started = Instant::now();
     for key in key_per_partition(live, "key").into_iter().cycle().take(PUTS_PER_CHECK) {
         tokio::time::sleep(PUT_PAUSE).await;
         let sent_at = Instant::now();
@@ -189,13 +207,38 @@ async fn measure_puts(client: &Client, live: &TableHandle, latencies: &mut Gaps)
         latencies.add(sent_at.elapsed(), "");
     }
 
-    let in_sync = in_sync_replicas(client, LIVE_TABLE).await?;
-    if in_sync != 9 {
+    if in_sync_replicas(client, LIVE_TABLE).await? == LIVE_REPLICAS {
+        return Ok(());
+    }
+    check_removal(client, probe, started - REMOVAL_DELAY..Instant::now()).await
+}
+
+/// Fails because a replica of the live table has left its in-sync set, unless the idle disk stalled during `period`.
+///
+/// Such a stall can begin after the sync of one follower and before that of the other. The leader then rightly removes
+/// the second follower as a straggler, whether or not a copy is running.
+async fn check_removal(
+    client: &Client,
+    probe: Option<&StallProbe>,
+    period: Range<Instant>,
+) -> Result<()> {
+    let stall = probe.map(|probe| probe.idle_disk_stall(&period)).unwrap_or_default();
+    if stall.is_zero() {
+        if let Some(probe) = probe {
+            println!("before the removal, {}", probe.longest_since(period.start));
+        }
         let filter = ShowTimelineRequest { kinds: vec!["in-sync".into()], ..Default::default() };
         let events = client.admin().show_timeline(&filter).await?.events;
-        bail!("only {in_sync} of the 9 replicas of the other table are in sync: {events:#?}");
+        bail!("a replica of the other table has left its in-sync set: {events:#?}");
     }
-    Ok(())
+
+    println!("a replica left its in-sync set after the idle disk had stalled for {stall:.0?}");
+    until_ok("the replica has rejoined", REJOIN_TIMEOUT, async || {
+        let in_sync = in_sync_replicas(client, LIVE_TABLE).await?;
+        ensure!(in_sync == LIVE_REPLICAS, "{in_sync} of {LIVE_REPLICAS} replicas are in sync");
+        Ok(())
+    })
+    .await
 }
 
 async fn in_sync_replicas(client: &Client, table: &str) -> Result<usize> {
