@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use stela_client::secure::{Channel, Credentials, Security};
-use stela_client::{Client, Options};
+use stela_client::{Client, Code, Options, ReadFrom, TableHandle};
 use stela_common::fs;
 use stela_proto::DESCRIPTOR;
 use stela_proto::nameserver::ChangeUserRequest;
@@ -28,7 +28,8 @@ use tonic_prost::ProstCodec;
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
 use crate::drills::{Outcome, Plan};
 use crate::truthfulness::observe;
-use crate::workload::{DB, RowDigest, await_fully_replicated, create_table};
+use crate::wait::until_ok;
+use crate::workload::{DB, RowDigest, await_fully_replicated, create_table, key_per_partition};
 
 const TABLE: &str = "guarded";
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -249,8 +250,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
 
     let root = create_user(&anonymous, "root", "*", "admin").await?;
     let reader = create_user(&anonymous, "reader", DB, "reader").await?;
+    let table = anonymous.table(DB, TABLE).await?;
     anonymous.admin().set_access(Some(true), None).await?;
     let client = Client::connect_with(Options::from(cluster.nameservers()), root.clone()).await?;
+    log_in_to_tablets(&anonymous, &client, &table).await?;
 
     let mut violations = check_hostile_traffic(plan, &cluster, &client).await?;
 
@@ -299,6 +302,34 @@ async fn create_user(anonymous: &Client, name: &str, db: &str, role: &str) -> Re
     security.map_err(anyhow::Error::msg)
 }
 
+/// Waits until every leader of the table requires a login, and then logs in. A tablet needs about 30 ms to verify a new
+/// password, which would otherwise count as the latency of a write.
+async fn log_in_to_tablets(anonymous: &Client, client: &Client, table: &TableHandle) -> Result<()> {
+    for key in key_per_partition(table, "login") {
+        until_ok("the tablet requires a login", REPLICATION_TIMEOUT, async || {
+            let read = anonymous.get(table, 0, key.as_bytes(), 0, ReadFrom::Leader).await;
+            ensure!(
+                read.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed),
+                "{read:?}"
+            );
+            Ok(())
+        })
+        .await?;
+
+        let table = client.table(DB, TABLE).await?;
+        client.get(&table, 0, key.as_bytes(), 0, ReadFrom::Leader).await?;
+    }
+    Ok(())
+}
+
+/// Makes room for the hostile connections in the descriptor table of this process. Linux suspends a thread for about
+/// 10 ms whenever it doubles that table, and the measured writes share their thread with the hostile traffic.
+fn grow_descriptor_table() -> Result<()> {
+    let highest = i32::try_from(IDLE_CONNECTIONS)?;
+    let duplicate = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), highest);
+    duplicate.map(drop).context("the limit of open files is too low: raise it with ulimit -n")
+}
+
 /// Compares write latency and memory use with and without hostile traffic. Returns the violations.
 async fn check_hostile_traffic(
     plan: Plan,
@@ -306,6 +337,7 @@ async fn check_hostile_traffic(
     client: &Client,
 ) -> Result<Vec<String>> {
     let mut violations = Vec::new();
+    grow_descriptor_table()?;
     let baseline_p99 = measure_write_p99(client).await?;
     let baseline_mib = max_memory_mib(cluster)?;
 
