@@ -4,11 +4,10 @@
 //! The table is backed up twice: right after it is loaded, while the tablets still flush and merge, and again when they
 //! are idle. `--stored-mb` sets its size.
 //!
-//! Pass: the restored table has every row. The first backup at most doubles the 99th percentile of put latency. The
-//! second backup is at least half as fast as `dd` writes a file just before it. A backup is not in the page cache, so
+//! Pass: the restored table has every row. The second backup is at least half as fast as `dd` writes a file just before
+//! it, and the 99th percentile of put latency is at most twice that beside `dd`. A backup is not in the page cache, so
 //! the restore reads and writes every byte on the same disk, and must be at least half as fast as `dd` copies a file.
-//! The throughput of the first backup is only reported, because flushes and merges take a share of the disk that `dd`
-//! has to itself.
+//! The first backup is only reported, because flushes and merges take a varying share of the disk before and during it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -80,7 +79,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     drop(first_dir);
 
     await_idle_tablets(&cluster).await?;
-    let disk = measure_write_throughput(mb).await?;
+    let (disk, dd_p99) =
+        with_concurrent_puts(&client, &table, measure_write_throughput(mb)).await?;
+    let disk = disk?;
+    println!("p99 of puts beside dd: {dd_p99:.2?}");
     busy.print("beside flushes and merges", disk);
     let location = home.path().to_string_lossy().into_owned();
     let idle = measure_backup(&cluster, &client, &table, &location, plan).await?;
@@ -100,7 +102,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     written.verify(&client, TABLE, "key").await?;
 
     let is_fast_enough = idle.mb_per_second >= disk / 2.0 && restored >= restore_disk / 2.0;
-    let is_latency_ok = busy.backup_p99 <= busy.baseline_p99 * 2;
+    let is_latency_ok = idle.backup_p99 <= dd_p99 * 2;
     Ok(if is_fast_enough && is_latency_ok || !plan.enforce_time_limits {
         Outcome::Pass
     } else {
