@@ -322,12 +322,14 @@ fn level_answer(reply: &ShowLevelReply) -> Answer {
     }
 
     let line = match (reply.level < reply.next, reply.waits.as_str()) {
-        // Scripts written for earlier releases wait for "level 3 is in force" or "format level 4 is in force", so the
+        // Scripts written for earlier releases wait for "level 3 is in force" or "format level N is in force", so the
         // messages of later levels must contain those words.
-        (false, _) if reply.level > 4 => format!(
-            "format level {} is in force, which implies that format level 4 is in force, so level 3 is in force as part of it",
-            reply.level
-        ),
+        (false, _) if reply.level > 4 => {
+            let levels =
+                (4..=reply.level).rev().map(|level| format!("format level {level} is in force"));
+            let levels = levels.collect::<Vec<_>>().join(", which implies that ");
+            format!("{levels}, so level 3 is in force as part of it")
+        }
         (false, _) if reply.level == 4 => {
             "format level 4 is in force, so level 3 is in force as part of it".to_owned()
         }

@@ -21,7 +21,7 @@ impl Level {
     /// The level of the first release, whose messages contain no level.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const KNOWN: Self = Self(5);
+    pub const KNOWN: Self = Self(6);
 
     /// Decodes the level in a message. A process that sends no level (0) runs the first release.
     #[must_use]
