@@ -16,7 +16,7 @@ use crate::identity::Identity;
 use crate::raft::codec;
 use crate::raft::levels::LevelReport;
 use crate::raft::snapshot::Snapshots;
-use crate::raft::types::{Image, Payload};
+use crate::raft::types::{AppendRequest, Image, Payload, Vote, log_id};
 
 /// Decodes the input as a log entry and as each kind of Raft message.
 ///
@@ -49,13 +49,19 @@ pub fn message(input: &[u8]) {
         }
     }
 
+    let heartbeat = AppendRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: Some(log_id(1, 1, 1)),
+        entries: Vec::new(),
+        leader_commit: None,
+    };
     if let Ok(reply) = pb::AppendReply::decode(bytes())
-        && let Ok(response) = codec::decode_append_reply(&reply)
+        && let Ok(response) = codec::decode_append_reply(&reply, &heartbeat)
     {
         let reported =
             LevelReport { known: stela_types::level::Level(reply.level), holds: reply.holds };
         assert_eq!(
-            codec::decode_append_reply(&codec::append_reply(&response, reported)),
+            codec::decode_append_reply(&codec::append_reply(&response, reported), &heartbeat),
             Ok(response)
         );
     }

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
-use openraft::testing::log_id;
 use stela_common::fs::{self, Disk};
 use stela_golden::variants;
 use stela_golden::{assert_golden_round_trip, since_level};
@@ -24,13 +23,13 @@ use crate::raft::applied::Applied;
 use crate::raft::machine::Store;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::{
-    Entry, Image, Membership, Payload, Peer, SnapshotMeta, StoredMembership, TypeConfig,
+    Entry, Image, Membership, Payload, Peer, SnapshotMeta, StoredMembership, log_id,
 };
 use crate::raft::{codec, recovery};
 
 const FILE: &str = "nameserver.txt";
 
-type Content = EntryPayload<TypeConfig>;
+type Content = EntryPayload<Payload, Membership>;
 
 /// Returns a membership with two voters, one of which is being removed, and a learner.
 fn membership() -> Membership {
@@ -38,7 +37,7 @@ fn membership() -> Membership {
         (id, Peer { endpoint: format!("10.0.0.{id}:6527"), dir_uuid: format!("dir {id}") })
     };
     let configs = vec![BTreeSet::from([1, 2]), BTreeSet::from([1])];
-    Membership::new(configs, BTreeMap::from([1, 2, 300].map(peer)))
+    Membership::new(configs, BTreeMap::from([1, 2, 300].map(peer))).unwrap()
 }
 
 fn batch(level: u32) -> Batch {
@@ -133,7 +132,6 @@ fn the_snapshot() {
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(3, 2, 70_000)),
         last_membership: StoredMembership::new(Some(log_id(0, 0, 0)), membership()),
-        snapshot_id: "3-2-70000".into(),
     };
     let write = |(meta, state): &(SnapshotMeta, State)| {
         let dir = tempdir().unwrap();

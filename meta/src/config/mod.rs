@@ -64,12 +64,11 @@ pub struct Config {
 
 /// Timing and sizes of the Raft group.
 ///
-/// A member checks its timers once per `heartbeat_ms`. With the defaults, an election therefore starts 0.65 to 0.9 s
-/// after the last heartbeat: `election_max_ms`, plus a random time between `election_min_ms` and `election_max_ms`,
-/// plus up to one `heartbeat_ms`.
+/// With the defaults, an election starts 0.75 to 1 s after the last heartbeat: `election_max_ms`, plus a random time
+/// between `election_min_ms` and `election_max_ms`.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftConfig {
-    /// The interval between heartbeats of the leader; see [`deadline_ms`](Self::deadline_ms).
+    /// The interval between heartbeats of the leader.
     pub heartbeat_ms: u64,
     /// The minimum election timeout.
     pub election_min_ms: u64,
@@ -86,11 +85,9 @@ pub struct RaftConfig {
 impl Default for RaftConfig {
     fn default() -> Self {
         Self {
-            heartbeat_ms: 150,
-            // With these values two members rarely start an election simultaneously, because they check their timers at
-            // different times.
-            election_min_ms: 275,
-            election_max_ms: 375,
+            heartbeat_ms: 100,
+            election_min_ms: 250,
+            election_max_ms: 500,
             snapshot_every: 2_000,
             keep_entries: 1_000,
             segment_bytes: 16 << 20,
@@ -98,7 +95,7 @@ impl Default for RaftConfig {
     }
 }
 
-/// The maximum configurable round-trip time between nameservers, in ms. At this setting an election starts 3 to 4 s
+/// The maximum configurable round-trip time between nameservers, in ms. At this setting an election starts 3.4 to 4.5 s
 /// after the last heartbeat.
 pub const LONGEST_ROUND_TRIP_MS: u64 = 300;
 /// Recommended round-trip settings are rounded up to a multiple of this value.
@@ -110,28 +107,34 @@ impl RaftConfig {
     #[must_use]
     pub fn with_round_trip(self, ms: u64) -> Self {
         let defaults = Self::default();
-        let deadline = defaults.deadline_ms();
-        let scale = |time: u64| time * Self::required_deadline_ms(ms).max(deadline) / deadline;
+        let heartbeat_ms = Self::required_deadline_ms(ms).max(defaults.heartbeat_ms);
+        let scale = |time: u64| time * heartbeat_ms / defaults.heartbeat_ms;
         Self {
-            heartbeat_ms: scale(defaults.heartbeat_ms),
+            heartbeat_ms,
             election_min_ms: scale(defaults.election_min_ms),
             election_max_ms: scale(defaults.election_max_ms),
             ..self
         }
     }
 
-    /// Returns the deadline of every message between nameservers. openraft uses one value for both this deadline and
-    /// its heartbeat interval (O2).
+    /// Returns the longest round trip at which the leader's lease never lapses. The lease runs from the time when a
+    /// heartbeat became due, and must last until the next one is answered (O2).
     #[must_use]
     pub fn deadline_ms(&self) -> u64 {
-        self.heartbeat_ms * 2 / 3
+        self.election_max_ms.saturating_sub(self.heartbeat_ms) / 2
+    }
+
+    /// Returns the longest time from the last heartbeat until a follower starts an election.
+    #[must_use]
+    pub fn longest_election_timeout_ms(&self) -> u64 {
+        2 * self.election_max_ms
     }
 
     /// Scales a timeout that suits a local network to the configured round-trip time.
     #[must_use]
     pub fn scale_timeout(&self, base: Duration) -> Duration {
-        // The factor is the deadline relative to the default of 100 ms, and never shortens the timeout.
-        let factor_tenths = u32::try_from(self.deadline_ms() / 10).unwrap_or(u32::MAX).max(10);
+        // The factor is the heartbeat interval relative to the default of 100 ms, and never shortens the timeout.
+        let factor_tenths = u32::try_from(self.heartbeat_ms / 10).unwrap_or(u32::MAX).max(10);
         base * factor_tenths / 10
     }
 

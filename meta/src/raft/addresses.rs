@@ -183,7 +183,7 @@ impl RaftNode {
         if let Some(endpoint) = replaced_at(&answers, self.dir_uuid()) {
             self.set_replaced(endpoint);
         }
-        if !self.has_live_leader() && self.is_removed(&answers) {
+        if self.leadership().borrow().leader.is_none() && self.is_removed(&answers) {
             self.set_removed();
         }
 
@@ -196,7 +196,7 @@ impl RaftNode {
     /// than the local one may simply not know the directory yet, and is ignored.
     fn is_removed(&self, answers: &PeerReplies) -> bool {
         let Some(member) = self.member() else { return false };
-        let stored = member.raft.metrics().borrow().membership_config.clone();
+        let stored = member.membership();
         let local_index = stored.log_id().map_or(0, |id| id.index);
 
         // In a reply, `members_at` is the log index of the responder's membership, and `admitted` is the node ID that

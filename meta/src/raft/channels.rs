@@ -2,7 +2,7 @@
 //!
 //! **Invariants**
 //! * There is one connection per endpoint and lane, shared by all callers, because openraft requests a new client for
-//!   every read (O3). Snapshots have their own lane, so that heartbeats never queue behind them.
+//!   every vote (O3). Heartbeats and snapshots have their own lanes, so that heartbeats never queue behind data.
 //! * Connections are opened lazily, and reopened after a failure. Keep-alives detect a peer that has disappeared.
 //! * A host name is resolved only when a connection is opened. Connections to a name that led to the wrong nameserver
 //!   are therefore reopened.
@@ -20,7 +20,7 @@ use tonic::transport::Endpoint;
 
 use crate::config::RaftConfig;
 
-/// The maximum size of a message between nameservers (O19).
+/// The maximum size of a message between nameservers.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The connect timeout on a local network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -32,9 +32,11 @@ const BULK_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
-    /// Raft and control messages.
+    /// Entries, votes and control messages.
     Control,
-    /// Snapshots, and the heartbeats that would queue behind large entries (O25).
+    /// The leader's heartbeats.
+    Heartbeats,
+    /// Snapshots.
     Bulk,
     /// Client requests that are forwarded to the leader.
     Requests,
@@ -109,7 +111,9 @@ impl Channels {
         }
 
         let keep_alive_timeout = match lane {
-            Lane::Control | Lane::Requests => self.scale_timeout(KEEP_ALIVE_TIMEOUT),
+            Lane::Control | Lane::Heartbeats | Lane::Requests => {
+                self.scale_timeout(KEEP_ALIVE_TIMEOUT)
+            }
             Lane::Bulk => BULK_KEEP_ALIVE_TIMEOUT,
         };
         let address = Endpoint::from_shared(format!("http://{endpoint}"))

@@ -1,5 +1,5 @@
-//! Lets concurrent callers share one *round*: one execution of a costly operation, such as asking a quorum to confirm
-//! the leadership.
+//! Lets concurrent callers share one *round*: one execution of a costly operation, such as asking the leader for a
+//! read index.
 //!
 //! **Invariant**: a caller gets the result of a round that started after its call. All calls that arrive during a round
 //! share the next one (R17).

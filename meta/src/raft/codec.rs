@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
+use openraft::raft::AppendError;
 use prost::Message as _;
 use stela_proto::raft as pb;
 use stela_types::level::Level;
@@ -15,7 +15,8 @@ use stela_types::wire::Malformed;
 
 use super::levels::LevelReport;
 use super::types::{
-    Entry, LogId, Membership, Payload, Peer, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    self, AppendRequest, AppendResult, Entry, LogId, Membership, Payload, Peer, SnapshotMeta,
+    StoredMembership, Vote, VoteRequest, VoteResponse,
 };
 
 /// Encodes a vote.
@@ -39,7 +40,7 @@ pub fn log_id(id: &LogId) -> pb::LogId {
 
 /// Decodes the id of an entry.
 pub fn decode_log_id(id: &pb::LogId) -> LogId {
-    LogId::new(CommittedLeaderId::new(id.term, id.node), id.index)
+    types::log_id(id.term, id.node, id.index)
 }
 
 /// Encodes a membership.
@@ -73,10 +74,7 @@ pub fn decode_membership(membership: &pb::Membership) -> Result<Membership, Malf
         })
         .collect();
 
-    if configs.iter().flatten().any(|id| !nodes.contains_key(id)) {
-        return Err(Malformed("membership.nodes"));
-    }
-    Ok(Membership::new(configs, nodes))
+    Membership::new(configs, nodes).map_err(|_| Malformed("membership.nodes"))
 }
 
 /// Encodes a membership with its entry.
@@ -131,12 +129,14 @@ pub fn entry_from_bytes(bytes: Bytes) -> Result<Entry, Malformed> {
     decode_entry(pb::Entry::decode(bytes).map_err(|_| Malformed("entry"))?, false)
 }
 
-/// Encodes snapshot metadata.
+/// Encodes snapshot metadata. Versions before 0.6 identify a snapshot by its `id`, which is derived from its position.
 pub fn snapshot_meta(meta: &SnapshotMeta) -> pb::SnapshotMeta {
+    let position =
+        |id: LogId| format!("{}-{}-{}", id.leader_id.term, id.leader_id.node_id, id.index);
     pb::SnapshotMeta {
         last: meta.last_log_id.as_ref().map(log_id),
         membership: Some(stored_membership(&meta.last_membership)),
-        id: meta.snapshot_id.clone(),
+        id: meta.last_log_id.map(position).unwrap_or_default(),
     }
 }
 
@@ -146,16 +146,11 @@ pub fn decode_snapshot_meta(meta: &pb::SnapshotMeta) -> Result<SnapshotMeta, Mal
     Ok(SnapshotMeta {
         last_log_id: meta.last.as_ref().map(decode_log_id),
         last_membership: decode_stored_membership(membership)?,
-        snapshot_id: meta.id.clone(),
     })
 }
 
 /// Encodes an AppendEntries request. `level` is the active format level.
-pub fn append(
-    from: pb::Identity,
-    request: &AppendEntriesRequest<TypeConfig>,
-    level: Level,
-) -> pb::AppendRequest {
+pub fn append(from: pb::Identity, request: &AppendRequest, level: Level) -> pb::AppendRequest {
     pb::AppendRequest {
         from: Some(from),
         vote: Some(vote(&request.vote)),
@@ -163,14 +158,12 @@ pub fn append(
         entries: request.entries.iter().map(entry).collect(),
         commit: request.leader_commit.as_ref().map(log_id),
         level: level.0,
+        stalled: false,
     }
 }
 
 /// Decodes an AppendEntries request of node `sender`.
-pub fn decode_append(
-    request: pb::AppendRequest,
-    sender: u64,
-) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+pub fn decode_append(request: pb::AppendRequest, sender: u64) -> Result<AppendRequest, Malformed> {
     let vote = decode_vote(&request.vote.ok_or(Malformed("append.vote"))?);
     if !vote.committed || vote.leader_id.node_id != sender {
         return Err(Malformed("append.vote"));
@@ -199,7 +192,7 @@ pub fn decode_append(
         last = Some(log_entry.log_id);
     }
 
-    Ok(AppendEntriesRequest {
+    Ok(AppendRequest {
         vote,
         prev_log_id,
         entries,
@@ -208,53 +201,48 @@ pub fn decode_append(
 }
 
 /// Encodes an AppendEntries response, including this nameserver's format level report.
-pub fn append_reply(reply: &AppendEntriesResponse<u64>, report: LevelReport) -> pb::AppendReply {
-    // A partial success without a log ID has no `Outcome`, so it is sent as the flag `partial_none`.
+pub fn append_reply(reply: &AppendResult, report: LevelReport) -> pb::AppendReply {
     use pb::append_reply::Outcome;
-    let (outcome, partial_none) = match reply {
-        AppendEntriesResponse::Success => (Some(Outcome::Success(true)), false),
-        AppendEntriesResponse::PartialSuccess(Some(id)) => {
-            (Some(Outcome::Partial(log_id(id))), false)
-        }
-        AppendEntriesResponse::PartialSuccess(None) => (None, true),
-        AppendEntriesResponse::Conflict => (Some(Outcome::Conflict(true)), false),
-        AppendEntriesResponse::HigherVote(higher) => {
-            (Some(Outcome::HigherVote(vote(higher))), false)
-        }
+    let outcome = match reply {
+        Ok(_) => Outcome::Success(true),
+        Err(AppendError::Conflict { .. }) => Outcome::Conflict(true),
+        Err(AppendError::HigherVote(higher)) => Outcome::HigherVote(vote(higher)),
     };
 
     pb::AppendReply {
-        outcome,
+        outcome: Some(outcome),
         status: stela_types::wire::ok(),
-        partial_none,
+        partial_none: false,
         level: report.known.0,
         holds: report.holds,
     }
 }
 
-/// Decodes an AppendEntries response.
+/// Decodes the response to an AppendEntries request. No version acknowledges only a part of a request.
 pub fn decode_append_reply(
     reply: &pb::AppendReply,
-) -> Result<AppendEntriesResponse<u64>, Malformed> {
+    request: &AppendRequest,
+) -> Result<AppendResult, Malformed> {
     use pb::append_reply::Outcome;
-    Ok(match &reply.outcome {
-        Some(Outcome::Success(_)) => AppendEntriesResponse::Success,
-        Some(Outcome::Partial(id)) => {
-            AppendEntriesResponse::PartialSuccess(Some(decode_log_id(id)))
+    match (&reply.outcome, request.prev_log_id) {
+        (Some(Outcome::Success(_)), _) => Ok(Ok(request.last_log_id())),
+        (Some(Outcome::Conflict(_)), Some(log_id)) => {
+            Ok(Err(AppendError::Conflict { log_id, hint: None }))
         }
-        Some(Outcome::Conflict(_)) => AppendEntriesResponse::Conflict,
-        Some(Outcome::HigherVote(higher)) => AppendEntriesResponse::HigherVote(decode_vote(higher)),
-        None if reply.partial_none => AppendEntriesResponse::PartialSuccess(None),
-        None => return Err(Malformed("append_reply.outcome")),
-    })
+        (Some(Outcome::HigherVote(higher)), _) => {
+            Ok(Err(AppendError::HigherVote(decode_vote(higher))))
+        }
+        _ => Err(Malformed("append_reply.outcome")),
+    }
 }
 
 /// Encodes a RequestVote request.
-pub fn vote_request(from: pb::Identity, request: &VoteRequest<u64>) -> pb::VoteRequest {
+pub fn vote_request(from: pb::Identity, request: &VoteRequest) -> pb::VoteRequest {
     pb::VoteRequest {
         from: Some(from),
         vote: Some(vote(&request.vote)),
         last: request.last_log_id.as_ref().map(log_id),
+        transfer_from: request.leadership_transfer_from.as_ref().map(vote),
     }
 }
 
@@ -262,16 +250,21 @@ pub fn vote_request(from: pb::Identity, request: &VoteRequest<u64>) -> pb::VoteR
 pub fn decode_vote_request(
     request: &pb::VoteRequest,
     sender: u64,
-) -> Result<VoteRequest<u64>, Malformed> {
+) -> Result<VoteRequest, Malformed> {
     let vote = decode_vote(request.vote.as_ref().ok_or(Malformed("vote.vote"))?);
     if vote.committed || vote.leader_id.node_id != sender {
         return Err(Malformed("vote.vote"));
     }
-    Ok(VoteRequest::new(vote, request.last.as_ref().map(decode_log_id)))
+
+    Ok(VoteRequest {
+        vote,
+        last_log_id: request.last.as_ref().map(decode_log_id),
+        leadership_transfer_from: request.transfer_from.as_ref().map(decode_vote),
+    })
 }
 
 /// Encodes a RequestVote response.
-pub fn vote_reply(reply: &VoteResponse<u64>) -> pb::VoteReply {
+pub fn vote_reply(reply: &VoteResponse) -> pb::VoteReply {
     pb::VoteReply {
         vote: Some(vote(&reply.vote)),
         granted: reply.vote_granted,
@@ -281,7 +274,7 @@ pub fn vote_reply(reply: &VoteResponse<u64>) -> pb::VoteReply {
 }
 
 /// Decodes a RequestVote response.
-pub fn decode_vote_reply(reply: &pb::VoteReply) -> Result<VoteResponse<u64>, Malformed> {
+pub fn decode_vote_reply(reply: &pb::VoteReply) -> Result<VoteResponse, Malformed> {
     let vote = decode_vote(reply.vote.as_ref().ok_or(Malformed("vote_reply.vote"))?);
     Ok(VoteResponse::new(vote, reply.last.as_ref().map(decode_log_id), reply.granted))
 }
@@ -291,9 +284,7 @@ mod tests {
     use super::*;
     use stela_meta_state::command::Batch;
 
-    fn id(term: u64, node: u64, index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(term, node), index)
-    }
+    use crate::raft::types::log_id as id;
 
     /// The encoding of an entry is a format on disk and must not change.
     #[test]
@@ -308,7 +299,7 @@ mod tests {
         assert_eq!(entry_from_bytes(bytes.into()).unwrap(), normal);
 
         let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
-        let m = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)]));
+        let m = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)])).unwrap();
         let member = Entry { log_id: id(0, 0, 0), payload: EntryPayload::Membership(m) };
         let bytes = entry_bytes(&member);
         assert_eq!(
@@ -325,12 +316,10 @@ mod tests {
             payload: Some(pb::entry::Payload::Blank(true)),
         };
         let request = |prev, entries| pb::AppendRequest {
-            from: None,
             vote: Some(pb::Vote { term: 2, node: 1, committed: true }),
             prev,
             entries,
-            commit: None,
-            level: 0,
+            ..Default::default()
         };
         let prev = Some(pb::LogId { term: 1, node: 1, index: 4 });
         assert!(decode_append(request(prev, vec![blank(1, 5), blank(2, 6)]), 1).is_ok());
@@ -352,19 +341,31 @@ mod tests {
         );
     }
 
+    fn heartbeat(prev_log_id: Option<LogId>) -> AppendRequest {
+        let vote = Vote::new_committed(1, 2);
+        AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
+    }
+
+    const REPORT: LevelReport = LevelReport { known: Level(3), holds: true };
+
     #[test]
     fn append_replies_round_trip() {
-        for r in [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::PartialSuccess(None),
-            AppendEntriesResponse::PartialSuccess(Some(id(1, 2, 3))),
-            AppendEntriesResponse::HigherVote(Vote::new(4, 5)),
+        let previous = id(1, 2, 3);
+        for result in [
+            Ok(Some(previous)),
+            Err(AppendError::Conflict { log_id: previous, hint: None }),
+            Err(AppendError::HigherVote(Vote::new(4, 5))),
         ] {
-            let reported = LevelReport { known: Level(3), holds: true };
-            let reply = append_reply(&r, reported);
-            assert_eq!(decode_append_reply(&reply).unwrap(), r);
+            let reply = append_reply(&result, REPORT);
+            assert_eq!(decode_append_reply(&reply, &heartbeat(Some(previous))), Ok(result));
             assert_eq!((reply.level, reply.holds), (3, true));
         }
+    }
+
+    /// openraft would panic on such a reply.
+    #[test]
+    fn conflict_without_a_preceding_entry_is_malformed() {
+        let conflict = Err(AppendError::Conflict { log_id: id(1, 2, 3), hint: None });
+        assert!(decode_append_reply(&append_reply(&conflict, REPORT), &heartbeat(None)).is_err());
     }
 }

@@ -11,18 +11,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use openraft::raft::AppendEntriesRequest;
 use stela_meta_state::state::State;
 use tokio::time::timeout;
 use tonic::Status;
 
 use super::compare::StateTransferError;
 use super::node::RaftNode;
-use super::types::{LogId, TypeConfig};
+use super::types::{AppendRequest, LeaderId, LogId};
 use crate::error::StartError;
-
-/// The leader of a term.
-type LeaderId = openraft::LeaderId<u64>;
 
 /// The timeout for fetching the other side's state.
 const FETCH_STATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -96,10 +92,7 @@ impl StateSummary {
 
 impl RaftNode {
     /// Rejects a leader's entries if they conflict with the locally applied ones.
-    pub(super) fn check_entries(
-        &self,
-        append: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<(), Status> {
+    pub(super) fn check_entries(&self, append: &AppendRequest) -> Result<(), Status> {
         let entries = append.entries.iter().map(|entry| entry.log_id);
         self.check_ids(append.vote.leader_id, append.prev_log_id.into_iter().chain(entries))
     }
@@ -167,16 +160,15 @@ impl RaftNode {
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::log_id;
-
     use super::*;
+    use crate::raft::types::log_id;
 
     #[test]
     fn only_applied_entries_can_conflict() {
         let ours =
             |index: u64| (index >= 5).then(|| log_id(if index < 8 { 2 } else { 3 }, 1, index));
         let of = |term: u64, theirs: &[LogId]| {
-            let leader = LeaderId::new(term, 2);
+            let leader = LeaderId { term, node_id: 2 };
             first_conflict(log_id(3, 1, 9), leader, theirs.iter().copied(), ours)
         };
         let with = |theirs: &[LogId]| of(4, theirs);

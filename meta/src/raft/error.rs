@@ -9,7 +9,7 @@ use stela_types::code::{Code, Refusal};
 /// The timeout of proposals and linearizable reads. When it expires, the outcome of a command is unknown and a read
 /// fails.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum encoded size of a command (O19).
+/// The maximum encoded size of a command.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 /// The reason why a proposal failed.

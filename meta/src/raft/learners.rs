@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use openraft::ChangeMembers;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use stela_common::version;
 use stela_meta_state::state::State;
 use stela_proto::raft as pb;
@@ -24,7 +24,7 @@ use super::codec;
 use super::committed::Committed;
 use super::error::{ProposeError, REQUEST_TIMEOUT};
 use super::node::{RaftNode, SHORT_REQUEST_TIMEOUT};
-use super::types::{Membership, Peer};
+use super::types::{Membership, Peer, TypeConfig};
 
 /// The highest node ID of a bootstrap member. Learners get higher IDs.
 const MAX_BOOTSTRAP_NODE_ID: u64 = 7;
@@ -68,7 +68,7 @@ enum AddLearnerError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
-    Membership(#[from] RaftError<u64, ClientWriteError<u64, Peer>>),
+    Membership(#[from] RaftError<TypeConfig, ClientWriteError<TypeConfig>>),
 }
 
 impl RaftNode {
@@ -153,7 +153,7 @@ impl RaftNode {
         }
 
         let Some(member) = self.member() else { return 0 };
-        let active = member.raft.metrics().borrow().membership_config.clone();
+        let active = member.membership();
         let is_bootstrap_entry = active.log_id().is_some_and(|id| id.index == 0);
         if is_bootstrap_entry { find_id(active.membership()).unwrap_or(0) } else { 0 }
     }

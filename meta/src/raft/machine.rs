@@ -10,11 +10,13 @@
 //!   ([`IdentityStore::raise_level`]).
 
 use std::collections::VecDeque;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use futures::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use stela_common::failpoint;
 use stela_meta_state::object::{Changed, Key};
@@ -27,8 +29,7 @@ use super::digest::{Digest, StateChecksum};
 use super::log::{LogStore, ReadBatchesError};
 use super::snapshot::{Snapshots, WeakSnapshots};
 use super::types::{
-    CodecError, Entry, Image, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership,
-    TypeConfig,
+    CodecError, Entry, Image, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 use crate::error::StartError;
 use crate::identity::IdentityStore;
@@ -178,7 +179,7 @@ pub enum MachineError {
     Identity(#[from] StartError),
     /// The snapshot cannot be written.
     #[error(transparent)]
-    Snapshot(#[from] std::io::Error),
+    Snapshot(#[from] io::Error),
     /// The entries after the new state cannot be read from the log.
     #[error(transparent)]
     Log(#[from] ReadBatchesError),
@@ -287,8 +288,30 @@ impl Machine {
         self.copy.clone()
     }
 
+    /// Applies entries, and returns the replies to the commands of each.
+    ///
+    /// # Errors
+    /// Fails if an entry cannot be decoded, or a new format level cannot be recorded.
+    pub async fn apply_entries(&self, mut entries: Vec<Entry>) -> io::Result<Vec<Vec<Reply>>> {
+        let mut raised = None;
+        for entry in &mut entries {
+            if let EntryPayload::Normal(payload) = &mut entry.payload {
+                let entry_level = payload.decode_raised_level();
+                raised = raised.max(entry_level.map_err(|e| invalid_entry(entry.log_id, &e))?);
+            }
+        }
+
+        // The directory must be marked with a new format level before any state of that level is stored.
+        if let Some(level) = raised {
+            let owner = self.owner.clone();
+            blocking(move || owner.raise_level(level).map_err(io::Error::other)).await?;
+        }
+
+        self.apply_all(entries)
+    }
+
     /// Applies entries under one lock, then wakes the waiters and queues the changes for the sled copy.
-    fn apply_all(&self, entries: Vec<Entry>) -> Result<Vec<Vec<Reply>>, StorageError> {
+    fn apply_all(&self, entries: Vec<Entry>) -> io::Result<Vec<Vec<Reply>>> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut all_changed = Changed::new();
         let mut by_index = Vec::new();
@@ -303,9 +326,7 @@ impl Machine {
                     inner.membership = StoredMembership::new(Some(id), membership)
                 }
                 EntryPayload::Normal(payload) => {
-                    let batch = payload
-                        .batch()
-                        .map_err(|e| StorageIOError::apply(id, AnyError::error(e)))?;
+                    let batch = payload.batch().map_err(|e| invalid_entry(id, &e))?;
                     let mut changed = Changed::new();
                     entry_replies = inner.state.apply_tracked(id.index, &batch, &mut changed);
                     self.store.digest.lock().applied(&inner.state, id.index, &changed);
@@ -342,24 +363,13 @@ impl Machine {
     pub fn capture(&self) -> Result<(SnapshotMeta, Image), CodecError> {
         let Applied { state, last, membership } = self.store.clone_applied();
         let image = Image::encode(&state)?;
-
-        let position = last.map_or_else(
-            || "0".into(),
-            |id| format!("{}-{}-{}", id.leader_id.term, id.leader_id.node_id, id.index),
-        );
-        let meta = SnapshotMeta {
-            last_log_id: last,
-            last_membership: membership,
-            snapshot_id: format!("{position}-{:08x}", rand::random::<u32>()),
-        };
-        Ok((meta, image))
+        Ok((SnapshotMeta { last_log_id: last, last_membership: membership }, image))
     }
 
-    fn build(&self) -> Result<Snapshot, StorageError> {
-        let write_error = |e: AnyError| StorageError::from(StorageIOError::write_snapshot(None, e));
-        let (meta, image) = self.capture().map_err(|e| write_error(AnyError::error(e)))?;
-        self.snapshots.store(&meta, &image).map_err(|e| write_error(AnyError::new(&e)))?;
-        Ok(Snapshot { meta, snapshot: Box::new(image) })
+    fn build(&self) -> io::Result<Snapshot> {
+        let (meta, image) = self.capture().map_err(io::Error::other)?;
+        self.snapshots.store(&meta, &image)?;
+        Ok(Snapshot { meta, snapshot: image })
     }
 
     /// Replaces a state that differs from the other members' with one fetched from another member, and updates the
@@ -402,17 +412,13 @@ impl Machine {
     }
 
     /// Stores a snapshot from the leader, and then replaces the state with it.
-    fn install(&self, meta: &SnapshotMeta, image: &Image) -> Result<(), StorageError> {
-        let write_error = |e: AnyError| {
-            StorageError::from(StorageIOError::write_snapshot(Some(meta.signature()), e))
-        };
-
-        let image = &image.read(meta).map_err(|e| write_error(AnyError::new(&e)))?;
-        let state = image.state().map_err(|e| write_error(AnyError::error(e)))?;
-        self.owner.raise_level(state.level).map_err(|e| write_error(AnyError::new(&e)))?;
+    fn install(&self, meta: &SnapshotMeta, image: &Image) -> io::Result<()> {
+        let image = &image.read(meta).map_err(io::Error::other)?;
+        let state = image.state().map_err(io::Error::other)?;
+        self.owner.raise_level(state.level).map_err(io::Error::other)?;
 
         failpoint::pass(|| Some("raft.install.received".into()));
-        self.snapshots.store(meta, image).map_err(|e| write_error(AnyError::new(&e)))?;
+        self.snapshots.store(meta, image)?;
         failpoint::pass(|| Some("raft.install.stored".into()));
 
         let index = meta.last_log_id.map_or(0, |id| id.index);
@@ -467,72 +473,55 @@ fn decode_snapshot(dir: &Path, meta: SnapshotMeta, image: &Image) -> Result<Appl
     })
 }
 
+fn invalid_entry(id: LogId, error: &CodecError) -> io::Error {
+    io::Error::other(format!("entry {} cannot be decoded: {error}", id.index))
+}
+
 /// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, StorageError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(outcome) => outcome,
-        Err(e) => Err(StorageIOError::read_state_machine(AnyError::new(&e)).into()),
-    }
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = Image;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let machine = self.clone();
         blocking(move || machine.build()).await
     }
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotData = Image;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let inner = self.store.inner.read();
         Ok((inner.last, inner.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Reply>>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let mut entries: Vec<Entry> = entries.into_iter().collect();
-        let mut raised = None;
-        for entry in &mut entries {
-            if let EntryPayload::Normal(payload) = &mut entry.payload {
-                let entry_level = payload.decode_raised_level();
-                let invalid = |e| StorageIOError::apply(entry.log_id, AnyError::error(e));
-                raised = raised.max(entry_level.map_err(invalid)?);
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        let replies = self.apply_entries(entries).await?;
+
+        for (responder, entry_replies) in responders.into_iter().zip(replies) {
+            if let Some(responder) = responder {
+                responder.send(entry_replies);
             }
         }
-
-        // The directory must be marked with a new format level before any state of that level is stored.
-        if let Some(level) = raised {
-            let owner = self.owner.clone();
-            blocking(move || {
-                let invalid = |e| StorageIOError::write_state_machine(AnyError::new(&e));
-                Ok(owner.raise_level(level).map_err(invalid)?)
-            })
-            .await?;
-        }
-
-        self.apply_all(entries)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Image>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Image>,
-    ) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Image) -> io::Result<()> {
         let machine = self.clone();
         let meta = meta.clone();
         blocking(move || machine.install(&meta, &snapshot)).await
@@ -540,8 +529,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     /// Returns a lazily loaded snapshot, because openraft requests it on every attempt to contact an unreachable
     /// member.
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let image = self.snapshots.lazy_image();
-        Ok(self.snapshots.meta().map(|meta| Snapshot { meta, snapshot: Box::new(image) }))
+        Ok(self.snapshots.meta().map(|meta| Snapshot { meta, snapshot: image }))
     }
 }

@@ -4,20 +4,26 @@
 //! * A call from another nameserver is accepted only if it is addressed to this cluster, node ID and directory, and
 //!   comes from the directory that the membership records for the sender's ID (O13). An unknown sender is accepted,
 //!   because the group may have added it in the meantime.
-//! * A change of leadership is published as soon as openraft reports it.
+//! * A change of leadership is published as soon as openraft reports it. A follower that has not heard from its leader
+//!   for the longest election timeout knows no leader, although a failed pre-vote leaves its vote unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, ServerState};
+use stela_common::clock::ms;
 use stela_proto::raft as pb;
 use stela_types::ids::NodeId;
 use stela_types::locality::Locality;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::addresses::Addresses;
 use super::node::{RaftNode, RunningMember};
-use super::types::{Membership, Metrics, Peer};
+use super::types::{Membership, Metrics, MetricsWatch, Peer};
+use crate::config::RaftConfig;
 
 /// The leader of the group, as far as this nameserver knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -89,18 +95,15 @@ impl RaftNode {
 
     /// Reads the active membership, whether or not it is committed.
     pub(super) fn with_membership<T>(&self, reader: impl FnOnce(&Membership) -> T) -> Option<T> {
-        self.member().map(|member| {
-            let stored = member.raft.metrics().borrow().membership_config.clone();
-            reader(stored.membership())
-        })
+        self.member().map(|member| reader(member.membership().membership()))
     }
 
     /// Returns the leader's address and the identity for calls to it, if the leader is another nameserver.
     pub(super) fn leader(&self) -> Option<(String, pb::Identity)> {
         let member = self.member()?;
         let metrics = member.raft.metrics();
-        let metrics = metrics.borrow();
-        let id = metrics.current_leader.filter(|id| *id != member.id)?;
+        let metrics = metrics.borrow_watched();
+        let id = live_leader(&metrics, &self.config().raft).filter(|id| *id != member.id)?;
         let peer = metrics.membership_config.membership().get_node(&id)?;
 
         Some((
@@ -165,26 +168,41 @@ impl RaftNode {
     }
 }
 
-/// Derives the leadership from openraft's metrics.
-fn leadership_of(metrics: &Metrics, addresses: &Addresses) -> Leadership {
-    let names_self = metrics.current_leader == Some(metrics.id);
-    let here = metrics.state == ServerState::Leader && names_self && metrics.running_state.is_ok();
+/// Returns the time since a quorum last acknowledged this leader, or `None` if none has.
+pub(super) fn quorum_silence(metrics: &Metrics) -> Option<Duration> {
+    if metrics.membership_config.voter_ids().eq([metrics.id]) {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|acknowledged_at| acknowledged_at.elapsed())
+}
 
-    // This nameserver is named as the leader only while it acts as one.
-    let leader_id = if names_self && !here { None } else { metrics.current_leader };
-    let peer = leader_id.and_then(|id| metrics.membership_config.membership().get_node(&id));
+/// Returns this member if it acts as the leader, or else the leader from which it has heard recently.
+fn live_leader(metrics: &Metrics, config: &RaftConfig) -> Option<u64> {
+    if metrics.state == ServerState::Leader {
+        return Some(metrics.id);
+    }
+
+    let silence = metrics.last_leader_contact?.elapsed();
+    metrics.current_leader.filter(|_| silence < ms(config.longest_election_timeout_ms()))
+}
+
+/// Derives the leadership from openraft's metrics.
+fn leadership_of(metrics: &Metrics, addresses: &Addresses, config: &RaftConfig) -> Leadership {
+    let leader_id = live_leader(metrics, config);
+    let peer = leader_id.and_then(|id| metrics.membership_config.get_node(&id));
     let leader = peer.map(|peer| addresses.endpoint_of(peer));
-    Leadership { leader, here, term: metrics.current_term }
+    Leadership { leader, here: leader_id == Some(metrics.id), term: metrics.current_term }
 }
 
 /// Publishes each change of leadership until openraft stops.
 pub(super) async fn publish_leadership(
-    mut metrics: watch::Receiver<Metrics>,
+    mut metrics: MetricsWatch,
     leadership: watch::Sender<Leadership>,
     addresses: Addresses,
+    config: RaftConfig,
 ) {
     loop {
-        let current = leadership_of(&metrics.borrow_and_update(), &addresses);
+        let current = leadership_of(&metrics.borrow_and_update(), &addresses, &config);
 
         leadership.send_if_modified(|old| {
             let changed = *old != current;
@@ -203,7 +221,8 @@ pub(super) async fn publish_leadership(
             changed
         });
 
-        if metrics.changed().await.is_err() {
+        // The silence of a leader changes no metric.
+        if let Ok(Err(_)) = timeout(ms(config.heartbeat_ms), metrics.changed()).await {
             leadership.send_replace(Leadership::default());
             return;
         }

@@ -1,12 +1,14 @@
 //! The metrics and quorum status of the Raft group.
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
 use stela_common::fs;
 use stela_common::guard::Guard;
 use stela_common::metrics::MetricsText;
 
+use super::membership::quorum_silence;
 use super::node::RaftNode;
-use super::types::Metrics;
+use super::types::{LogId, Metrics};
 
 /// A leader that has had no quorum acknowledgement for this long is reported as cut off.
 const CUT_OFF_TIMEOUT_MS: u64 = 5000;
@@ -23,38 +25,36 @@ impl RaftNode {
     /// Returns whether this nameserver is the leader but has had no quorum acknowledgement for several seconds.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
-        let Some(member) = self.member() else { return false };
-        let metrics = member.raft.metrics();
-        let metrics = metrics.borrow();
-        metrics.state == ServerState::Leader
-            && metrics
-                .millis_since_quorum_ack
-                .is_some_and(|silence_ms| silence_ms >= CUT_OFF_TIMEOUT_MS)
+        self.quorum_silence_ms().is_some_and(|silence_ms| silence_ms >= CUT_OFF_TIMEOUT_MS)
     }
 
     /// Returns whether this nameserver follows a leader, or leads and is acknowledged by a quorum. It returns `false`
     /// within a second of that ceasing to hold.
     #[must_use]
     pub fn has_majority(&self) -> bool {
-        let Some(member) = self.member() else { return false };
-        let metrics = member.raft.metrics();
-        let metrics = metrics.borrow();
-        match metrics.state {
-            ServerState::Leader => metrics
-                .millis_since_quorum_ack
-                .is_none_or(|silence_ms| silence_ms < QUORUM_ACK_TIMEOUT_MS),
-            _ => metrics.current_leader.is_some(),
+        match self.quorum_silence_ms() {
+            Some(silence_ms) => silence_ms < QUORUM_ACK_TIMEOUT_MS,
+            None => self.leadership().borrow().leader.is_some(),
         }
+    }
+
+    /// Returns the time since a quorum last acknowledged this nameserver, or `None` if it is not the leader.
+    fn quorum_silence_ms(&self) -> Option<u64> {
+        let metrics = self.member()?.raft.metrics();
+        let metrics = metrics.borrow_watched();
+
+        // A leader that was never acknowledged has been waiting for its first entry since it was elected.
+        let since_election = || self.log().commit_progress().wait_time();
+        let silence = quorum_silence(&metrics).unwrap_or_else(since_election);
+        metrics.state.is_leader().then_some(silence.as_millis() as u64)
     }
 
     /// Writes the metrics of the Raft group.
     pub(crate) fn raft_metrics(&self, text: &mut MetricsText) {
         let Some(member) = self.member() else { return };
-        let metrics = member.raft.metrics().borrow().clone();
+        let metrics = member.metrics();
+        let silence_ms = self.quorum_silence_ms();
 
-        // Only the leader tracks quorum acknowledgements.
-        let silence_ms =
-            metrics.millis_since_quorum_ack.filter(|_| metrics.state == ServerState::Leader);
         self.write_state_gauges(&metrics, silence_ms, text);
         self.write_disk_gauges(text);
         self.write_latencies(silence_ms, text);
@@ -69,14 +69,14 @@ impl RaftNode {
     ) {
         let leads = metrics.state == ServerState::Leader
             && silence_ms.is_none_or(|silence_ms| silence_ms < CUT_OFF_TIMEOUT_MS);
-        let has_leader = metrics.current_leader.is_some()
+        let has_leader = self.leadership().borrow().leader.is_some()
             && metrics.state != ServerState::Learner
             && !self.is_cut_off();
 
         let membership = metrics.membership_config.membership();
         let voters = membership.voter_ids().count();
         let nodes = membership.nodes().count();
-        let index = |id: Option<openraft::LogId<u64>>| id.map_or(0, |id| id.index) as f64;
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index) as f64;
 
         for (name, help, value) in [
             ("is_leader", "1 at the nameserver that leads a majority.", f64::from(u8::from(leads))),
@@ -106,7 +106,7 @@ impl RaftNode {
             ("log_bytes", "The size of the Raft log on disk.", self.log().bytes() as f64),
             (
                 "deadline_seconds",
-                "The deadline of a message between nameservers.",
+                "The longest round trip at which the leader keeps its lease.",
                 self.config().raft.deadline_ms() as f64 / 1000.0,
             ),
         ] {

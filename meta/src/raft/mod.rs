@@ -15,10 +15,8 @@
 //!   diverged log. [`levels`]: the members' format levels. [`level_hold`]: propagating the operator's hold on
 //!   the level. [`retain`]: bounding the size of the log.
 //! * [`membership`]: the local view of the group. [`confirm`]: confirming the leadership. [`committed`], [`error`]: the
-//!   outcomes of proposals. [`election_timer`], [`slow_sync`]: avoiding elections on a slow machine.
-//!   [`election_backoff`]: leaving an election to a longer log. [`large_append`]: replicating over a slow link.
+//!   outcomes of proposals. [`stall`]: replacing a leader whose entries do not commit.
 //! * [`metrics`], [`round_trip`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
-#![allow(clippy::result_large_err)] // openraft's storage error is large
 
 pub mod addresses;
 pub mod applied;
@@ -30,12 +28,9 @@ mod compare;
 mod confirm;
 pub mod digest;
 mod diverged;
-mod election_backoff;
-mod election_timer;
 pub mod error;
 pub mod forward;
 pub(crate) mod introduce;
-mod large_append;
 pub mod learners;
 pub(crate) mod level_hold;
 pub mod levels;
@@ -51,8 +46,8 @@ pub mod retain;
 mod retries;
 mod round_trip;
 pub mod service;
-mod slow_sync;
 pub mod snapshot;
+mod stall;
 pub mod stored;
 mod tablet_probe;
 mod transfer;

@@ -1,46 +1,45 @@
 //! The openraft network implementation, which sends RPCs to the other members.
 //!
 //! **Invariants**
-//! * Every call identifies the cluster, the sender and the receiver's directory. Calls other than snapshots and
-//!   large appends (O25) use openraft's deadline.
+//! * Every call identifies the cluster, the sender and the receiver's directory.
+//! * A late reply still counts, so calls have a long timeout. Keep-alives detect a dead receiver sooner.
 //! * A snapshot transfer has no deadline as long as it makes progress.
 //! * A member that cannot be reached, or that rejects the call's identity, is reported as *unreachable*, so that
-//!   openraft backs off before retrying (O18). After any other error, openraft retries immediately.
+//!   openraft backs off before retrying. After any other error, openraft retries immediately.
 //! * A snapshot is read from disk only when the connection polls for its first message, so an unreachable member causes
 //!   no read.
 
-use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
-use openraft::StorageIOError;
-use openraft::error::{
-    Fatal, NetworkError, PayloadTooLarge, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::SnapshotResponse;
+use openraft::{ErrorSubject, ErrorVerb, StorageError};
 use stela_client::secure::Channel;
 use stela_proto::raft as pb;
 use stela_proto::raft::raft_client::RaftClient;
 use stela_types::level::Level;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Response, Status};
 
 use super::addresses::Addresses;
 use super::channels::{Channels, Lane};
 use super::codec;
-use super::election_backoff::ElectionBackoff;
 use super::error::ReadError;
-use super::large_append::{self, LargeAppend};
 use super::levels::{LevelReport, PeerLevels};
 use super::machine::Store;
-use super::types::{Peer, RpcError, Snapshot, StorageError, TypeConfig, Vote};
+use super::stall::CommitProgress;
+use super::types::{
+    AppendRequest, AppendResult, Image, PRE_VOTE_LEVEL, Peer, RpcError, Snapshot, TypeConfig, Vote,
+    VoteRequest, VoteResponse,
+};
 
+/// The timeout of every call other than a snapshot transfer.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before retrying an unreachable member.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 /// A snapshot transfer is aborted if the receiver accepts no data for this long.
@@ -77,44 +76,48 @@ impl SenderIdentity {
 
 /// Creates the per-member clients for openraft.
 #[derive(Clone)]
-pub struct Network {
-    sender: Arc<SenderIdentity>,
-    channels: Channels,
-    addresses: Addresses,
-    levels: PeerLevels,
-    store: Arc<Store>,
-    election_backoff: Arc<ElectionBackoff>,
+pub(super) struct Network {
+    pub(super) sender: Arc<SenderIdentity>,
+    pub(super) channels: Channels,
+    pub(super) addresses: Addresses,
+    /// Receives the members' format level reports.
+    pub(super) levels: PeerLevels,
+    pub(super) store: Arc<Store>,
+    pub(super) commit_progress: CommitProgress,
 }
 
 impl Network {
-    /// Creates the network for a sender. The members' format level reports are recorded in `levels`.
-    #[must_use]
-    pub fn new(
-        sender: SenderIdentity,
-        channels: Channels,
-        addresses: Addresses,
-        levels: PeerLevels,
-        store: Arc<Store>,
-        election_backoff: Arc<ElectionBackoff>,
-    ) -> Self {
-        Self { sender: Arc::new(sender), channels, addresses, levels, store, election_backoff }
+    fn peer_client(&self, target: u64, peer: &Peer, lane: Lane) -> PeerClient {
+        PeerClient { network: self.clone(), target, peer: peer.clone(), lane }
+    }
+
+    fn level(&self) -> Level {
+        self.store.read(|state| state.level)
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
-        PeerClient { network: self.clone(), target, peer: node.clone(), large_append: None }
+    async fn new_client(&mut self, target: u64, peer: &Peer) -> PeerClient {
+        self.peer_client(target, peer, Lane::Control)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, peer: &Peer) -> PeerClient {
+        self.peer_client(target, peer, Lane::Heartbeats)
+    }
+
+    async fn new_snapshot_client(&mut self, target: u64, peer: &Peer) -> PeerClient {
+        self.peer_client(target, peer, Lane::Bulk)
     }
 }
 
-/// The client for one member.
-pub struct PeerClient {
+/// The client for one member and one lane.
+pub(super) struct PeerClient {
     network: Network,
     target: u64,
     peer: Peer,
-    large_append: Option<LargeAppend>,
+    lane: Lane,
 }
 
 impl PeerClient {
@@ -122,114 +125,65 @@ impl PeerClient {
         self.network.sender.to(self.target, &self.peer.dir_uuid)
     }
 
-    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
-        self.network.channels.client(&self.network.addresses.endpoint_of(&self.peer), lane)
-    }
-
-    fn request<T>(message: T, deadline: Duration) -> Request<T> {
-        let mut request = Request::new(message);
-        request.set_timeout(deadline);
-        request
-    }
-
-    /// Returns an `AppendEntries` call, which starts when it is polled.
-    fn send_append(
-        &self,
-        rpc: &AppendEntriesRequest<TypeConfig>,
-        lane: Lane,
-        deadline: Duration,
-    ) -> impl Future<Output = Result<AppendEntriesResponse<u64>, RpcError>> + use<> {
-        let client = self.client(lane);
-        let entries = rpc.entries.len() as u64;
-        let level = self.network.store.read(|state| state.level);
-        let message = codec::append(self.identity(), rpc, level);
-        let levels = self.network.levels.clone();
-        let target = self.target;
-
-        async move {
-            let mut client = client.map_err(|e| to_rpc_error(&e))?;
-            // The deadline of the request does not cover the wait for a connection.
-            let call = timeout(deadline, client.append_entries(Self::request(message, deadline)));
-            match call.await.map_err(|e| NetworkError::new(&e))? {
-                Ok(reply) => {
-                    let reply = reply.get_ref();
-                    let report =
-                        LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
-                    levels.record(target, report);
-                    codec::decode_append_reply(reply)
-                        .map_err(|e| Unreachable::new(&Status::from(e)).into())
-                }
-                // The message exceeds the receiver's size limit, so make openraft send fewer entries (O19).
-                Err(status) if status.code() == Code::OutOfRange && entries > 1 => {
-                    Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
-                }
-                Err(status) => Err(to_rpc_error(&status)),
-            }
-        }
-    }
-
-    /// Resets the member's election timer through the snapshot lane, which is idle while the member receives entries.
-    fn spawn_heartbeat(&self, vote: Vote, deadline: Duration) {
-        let heartbeat = AppendEntriesRequest {
-            vote,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        tokio::spawn(self.send_append(&heartbeat, Lane::Bulk, deadline));
+    fn client(&self) -> Result<RaftClient<Channel>, RpcError> {
+        let endpoint = self.network.addresses.endpoint_of(&self.peer);
+        self.network.channels.client(&endpoint, self.lane).map_err(to_rpc_error)
     }
 }
 
-fn is_unreachable(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable | Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented
-    )
-}
-
-fn to_rpc_error(status: &Status) -> RpcError {
-    if is_unreachable(status) {
-        Unreachable::new(status).into()
-    } else {
-        NetworkError::new(status).into()
+fn to_rpc_error(status: impl Into<Status>) -> RpcError {
+    let status = status.into();
+    match status.code() {
+        Code::Unavailable
+        | Code::PermissionDenied
+        | Code::InvalidArgument
+        | Code::Unimplemented => Unreachable::new(&status).into(),
+        _ => NetworkError::new(&status).into(),
     }
 }
 
-impl RaftNetwork<TypeConfig> for PeerClient {
+/// Waits for the reply to a call.
+async fn reply_to<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, RpcError> {
+    let outcome = timeout(CALL_TIMEOUT, call).await.map_err(|e| NetworkError::new(&e))?;
+    outcome.map(Response::into_inner).map_err(to_rpc_error)
+}
+
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = Image;
+
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        if !rpc.entries.is_empty() {
-            self.large_append.take_if(|append| !append.is_retried_by(&rpc));
-        }
-        if self.large_append.as_ref().is_some_and(LargeAppend::needs_heartbeat) {
-            self.spawn_heartbeat(rpc.vote, option.hard_ttl());
-        }
-        if !large_append::is_large(&rpc) {
-            return self.send_append(&rpc, Lane::Control, option.hard_ttl()).await;
-        }
+        rpc: AppendRequest,
+        _: RPCOption,
+    ) -> Result<AppendResult, RpcError> {
+        let level = self.network.level();
+        let mut message = codec::append(self.identity(), &rpc, level);
+        message.stalled = level >= PRE_VOTE_LEVEL
+            && self.lane == Lane::Heartbeats
+            && self.network.commit_progress.is_stalled(&self.network.channels);
 
-        let call = self.send_append(&rpc, Lane::Control, large_append::CALL_TIMEOUT);
-        let append = self.large_append.get_or_insert_with(|| LargeAppend::new(&rpc));
-        append.reply(&rpc, call).await
+        let reply = reply_to(self.client()?.append_entries(message)).await?;
+        let report = LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
+        self.network.levels.record(self.target, report);
+        codec::decode_append_reply(&reply, &rpc).map_err(to_rpc_error)
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<u64>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RpcError> {
-        let mut client = self.client(Lane::Control).map_err(|e| to_rpc_error(&e))?;
+    async fn vote(&mut self, rpc: VoteRequest, _: RPCOption) -> Result<VoteResponse, RpcError> {
+        let mut message = codec::vote_request(self.identity(), &rpc);
+        if self.network.level() < PRE_VOTE_LEVEL {
+            message.transfer_from = None;
+        }
+
+        let reply = reply_to(self.client()?.vote(message)).await?;
+        codec::decode_vote_reply(&reply).map_err(to_rpc_error)
+    }
+
+    async fn pre_vote(&mut self, rpc: VoteRequest, _: RPCOption) -> Result<VoteResponse, RpcError> {
         let message = codec::vote_request(self.identity(), &rpc);
-        let reply = client
-            .vote(Self::request(message, option.hard_ttl()))
-            .await
-            .map_err(|e| to_rpc_error(&e))?;
-        let reply = codec::decode_vote_reply(reply.get_ref())
-            .map_err(|e| Unreachable::new(&Status::from(e)))?;
-        Ok(self.network.election_backoff.on_vote_reply(&rpc, reply, Instant::now()))
+        let reply = reply_to(self.client()?.pre_vote(message)).await?;
+        codec::decode_vote_reply(&reply).map_err(to_rpc_error)
     }
 
     async fn full_snapshot(
@@ -238,16 +192,8 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let to_streaming_error = |status: &Status| -> StreamingError<TypeConfig, Fatal<u64>> {
-            if is_unreachable(status) {
-                Unreachable::new(status).into()
-            } else {
-                NetworkError::new(status).into()
-            }
-        };
-
-        let mut client = self.client(Lane::Bulk).map_err(|e| to_streaming_error(&e))?;
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let mut client = self.client()?;
         let head = pb::SnapshotChunk {
             from: Some(self.identity()),
             vote: Some(codec::vote(&vote)),
@@ -265,22 +211,25 @@ impl RaftNetwork<TypeConfig> for PeerClient {
             closed = cancel => Err(closed.into()),
             Ok(error) = failed => Err(match error {
                 ReadError::Replaced { .. } => NetworkError::new(&error).into(),
-                _ => StorageError::from(StorageIOError::read_snapshot(None, &error)).into(),
+                _ => {
+                    let error = std::io::Error::other(error);
+                    StorageError::from_io_error(ErrorSubject::Snapshot(None), ErrorVerb::Read, error).into()
+                }
             }),
             () = wait_for_stall(progress, SNAPSHOT_STALL_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT) => {
-                Err(to_streaming_error(&Status::deadline_exceeded("the snapshot transfer stalled")))
+                Err(to_rpc_error(Status::deadline_exceeded("the snapshot transfer stalled")).into())
             }
             reply = sent => {
-                let reply = reply.map_err(|e| to_streaming_error(&e))?.into_inner();
-                let no_vote = || to_streaming_error(&Status::internal("an answer without a vote"));
+                let reply = reply.map_err(to_rpc_error)?.into_inner();
+                let no_vote = || to_rpc_error(Status::internal("an answer without a vote"));
                 let vote = reply.vote.ok_or_else(no_vote)?;
                 Ok(SnapshotResponse::new(codec::decode_vote(&vote)))
             }
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_BACKOFF))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(UNREACHABLE_BACKOFF)))
     }
 }
 
@@ -378,18 +327,20 @@ mod tests {
         let port = stela_test_support::ClosedPort::reserve_for_server();
         let endpoint = port.endpoint.clone();
         let speaker = SenderIdentity { cluster: "c".into(), node: 1, dir_uuid: "u".into() };
-        let store = Arc::new(Store::new(Applied::default()));
         let raft = RaftConfig::default();
-        let channels = Channels::new(&raft);
-        let addresses = Addresses::default();
-        let backoff = Arc::new(ElectionBackoff::new(&raft));
-        let network =
-            Network::new(speaker, channels, addresses, PeerLevels::new(&raft), store, backoff);
+        let mut network = Network {
+            sender: Arc::new(speaker),
+            channels: Channels::new(&raft),
+            addresses: Addresses::default(),
+            levels: PeerLevels::new(&raft),
+            store: Arc::new(Store::new(Applied::default())),
+            commit_progress: CommitProgress::default(),
+        };
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
-        let mut line = PeerClient { network, target: 2, peer, large_append: None };
+        let mut line = network.new_snapshot_client(2, &peer).await;
 
         let mut send = async || {
-            let image = Box::new(snapshots.lazy_image());
+            let image = snapshots.lazy_image();
             let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: image };
             let option = RPCOption::new(Duration::from_secs(10));
             line.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
+use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use stela_meta_state::command::{Command, Proposal};
 use stela_meta_state::reply::Reply;
@@ -33,7 +34,7 @@ use super::channels::Channels;
 use super::coalesce::Coalesce;
 use super::committed::Committed;
 use super::diverged::DivergedLeader;
-use super::error::{NotLeading, ProposeError};
+use super::error::ProposeError;
 use super::learners::MembershipChanges;
 use super::levels::{LevelReport, PeerLevels};
 use super::log::LogStore;
@@ -42,7 +43,7 @@ use super::membership::Leadership;
 use super::network::SenderIdentity;
 use super::propose::Proposer;
 use super::stored;
-use super::types::{Image, Metrics, Raft, SnapshotMeta};
+use super::types::{Image, Metrics, Raft, SnapshotMeta, StoredMembership};
 use super::witnesses::Witnesses;
 use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
@@ -100,6 +101,8 @@ pub struct RaftNode {
     leadership: watch::Sender<Leadership>,
     /// The reason of the last request to take over the leadership, and the time at which that request expires.
     pub(super) transfer_reason: Mutex<Option<(String, Instant)>>,
+    /// Held while this nameserver waits for another one to take over its leadership.
+    pub(super) transfer_lock: tokio::sync::Mutex<()>,
     /// The reason why this nameserver is blocked: it is not a member yet, or lacks committed entries.
     waiting: watch::Sender<Option<String>>,
     /// Ensures that only one membership change runs at a time.
@@ -123,8 +126,19 @@ pub(super) struct RunningMember {
     pub(super) id: u64,
     pub(super) raft: Raft,
     pub(super) proposer: Proposer,
-    confirm_rounds: Coalesce<Result<u64, NotLeading>>,
     read_index_rounds: Coalesce<Option<u64>>,
+}
+
+impl RunningMember {
+    /// Returns a copy of openraft's latest metrics.
+    pub(super) fn metrics(&self) -> Metrics {
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Returns the active membership, whether or not it is committed.
+    pub(super) fn membership(&self) -> Arc<StoredMembership> {
+        self.raft.metrics().borrow_watched().membership_config.clone()
+    }
 }
 
 impl RaftNode {
@@ -157,6 +171,7 @@ impl RaftNode {
             level_change_lock: tokio::sync::Mutex::default(),
             level_blockers: Mutex::default(),
             transfer_reason: Mutex::default(),
+            transfer_lock: tokio::sync::Mutex::default(),
             leader_sends_level: AtomicBool::new(true),
             state_mismatch: AtomicBool::new(false),
             unsupported_level: SetOnce::new(),
@@ -171,7 +186,7 @@ impl RaftNode {
             replaced: SetOnce::new(),
             removed: SetOnce::new(),
             diverged_leader: SetOnce::new(),
-            witnesses: Witnesses::new(&config.raft),
+            witnesses: Witnesses::new(),
             member: SetOnce::new(),
             leadership: watch::Sender::default(),
             waiting: watch::Sender::default(),
@@ -212,10 +227,10 @@ impl RaftNode {
             endpoint = self.replaced.wait() => {
                 return StartError::InUse { dir: self.config.dir.clone(), endpoint: endpoint.clone() };
             }
-            ended = metrics.wait_for(|metrics| metrics.running_state.is_err()) => ended,
+            ended = metrics.wait_until(|metrics| metrics.running_state.is_err()) => ended,
         };
 
-        let what = match ended.as_deref() {
+        let what = match ended {
             Ok(Metrics { running_state: Err(reason), .. }) => reason.to_string(),
             _ => "it has stopped".to_owned(),
         };
@@ -398,19 +413,6 @@ impl RaftNode {
         }
     }
 
-    /// Confirms this nameserver's leadership with a quorum round that starts after the call (R17). Returns a locally
-    /// applied index that covers everything acknowledged before the call. Concurrent calls share one round.
-    ///
-    /// # Errors
-    /// Fails if this nameserver is not the leader, or no quorum responded in two attempts.
-    pub async fn confirm(&self) -> Result<u64, NotLeading> {
-        let Some(member) = self.member() else { return Err(NotLeading { hint: None }) };
-        if self.has_state_mismatch() {
-            return Err(NotLeading { hint: None });
-        }
-        member.confirm_rounds.join().await.unwrap_or(Err(NotLeading { hint: None }))
-    }
-
     /// Fetches a read index from the leader. Concurrent calls share one request.
     pub(super) async fn index_from_leader(&self) -> Option<u64> {
         self.member()?.read_index_rounds.join().await?
@@ -488,14 +490,18 @@ pub(super) fn settings(config: &Config) -> openraft::Config {
         config.raft;
     openraft::Config {
         cluster_name: config.cluster.clone(),
-        // openraft checks its timers once per 3/2 of this interval, and sends no heartbeat in between.
-        heartbeat_interval: config.raft.deadline_ms(),
+        heartbeat_interval: config.raft.heartbeat_ms,
         election_timeout_min: election_min_ms,
         election_timeout_max: election_max_ms,
+        // A leader without a quorum falls silent for this long, so that the followers that still hear it can elect
+        // another. This covers the longest election timeout and the election itself.
+        quorum_loss_probe_interval: Some(3 * election_max_ms),
+        // That election would bypass the witnesses (O20).
+        enable_leader_restore: Some(false),
+        // A follower may return with a stale disk.
+        allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_every),
         max_in_snapshot_log_to_keep: keep_entries,
-        // This must exceed the snapshot interval, or sending a snapshot might not resolve the lag.
-        replication_lag_threshold: snapshot_every + keep_entries,
         max_payload_entries: 64,
         purge_batch_size: 256.min(keep_entries.max(1)),
         ..openraft::Config::default()

@@ -1,19 +1,21 @@
 //! Proposes commands at the leader. Concurrent commands share one entry.
 //!
-//! openraft syncs once per entry and never replies without a quorum (O1, O6). Waiting commands are therefore batched
-//! into one entry whenever one of two slots is free, and every command has a deadline.
+//! Waiting commands are batched into one entry whenever one of two slots is free. Every command has a deadline, because
+//! openraft never replies without a quorum (O6).
 //!
 //! **Invariants**
 //! * At most two entries are in flight. A slot is released when its entry completes or all its deadlines have passed.
 //! * The commands of one call stay together and in order, in one entry.
 //! * The result is [`ProposeError::Unknown`] if and only if the command may be in the log. A call that times out
-//!   withdraws its commands if they are not part of an entry yet. An entry that openraft rejected has an unknown
-//!   outcome if it was already logged ([`Logged`](super::types::Logged)).
+//!   withdraws its commands if they are not part of an entry yet.
+//! * A leader without a lease proposes nothing. Its commands wait, because the lease usually begins within a round trip.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
 
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError};
 use stela_meta_state::command::{Batch, Proposal};
 use stela_meta_state::reply::Reply;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -21,7 +23,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::committed::Committed;
 use super::error::{MAX_COMMAND_BYTES, ProposeError};
-use super::types::{Payload, Raft};
+use super::membership::quorum_silence;
+use super::types::{Metrics, Payload, Raft};
 
 /// The maximum number of entries in flight.
 const MAX_IN_FLIGHT_ENTRIES: u32 = 2;
@@ -143,7 +146,7 @@ impl Proposer {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) if ticket.withdraw() => Err(stopping()),
             Err(_) if ticket.withdraw() => {
-                Err(ProposeError::Unsent("earlier commands are not answered".into()))
+                Err(ProposeError::Unsent("no quorum of nameservers answers".into()))
             }
             _ => Err(ProposeError::Unknown),
         }
@@ -167,6 +170,7 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
             },
         };
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
+        wait_for_lease(&raft).await;
 
         // The entry is built only now, so that it includes everything that arrived while the slots were taken.
         let mut entry = Vec::new();
@@ -189,22 +193,29 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
     }
 }
 
+/// Waits while this nameserver is the leader, but no quorum has acknowledged it recently.
+async fn wait_for_lease(raft: &Raft) {
+    let lease = Duration::from_millis(raft.config().election_timeout_max);
+    let is_decided = |metrics: &Metrics| {
+        !metrics.state.is_leader() || quorum_silence(metrics).is_some_and(|silence| silence < lease)
+    };
+    let _ = raft.metrics().wait_until(is_decided).await; // if openraft has stopped, the proposal fails
+}
+
 /// Appends a batch as one entry, and waits until it is applied or the deadline has passed.
 async fn commit_batch(raft: &Raft, batch: Batch, deadline: Instant) -> Outcome {
-    let mut payload = Payload::encode(batch).map_err(|e| ProposeError::Unsent(e.to_string()))?;
-    let logged = payload.logged_flag();
+    let payload = Payload::encode(batch).map_err(|e| ProposeError::Unsent(e.to_string()))?;
     let Ok(written) = timeout_at(deadline, raft.client_write(payload)).await else {
         return Err(ProposeError::Unknown);
     };
 
     match written {
         Ok(response) => Ok(Committed { reply: response.data, index: response.log_id.index }),
-        // An entry that has reached the log may still be committed.
-        Err(_) if logged.is_set() => Err(ProposeError::Unknown),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
             Err(ProposeError::NotLeading { hint: to.leader_node.map(|peer| peer.endpoint) })
         }
-        Err(e) => Err(ProposeError::Unsent(e.to_string())),
+        // An entry that has reached the log may still be committed, even if this nameserver has discarded it.
+        Err(_) => Err(ProposeError::Unknown),
     }
 }
 

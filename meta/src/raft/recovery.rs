@@ -11,14 +11,15 @@
 //!   latest recovery wins.
 //! * The vote is persisted before the snapshot. A crash in between leaves the nameserver with its previous state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use openraft::RaftLogReader as _;
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
-use openraft::{CommittedLeaderId, RaftLogReader as _};
 use stela_common::clock::wall_ms;
 use stela_common::fs::{self, Disk};
 use stela_meta_state::apply::ACCESS;
@@ -29,10 +30,8 @@ use stela_types::level::Level;
 use super::log::LogStore;
 use super::machine::{Machine, Store};
 use super::types::CodecError;
-use super::types::{
-    Image, LogId, Membership, Peer, SnapshotMeta, StorageError, StoredMembership, Vote,
-};
-use super::{snapshot, stored};
+use super::types::{Image, LogId, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
+use super::{codec, snapshot, stored};
 use crate::config::RaftConfig;
 use crate::error::StartError;
 use crate::hold::Hold;
@@ -92,11 +91,11 @@ async fn open(dir: &Path) -> Result<Opened, StartError> {
     let identity = member.ok_or_else(|| path_error(dir, "it is not the directory of a member"))?;
     let (mut log, mut machine) = open_storage(dir, &identity)?;
 
-    let storage_error = |e: StorageError| path_error(dir, &e.to_string());
+    let storage_error = |e: io::Error| path_error(dir, &e.to_string());
     let (applied, _) = machine.applied_state().await.map_err(storage_error)?;
     let from = applied.map_or(0, |id| id.index + 1);
     let entries = log.try_get_log_entries(from..).await.map_err(storage_error)?;
-    machine.apply(entries).await.map_err(storage_error)?;
+    machine.apply_entries(entries).await.map_err(storage_error)?;
 
     let (last, _) = machine.applied_state().await.map_err(storage_error)?;
     let last = last.ok_or_else(|| path_error(dir, "it has no entry"))?;
@@ -104,7 +103,7 @@ async fn open(dir: &Path) -> Result<Opened, StartError> {
 }
 
 impl Opened {
-    fn close(self) -> std::io::Result<()> {
+    fn close(self) -> io::Result<()> {
         self.machine.copy().close();
         self.log.close()
     }
@@ -155,10 +154,10 @@ async fn recover_directory(dir: &Path) -> Result<(), StartError> {
         return Err(path_error(dir, "it has format level 1, which cannot be recovered"));
     }
 
-    let storage_error = |e: StorageError| path_error(dir, &e.to_string());
+    let storage_error = |e: io::Error| path_error(dir, &e.to_string());
     let vote = opened.log.read_vote().await.map_err(storage_error)?;
     let term = vote.map_or(0, |vote| vote.leader_id.term).max(opened.last.leader_id.term);
-    let last = LogId::new(CommittedLeaderId::new(term, opened.identity.node), opened.last.index);
+    let last = log_id(term, opened.identity.node, opened.last.index);
 
     start_single_member_group(
         dir,
@@ -181,7 +180,7 @@ async fn start_single_member_group(
     last: LogId,
     state: State,
 ) -> Result<(), StartError> {
-    let storage_error = |e: StorageError| path_error(dir, &e.to_string());
+    let storage_error = |e: io::Error| path_error(dir, &e.to_string());
     let Identity { node, endpoint, dir_uuid, .. } = identity.clone();
     let now = wall_ms();
 
@@ -195,20 +194,18 @@ async fn start_single_member_group(
 
     // A group commits less than one entry per millisecond and starts less than one epoch per second, so the current
     // time exceeds all earlier values.
-    let id =
-        LogId::new(CommittedLeaderId::new(term, node), (last.index + MAX_LOST_ENTRIES).max(now));
+    let id = log_id(term, node, (last.index + MAX_LOST_ENTRIES).max(now));
     let peer = BTreeMap::from([(node, Peer { endpoint, dir_uuid })]);
-    let members = Membership::new(vec![BTreeSet::from([node])], peer);
+    let members = Membership::from(peer);
     let meta = SnapshotMeta {
         last_log_id: Some(id),
         last_membership: StoredMembership::new(Some(id), members),
-        snapshot_id: format!("recovered-{}", id.index),
     };
 
     let mut state = state.recovered(id.index, now);
     raise_epochs(&mut state, now / 1000);
     let image = Image::encode(&state).map_err(|e| path_error(dir, &e.to_string()))?;
-    machine.install_snapshot(&meta, Box::new(image)).await.map_err(storage_error)
+    machine.install_snapshot(&meta, image).await.map_err(storage_error)
 }
 
 /// Raises all epochs to at least `min_epoch`.
@@ -235,12 +232,13 @@ pub fn save(store: &Store, passwords: bool) -> Result<Bytes, CodecError> {
         setting.value = serde_json::to_string(&access.without_passwords())?;
     }
 
-    let id = LogId::new(CommittedLeaderId::new(1, 1), state.applied);
+    let id = log_id(1, 1, state.applied);
     let meta = SnapshotMeta {
         last_log_id: Some(id),
         last_membership: StoredMembership::new(Some(id), members.membership().clone()),
-        snapshot_id: format!("saved-{}", id.index),
     };
+    let mut meta = codec::snapshot_meta(&meta);
+    meta.id = format!("saved-{}", id.index);
     Ok(snapshot::encode(&meta, &Image::encode(&state)?.bytes))
 }
 

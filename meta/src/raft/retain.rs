@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver as _;
+
 use super::log::LogStore;
 use super::types::{LogId, Raft};
 
@@ -22,14 +24,14 @@ pub(super) async fn run(raft: Raft, log: LogStore, segment_bytes: u64) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = metrics.wait_for(|metrics| metrics.running_state.is_err()) => return,
+            _ = metrics.wait_until(|metrics| metrics.running_state.is_err()) => return,
         }
         if log.bytes() <= max_bytes {
             continue;
         }
 
         let (applied, snapshot, purged) = {
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
             (index(metrics.last_applied), index(metrics.snapshot), index(metrics.purged))
         };

@@ -1,7 +1,7 @@
 //! Measures the round-trip time to the other nameservers, and logs a warning if it is too long.
 //!
-//! Every message between nameservers has a deadline (O2). If the members are too far apart for that deadline, they
-//! elect leaders that cannot commit anything, and nothing else would reveal the cause.
+//! If the members are too far apart, the leader's lease lapses between two heartbeats (O2). Changes then wait or cause
+//! elections, and nothing else would reveal the cause.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -118,10 +118,10 @@ mod tests {
     #[test]
     fn following_the_advice_resolves_the_warning() {
         let usual = RaftConfig::default();
-        assert_eq!(advice(20, &usual), None);
-        let reported = advice(110, &usual).unwrap();
+        assert_eq!(advice(130, &usual), None);
+        let reported = advice(140, &usual).unwrap();
         let set = reported.split("--nameserver_round_trip_ms=").nth(1).unwrap().parse().unwrap();
-        assert_eq!(advice(110, &usual.with_round_trip(set)), None);
+        assert_eq!(advice(140, &usual.with_round_trip(set)), None);
         assert!(advice(400, &usual).unwrap().contains("at most 300 ms"));
     }
 }

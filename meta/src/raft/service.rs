@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 use stela_meta_state::command::Proposal;
 use stela_proto::raft as pb;
 use stela_proto::raft::raft_server::{Raft, RaftServer};
@@ -63,8 +63,12 @@ impl Raft for Service {
         }
 
         let dir_uuid = request.from.as_ref().map(|from| from.dir_uuid.clone()).unwrap_or_default();
+        let is_stalled = request.stalled;
         let append = codec::decode_append(request, sender)?;
         self.node.check_entries(&append)?;
+        if is_stalled && self.node.could_commit_without(&append) {
+            return Err(Status::unavailable("the entries of the leader do not commit"));
+        }
 
         let committed = append.leader_commit;
         let reply = member
@@ -74,7 +78,7 @@ impl Raft for Service {
             .map_err(|e| Status::unavailable(e.to_string()))?;
 
         // A deposed leader's message does not count as contact with a leader.
-        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(reply, Err(AppendError::HigherVote(_))) {
             self.node.record_leader_message(&dir_uuid, committed);
         }
         Ok(Response::new(codec::append_reply(&reply, self.node.level_report())))
@@ -90,7 +94,27 @@ impl Raft for Service {
 
         let reply = match self.node.vote_rejection(&vote) {
             Some(rejection) => rejection,
-            None => member.raft.vote(vote).await.map_err(|e| Status::unavailable(e.to_string()))?,
+            None => {
+                self.node.seed_term_from_clock(member).await;
+                member.raft.vote(vote).await.map_err(|e| Status::unavailable(e.to_string()))?
+            }
+        };
+        Ok(Response::new(codec::vote_reply(&reply)))
+    }
+
+    async fn pre_vote(
+        &self,
+        request: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteReply>, Status> {
+        let request = request.into_inner();
+        let member = self.node.check_caller(request.from.as_ref())?;
+        let vote = codec::decode_vote_request(&request, sender(request.from.as_ref())?)?;
+
+        let reply = match self.node.vote_rejection(&vote) {
+            Some(rejection) => rejection,
+            None => {
+                member.raft.pre_vote(vote).await.map_err(|e| Status::unavailable(e.to_string()))?
+            }
         };
         Ok(Response::new(codec::vote_reply(&reply)))
     }
@@ -109,10 +133,13 @@ impl Raft for Service {
 
         let meta =
             codec::decode_snapshot_meta(head.meta.as_ref().ok_or(Malformed("snapshot.meta"))?)?;
+        if meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
+            return Err(Malformed("snapshot.meta").into());
+        }
         self.node.check_snapshot(vote.leader_id, meta.last_log_id)?;
 
         let image = receive(&mut chunks).await?;
-        let snapshot = Snapshot { meta, snapshot: Box::new(image) };
+        let snapshot = Snapshot { meta, snapshot: image };
         let reply = member.raft.install_full_snapshot(vote, snapshot).await;
         let reply = reply.map_err(|e| Status::unavailable(e.to_string()))?;
         Ok(Response::new(pb::SnapshotReply {
@@ -205,10 +232,10 @@ impl Raft for Service {
         &self,
         request: Request<pb::LeadRequest>,
     ) -> Result<Response<pb::LeadReply>, Status> {
-        self.node.check_caller(request.get_ref().from.as_ref())?;
-        Ok(Response::new(pb::LeadReply {
-            leads: self.node.take_lead(request.into_inner().reason).await,
-        }))
+        let request = request.into_inner();
+        self.node.check_caller(request.from.as_ref())?;
+        let leads = self.node.take_lead(sender(request.from.as_ref())?, request.reason).await;
+        Ok(Response::new(pb::LeadReply { leads }))
     }
 
     async fn hold(

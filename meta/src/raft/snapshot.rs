@@ -137,7 +137,7 @@ impl Snapshots {
             return Ok(());
         }
 
-        let bytes = encode(meta, &image.bytes);
+        let bytes = encode(&codec::snapshot_meta(meta), &image.bytes);
         fs::replace(&self.disk, self.path.as_path(), &bytes)?;
         failpoint::pass(|| Some("raft.snapshot.replaced".into()));
 
@@ -210,8 +210,8 @@ pub fn move_aside(disk: &Disk, path: &Path) -> Result<PathBuf, StartError> {
 }
 
 /// Encodes the content of a snapshot file.
-pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {
-    let meta = codec::snapshot_meta(meta).encode_to_vec();
+pub(super) fn encode(meta: &pb::SnapshotMeta, body: &Bytes) -> Bytes {
+    let meta = meta.encode_to_vec();
     let mut out = BytesMut::with_capacity(HEADER_BYTES + meta.len() + body.len());
 
     out.put_slice(MAGIC);
@@ -264,14 +264,10 @@ pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::CommittedLeaderId;
+    use crate::raft::types::log_id;
 
     fn meta(index: u64) -> SnapshotMeta {
-        SnapshotMeta {
-            last_log_id: Some(openraft::LogId::new(CommittedLeaderId::new(1, 1), index)),
-            snapshot_id: format!("s{index}"),
-            ..Default::default()
-        }
+        SnapshotMeta { last_log_id: Some(log_id(1, 1, index)), ..Default::default() }
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! Tests that the storage meets openraft's contract and survives restarts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::testing::{StoreBuilder, Suite, log_id};
-use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use stela_common::fs::{self, Disk};
 use stela_meta_state::command::{Batch, Command, Proposal};
 use stela_meta_state::reply::Reply;
@@ -21,7 +21,7 @@ use super::machine::Machine;
 use super::snapshot::Snapshots;
 use super::stored;
 use super::types::{
-    Entry, LogId, Membership, Payload, Peer, SnapshotMeta, StorageError, TypeConfig, Vote,
+    Entry, LogId, Membership, Payload, Peer, SnapshotMeta, TypeConfig, Vote, log_id,
 };
 use crate::config::Config;
 use crate::error::StartError;
@@ -58,7 +58,7 @@ fn open(dir: &Path) -> Result<(LogStore, Machine), StartError> {
 struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         // The suite purges without ever taking a snapshot.
         let log = open_log(dir.path()).unwrap();
@@ -68,9 +68,9 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
     }
 }
 
-#[test]
-fn openraft_storage_suite_passes() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn openraft_storage_suite_passes() {
+    Box::pin(Suite::test_all(Builder)).await.unwrap();
 }
 
 fn entry(term: u64, index: u64, name: &str) -> Entry {
@@ -86,7 +86,7 @@ fn entries(term: u64, range: std::ops::Range<u64>) -> Vec<Entry> {
 
 fn first_entry() -> Entry {
     let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
-    let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)]));
+    let membership = Membership::from(BTreeMap::from([(1, peer)]));
     Entry { log_id: log_id(0, 0, 0), payload: EntryPayload::Membership(membership) }
 }
 
@@ -105,7 +105,7 @@ async fn votes_entries_truncations_and_purges_survive_a_restart() {
         log.blocking_append([first_entry()]).await.unwrap();
         log.blocking_append(entries(1, 1..10)).await.unwrap();
         log.save_vote(&vote).await.unwrap();
-        log.truncate(log_id(1, 1, 8)).await.unwrap();
+        log.truncate_after(Some(log_id(1, 1, 7))).await.unwrap();
         log.save_committed(Some(log_id(1, 1, 7))).await.unwrap();
         log.blocking_append(entries(3, 8..12)).await.unwrap();
         log.purge(log_id(1, 1, 4)).await.unwrap();
@@ -190,11 +190,11 @@ async fn pending_purge_is_not_replaced_by_shorter_one() {
 
 /// Opens the storage, and appends and applies the entries 0 to `to`.
 async fn filled(dir: &Path, to: u64) -> (LogStore, Machine) {
-    let (mut log, mut machine) = open(dir).unwrap();
+    let (mut log, machine) = open(dir).unwrap();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     log.blocking_append([first_entry()]).await.unwrap();
     log.blocking_append(entries(1, 1..to + 1)).await.unwrap();
-    let replies = machine.apply(all(&mut log).await).await.unwrap();
+    let replies = machine.apply_entries(all(&mut log).await).await.unwrap();
     assert!(replies.iter().skip(1).all(|reply| *reply == [Reply::Done]));
     (log, machine)
 }
@@ -220,14 +220,14 @@ async fn state_survives_clean_and_unclean_stop() {
     assert_eq!(*membership.log_id(), Some(log_id(0, 0, 0)));
 
     log.blocking_append(entries(1, 21..31)).await.unwrap();
-    machine.apply(log.try_get_log_entries(21..31).await.unwrap()).await.unwrap();
+    machine.apply_entries(log.try_get_log_entries(21..31).await.unwrap()).await.unwrap();
 
     // After an unclean stop the copy on disk may lag, but must be consistent.
     drop((log, machine));
     let (mut log, mut machine) = open(dir.path()).unwrap();
     let behind = last(&mut machine).await.unwrap().index;
     assert!((20..=30).contains(&behind) && database_count(&machine) as u64 == behind);
-    machine.apply(log.try_get_log_entries(behind + 1..31).await.unwrap()).await.unwrap();
+    machine.apply_entries(log.try_get_log_entries(behind + 1..31).await.unwrap()).await.unwrap();
     assert_eq!(database_count(&machine), 30);
 }
 
@@ -271,7 +271,7 @@ async fn copy_ahead_of_log_or_from_another_log_is_discarded() {
     let (mut log, mut machine) = open(dir.path()).unwrap();
     assert_eq!((last(&mut machine).await, database_count(&machine)), (None, 0));
     assert!(fs::exists(dir.path().join("applied.bad-1")));
-    machine.apply(all(&mut log).await).await.unwrap();
+    machine.apply_entries(all(&mut log).await).await.unwrap();
     assert_eq!(database_count(&machine), 10);
 
     // The log is replaced by a longer one from another term.
@@ -329,7 +329,7 @@ async fn directory_is_marked_before_storing_higher_level() {
     let payload = Payload::encode(Batch { commands: vec![proposal] }).unwrap();
     let raise = Entry { log_id: log_id(1, 1, 6), payload: EntryPayload::Normal(payload) };
     log.blocking_append([raise]).await.unwrap();
-    machine.apply(log.try_get_log_entries(6..7).await.unwrap()).await.unwrap();
+    machine.apply_entries(log.try_get_log_entries(6..7).await.unwrap()).await.unwrap();
     assert_eq!(Identity::read(dir.path()).unwrap().unwrap().level, Level(2));
 
     let second = machine.build_snapshot().await.unwrap().snapshot;
@@ -385,7 +385,7 @@ async fn log_ending_before_snapshot_restarts_after_it() {
     let from = tempfile::tempdir().unwrap();
     let (mut log, mut machine) = filled(from.path(), 20).await;
     log.blocking_append(entries(2, 21..31)).await.unwrap();
-    machine.apply(entries(2, 21..31)).await.unwrap();
+    machine.apply_entries(entries(2, 21..31)).await.unwrap();
     let snapshot = machine.build_snapshot().await.unwrap();
 
     for had in [5, 30, 40] {

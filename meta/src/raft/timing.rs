@@ -4,29 +4,27 @@
 //! The clock is paused and advances only while the member is idle, so machine load does not affect the results.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::EntryPayload;
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::testing::log_id;
+use openraft::errors::{ReplicationClosed, StreamingError};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::SnapshotResponse;
 use stela_common::fs::{Disk, Recorder};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::Instant;
 
-use super::election_backoff::ElectionBackoff;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::node::settings;
 use super::snapshot::Snapshots;
 use super::tests::owner;
-use super::types::{Entry, Membership, Peer, Raft, Snapshot, TypeConfig, Vote};
-use crate::config::{Config, RaftConfig};
+use super::types::{
+    AppendRequest, AppendResult, Entry, Image, Membership, Peer, Raft, RpcError, Snapshot,
+    TypeConfig, Vote, VoteRequest, VoteResponse, log_id,
+};
+use crate::config::Config;
 
 /// The role of the sender of a received message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,13 +34,13 @@ enum SenderRole {
 }
 
 /// Decides how the other members answer a vote request.
-type Voter = fn(&VoteRequest<u64>) -> VoteResponse<u64>;
+type Voter = fn(&VoteRequest) -> VoteResponse;
 
-fn grant(request: &VoteRequest<u64>) -> VoteResponse<u64> {
+fn grant(request: &VoteRequest) -> VoteResponse {
     VoteResponse::new(request.vote, request.last_log_id, true)
 }
 
-fn reject_with_longer_log(_: &VoteRequest<u64>) -> VoteResponse<u64> {
+fn reject_with_longer_log(_: &VoteRequest) -> VoteResponse {
     VoteResponse::new(Vote::new_committed(1, 2), Some(log_id(1, 2, 1)), false)
 }
 
@@ -63,23 +61,19 @@ impl RaftNetworkFactory<TypeConfig> for AcceptingNetwork {
     }
 }
 
-type Failed = RPCError<u64, Peer, RaftError<u64>>;
+impl RaftNetworkV2<TypeConfig> for AcceptingNetwork {
+    type SnapshotData = Image;
 
-impl RaftNetwork<TypeConfig> for AcceptingNetwork {
     async fn append_entries(
         &mut self,
-        _: AppendEntriesRequest<TypeConfig>,
+        rpc: AppendRequest,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, Failed> {
+    ) -> Result<AppendResult, RpcError> {
         let _ = self.messages.send((self.target, SenderRole::Leader, Instant::now()));
-        Ok(AppendEntriesResponse::Success)
+        Ok(Ok(rpc.last_log_id()))
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<u64>,
-        _: RPCOption,
-    ) -> Result<VoteResponse<u64>, Failed> {
+    async fn vote(&mut self, rpc: VoteRequest, _: RPCOption) -> Result<VoteResponse, RpcError> {
         let _ = self.messages.send((self.target, SenderRole::Candidate, Instant::now()));
         Ok((self.voter)(&rpc))
     }
@@ -90,7 +84,7 @@ impl RaftNetwork<TypeConfig> for AcceptingNetwork {
         _: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         Err(cancel.await.into())
     }
 }
@@ -152,7 +146,7 @@ impl Member {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_sends_heartbeat_every_150_ms() {
+async fn leader_sends_heartbeat_every_100_ms() {
     let mut leader = Member::start(grant).await;
     leader.raft.initialize(Member::members()).await.unwrap();
     let mut beat = async || {
@@ -164,62 +158,54 @@ async fn leader_sends_heartbeat_every_150_ms() {
     };
     // The first messages carry the leader's first entry and its commit index.
     let mut last = beat().await;
-    for _ in 0..2 {
+    for _ in 0..4 {
         last = beat().await;
     }
     for _ in 0..10 {
         let at = beat().await;
-        assert!((149..=152).contains(&(at - last).as_millis()), "{:?}", at - last);
+        assert!((99..=102).contains(&(at - last).as_millis()), "{:?}", at - last);
         last = at;
     }
 }
 
-/// Returns the time from the last heartbeat until the follower starts an election.
-async fn silence_before_an_election(follower: &mut Member, term: u64) -> Duration {
-    let members = Membership::new(vec![(1..=3).collect()], Member::members());
+/// Sends the first entry and `more`, and returns the time from then until the follower starts an election.
+async fn silence_before_an_election(follower: &mut Member, term: u64, more: &[Entry]) -> Duration {
+    let members = Membership::from(Member::members());
     let first = Entry { log_id: log_id(0, 0, 0), payload: EntryPayload::Membership(members) };
-    let heartbeat = AppendEntriesRequest {
+    let heartbeat = AppendRequest {
         vote: Vote::new_committed(term, 2),
         prev_log_id: None,
-        entries: vec![first],
+        entries: [&[first], more].concat(),
         leader_commit: None,
     };
+
+    // The reply is not awaited, because openraft sends it only once the clock has advanced.
     let sent = Instant::now();
-    follower.raft.append_entries(heartbeat).await.unwrap();
+    let raft = follower.raft.clone();
+    tokio::spawn(async move { raft.append_entries(heartbeat).await });
     let (_, received, at) = follower.next_message().await;
     assert_eq!(received, SenderRole::Candidate);
     at - sent
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_election_begins_between_650_and_900_ms_after_the_last_heartbeat() {
+async fn an_election_begins_between_750_and_1000_ms_after_the_last_heartbeat() {
     // The election timeout is random.
     for _ in 0..16 {
         let mut follower = Member::start(grant).await;
-        let wait = silence_before_an_election(&mut follower, 1).await;
-        assert!((650..=910).contains(&wait.as_millis()), "{wait:?}");
+        let wait = silence_before_an_election(&mut follower, 1, &[]).await;
+        assert!((750..=1010).contains(&wait.as_millis()), "{wait:?}");
     }
 }
 
-/// Lets a member lose an election and follow the winner. Returns how long it waits once the winner is silent.
-async fn silence_after_a_lost_election(voter: Voter) -> Duration {
-    let mut member = Member::start(voter).await;
-    silence_before_an_election(&mut member, 1).await;
+#[tokio::test(start_paused = true)]
+async fn a_lost_election_does_not_delay_the_next_failover() {
+    let mut member = Member::start(reject_with_longer_log).await;
+    silence_before_an_election(&mut member, 1, &[]).await;
     // This is the vote request to the other member.
     member.next_message().await;
 
-    silence_before_an_election(&mut member, 3).await
-}
-
-#[tokio::test(start_paused = true)]
-async fn o24_a_lost_election_does_not_delay_the_next_failover() {
-    let openraft_wait = silence_after_a_lost_election(reject_with_longer_log).await;
-    assert!(openraft_wait.as_millis() >= 1400, "O24 no longer applies: {openraft_wait:?}");
-
-    let through_backoff: Voter = |request| {
-        let backoff = ElectionBackoff::new(&RaftConfig::default());
-        backoff.on_vote_reply(request, reject_with_longer_log(request), Instant::now().into_std())
-    };
-    let wait = silence_after_a_lost_election(through_backoff).await;
-    assert!((650..=910).contains(&wait.as_millis()), "{wait:?}");
+    let missing = Entry { log_id: log_id(1, 2, 1), payload: EntryPayload::Blank };
+    let wait = silence_before_an_election(&mut member, 3, &[missing]).await;
+    assert!((750..=1010).contains(&wait.as_millis()), "{wait:?}");
 }

@@ -1,25 +1,26 @@
 //! Transfers the leadership of the group to another voter.
 //!
 //! **Invariants**
-//! * The successor stands for election only once it has the leader's entire log, and the leader proposes nothing until
-//!   it has stepped down. Voters reject a candidate with a shorter log, whose attempts would then keep deposing every
-//!   other leader.
-//! * Nothing is paused before the successor has answered a probe, so a failed voter does not delay other failovers.
-//! * Proposals and heartbeats resume if the transfer fails or is cancelled.
+//! * The successor stands for election only once it has the leader's entire log, and only if the witnesses allow it
+//!   (O20). Voters would reject a candidate with a shorter log.
+//! * Nothing is paused before the successor has answered a heartbeat, so a failed voter does not delay other failovers.
+//! * Once the successor has been asked, the leader sends no more heartbeats. If the transfer fails then, an ordinary
+//!   election follows.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::TransferLeaderRequest;
+use openraft::type_config::alias::InstantOf;
+use stela_common::clock::ms;
 use stela_proto::raft as pb;
 use stela_types::code::{Code, Refusal};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::channels::Lane;
-use super::node::RaftNode;
-use super::propose::ProposalPause;
-use super::types::{Metrics, Raft};
+use super::node::{RaftNode, RunningMember};
+use super::types::{Metrics, TypeConfig};
 use super::voters::MemberStatus;
 
 /// The timeout of a leadership transfer.
@@ -28,14 +29,6 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long the leader waits for its successor to receive the entries in flight.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long proposals stay paused if the successor does not stand for election.
-const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// An election normally ends within this time. Attempts that still fail are probably too short for a busy machine.
-const SLOW_RETRY_AFTER: Duration = Duration::from_millis(900);
-/// The delay between later attempts. With a longer one, the other voters would stand for election first.
-const SLOW_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl RaftNode {
     /// Transfers leadership to the voter at address `to`, or to the first voter that answers.
@@ -83,7 +76,7 @@ impl RaftNode {
     ) -> Result<(), Refusal> {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let member = self.member().ok_or(Code::NotLeader)?;
-        let Some((endpoint, identity)) = self.find_successor(members, to).await else {
+        let Some((endpoint, identity)) = self.find_successor(member, members, to).await else {
             return Err(rejected(match to {
                 Some(to) if members.iter().any(|member| member.leader && member.endpoint == to) => {
                     format!("{to} leads already")
@@ -93,15 +86,13 @@ impl RaftNode {
             }));
         };
 
-        // Voters would reject a successor with a shorter log.
+        let _transfer = self.transfer_lock.lock().await;
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
-        let caught_up = timeout(catch_up_timeout, self.replicate_entire_log(identity.to)).await;
-        let Ok(Some(proposal_pause)) = caught_up else {
+        let Ok(Some(())) = timeout(catch_up_timeout, self.stop_leading(member, identity.to)).await
+        else {
             return Err(rejected(format!("{endpoint} has not received the last entries in time")));
         };
 
-        // The others vote only once this leader's lease has expired.
-        let heartbeat_pause = HeartbeatPause::new(&member.raft);
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
             let reason = format!("{} handed over because {reason}", self.endpoint());
@@ -116,9 +107,7 @@ impl RaftNode {
         let outcome = tokio::select! {
             outcome = timeout(transfer_timeout, request) => outcome,
             Ok(_) = succeeded, if to.is_none() => return Ok(()),
-            never = self.resume_after_step_down(proposal_pause) => match never {},
         };
-        drop(heartbeat_pause);
 
         match outcome {
             Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
@@ -127,77 +116,56 @@ impl RaftNode {
         }
     }
 
-    /// Probes the voters that may succeed this leader. Returns the address of the first one that answers, and the
-    /// identity for calls to it.
+    /// Returns whether this nameserver is waiting for its successor, and therefore must not stand for election itself.
+    pub(super) fn is_handing_over(&self) -> bool {
+        self.transfer_lock.try_lock().is_err()
+    }
+
+    /// Returns the address of the first possible successor that answers a heartbeat, and the identity for calls to it.
     async fn find_successor(
         &self,
+        member: &RunningMember,
         members: &[MemberStatus],
         to: Option<&str>,
     ) -> Option<(String, pb::Identity)> {
-        let is_eligible =
-            |id: u64| members.iter().any(|member| member.id == id && may_succeed(member, to));
-        let mut probes = FuturesUnordered::new();
-        for (endpoint, identity) in self.peers() {
-            if is_eligible(identity.to) {
-                probes.push(self.probe(endpoint, identity));
-            }
+        let candidates = members.iter().filter(|member| may_succeed(member, to));
+        let candidates: Vec<u64> = candidates.map(|member| member.id).collect();
+        if candidates.is_empty() {
+            return None;
         }
 
-        let deadline = Instant::now() + self.channels().scale_timeout(PROBE_TIMEOUT);
-        while let Ok(Some(answer)) = timeout_at(deadline, probes.next()).await {
-            if answer.is_some() {
-                return answer;
-            }
-        }
-        None
-    }
-
-    /// Returns its arguments if the member answers.
-    async fn probe(
-        &self,
-        endpoint: String,
-        identity: pb::Identity,
-    ) -> Option<(String, pb::Identity)> {
-        let mut client = self.channels().client(&endpoint, Lane::Control).ok()?;
-        let request = pb::CurrentVoteRequest { from: Some(identity.clone()) };
-        let has_answered = match client.current_vote(request).await {
-            Ok(_) => true,
-            // Versions before 0.4.0 reject this call, which shows as well that they are running.
-            Err(status) => {
-                matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::PermissionDenied)
-            }
+        let started_at = InstantOf::<TypeConfig>::now();
+        let answering = |metrics: &Metrics| {
+            let sent_at = |id: &u64| *metrics.heartbeat.as_ref()?.get(id)?;
+            candidates
+                .iter()
+                .copied()
+                .find(|id| sent_at(id).is_some_and(|time| *time >= started_at))
         };
-        has_answered.then_some((endpoint, identity))
+        member.raft.trigger().heartbeat().await.ok()?;
+
+        let mut metrics = member.raft.metrics();
+        let answered = metrics.wait_until(|metrics| answering(metrics).is_some());
+        let answered = timeout(self.channels().scale_timeout(PROBE_TIMEOUT), answered).await;
+        let successor = answering(&answered.ok()?.ok()?)?;
+        self.peers().into_iter().find(|(_, identity)| identity.to == successor)
     }
 
-    /// Pauses the proposals, and waits until the member `successor` has every entry. Returns `None` if Raft has
-    /// stopped.
-    async fn replicate_entire_log(&self, successor: u64) -> Option<ProposalPause> {
-        let member = self.member()?;
-        let pause = member.proposer.pause().await?;
+    /// Pauses the proposals until the member `successor` has every entry, and then makes openraft stop its heartbeats
+    /// and reject all proposals. Returns `None` if openraft has stopped.
+    async fn stop_leading(&self, member: &RunningMember, successor: u64) -> Option<()> {
+        let _pause = member.proposer.pause().await?;
 
         // The metrics may not show the last entry yet, although it has been applied.
-        let applied = *self.store().watch().borrow();
+        let applied = self.store().applied();
         let has_entire_log = |metrics: &Metrics| {
             let log_end = metrics.last_log_index.unwrap_or(0).max(applied);
             let matched =
                 metrics.replication.as_ref().and_then(|progress| *progress.get(&successor)?);
             matched.is_some_and(|matched| matched.index >= log_end)
         };
-        member.raft.metrics().wait_for(has_entire_log).await.ok()?;
-        Some(pause)
-    }
-
-    /// Ends the pause once this nameserver no longer leads, so that the waiting commands are retried at its successor.
-    /// It never returns, so that it can run in a `select!` without ending the transfer.
-    async fn resume_after_step_down(&self, pause: ProposalPause) -> Infallible {
-        let mut leadership = self.leadership();
-        let stepped_down = leadership.wait_for(|leadership| !leadership.here);
-        // After a timeout, this nameserver still leads, and proposes the commands itself.
-        let _ = timeout(self.channels().scale_timeout(STEP_DOWN_TIMEOUT), stepped_down).await;
-
-        drop(pause);
-        std::future::pending().await
+        member.raft.metrics().wait_until(has_entire_log).await.ok()?;
+        member.raft.trigger().transfer_leader(successor).await.ok()
     }
 
     /// Returns the reason of the transfer that has just made this nameserver the leader, if there was one.
@@ -206,28 +174,37 @@ impl RaftNode {
         (Instant::now() < expires_at).then_some(reason)
     }
 
-    /// Stands for election repeatedly until this nameserver is the leader, the transfer times out, or the caller
-    /// cancels it. Returns whether it is the leader.
-    pub(super) async fn take_lead(&self, reason: String) -> bool {
-        let started = Instant::now();
-        let scale = |timeout| self.channels().scale_timeout(timeout);
+    /// Stands for election at the request of the leader `from`. Returns whether this nameserver has become the leader
+    /// before the transfer timed out.
+    pub(super) async fn take_lead(&self, from: u64, reason: String) -> bool {
         let Some(member) = self.member() else { return false };
-        *self.transfer_reason.lock() = Some((reason, started + scale(LEADERSHIP_TRANSFER_TIMEOUT)));
+        let vote = member.metrics().vote;
+        if !vote.committed || vote.leader_id.node_id != from || !self.is_eligible() {
+            return self.leadership().borrow().here;
+        }
+
+        let deadline = Instant::now() + self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT);
+        *self.transfer_reason.lock() = Some((reason, deadline));
+        let request = TransferLeaderRequest::new(vote, member.id, None);
+        let Ok(Ok(())) = member.raft.handle_transfer_leader(request).await else { return false };
 
         let mut leadership = self.leadership();
-        while started.elapsed() < scale(LEADERSHIP_TRANSFER_TIMEOUT) {
-            if member.raft.trigger().elect().await.is_err() {
-                return false;
-            }
-
-            // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
-            let is_slow = started.elapsed() > scale(SLOW_RETRY_AFTER);
-            let delay = scale(if is_slow { SLOW_RETRY_DELAY } else { RETRY_DELAY });
-            if let Ok(Ok(_)) = timeout(delay, leadership.wait_for(|current| current.here)).await {
-                return true;
-            }
+        let elected = leadership.wait_for(|current| current.here);
+        tokio::select! {
+            elected = timeout_at(deadline, elected) => matches!(elected, Ok(Ok(_))),
+            () = self.stand_again_after_lease(member), if !self.supports_pre_vote() => false,
         }
-        false
+    }
+
+    /// Stands for election once more when the leader's lease has expired, and never returns. Before level 6, the voters
+    /// cannot tell a transfer from another election, and reject the first attempt.
+    async fn stand_again_after_lease(&self, member: &RunningMember) {
+        let config = &self.config().raft;
+        sleep(ms(config.election_max_ms + config.heartbeat_ms / 2)).await;
+
+        let has_pre_vote = false;
+        let _ = member.raft.trigger().elect(has_pre_vote).await; // the caller times out if openraft has stopped
+        std::future::pending().await
     }
 }
 
@@ -235,21 +212,4 @@ impl RaftNode {
 fn may_succeed(member: &MemberStatus, to: Option<&str>) -> bool {
     let is_requested = to.is_none_or(|to| to == member.endpoint);
     is_requested && member.voter && !member.leader && member.has_caught_up()
-}
-
-/// A guard that suspends the leader's heartbeats, so that its lease expires and the others can vote. Heartbeats resume
-/// on drop, even if the caller was cancelled, because without them this nameserver could never lead again.
-struct HeartbeatPause<'a>(&'a Raft);
-
-impl<'a> HeartbeatPause<'a> {
-    fn new(raft: &'a Raft) -> Self {
-        raft.runtime_config().heartbeat(false);
-        Self(raft)
-    }
-}
-
-impl Drop for HeartbeatPause<'_> {
-    fn drop(&mut self) {
-        self.0.runtime_config().heartbeat(true);
-    }
 }

@@ -4,15 +4,16 @@
 //! that each nameserver encodes or decodes a batch only once.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use openraft::type_config::alias;
 use stela_meta_state::command::{Batch, Command};
 use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
 use stela_types::level::Level;
 
 use super::error::ReadError;
+use super::machine::Machine;
 
 openraft::declare_raft_types!(
     /// The type parameters of openraft.
@@ -21,31 +22,49 @@ openraft::declare_raft_types!(
         R = Vec<Reply>,
         NodeId = u64,
         Node = Peer,
-        SnapshotData = Image,
 );
 
+/// A term together with its leader.
+pub type LeaderId = alias::LeaderIdOf<TypeConfig>;
 /// The id of an entry.
-pub type LogId = openraft::LogId<u64>;
+pub type LogId = alias::LogIdOf<TypeConfig>;
 /// A vote.
-pub type Vote = openraft::Vote<u64>;
+pub type Vote = alias::VoteOf<TypeConfig>;
 /// An entry.
-pub type Entry = openraft::Entry<TypeConfig>;
+pub type Entry = alias::EntryOf<TypeConfig>;
 /// A membership.
 pub type Membership = openraft::Membership<u64, Peer>;
 /// A membership and the entry that set it.
-pub type StoredMembership = openraft::StoredMembership<u64, Peer>;
+pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// The metadata of a snapshot.
-pub type SnapshotMeta = openraft::SnapshotMeta<u64, Peer>;
+pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot.
-pub type Snapshot = openraft::Snapshot<TypeConfig>;
-/// A storage error, which stops the process (O15).
-pub type StorageError = openraft::StorageError<u64>;
+pub type Snapshot = alias::SnapshotOf<TypeConfig, Image>;
+/// A request that replicates entries, or a heartbeat.
+pub type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
+/// The reply to an [`AppendRequest`].
+pub type AppendResult = openraft::raft::AppendResult<TypeConfig>;
+/// A request for a vote or a pre-vote.
+pub type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
+/// The reply to a [`VoteRequest`].
+pub type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 /// The error of a call to another member.
-pub(super) type RpcError = openraft::error::RPCError<u64, Peer, openraft::error::RaftError<u64>>;
+pub(super) type RpcError = openraft::errors::RPCError<TypeConfig>;
 /// A handle to the running openraft instance.
-pub type Raft = openraft::Raft<TypeConfig>;
+pub type Raft = openraft::Raft<TypeConfig, Machine>;
 /// openraft's metrics.
-pub type Metrics = openraft::RaftMetrics<u64, Peer>;
+pub type Metrics = openraft::RaftMetrics<TypeConfig>;
+/// A subscription to openraft's metrics.
+pub(super) type MetricsWatch = alias::WatchReceiverOf<TypeConfig, Metrics>;
+
+/// The format level from which the members send pre-votes, authorize transfers and mark stalled heartbeats.
+pub(super) const PRE_VOTE_LEVEL: Level = Level(6);
+
+/// Returns the id of the entry that `node` appended at `index` as the leader of `term`.
+#[must_use]
+pub fn log_id(term: u64, node: u64, index: u64) -> LogId {
+    LogId::new(LeaderId { term, node_id: node }, index)
+}
 
 /// The reason why a batch of commands or the state cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
@@ -78,20 +97,6 @@ pub struct Peer {
 pub struct Payload {
     bytes: Bytes,
     batch: Option<Arc<Batch>>,
-    logged: Option<Logged>,
-}
-
-/// A flag that shows whether a payload has been written to its proposer's log. Before that, it cannot take effect.
-/// Afterwards it may be committed, even if openraft returns an error.
-#[derive(Clone, Default, Debug)]
-pub struct Logged(Arc<AtomicBool>);
-
-impl Logged {
-    /// Returns whether the payload has been logged.
-    #[must_use]
-    pub fn is_set(&self) -> bool {
-        self.0.load(Ordering::Acquire)
-    }
 }
 
 impl Payload {
@@ -101,7 +106,7 @@ impl Payload {
     /// Fails if the batch cannot be encoded.
     pub fn encode(batch: Batch) -> Result<Self, CodecError> {
         let bytes = rmp_serde::to_vec_named(&batch)?;
-        Ok(Self { bytes: bytes.into(), batch: Some(Arc::new(batch)), logged: None })
+        Ok(Self { bytes: bytes.into(), batch: Some(Arc::new(batch)) })
     }
 
     /// Decodes a batch from another nameserver or from the log.
@@ -110,25 +115,13 @@ impl Payload {
     /// Fails if the bytes are not a valid batch.
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let batch = rmp_serde::from_slice(&bytes)?;
-        Ok(Self { bytes, batch: Some(Arc::new(batch)), logged: None })
+        Ok(Self { bytes, batch: Some(Arc::new(batch)) })
     }
 
     /// Wraps an encoded batch without decoding it.
     #[must_use]
     pub fn raw(bytes: Bytes) -> Self {
-        Self { bytes, batch: None, logged: None }
-    }
-
-    /// Returns a flag that is set when the batch is written to the log.
-    pub fn logged_flag(&mut self) -> Logged {
-        self.logged.get_or_insert_default().clone()
-    }
-
-    /// Records that the batch is being written to the log.
-    pub fn set_logged(&self) {
-        if let Some(logged) = &self.logged {
-            logged.0.store(true, Ordering::Release);
-        }
+        Self { bytes, batch: None }
     }
 
     /// The encoded bytes.
@@ -176,6 +169,12 @@ impl std::fmt::Debug for Payload {
             Ok(batch) => batch.fmt(f),
             Err(e) => write!(f, "{} bytes ({e})", self.bytes.len()),
         }
+    }
+}
+
+impl std::fmt::Display for Payload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes of commands", self.bytes.len())
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use stela_types::code::{Code, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -209,7 +210,7 @@ impl RaftNode {
     /// Returns the status of all members. The result is accurate only on the leader.
     pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
         let Some(local) = self.member() else { return Vec::new() };
-        let metrics = local.raft.metrics().borrow().clone();
+        let metrics = local.metrics();
         let last = metrics.last_log_index.unwrap_or(0);
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
@@ -238,10 +239,8 @@ impl RaftNode {
     pub async fn committed_members(&self) -> Result<Vec<MemberStatus>, NotLeading> {
         self.linearizable().await?;
         let members = self.member_statuses();
-        let membership_index = self.member().and_then(|local| {
-            let metrics = local.raft.metrics();
-            metrics.borrow().membership_config.log_id().map(|id| id.index)
-        });
+        let membership_id = self.member().and_then(|local| *local.membership().log_id());
+        let membership_index = membership_id.map(|id| id.index);
 
         let mut applied = self.store().watch();
         match timeout(REQUEST_TIMEOUT, applied.wait_for(|index| Some(*index) >= membership_index))
@@ -306,8 +305,9 @@ impl RaftNode {
         self.set_voters(voters).await?;
 
         // Replacing the voters does not remove a member that was only a learner.
-        let learners =
-            self.with_membership(|membership| membership.learner_ids().collect::<BTreeSet<u64>>());
+        let learners = self.with_membership(|membership| {
+            membership.non_write_voter_ids().collect::<BTreeSet<u64>>()
+        });
         let removed_learners: BTreeSet<u64> =
             removed.intersection(&learners.unwrap_or_default()).copied().collect();
         if removed_learners.is_empty() {
@@ -327,8 +327,17 @@ impl RaftNode {
             .await
         {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(Refusal::new(Code::InvalidParameter, error.to_string())),
-            Err(_) => Err(Code::SetFailed.into()),
+            // The leader has no lease, or has not committed an entry yet, so the client retries.
+            Ok(Err(RaftError::APIError(
+                ClientWriteError::ForwardToLeader(_)
+                | ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::UncommittedLeaderLog(_),
+                ),
+            ))) => Err(Code::NotLeader.into()),
+            Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
+                Err(Refusal::new(Code::InvalidParameter, error.to_string()))
+            }
+            Ok(Err(_)) | Err(_) => Err(Code::SetFailed.into()),
         }
     }
 }

@@ -12,25 +12,25 @@
 //!   only the longest log can be elected.
 //! * Reports from tablets count only until a leader is heard. After that the leader reports what is committed, so a
 //!   tablet from an earlier cluster cannot block an election.
+//! * Until it hears from a leader, a restarted voter takes part in no election before it has seeded its term (O21). It
+//!   does so only once an election is under way or possible, because the higher term would depose a working leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use stela_common::clock::{ms, wall_ms};
+use stela_common::clock::wall_ms;
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
 use super::codec;
-use super::election_backoff::ElectionBackoff;
-use super::election_timer::{ElectionTimer, TICK_INTERVAL};
 use super::introduce::PeerReplies;
 use super::node::{RaftNode, RunningMember};
-use super::types::{LogId, Peer, Vote};
-use crate::config::RaftConfig;
+use super::types::{LogId, PRE_VOTE_LEVEL, Peer, Vote, VoteRequest, VoteResponse};
 
+/// The interval at which the eligibility of this nameserver is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a restarted nameserver waits for the other nameservers or, if all of them respond, for a tablet.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a restarted nameserver waits for a tablet if some nameserver does not respond.
@@ -59,12 +59,14 @@ pub(super) struct WitnessEvidence {
     members: BTreeMap<String, PeerLogReport>,
     /// The directory UUIDs of the nameservers that responded in the last round.
     responding: BTreeSet<String>,
-    /// Whether one of the responding nameservers reported a leader.
-    leader_reported: bool,
+    /// The directory UUIDs of the responding nameservers that reported a leader.
+    reporting_leader: BTreeSet<String>,
     /// The combined reports of the tablets that have searched for a leader.
     tablets: Option<TabletReport>,
     /// Whether the wait after a restart is over: this process has heard from a leader, has led, or started empty.
     leader_seen: bool,
+    /// Whether this process has seeded its term.
+    term_seeded: bool,
 }
 
 /// The inputs of the eligibility check other than the witnesses' evidence.
@@ -101,10 +103,25 @@ impl WitnessEvidence {
         report.last = last;
     }
 
-    /// Records which nameservers responded in the last round, and whether one of them reported a leader.
-    pub(super) fn record_round(&mut self, directories: BTreeSet<String>, leader_reported: bool) {
-        self.responding = directories;
-        self.leader_reported = leader_reported;
+    /// Records which nameservers responded in the last round, and which of them reported a leader.
+    pub(super) fn record_round(
+        &mut self,
+        responding: BTreeSet<String>,
+        reporting_leader: BTreeSet<String>,
+    ) {
+        self.responding = responding;
+        self.reporting_leader = reporting_leader;
+    }
+
+    /// Returns whether enough of the other `voters` are without a leader to elect one together with this nameserver.
+    /// Half of all voters can be a quorum during a membership change.
+    fn is_election_possible(&self, voters: &[Peer]) -> bool {
+        let is_leaderless = |peer: &&Peer| {
+            self.responding.contains(&peer.dir_uuid)
+                && !self.reporting_leader.contains(&peer.dir_uuid)
+        };
+        let leaderless = voters.iter().filter(is_leaderless).count() + 1;
+        2 * leaderless > voters.len()
     }
 
     /// Records that a tablet has received decisions up to this term and index. 0 means that it has received none, or
@@ -166,8 +183,9 @@ impl WitnessEvidence {
     fn is_too_early(&self, last: Option<LogId>, context: &ElectionContext) -> bool {
         let responds = |peer: &&Peer| self.responding.contains(&peer.dir_uuid);
         let all_responded = context.voters.iter().all(|peer| responds(&peer));
+        let leader_reported = !self.reporting_leader.is_empty();
         let awaits_peers =
-            (!all_responded || self.leader_reported) && context.uptime < PEER_WAIT_TIMEOUT;
+            (!all_responded || leader_reported) && context.uptime < PEER_WAIT_TIMEOUT;
 
         // A silent nameserver may have entries of which only the tablets know, so they then get more time.
         let tablet_timeout = if all_responded { PEER_WAIT_TIMEOUT } else { TABLET_WAIT_TIMEOUT };
@@ -183,71 +201,39 @@ impl WitnessEvidence {
     }
 }
 
-/// A leader counts as lost after this long without a message. It normally sends several in that time.
-const LEADER_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The election eligibility state of this process.
 pub(super) struct Witnesses {
     started: Instant,
-    /// The time when a leader's message was last accepted.
-    last_leader_message: Mutex<Option<Instant>>,
-    /// The member does not stand for election before this time.
-    postponed_until: Mutex<Instant>,
-    timer: Mutex<ElectionTimer>,
-    pub(super) backoff: Arc<ElectionBackoff>,
     evidence: Mutex<WitnessEvidence>,
 }
 
 impl Witnesses {
-    pub(super) fn new(config: &RaftConfig) -> Self {
-        let timer =
-            ElectionTimer::new(ms(config.election_min_ms), ms(config.heartbeat_ms), Instant::now());
-        Self {
-            timer: Mutex::new(timer),
-            backoff: Arc::new(ElectionBackoff::new(config)),
-            started: Instant::now(),
-            last_leader_message: Mutex::default(),
-            postponed_until: Mutex::new(Instant::now()),
-            evidence: Mutex::default(),
-        }
+    pub(super) fn new() -> Self {
+        Self { started: Instant::now(), evidence: Mutex::default() }
     }
 }
 
-/// Enables openraft's elections only while this nameserver is eligible and has waited long enough for its leader (O23).
-/// Runs until the node stops.
+/// Enables openraft's elections only while this nameserver is eligible. Runs until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
-    let mut term_seeded = false;
     loop {
         {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
             let Some(member) = node.member() else { return };
-            let is_leader = node.leadership().borrow().here;
-            if is_leader {
+            if node.leadership().borrow().here {
                 node.witnesses().evidence.lock().leader_seen = true;
             }
 
             let objection = node.objection(node.log().bounds().last);
-            if objection.is_none() && !term_seeded {
-                term_seeded = true;
+            let voters = node.other_voters();
+            if objection.is_none() && node.witnesses().evidence.lock().is_election_possible(&voters)
+            {
                 node.seed_term_from_clock(member).await;
             }
 
-            let term = node.log().vote().map_or(0, |vote| vote.leader_id.term);
-            let has_timed_out = node.witnesses().timer.lock().tick(term, is_leader, Instant::now());
-            let is_backing_off = node.witnesses().backoff.is_active(Instant::now());
-
-            // The lock is held while elections are switched, so that a concurrent postponement is not undone.
-            let postponed_until = node.witnesses().postponed_until.lock();
-            let may_stand = objection.is_none()
-                && has_timed_out
-                && !is_backing_off
-                && *postponed_until <= Instant::now();
-            member.raft.runtime_config().elect(may_stand);
-            drop(postponed_until);
-
+            node.configure_elections(member, node.is_eligible() && !node.is_handing_over());
             node.report_objection(objection);
         }
-        sleep(TICK_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -273,34 +259,30 @@ impl RaftNode {
         }
     }
 
-    /// Keeps this member from standing for election for at least this long.
-    pub(super) fn postpone_election(&self, delay: Duration) {
-        let mut postponed_until = self.witnesses().postponed_until.lock();
-        *postponed_until = Instant::now() + delay;
-        if let Some(member) = self.member() {
-            member.raft.runtime_config().elect(false);
+    /// Switches openraft's elections on or off. Every switch wakes openraft, so only changes are made.
+    fn configure_elections(&self, member: &RunningMember, may_stand: bool) {
+        let switches = member.raft.runtime_config();
+        if !switches.is_pre_vote_enabled() && self.supports_pre_vote() {
+            switches.pre_vote(true);
         }
+        if switches.is_elect_enabled() != may_stand {
+            switches.elect(may_stand);
+        }
+    }
+
+    /// Returns whether the active format level permits pre-votes and authorized transfers.
+    pub(super) fn supports_pre_vote(&self) -> bool {
+        self.store().read(|state| state.level) >= PRE_VOTE_LEVEL
+    }
+
+    /// Returns whether the witnesses allow this nameserver to stand for election.
+    pub(super) fn is_eligible(&self) -> bool {
+        self.objection(self.log().bounds().last).is_none() && !self.must_seed_term()
     }
 
     /// Records that a leader's message was accepted.
     pub(super) fn record_leader_message(&self, dir_uuid: &str, committed: Option<LogId>) {
-        *self.witnesses().last_leader_message.lock() = Some(Instant::now());
-        let term = self.log().vote().map_or(0, |vote| vote.leader_id.term);
-        self.witnesses().timer.lock().on_leader_message(term, Instant::now());
         self.witnesses().evidence.lock().record_leader(dir_uuid, committed);
-    }
-
-    /// Returns whether this nameserver is the leader or has recently heard from one. Recency matters because a member
-    /// that knows of its own removal never stands for election, and would otherwise keep its last leader forever.
-    pub(super) fn has_live_leader(&self) -> bool {
-        let leadership = self.leadership().borrow().clone();
-        let silence = self.channels().scale_timeout(LEADER_SILENCE_TIMEOUT);
-        let is_recent = self
-            .witnesses()
-            .last_leader_message
-            .lock()
-            .is_some_and(|time| time.elapsed() < silence);
-        leadership.here || (leadership.leader.is_some() && is_recent)
     }
 
     /// Records the log positions that members reported in a discovery round.
@@ -317,10 +299,10 @@ impl RaftNode {
             evidence.record_peer(&answer.dir_uuid, id(&answer.committed), id(&answer.last));
         }
 
-        let leader_reported = answers.iter().any(|answer| !answer.leader.is_empty());
+        let reporting_leader = answers.iter().filter(|answer| !answer.leader.is_empty());
         evidence.record_round(
-            answers.into_iter().map(|answer| answer.dir_uuid.clone()).collect(),
-            leader_reported,
+            answers.iter().map(|answer| answer.dir_uuid.clone()).collect(),
+            reporting_leader.map(|answer| answer.dir_uuid.clone()).collect(),
         );
     }
 
@@ -350,18 +332,24 @@ impl RaftNode {
     }
 
     /// Returns the rejection for a candidate that must not be elected, or `None` to let openraft decide.
-    pub(super) fn vote_rejection(&self, request: &VoteRequest<u64>) -> Option<VoteResponse<u64>> {
+    pub(super) fn vote_rejection(&self, request: &VoteRequest) -> Option<VoteResponse> {
         let objection = self.objection(request.last_log_id)?;
         tracing::debug!(?objection, candidate = %request.vote, "rejecting a vote request");
-        let vote = self.member()?.raft.metrics().borrow().vote;
+        let vote = self.member()?.metrics().vote;
         Some(VoteResponse::new(vote, self.log().bounds().last, false))
+    }
+
+    fn must_seed_term(&self) -> bool {
+        let is_voter = self.is_voter();
+        let evidence = self.witnesses().evidence.lock();
+        is_voter && !evidence.leader_seen && !evidence.term_seeded
     }
 
     /// Seeds the term with the current time in seconds after a start without a leader. A restored directory has also
     /// forgotten its votes and could otherwise vote twice in one term. Seconds are coarse enough that nameservers that
     /// start together get the same term.
-    async fn seed_term_from_clock(&self, member: &RunningMember) {
-        if self.witnesses().evidence.lock().leader_seen || !self.is_voter() {
+    pub(super) async fn seed_term_from_clock(&self, member: &RunningMember) {
+        if !self.must_seed_term() {
             return;
         }
 
@@ -370,13 +358,14 @@ impl RaftNode {
         if let Err(error) = voted {
             tracing::debug!(%error, "cannot seed the term: raft has stopped");
         }
+        self.witnesses().evidence.lock().term_seeded = true;
     }
 
     /// Publishes why no leader can be elected, and logs each distinct reason once.
     fn report_objection(&self, objection: Option<Objection>) {
         // A leader that the other nameservers know will send the missing entries once it reaches this one.
         let has_leader = self.leadership().borrow().leader.is_some()
-            || self.witnesses().evidence.lock().leader_reported;
+            || !self.witnesses().evidence.lock().reporting_leader.is_empty();
         if has_leader {
             return self.end_waiting();
         }
@@ -420,9 +409,8 @@ fn missing_entry_message(last: u64, index: u64, witness: &str, silent: &[String]
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::log_id;
-
     use super::*;
+    use crate::raft::types::log_id;
 
     const LATE: Duration = Duration::from_secs(60);
 
@@ -437,7 +425,7 @@ mod tests {
 
     fn answering(names: &[&str]) -> WitnessEvidence {
         let mut evidence = WitnessEvidence::default();
-        evidence.record_round(names.iter().map(|name| (*name).to_owned()).collect(), false);
+        evidence.record_round(names.iter().map(|name| (*name).to_owned()).collect(), [].into());
         evidence
     }
 
@@ -480,6 +468,20 @@ mod tests {
     }
 
     #[test]
+    fn o21_an_election_needs_a_majority_without_a_leader() {
+        let voters = ["b", "c", "d", "e"].map(peer);
+        assert!(answering(&[]).is_election_possible(&[]));
+        assert!(!answering(&[]).is_election_possible(&voters[..2]));
+        assert!(answering(&["b"]).is_election_possible(&voters[..2]));
+        assert!(!answering(&["b"]).is_election_possible(&voters));
+
+        let mut evidence = answering(&["b", "c"]);
+        assert!(evidence.is_election_possible(&voters));
+        evidence.reporting_leader.insert("c".to_owned());
+        assert!(!evidence.is_election_possible(&voters));
+    }
+
+    #[test]
     fn startup_wait_for_witnesses_is_bounded() {
         let waits = |evidence: &WitnessEvidence, tablets: bool| {
             let ms = (0..100).map(|n| n * 50);
@@ -498,12 +500,12 @@ mod tests {
         let mut evidence = answering(&["b"]);
         evidence.record_tablet(0, 1, "t:1");
         assert_eq!(waits(&evidence, true), 1_000);
-        evidence.record_round(["b".to_owned(), "c".to_owned()].into(), false);
+        evidence.record_round(["b".to_owned(), "c".to_owned()].into(), [].into());
         assert_eq!(waits(&evidence, true), 0);
-        evidence.record_round(["b".to_owned(), "c".to_owned()].into(), true);
+        evidence.record_round(["b".to_owned(), "c".to_owned()].into(), ["b".to_owned()].into());
         assert_eq!(waits(&evidence, true), 1_000, "a leader is about to be heard");
 
-        evidence.record_round(["b".to_owned(), "c".to_owned()].into(), false);
+        evidence.record_round(["b".to_owned(), "c".to_owned()].into(), [].into());
         evidence.record_peer("b", None, at(1, 2));
         assert_eq!(waits(&evidence, true), 3_000, "the longest log leads");
         assert_eq!(evidence.objection(at(1, 2), &after(Duration::ZERO, true)), None);

@@ -142,12 +142,14 @@ fn proposals_fail_without_a_quorum_and_resume_with_one() {
         "leadership was confirmed without a quorum"
     );
     assert!(started.elapsed() < Duration::from_secs(10), "failing took {:?}", started.elapsed());
-    assert_eq!(nodes.node(leader).propose(create_database("a")), Err(ProposeError::Unknown));
+
+    // The leader's lease has expired by now, so the command is certain to have no effect.
+    let rejected = nodes.node(leader).propose(create_database("a"));
+    assert!(matches!(rejected, Err(ProposeError::Unsent(_))), "{rejected:?}");
 
     nodes.start_all();
-    // The proposal with the unknown outcome may have been applied, so only a new one is certain to succeed.
     assert_eq!(nodes.node(one).propose(create_database("b")).unwrap().reply, Reply::Done);
-    assert!(nodes.node(two).databases().contains(&"b".to_owned()));
+    assert_eq!(nodes.node(two).databases(), ["b"]);
 }
 
 #[test]

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use stela_common::fs::{Disk, Recorder};
 use stela_meta::{ProposeError, RaftConfig};
-use stela_meta_state::command::RequestId;
+use stela_meta_state::command::{Command, RequestId};
 use stela_meta_state::reply::Reply;
+use stela_types::level::Level;
 
 use crate::nodes::{Nodes, create_database, until};
 
-/// The duration of a slow sync. An election starts at most 0.9 s after the last heartbeat.
+/// The duration of a slow sync. An election starts at most 1 s after the last heartbeat.
 const SLOW_SYNC: Duration = Duration::from_millis(1300);
 
 fn start() -> (Nodes, [Arc<Recorder>; 3]) {
@@ -20,6 +21,7 @@ fn start() -> (Nodes, [Arc<Recorder>; 3]) {
         config.log_disk = Disk::recording(disk.clone());
     }
     nodes.start_all();
+    nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
     (nodes, disks)
 }
 
@@ -34,7 +36,7 @@ fn slow_syncs_cause_no_election_and_do_not_delay_the_confirmation_of_leadership(
     let proposal =
         node.handle().spawn(async move { group.propose(create_database("shop"), None).await });
 
-    // The leader syncs first, and then the followers do.
+    // The leader's disk recovers first. The entry is stalled for long enough that the followers are asked about it (O23).
     let mut confirmations = Vec::new();
     for released in [&disks[leader..=leader], &disks[..]] {
         let started = Instant::now();
@@ -72,19 +74,37 @@ fn retries_of_a_slow_proposal_append_no_further_entries() {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_is_replaced() {
+fn a_leader_whose_disk_hangs_commits_through_its_followers() {
     let (nodes, disks) = start();
     let leader = nodes.leader();
+    let node = nodes.node(leader);
+    let term = node.leadership().term;
+
+    disks[leader].slow(true);
+    let proposal = node.propose(create_database("shop"));
+    disks[leader].slow(false);
+
+    proposal.unwrap();
+    assert_eq!(node.databases(), ["shop"]);
+    assert_eq!(node.leadership().term, term);
+}
+
+#[test]
+fn o23_a_follower_abandons_a_leader_whose_entries_do_not_commit() {
+    let (mut nodes, disks) = start();
+    let leader = nodes.leader();
+    let follower = (leader + 1) % 3;
+    nodes.kill((leader + 2) % 3);
+    let term = nodes.node(follower).leadership().term;
+
     disks[leader].slow(true);
     let group = nodes.node(leader).group.clone();
-    nodes
-        .node(leader)
-        .handle()
-        .spawn(async move { group.propose(create_database("shop"), None).await });
-    until("another member leads", || {
-        (0..3).any(|n| n != leader && nodes.node(n).leadership().here)
-    });
+    let proposal = async move { group.propose(create_database("shop"), None).await };
+    nodes.node(leader).handle().spawn(proposal);
+    until("the follower stands for election", || nodes.node(follower).leadership().term > term);
     disks[leader].slow(false);
+
+    assert_eq!(nodes.node(follower).databases(), ["shop"]);
 }
 
 #[test]

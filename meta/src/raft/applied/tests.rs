@@ -34,7 +34,7 @@ fn open_waits_for_closing_database() {
 }
 
 fn entry(index: u64) -> Option<LogId> {
-    Some(LogId::new(openraft::CommittedLeaderId::new(1, 1), index))
+    Some(crate::raft::types::log_id(1, 1, index))
 }
 
 /// A state of two objects.

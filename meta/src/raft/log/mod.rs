@@ -5,8 +5,8 @@
 //! (deletes the entries up to the offset; body: the ID of the last one) and `Note` (body: the commit index).
 //!
 //! **Invariants**
-//! * Votes and entries are synced before they are acknowledged to openraft. All writes come from openraft's single core
-//!   task, so votes and entries keep their order (O17).
+//! * Votes and entries are synced before they are acknowledged to openraft, although entries can be read earlier. All
+//!   writes come from openraft's single core task, so votes and entries keep their order (O17).
 //! * The checkpoint of each segment holds the vote, the last purged id and the commit index, so deleting a segment
 //!   never loses them. A purge is synced before a segment is deleted.
 //! * A purge is written only once a snapshot on disk covers the purged entries. openraft requests the purge right after
@@ -29,7 +29,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::StorageIOError;
 use parking_lot::Mutex;
 use prost::Message as _;
 use stela_common::failpoint;
@@ -37,12 +36,11 @@ use stela_common::fs::Disk;
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_meta_state::command::Batch;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
-use tokio::sync::watch;
 
 use super::codec;
 use super::snapshot::Covered;
-use super::types::CodecError;
-use super::types::{Entry, LogId, StorageError, Vote};
+use super::stall::CommitProgress;
+use super::types::{CodecError, Entry, LogId, Vote};
 use crate::error::StartError;
 use tail::Tail;
 
@@ -59,7 +57,7 @@ const CONTROL_ENTRY_BYTES: usize = 256;
 pub enum ReadBatchesError {
     /// The log cannot be read.
     #[error(transparent)]
-    Storage(Box<StorageError>),
+    Storage(#[from] io::Error),
     /// The log does not contain the entire range.
     #[error("entries {first} to {last} are not all in the log")]
     Missing {
@@ -86,8 +84,7 @@ struct Inner {
     covered: Covered,
     /// A purge that is waiting for the snapshot that covers it.
     pending_purge: Mutex<Option<LogId>>,
-    /// Whether openraft is waiting for an append to be synced.
-    is_appending: watch::Sender<bool>,
+    commit_progress: CommitProgress,
     /// The directory lock, which is dropped after the log.
     _keep: Arc<dyn Any + Send + Sync>,
 }
@@ -166,7 +163,7 @@ impl LogStore {
                 tail: Mutex::new(tail),
                 covered,
                 pending_purge: Mutex::new(None),
-                is_appending: watch::Sender::new(false),
+                commit_progress: CommitProgress::default(),
                 _keep: keep,
             }),
         };
@@ -177,16 +174,14 @@ impl LogStore {
         Ok(store)
     }
 
-    /// Subscribes to whether openraft is waiting for an append to be synced.
-    pub(super) fn watch_appending(&self) -> watch::Receiver<bool> {
-        self.inner.is_appending.subscribe()
+    /// Returns the record of how long the entries of this log have been waiting for a commit.
+    pub(super) fn commit_progress(&self) -> &CommitProgress {
+        &self.inner.commit_progress
     }
 
-    /// Marks the stored vote as uncommitted, so that a restarted process does not resume its earlier leadership.
-    /// Otherwise openraft would continue in that term without a new entry of its own, and serve reads at the stored
-    /// commit index, which may be below what was acknowledged. The old leadership thus counts as a lost candidacy, and
-    /// votes still only increase. The same applies to a vote for another nameserver, whose next message shows whether
-    /// it still leads.
+    /// Marks the stored vote as uncommitted, so that a restarted process neither resumes its earlier leadership nor
+    /// honors the lease of its earlier leader. Nothing relies on that lease, and it would delay the first election. The
+    /// old leadership thus counts as a lost candidacy, and votes still only increase.
     pub fn forget_leadership(&self) {
         if let Some(vote) = &mut self.inner.tail.lock().vote {
             vote.committed = false;
@@ -240,9 +235,7 @@ impl LogStore {
         first: u64,
         last: u64,
     ) -> Result<Vec<(u64, Arc<Batch>)>, ReadBatchesError> {
-        let entries = self
-            .entries(first, last + 1, usize::MAX)
-            .map_err(|e| ReadBatchesError::Storage(Box::new(e)))?;
+        let entries = self.entries(first, last + 1, usize::MAX)?;
         if entries.len() as u64 != (last + 1).saturating_sub(first) {
             return Err(ReadBatchesError::Missing { first, last });
         }
@@ -290,15 +283,19 @@ impl LogStore {
         self.inner.log.append(&[record]).map(drop).map_err(io::Error::other)
     }
 
-    /// Waits until everything appended so far is synced.
-    pub(super) async fn synced(&self) -> io::Result<()> {
+    /// Returns whether everything appended so far is synced.
+    pub(super) fn is_synced(&self) -> bool {
+        *self.inner.log.watch_synced().borrow() >= self.inner.log.end()
+    }
+
+    /// Returns a future that completes once everything appended before this call is synced.
+    pub(super) fn synced(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let end = self.inner.log.end();
         let mut synced = self.inner.log.watch_synced();
-        synced
-            .wait_for(|position| *position >= end)
-            .await
-            .map(drop)
-            .map_err(|_| io::Error::other("the log has stopped"))
+        async move {
+            let reached = synced.wait_for(|position| *position >= end).await;
+            reached.map(drop).map_err(|_| io::Error::other("the log has stopped"))
+        }
     }
 
     /// Waits until a snapshot covers the pending purge, then writes the purge. All later writes depend on it.
@@ -346,11 +343,6 @@ impl LogStore {
     /// Appends entries without waiting for a sync.
     fn append_entries(&self, entries: Vec<Entry>) -> io::Result<()> {
         let mut tail = self.inner.tail.lock();
-        for entry in &entries {
-            if let openraft::EntryPayload::Normal(payload) = &entry.payload {
-                payload.set_logged();
-            }
-        }
 
         // A changed commit index is written together with the first batch.
         let note = tail.take_commit_note();
@@ -406,18 +398,13 @@ impl LogStore {
     }
 
     /// Returns the entry in a slot of the index, from the cache or else from disk.
-    fn entry_at(&self, tail: &Tail, slot_index: usize) -> Result<Entry, StorageError> {
+    fn entry_at(&self, tail: &Tail, slot_index: usize) -> io::Result<Entry> {
         let slot = &tail.entries[slot_index];
         if let Some((entry, _)) = &slot.entry {
             return Ok(entry.clone());
         }
 
-        let read_error = |e: String| {
-            StorageError::from(StorageIOError::read_log_at_index(
-                slot.id.index,
-                &io::Error::other(e),
-            ))
-        };
+        let read_error = |e: String| io::Error::other(format!("entry {}: {e}", slot.id.index));
         let record = self.inner.log.read(slot.position).map_err(|e| read_error(e.to_string()))?;
         let entry = codec::entry_from_bytes(Bytes::copy_from_slice(record.body()))
             .map_err(|e| read_error(e.to_string()))?;
@@ -439,7 +426,7 @@ impl LogStore {
     }
 
     /// Reads the entries in `from..to`, up to about `max_bytes`. The first one is returned whatever its size.
-    fn entries(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError> {
+    fn entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let tail = self.inner.tail.lock();
         let from = from.max(tail.first());
         let mut entries = Vec::new();

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
-use openraft::testing::log_id;
 use stela_common::log::parse;
 use stela_golden as golden;
 use stela_meta_state::command::{Command, Proposal};
 use stela_types::level::Level;
 
 use super::super::tests::open_log;
-use super::super::types::{Membership, Payload, Peer};
+use super::super::types::{Membership, Payload, Peer, log_id};
 use super::*;
 
 /// Returns the batch that activates `level`, or an empty batch for level 1.
@@ -26,7 +25,7 @@ async fn write(level: u32) -> String {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open_log(dir.path()).unwrap();
     let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
-    let first = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)]));
+    let first = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer)])).unwrap();
     let empty = || EntryPayload::Normal(Payload::encode(batch(level)).unwrap());
     let entry = |term, index, payload| Entry { log_id: log_id(term, 1, index), payload };
     log.save_vote(&Vote::new(2, 1)).await.unwrap();
@@ -35,7 +34,7 @@ async fn write(level: u32) -> String {
     let entries = (1..4).map(|index| entry(2, index, empty()));
     log.blocking_append(entries).await.unwrap();
     log.save_committed(Some(log_id(2, 1, 2))).await.unwrap();
-    log.truncate(log_id(2, 1, 3)).await.unwrap();
+    log.truncate_after(Some(log_id(2, 1, 2))).await.unwrap();
     log.blocking_append([entry(3, 3, EntryPayload::Blank)]).await.unwrap();
     log.purge(log_id(2, 1, 1)).await.unwrap();
     let mut text = String::new();

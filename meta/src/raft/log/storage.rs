@@ -4,15 +4,15 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogReader, StorageIOError};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
 use prost::Message as _;
 use stela_common::failpoint;
 use stela_common::log::Kind;
 
 use super::{LogStore, snapshot_covers};
 use crate::raft::codec;
-use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote};
+use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The maximum size of the entries returned by one limited read, which become one message to a follower.
 const MAX_READ_BYTES: usize = 512 << 10;
@@ -21,7 +21,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(i) => *i,
             Bound::Excluded(i) => i.saturating_add(1),
@@ -35,11 +35,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX)
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.inner.tail.lock().vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.entries(start, end, MAX_READ_BYTES)
     }
 }
@@ -47,7 +47,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let bounds = self.bounds();
         Ok(LogState { last_purged_log_id: bounds.purged, last_log_id: bounds.last })
     }
@@ -56,7 +56,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let body = codec::vote(vote).encode_to_vec();
         let checkpoint = {
             let mut tail = self.inner.tail.lock();
@@ -64,59 +64,57 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             tail.checkpoint()
         };
 
-        let write_error = |e: io::Error| StorageIOError::write_vote(&e);
-        self.write(Kind::Vote, 0, vote.leader_id.term, &body).map_err(write_error)?;
+        self.write(Kind::Vote, 0, vote.leader_id.term, &body)?;
         self.inner.log.set_checkpoint(checkpoint);
-        self.synced().await.map_err(write_error)?;
+        self.commit_progress().reset();
+        self.synced().await
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let mut tail = self.inner.tail.lock();
+        tail.committed = committed;
+
+        self.commit_progress().reset();
+        if committed < tail.last() {
+            self.commit_progress().await_commit();
+        }
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.inner.tail.lock().vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.inner.tail.lock().committed = committed;
-        Ok(())
-    }
-
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.inner.tail.lock().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<TypeConfig>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
-        self.append_entries(entries).map_err(|e| StorageIOError::write_logs(&e))?;
+        self.finish_pending_purge().await?;
+        self.append_entries(entries)?;
+        self.commit_progress().await_commit();
 
-        // The core awaits the callback inline (O1), so another task would not make this faster.
-        self.inner.is_appending.send_replace(true);
-        let synced = self.synced().await;
-        self.inner.is_appending.send_replace(false);
-        callback.log_io_completed(synced);
+        // Heartbeats and replication continue during the sync.
+        let synced = self.synced();
+        tokio::spawn(async move { callback.io_completed(synced.await) });
         Ok(())
     }
 
-    async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
-        // The record names the last offset to keep. Offsets are indexes plus one, so that is `since.index`.
-        self.write(Kind::Truncate, since.index, since.leader_id.term, &[])
-            .map_err(|e| StorageIOError::write_logs(&e))?;
-        self.inner.tail.lock().truncate(since.index);
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.finish_pending_purge().await?;
+        let since = last.map_or(0, |id| id.index + 1);
+        let term = self.id_at(since).map_or(0, |id| id.leader_id.term);
+
+        // The record names the last offset to keep. Offsets are indexes plus one, so that is `since`.
+        self.write(Kind::Truncate, since, term, &[])?;
+        self.inner.tail.lock().truncate(since);
         Ok(())
     }
 
     /// Purges immediately if a snapshot covers the entries, and otherwise before the next append. Deferring lets the
     /// core task keep responding to the leader.
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let purge_upto = {
             let mut purge_upto = self.inner.pending_purge.lock();
             // The purge for an installed snapshot may still be pending, and it reaches further than one for a local
@@ -128,7 +126,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
         failpoint::pass(|| Some("raft.purge.owed".into()));
         if snapshot_covers(&self.inner.covered.borrow(), &purge_upto) {
-            self.finish_pending_purge().await.map_err(|e| StorageIOError::write_logs(&e))?;
+            self.finish_pending_purge().await?;
         }
         Ok(())
     }

@@ -2,20 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use stela_common::version;
-use tokio::sync::watch;
 
 use super::{RaftNode, RunningMember, settings};
 use crate::error::StartError;
 use crate::raft::coalesce::Coalesce;
 use crate::raft::network::Network;
 use crate::raft::propose::{Limits, Proposer};
-use crate::raft::types::{Metrics, Peer, Raft};
-use crate::raft::{
-    addresses, compare, confirm, membership, retain, round_trip, slow_sync, voters, witnesses,
-};
+use crate::raft::types::{MetricsWatch, Peer, Raft};
+use crate::raft::{addresses, compare, membership, retain, round_trip, voters, witnesses};
 
 impl RaftNode {
     /// Starts openraft as member `id`. The ID must already be on disk.
@@ -31,14 +27,14 @@ impl RaftNode {
 
         self.addresses.learn(&self.dir_uuid, self.endpoint());
         self.addresses.record_version(&self.dir_uuid, &version::with_commit());
-        let network = Network::new(
-            self.sender_identity(id),
-            self.channels.clone(),
-            self.addresses.clone(),
-            self.levels.clone(),
-            self.store.clone(),
-            self.witnesses.backoff.clone(),
-        );
+        let network = Network {
+            sender: Arc::new(self.sender_identity(id)),
+            channels: self.channels.clone(),
+            addresses: self.addresses.clone(),
+            levels: self.levels.clone(),
+            store: self.store.clone(),
+            commit_progress: self.log.commit_progress().clone(),
+        };
 
         self.log.forget_leadership();
         let machine = self.machine.lock().take();
@@ -46,6 +42,8 @@ impl RaftNode {
         let raft = Raft::new(id, Arc::new(settings), network, self.log.clone(), machine);
         let raft = raft.await.map_err(|e| raft_error(e.to_string()))?;
 
+        // The metrics lack the stored membership until openraft has answered its first request.
+        raft.is_initialized().await.map_err(|e| raft_error(e.to_string()))?;
         let metrics = raft.metrics();
         let member = self.start_member(id, raft);
         if self.member.set(member).is_err() {
@@ -57,13 +55,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Starts the tasks that confirm reads, propose commands and bound the log.
+    /// Starts the tasks that fetch read indexes, propose commands and bound the log.
     fn start_member(self: &Arc<Self>, id: u64, raft: Raft) -> RunningMember {
-        let confirm_rounds = {
-            let node = Arc::downgrade(self);
-            let raft = raft.clone();
-            Coalesce::start(move || confirm::round(node.clone(), raft.clone()))
-        };
         let read_index_rounds = {
             let node = Arc::downgrade(self);
             Coalesce::start(move || {
@@ -75,11 +68,11 @@ impl RaftNode {
         let proposer =
             Proposer::start(raft.clone(), Limits::for_segments(self.config.raft.segment_bytes));
         tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
-        RunningMember { id, raft, proposer, confirm_rounds, read_index_rounds }
+        RunningMember { id, raft, proposer, read_index_rounds }
     }
 
     /// Spawns the tasks that watch and maintain the group. None of them keeps the node alive.
-    fn spawn_background_tasks(self: &Arc<Self>, metrics: watch::Receiver<Metrics>) {
+    fn spawn_background_tasks(self: &Arc<Self>, metrics: MetricsWatch) {
         tokio::spawn(compare::run(Arc::downgrade(self)));
         tokio::spawn(round_trip::run(Arc::downgrade(self)));
         let problems = self.channels.credential_problems();
@@ -87,13 +80,15 @@ impl RaftNode {
 
         let leadership = self.leadership.clone();
         let addresses = self.addresses.clone();
-        tokio::spawn(membership::publish_leadership(metrics, leadership, addresses));
+        tokio::spawn(membership::publish_leadership(
+            metrics,
+            leadership,
+            addresses,
+            self.config.raft,
+        ));
         tokio::spawn(addresses::run(Arc::downgrade(self)));
         tokio::spawn(voters::run(Arc::downgrade(self)));
-
         tokio::spawn(witnesses::run(Arc::downgrade(self)));
-        let heartbeat = Duration::from_millis(self.config.raft.heartbeat_ms);
-        tokio::spawn(slow_sync::run(Arc::downgrade(self), self.log.watch_appending(), heartbeat));
     }
 
     /// Bootstraps a new group with these members. This directory is a member once the entry is on its disk.

@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use openraft::testing::log_id;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::raft::types::{LogId, Peer};
+use crate::raft::types::{LogId, Peer, log_id};
 use crate::raft::witnesses::{ElectionContext, WitnessEvidence};
 
 /// The time between two steps.
@@ -127,7 +126,7 @@ impl Group {
             for other in up.iter().filter(|other| *other != at) {
                 evidence.record_peer(&name(*other), None, last[*other]);
             }
-            evidence.record_round(up.iter().map(|at| name(*at)).collect(), false);
+            evidence.record_round(up.iter().map(|at| name(*at)).collect(), [].into());
             if (at + self.step).is_multiple_of(ROUND) && self.rule != Rule::NoTablets {
                 evidence.record_tablet(self.tablet_position.0, self.tablet_position.1, "tablet");
             }

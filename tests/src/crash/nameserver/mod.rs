@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use openraft::RaftLogReader as _;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt as _, RaftStateMachine as _};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

@@ -1,7 +1,7 @@
 //! Records a run of a nameserver's storage: bootstrap, votes, appends, uncommitted entries of a deposed leader,
 //! building and installing snapshots, purges and restarts.
 //!
-//! The calls are made in the same order as by openraft 0.9.25: a snapshot is installed concurrently with log writes,
+//! The calls are made in the same order as by openraft 0.10.2: a snapshot is installed concurrently with log writes,
 //! and the purge up to the snapshot is requested without waiting for the install.
 
 use std::collections::BTreeMap;
@@ -11,9 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::{
-    CommittedLeaderId, EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _, StorageHelper,
-};
+use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _, StorageHelper};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{Disk, Recorder};
@@ -22,7 +20,7 @@ use stela_meta::identity::{Identity, IdentityStore};
 use stela_meta::raft::log::LogStore;
 use stela_meta::raft::machine::Machine;
 use stela_meta::raft::snapshot::Snapshots;
-use stela_meta::raft::types::{Entry, LogId, Membership, Payload, Peer, Vote};
+use stela_meta::raft::types::{Entry, LogId, Membership, Payload, Peer, Vote, log_id};
 use stela_meta_state::command::{Batch, Command, Proposal};
 use tokio::sync::watch;
 
@@ -79,12 +77,12 @@ pub fn open(disk: Disk, dir: &Path, hasty: bool) -> Result<(LogStore, Machine)> 
 
 /// Makes the calls with which openraft initializes its storage.
 pub async fn load_initial_state(log: &mut LogStore, machine: &mut Machine) -> Result<()> {
-    StorageHelper::new(log, machine).get_initial_state().await?;
+    StorageHelper::new(log, machine).with_id(NODE).get_initial_state().await?;
     Ok(())
 }
 
 fn id(term: u64, index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(term, 2), index)
+    log_id(term, 2, index)
 }
 
 /// Returns an entry that creates a database, padded to a length that depends on `index`.
@@ -104,17 +102,17 @@ impl OtherMembers {
     pub async fn new(dir: &Path) -> Result<Self> {
         let (log, machine) = open(Disk::real(), dir, false)?;
         let peer = Peer { endpoint: "a:1".into(), dir_uuid: "u".into() };
-        let members = Membership::new(vec![[NODE].into()], BTreeMap::from([(NODE, peer)]));
+        let members = Membership::from(BTreeMap::from([(NODE, peer)]));
         let first = Entry { log_id: id(0, 0), payload: EntryPayload::Membership(members) };
-        let mut others = Self { committed: vec![first.clone()], _log: log, machine, term: 1 };
-        others.machine.apply([first]).await?;
+        let others = Self { committed: vec![first.clone()], _log: log, machine, term: 1 };
+        others.machine.apply_entries(vec![first]).await?;
         Ok(others)
     }
 
     async fn commit(&mut self, count: u64) -> Result<()> {
         for _ in 0..count {
             let entry = entry(self.term, self.committed.len() as u64, "d")?;
-            self.machine.apply([entry.clone()]).await?;
+            self.machine.apply_entries(vec![entry.clone()]).await?;
             self.committed.push(entry);
         }
         Ok(())
@@ -168,10 +166,10 @@ impl Member {
 
     /// Truncates the log at `from`. The removed entries no longer need to survive a crash.
     async fn truncate(&mut self, from: usize) -> Result<()> {
-        if let Some(first) = self.now.log.get(from).copied() {
+        if from < self.now.log.len() {
             self.now.log.truncate(from);
             self.mark_acked();
-            self.log.truncate(first).await?;
+            self.log.truncate_after(self.now.log.last().copied()).await?;
         }
         Ok(())
     }
@@ -192,7 +190,7 @@ impl Member {
             let entries = self.log.try_get_log_entries(from..to).await?;
             ensure!(entries.len() as u64 == to - from, "entries {from} to {to} are not in the log");
             self.log.save_committed(entries.last().map(|e| e.log_id)).await?;
-            self.machine.apply(entries).await?;
+            self.machine.apply_entries(entries).await?;
         }
         Ok(())
     }

@@ -1,11 +1,12 @@
 //! Creates wide tables while the links between the nameservers carry 2 Mbit/s. Each definition takes about a second to
-//! send, which exceeds both the deadline of a Raft message and the election timeout (O25).
+//! send, which exceeds the election timeout. Then only the leader's links are slowed, so much that its heartbeats still
+//! arrive but a definition does not (O23).
 //!
-//! Pass: the tables are created, and the nameservers hold no election.
+//! Pass: the tables are created. The nameservers hold no election at first, and replace the slow leader afterwards.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use stela_client::{ColumnType, NewTable};
 
 use crate::cluster::{Cluster, Role, Setup};
@@ -13,6 +14,9 @@ use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
 
 const BYTES_PER_SECOND: u32 = 250_000;
+/// At this rate, a definition would take longer than `MAX_REPLACEMENT_TIME`.
+const SLOW_LEADER_BYTES_PER_SECOND: u32 = 10_000;
+const MAX_REPLACEMENT_TIME: Duration = Duration::from_secs(10);
 const COLUMNS: usize = 1000;
 const COLUMN_NAME_BYTES: usize = 250;
 /// A faster creation means that the definition has become too small for this drill.
@@ -39,6 +43,15 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
 
     cluster.net()?.set(between(&parties, &parties, Flow::Pass));
     ensure!(count_takeovers() == initial_takeovers, "the nameservers held an election");
+
+    let leader = cluster.find(&client.leader().await?).context("the leader is unknown")?;
+    let slow = Flow::Slow(SLOW_LEADER_BYTES_PER_SECOND);
+    cluster.net()?.set(between(&[Party::Server(leader)], &parties, slow));
+    let started = Instant::now();
+    client.create_table(wide_table("fourth")).await?;
+    let elapsed = started.elapsed();
+    println!("with a slow leader, a table was created in {elapsed:.1?}");
+    ensure!(elapsed < MAX_REPLACEMENT_TIME, "the slow leader was not replaced");
     Ok(if cluster.panics().is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 

@@ -199,7 +199,7 @@ impl Harness {
         for (log, machine) in &mut stores {
             let from = machine.applied_state().await?.0.map_or(0, |id| id.index + 1);
             let entries = log.try_get_log_entries(from..=last.index).await?;
-            machine.apply(entries).await?;
+            machine.apply_entries(entries).await?;
             let state = machine.store().read(Image::encode).map_err(anyhow::Error::msg)?;
             states.push((machine.applied_state().await?.0, state.bytes));
         }

@@ -25,7 +25,7 @@ pub(super) enum Permission {
 }
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-pub(super) const CALLS: [(&str, Permission, &str); 108] = [
+pub(super) const CALLS: [(&str, Permission, &str); 109] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -86,6 +86,7 @@ pub(super) const CALLS: [(&str, Permission, &str); 108] = [
     ("heartbeat.Registry/ChangeInSync", Permission::Server, ""),
     ("raft.Raft/AppendEntries", Permission::Server, ""),
     ("raft.Raft/Vote", Permission::Server, ""),
+    ("raft.Raft/PreVote", Permission::Server, ""),
     ("raft.Raft/CurrentVote", Permission::Server, ""),
     ("raft.Raft/InstallSnapshot", Permission::Server, ""),
     ("raft.Raft/Introduce", Permission::Server, ""),
