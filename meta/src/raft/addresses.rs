@@ -21,16 +21,16 @@ use stela_common::version;
 use stela_proto::raft as pb;
 use stela_types::endpoint;
 use stela_types::locality::Locality;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::error::REQUEST_TIMEOUT;
 use super::introduce::{PeerReplies, introduce_to_peers};
 use super::node::RaftNode;
 use super::types::Peer;
 
-/// The interval between discovery rounds while the group has a leader.
+/// The interval between discovery rounds while this nameserver is part of a quorum.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval between discovery rounds while the group has no leader.
+/// The interval between discovery rounds while this nameserver is not part of a quorum.
 const LEADERLESS_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum number of address hints kept for the next round.
 const MAX_HINTS: usize = 16;
@@ -107,15 +107,22 @@ impl Addresses {
 /// Runs discovery rounds until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let Some(mut leadership) = node.upgrade().map(|node| node.leadership()) else { return };
+    let mut next_idle_round = Instant::now();
+    let mut warned_ms = 0;
     loop {
-        let has_leader = {
+        {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
-            node.discover_peers().await;
-            leadership.borrow_and_update().leader.is_some()
-        };
-        tokio::select! {
-            () = sleep(if has_leader { IDLE_POLL_INTERVAL } else { LEADERLESS_POLL_INTERVAL }) => {}
-            changed = leadership.changed() => if changed.is_err() { return },
+            if !node.has_majority() || Instant::now() >= next_idle_round {
+                node.discover_peers().await;
+                node.channels().links().log_long_round_trip(&node.config().raft, &mut warned_ms);
+                next_idle_round = Instant::now() + IDLE_POLL_INTERVAL;
+            }
+        }
+
+        match timeout(LEADERLESS_POLL_INTERVAL, leadership.changed()).await {
+            Ok(Ok(())) => next_idle_round = Instant::now(),
+            Ok(Err(_)) => return,
+            Err(_) => {}
         }
     }
 }
@@ -178,6 +185,9 @@ impl RaftNode {
                 self.addresses().learn(&dir_uuid, &endpoint);
             }
         }
+
+        let peers: Vec<String> = self.peers().into_iter().map(|(endpoint, _)| endpoint).collect();
+        self.channels().links().retain(&peers);
 
         // The replies may show that the group no longer uses this process, which must then exit.
         if let Some(endpoint) = replaced_at(&answers, self.dir_uuid()) {

@@ -18,6 +18,7 @@ use stela_proto::raft::raft_client::RaftClient;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
+use super::links::Links;
 use crate::config::RaftConfig;
 
 /// The maximum size of a message between nameservers.
@@ -50,6 +51,7 @@ pub struct Channels {
     misresolved: Arc<Mutex<HashSet<String>>>,
     raft: RaftConfig,
     credential_problems: CredentialProblems,
+    links: Links,
 }
 
 impl Channels {
@@ -61,6 +63,7 @@ impl Channels {
             misresolved: Arc::default(),
             raft: *raft,
             credential_problems: CredentialProblems::default(),
+            links: Links::default(),
         }
     }
 
@@ -68,6 +71,11 @@ impl Channels {
     #[must_use]
     pub fn credential_problems(&self) -> &CredentialProblems {
         &self.credential_problems
+    }
+
+    /// Returns the state of the links that these connections use.
+    pub(super) fn links(&self) -> &Links {
+        &self.links
     }
 
     /// See [`RaftConfig::scale_timeout`].

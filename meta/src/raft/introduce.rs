@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use stela_proto::raft as pb;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::channels::{Channels, Lane};
 
@@ -22,7 +22,9 @@ pub(crate) async fn introduce_to_peers(
     introduction: &pb::IntroduceRequest,
 ) -> PeerReplies {
     let requests = endpoints.into_iter().map(|endpoint| async move {
+        let sent_at = Instant::now();
         let answer = introduce_to_peer(channels, &endpoint, introduction).await;
+        channels.links().record(&endpoint, answer.is_some().then(|| sent_at.elapsed()));
         (endpoint, answer)
     });
     join_all(requests).await.into_iter().collect()

@@ -56,6 +56,7 @@ impl RaftNode {
         let silence_ms = self.quorum_silence_ms();
 
         self.write_state_gauges(&metrics, silence_ms, text);
+        self.write_link_gauges(text);
         self.write_disk_gauges(text);
         self.write_latencies(silence_ms, text);
     }
@@ -114,6 +115,17 @@ impl RaftNode {
         }
     }
 
+    /// Writes which of the other members this one can call.
+    fn write_link_gauges(&self, text: &mut MetricsText) {
+        let links = self.channels().links().states();
+        let labels: Vec<_> =
+            links.iter().map(|(endpoint, _)| [("peer", endpoint.as_str())]).collect();
+        let states = links.iter().map(|(_, is_up)| f64::from(u8::from(*is_up)));
+
+        let help = "1 if another nameserver has answered the last probe of this one.";
+        text.gauges("stela_raft_peer_up", help, labels.iter().map(|label| &label[..]).zip(states));
+    }
+
     /// Writes the size and the free space of the data directory's disk.
     fn write_disk_gauges(&self, text: &mut MetricsText) {
         let fs::DiskSpace { available: free, total: size } =
@@ -128,7 +140,7 @@ impl RaftNode {
 
     /// Writes the network and disk latencies. `silence_ms` is the age of the leader's last quorum acknowledgement.
     fn write_latencies(&self, silence_ms: Option<u64>, text: &mut MetricsText) {
-        if let Some(round_trip) = self.longest_round_trip() {
+        if let Some((round_trip, _)) = self.channels().links().longest_round_trip() {
             let help = "The longest round trip to another nameserver that answers.";
             text.gauge("stela_raft_round_trip_seconds", help, round_trip.as_secs_f64());
         }

@@ -16,7 +16,7 @@
 //!   the level. [`retain`]: bounding the size of the log.
 //! * [`membership`]: the local view of the group. [`confirm`]: confirming the leadership. [`committed`], [`error`]: the
 //!   outcomes of proposals. [`stall`]: replacing a leader whose entries do not commit.
-//! * [`metrics`], [`round_trip`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
+//! * [`metrics`], [`links`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
 
 pub mod addresses;
 pub mod applied;
@@ -34,6 +34,7 @@ pub(crate) mod introduce;
 pub mod learners;
 pub(crate) mod level_hold;
 pub mod levels;
+mod links;
 pub mod log;
 pub mod machine;
 pub mod membership;
@@ -44,7 +45,6 @@ pub mod propose;
 pub mod recovery;
 pub mod retain;
 mod retries;
-mod round_trip;
 pub mod service;
 pub mod snapshot;
 mod stall;

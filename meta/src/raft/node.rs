@@ -87,8 +87,6 @@ pub struct RaftNode {
     // The network.
     /// The pool of connections to other nameservers.
     channels: Channels,
-    /// The longest round-trip time to a reachable member.
-    longest_round_trip: Mutex<Option<Duration>>,
     /// The discovered addresses of the members.
     addresses: Addresses,
 
@@ -181,7 +179,6 @@ impl RaftNode {
             weak_machine: machine.downgrade(),
             machine: Mutex::new(Some(machine)),
             channels: Channels::new(&config.raft),
-            longest_round_trip: Mutex::default(),
             addresses: Addresses::default(),
             replaced: SetOnce::new(),
             removed: SetOnce::new(),
@@ -262,14 +259,6 @@ impl RaftNode {
 
     pub(crate) fn channels(&self) -> &Channels {
         &self.channels
-    }
-
-    pub(super) fn set_longest_round_trip(&self, round_trip: Option<Duration>) {
-        *self.longest_round_trip.lock() = round_trip;
-    }
-
-    pub(super) fn longest_round_trip(&self) -> Option<Duration> {
-        *self.longest_round_trip.lock()
     }
 
     pub(super) fn addresses(&self) -> &Addresses {

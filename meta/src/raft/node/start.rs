@@ -11,7 +11,7 @@ use crate::raft::coalesce::Coalesce;
 use crate::raft::network::Network;
 use crate::raft::propose::{Limits, Proposer};
 use crate::raft::types::{MetricsWatch, Peer, Raft};
-use crate::raft::{addresses, compare, membership, retain, round_trip, voters, witnesses};
+use crate::raft::{addresses, compare, membership, retain, voters, witnesses};
 
 impl RaftNode {
     /// Starts openraft as member `id`. The ID must already be on disk.
@@ -74,7 +74,6 @@ impl RaftNode {
     /// Spawns the tasks that watch and maintain the group. None of them keeps the node alive.
     fn spawn_background_tasks(self: &Arc<Self>, metrics: MetricsWatch) {
         tokio::spawn(compare::run(Arc::downgrade(self)));
-        tokio::spawn(round_trip::run(Arc::downgrade(self)));
         let problems = self.channels.credential_problems();
         problems.watch_own_certificate(self.config.guard.clone(), self.config.endpoint.clone());
 
