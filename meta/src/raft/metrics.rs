@@ -1,19 +1,15 @@
-//! The metrics and quorum status of the Raft group.
+//! The metrics of the Raft group.
+
+use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver as _;
 use stela_common::fs;
 use stela_common::guard::Guard;
 use stela_common::metrics::MetricsText;
 
-use super::membership::quorum_silence;
+use super::health::CUT_OFF_TIMEOUT;
 use super::node::RaftNode;
 use super::types::{LogId, Metrics};
-
-/// A leader that has had no quorum acknowledgement for this long is reported as cut off.
-const CUT_OFF_TIMEOUT_MS: u64 = 5000;
-/// A leader that has had no quorum acknowledgement for this long may have lost its majority.
-const QUORUM_ACK_TIMEOUT_MS: u64 = 1000;
 
 impl RaftNode {
     /// Returns the authentication and authorization layer of this nameserver.
@@ -22,54 +18,27 @@ impl RaftNode {
         &self.config().guard
     }
 
-    /// Returns whether this nameserver is the leader but has had no quorum acknowledgement for several seconds.
-    #[must_use]
-    pub fn is_cut_off(&self) -> bool {
-        self.quorum_silence_ms().is_some_and(|silence_ms| silence_ms >= CUT_OFF_TIMEOUT_MS)
-    }
-
-    /// Returns whether this nameserver follows a leader, or leads and is acknowledged by a quorum. It returns `false`
-    /// within a second of that ceasing to hold.
-    #[must_use]
-    pub fn has_majority(&self) -> bool {
-        match self.quorum_silence_ms() {
-            Some(silence_ms) => silence_ms < QUORUM_ACK_TIMEOUT_MS,
-            None => self.leadership().borrow().leader.is_some(),
-        }
-    }
-
-    /// Returns the time since a quorum last acknowledged this nameserver, or `None` if it is not the leader.
-    fn quorum_silence_ms(&self) -> Option<u64> {
-        let metrics = self.member()?.raft.metrics();
-        let metrics = metrics.borrow_watched();
-
-        // A leader that was never acknowledged has been waiting for its first entry since it was elected.
-        let since_election = || self.log().commit_progress().wait_time();
-        let silence = quorum_silence(&metrics).unwrap_or_else(since_election);
-        metrics.state.is_leader().then_some(silence.as_millis() as u64)
-    }
-
     /// Writes the metrics of the Raft group.
     pub(crate) fn raft_metrics(&self, text: &mut MetricsText) {
         let Some(member) = self.member() else { return };
         let metrics = member.metrics();
-        let silence_ms = self.quorum_silence_ms();
+        let silence = self.time_without_quorum();
 
-        self.write_state_gauges(&metrics, silence_ms, text);
+        self.write_state_gauges(&metrics, silence, text);
         self.write_link_gauges(text);
         self.write_disk_gauges(text);
-        self.write_latencies(silence_ms, text);
+        self.write_latencies(silence, text);
     }
 
     /// Writes the role, the log positions and the size of the group.
     fn write_state_gauges(
         &self,
         metrics: &Metrics,
-        silence_ms: Option<u64>,
+        silence: Option<Duration>,
         text: &mut MetricsText,
     ) {
         let leads = metrics.state == ServerState::Leader
-            && silence_ms.is_none_or(|silence_ms| silence_ms < CUT_OFF_TIMEOUT_MS);
+            && silence.is_none_or(|silence| silence < CUT_OFF_TIMEOUT);
         let has_leader = self.leadership().borrow().leader.is_some()
             && metrics.state != ServerState::Learner
             && !self.is_cut_off();
@@ -77,6 +46,7 @@ impl RaftNode {
         let membership = metrics.membership_config.membership();
         let voters = membership.voter_ids().count();
         let nodes = membership.nodes().count();
+        let last_term = self.log().bounds().last.map_or(0, |id| id.leader_id.term);
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index) as f64;
 
         for (name, help, value) in [
@@ -92,6 +62,7 @@ impl RaftNode {
                 "The index of the last entry in the Raft log.",
                 metrics.last_log_index.unwrap_or(0) as f64,
             ),
+            ("last_term", "The term of the last entry in the Raft log.", last_term as f64),
             ("applied_index", "The index of the last applied entry.", index(metrics.last_applied)),
             (
                 "snapshot_index",
@@ -138,15 +109,15 @@ impl RaftNode {
         }
     }
 
-    /// Writes the network and disk latencies. `silence_ms` is the age of the leader's last quorum acknowledgement.
-    fn write_latencies(&self, silence_ms: Option<u64>, text: &mut MetricsText) {
+    /// Writes the network and disk latencies. `silence` is the leader's time without a quorum.
+    fn write_latencies(&self, silence: Option<Duration>, text: &mut MetricsText) {
         if let Some((round_trip, _)) = self.channels().links().longest_round_trip() {
             let help = "The longest round trip to another nameserver that answers.";
             text.gauge("stela_raft_round_trip_seconds", help, round_trip.as_secs_f64());
         }
-        if let Some(silence_ms) = silence_ms {
-            let help = "The time since the leader was last acknowledged by a quorum.";
-            text.gauge("stela_raft_quorum_silent_seconds", help, silence_ms as f64 / 1000.0);
+        if let Some(silence) = silence {
+            let help = "The time since a quorum acknowledged the leader or, if its entries are stalled, committed one.";
+            text.gauge("stela_raft_quorum_silent_seconds", help, silence.as_secs_f64());
         }
 
         let help = "How long syncs of the log took.";

@@ -16,7 +16,7 @@
 //!   the level. [`retain`]: bounding the size of the log.
 //! * [`membership`]: the local view of the group. [`confirm`]: confirming the leadership. [`committed`], [`error`]: the
 //!   outcomes of proposals. [`stall`]: replacing a leader whose entries do not commit.
-//! * [`metrics`], [`links`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
+//! * [`health`], [`metrics`], [`links`]: monitoring. [`tablet_probe`]: probing tablets for another nameserver.
 
 pub mod addresses;
 pub mod applied;
@@ -30,6 +30,7 @@ pub mod digest;
 mod diverged;
 pub mod error;
 pub mod forward;
+mod health;
 pub(crate) mod introduce;
 pub mod learners;
 pub(crate) mod level_hold;

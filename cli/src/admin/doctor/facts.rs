@@ -21,6 +21,8 @@ use crate::admin::jobs::ALL_JOBS;
 const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
 /// A leader that no quorum has acknowledged for this long has lost it.
 const MAX_QUORUM_SILENCE_SECS: f64 = 1.0;
+/// A leader that answers requests, but has had no quorum for this long, cannot commit its entries.
+const MIN_STALL_SECS: f64 = 2.0;
 /// How long requests to the leader may still take once the nameservers' metrics show that there is none.
 const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// The timeout for the metrics of an offline tablet. It is short, because a lost machine never answers.
@@ -245,7 +247,7 @@ impl Facts {
 
     /// Returns the nameservers whose metrics must be fetched after the survey. Normally these are the members that only
     /// the leader knew. If no leader answered although one was reported, they are the voters that responded, which may
-    /// have noticed its loss since.
+    /// have noticed its loss since. A stalled leader may have recovered since.
     fn nameservers_to_recheck(&self) -> Vec<String> {
         if self.leader_error.is_some() && self.has_quorum_witness() {
             let has_answered =
@@ -254,7 +256,8 @@ impl Facts {
         }
 
         let members = self.members.iter().map(|member| member.endpoint.clone());
-        members.filter(|endpoint| !self.servers.contains_key(endpoint)).collect()
+        let unknown = members.filter(|endpoint| !self.servers.contains_key(endpoint));
+        unknown.chain(self.stalled_leader().cloned()).collect()
     }
 
     /// Returns a reply, or records that it is missing. A request that an older release lacks does not count as missing.
@@ -307,14 +310,29 @@ impl Facts {
         self.silent_voters().len() * 2 >= self.nameservers.len()
     }
 
-    /// Returns whether any nameserver reports that it leads a quorum or follows a leader.
+    /// Returns whether a nameserver reports that it leads a quorum, or a quorum reports a leader that does not answer
+    /// the doctor. A single follower proves nothing, because a leader without a quorum still sends it heartbeats.
     pub(super) fn has_quorum_witness(&self) -> bool {
-        self.answering_servers().any(|(_, metrics)| {
-            metrics.get("stela_raft_has_leader") == Some(1.0)
-                && metrics
-                    .get("stela_raft_quorum_silent_seconds")
-                    .is_none_or(|seconds| seconds < MAX_QUORUM_SILENCE_SECS)
-        })
+        let mut followers = 0;
+        for (_, metrics) in self.answering_servers() {
+            match metrics.quorum_silence_secs() {
+                Some(seconds) if seconds < MAX_QUORUM_SILENCE_SECS => return true,
+                None if metrics.get("stela_raft_has_leader") == Some(1.0) => followers += 1,
+                _ => {}
+            }
+        }
+
+        let is_unseen = |endpoint: &String| !self.servers.get(endpoint).is_some_and(Result::is_ok);
+        followers > 0
+            && 2 * (followers + 1) > self.nameservers.len()
+            && self.nameservers.iter().any(is_unseen)
+    }
+
+    /// Returns the leader if it has answered the doctor's requests, although its entries do not commit.
+    pub(super) fn stalled_leader(&self) -> Option<&String> {
+        let leader = &self.members.iter().find(|member| member.leader)?.endpoint;
+        let metrics = self.servers.get(leader)?.as_ref().ok()?;
+        (metrics.quorum_silence_secs()? >= MIN_STALL_SECS).then_some(leader)
     }
 
     /// Returns whether a tablet is offline and does not answer the doctor either.

@@ -13,6 +13,7 @@
 mod capacity;
 mod cluster;
 mod leaderless;
+mod links;
 mod network;
 mod placement;
 mod quorum;

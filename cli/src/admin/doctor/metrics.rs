@@ -38,6 +38,11 @@ impl ServerMetrics {
         self.values.get(name).copied()
     }
 
+    /// Returns for how long a leading nameserver has had no quorum, or `None` for any other server.
+    pub(super) fn quorum_silence_secs(&self) -> Option<f64> {
+        self.get("stela_raft_quorum_silent_seconds")
+    }
+
     /// Returns whether the memory for requests is nearly exhausted.
     pub(super) fn has_full_buffers(&self) -> bool {
         let usage = self.get("stela_buffer_bytes").zip(self.get("stela_buffer_limit_bytes"));

@@ -1,5 +1,6 @@
 //! Reports why the state of the cluster could not be read, above all the loss of the nameservers' quorum.
 
+use super::links::Links;
 use super::{Facts, Findings, Level, list_names};
 
 /// Reports missing facts. `are_far` means that the round-trip time between the nameservers explains a lost quorum.
@@ -24,6 +25,14 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
         );
     } else if let Some(error) = &facts.leader_error {
         report_missing_leader(facts, error, are_far, findings);
+    } else if let Some(leader) = facts.stalled_leader() {
+        findings.add(
+            "no-majority",
+            Level::Bad,
+            format!("the nameservers have no quorum: their leader {leader} cannot commit changes"),
+            "Nothing fails over, and no table can be changed.",
+            format!("check the disks of the nameservers; if only the disk or the network of {leader} is slow, stop it"),
+        );
     } else if !facts.missing.is_empty() {
         findings.add(
             "not-examined",
@@ -41,7 +50,7 @@ fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, findings: &m
     let (title, remedy) = if facts.has_quorum_witness() {
         (
             format!("the nameservers report a quorum, but their leader does not answer: {error}"),
-            "try again; if this persists, check the leader's log, disk and network",
+            "try again; if this persists, check the leader's log, disk and network".to_owned(),
         )
     } else if facts.is_majority_silent() {
         let verb = if silent.len() == 1 { "does" } else { "do" };
@@ -51,16 +60,10 @@ fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, findings: &m
                 silent.len(),
                 list_names(&silent)
             ),
-            "start a majority of the nameservers; if their disks are lost: docs/operate/disaster-recovery.md#recover-from-loss-of-quorum",
+            "start a majority of the nameservers; if their disks are lost: docs/operate/disaster-recovery.md#recover-from-loss-of-quorum".to_owned(),
         )
     } else {
-        (
-            format!(
-                "the nameservers have no quorum, although {} of {voters} are running",
-                voters - silent.len()
-            ),
-            "an election takes a few seconds; if this persists, check their logs and the network between them",
-        )
+        describe_running_majority(facts, voters - silent.len())
     };
 
     let impact = "Nothing fails over, no table can be changed, and tablets and tables cannot be checked. Partitions whose replicas are all running are still served.";
@@ -68,4 +71,20 @@ fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, findings: &m
     if !are_far {
         finding.suggest_start(facts, "nameserver", &silent);
     }
+}
+
+/// Returns the title and the remedy for a lost quorum although `running` nameservers would be enough for one.
+fn describe_running_majority(facts: &Facts, running: usize) -> (String, String) {
+    let voters = facts.nameservers.len();
+    let mut title =
+        format!("the nameservers have no quorum, although {running} of {voters} are running");
+
+    let links = Links::new(facts);
+    let down = links.down();
+    if !down.is_empty() {
+        title.push_str(&format!("; these links are down: {}", down.join(", ")));
+    }
+
+    let wait = "an election takes a few seconds; if this persists, check their logs and the network between them";
+    (title, links.remedy().unwrap_or_else(|| wait.to_owned()))
 }

@@ -1,5 +1,6 @@
 mod health;
 mod placement;
+mod quorum;
 mod splits;
 
 use std::collections::BTreeSet;

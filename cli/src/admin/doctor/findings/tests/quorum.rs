@@ -1,0 +1,61 @@
+//! A quorum that is lost although enough nameservers are running.
+
+use super::*;
+
+const FOLLOWS: &str = "stela_raft_has_leader 1\n";
+const LEADS_NO_QUORUM: &str = "stela_raft_has_leader 1\nstela_raft_quorum_silent_seconds 4\n";
+
+/// Returns the facts about running nameservers, each given by its last index and further metrics. Only the `links` work.
+fn group(members: &[(u64, &str)], links: &[(usize, usize)]) -> Facts {
+    let mut facts = Facts { leader_error: Some("timeout".into()), ..Facts::default() };
+    for (member, (last_index, more)) in members.iter().enumerate() {
+        let mut text =
+            format!("stela_raft_last_term 1\nstela_raft_last_index {last_index}\n{more}");
+        for peer in (0..members.len()).filter(|peer| *peer != member) {
+            let is_up = links.contains(&(member, peer)) || links.contains(&(peer, member));
+            text += &format!("stela_raft_peer_up{{peer=\"n{peer}\"}} {}\n", u8::from(is_up));
+        }
+
+        facts.nameservers.push(format!("n{member}"));
+        facts.servers.insert(format!("n{member}"), Ok(ServerMetrics::parse(text, 0.0)));
+    }
+    facts
+}
+
+fn quorum_finding(facts: &Facts) -> Finding {
+    findings(facts).into_iter().find(|finding| finding.row == "no-majority").expect("a lost quorum")
+}
+
+#[test]
+fn a_leader_that_holds_back_a_follower_is_named() {
+    let members = [(9, LEADS_NO_QUORUM), (9, FOLLOWS), (8, ""), (8, ""), (1, "")];
+    let finding = quorum_finding(&group(&members, &[(0, 1), (1, 2), (1, 3), (2, 3)]));
+
+    assert_eq!(
+        finding.title,
+        "the nameservers have no quorum, although 5 of 5 are running; these links are down: \
+         n0 and n2, n0 and n3, n0 and n4, n1 and n4, n2 and n4, n3 and n4"
+    );
+    assert!(finding.remedy.contains("stop the leader n0,"), "{}", finding.remedy);
+}
+
+#[test]
+fn a_link_is_named_if_the_only_connected_member_has_an_old_log() {
+    let members = [(9, LEADS_NO_QUORUM), (5, ""), (8, ""), (8, ""), (8, "")];
+    let finding = quorum_finding(&group(&members, &[(1, 2), (1, 3), (1, 4)]));
+    assert!(finding.remedy.ends_with("only the link from n2 to n3"), "{}", finding.remedy);
+}
+
+#[test]
+fn an_election_that_can_succeed_needs_no_remedy() {
+    let finding = quorum_finding(&group(&[(9, ""), (8, ""), (9, "")], &[(0, 1)]));
+    assert!(finding.remedy.starts_with("an election takes"), "{}", finding.remedy);
+}
+
+#[test]
+fn a_leader_that_answers_but_cannot_commit_has_no_quorum() {
+    let mut facts = healthy();
+    facts.members[0].leader = true;
+    facts.servers.insert("n1:1".into(), Ok(ServerMetrics::parse(LEADS_NO_QUORUM.into(), 0.0)));
+    assert!(quorum_finding(&facts).title.ends_with("leader n1:1 cannot commit changes"));
+}

@@ -1,0 +1,51 @@
+//! Decides whether this nameserver is part of a quorum, and whether the quorum can rely on it.
+//!
+//! **Invariant**: a leader has a quorum only while it can commit. Answered heartbeats alone do not show that.
+
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::membership::quorum_silence;
+use super::node::RaftNode;
+
+/// A leader that has had no quorum for this long is reported as cut off.
+pub(super) const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(5);
+/// A leader that has had no quorum acknowledgement for this long may have lost its majority.
+const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl RaftNode {
+    /// Returns whether this nameserver is the leader but has had no quorum for several seconds.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.time_without_quorum().is_some_and(|time| time >= CUT_OFF_TIMEOUT)
+    }
+
+    /// Returns whether this nameserver follows a leader, or leads a quorum. With the default timing, it returns `false`
+    /// within a second after the heartbeats have stopped.
+    #[must_use]
+    pub fn has_majority(&self) -> bool {
+        match self.time_without_quorum() {
+            Some(time) => time < QUORUM_ACK_TIMEOUT,
+            None => self.leadership().borrow().leader.is_some(),
+        }
+    }
+
+    /// Returns the time since a quorum last acknowledged this leader or, if its entries are stalled, since it last
+    /// committed one. Returns `None` if this nameserver is not the leader.
+    pub(super) fn time_without_quorum(&self) -> Option<Duration> {
+        let metrics = self.member()?.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if !metrics.state.is_leader() {
+            return None;
+        }
+
+        // A leader that was never acknowledged has been waiting for its first entry since it was elected.
+        let progress = self.log().commit_progress();
+        let silence = quorum_silence(&metrics).unwrap_or_else(|| progress.wait_time());
+        if progress.is_stalled(self.channels()) {
+            return Some(silence.max(progress.wait_time()));
+        }
+        Some(silence)
+    }
+}
