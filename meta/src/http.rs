@@ -78,9 +78,12 @@ async fn is_ready(State(service): State<Arc<NameserverService>>) -> Response {
         return http::readiness(Err("it has not confirmed the access policy yet"));
     }
 
+    if has_leader {
+        return http::readiness(service.group().check_ready().await);
+    }
+
     let waiting = service.group().waiting().borrow().clone();
-    let reason = waiting.as_deref().unwrap_or("no nameserver is known to lead");
-    http::readiness(if has_leader { Ok(()) } else { Err(reason) })
+    http::readiness(Err(waiting.as_deref().unwrap_or("no nameserver is known to lead")))
 }
 
 /// The request body of `ShowTable`, which selects the tables.

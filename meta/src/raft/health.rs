@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::time::timeout;
 
 use super::membership::quorum_silence;
 use super::node::RaftNode;
@@ -13,8 +14,40 @@ use super::node::RaftNode;
 pub(super) const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// A leader that has had no quorum acknowledgement for this long may have lost its majority.
 const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of the read with which a readiness check proves that this nameserver has caught up.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RaftNode {
+    /// Checks that the group would keep its quorum if another nameserver stopped instead of this one.
+    ///
+    /// # Errors
+    /// Returns the reason why the group cannot rely on this nameserver yet.
+    pub async fn check_ready(&self) -> Result<(), &'static str> {
+        let check_timeout = self.channels().scale_timeout(READINESS_TIMEOUT);
+        if !self.has_majority()
+            || !matches!(timeout(check_timeout, self.linearizable()).await, Ok(Ok(_)))
+        {
+            return Err("it has not caught up with a quorum of the nameservers");
+        }
+        if !matches!(timeout(check_timeout, self.log().synced()).await, Ok(Ok(()))) {
+            return Err("its disk has not stored the latest changes");
+        }
+        if self.replaces_voter() {
+            return Err("it has not taken over the vote of its previous directory yet");
+        }
+        Ok(())
+    }
+
+    /// Returns whether an earlier directory at this address is still a voter in the committed membership (O13).
+    fn replaces_voter(&self) -> bool {
+        let membership = self.store().membership();
+        let mut voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+        voters.any(|peer| {
+            peer.dir_uuid != self.dir_uuid()
+                && self.addresses().endpoint_of(peer) == self.endpoint()
+        })
+    }
+
     /// Returns whether this nameserver is the leader but has had no quorum for several seconds.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {

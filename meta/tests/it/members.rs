@@ -295,3 +295,19 @@ fn sole_survivor_recovers_with_its_own_state() {
     nodes.node(2).await_ready();
     assert_eq!(nodes.node(2).databases(), ["a", "b"]);
 }
+
+#[test]
+fn the_next_nameserver_can_stop_as_soon_as_a_wiped_one_is_ready() {
+    let mut nodes = Nodes::ready(3, RaftConfig::default());
+    let leader = nodes.leader();
+    let wiped = (leader + 1) % 3;
+    nodes.stop(wiped);
+    std::fs::remove_dir_all(nodes.dir(wiped)).unwrap();
+    nodes.start(wiped);
+
+    until("the wiped nameserver is ready", || {
+        nodes.node(wiped).run(nodes.node(wiped).group.check_ready()).is_ok()
+    });
+    nodes.kill(leader);
+    nodes.node(wiped).propose_as(create_database("shop"), 1, 1).unwrap();
+}

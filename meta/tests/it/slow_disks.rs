@@ -108,6 +108,22 @@ fn o23_a_follower_abandons_a_leader_whose_entries_do_not_commit() {
 }
 
 #[test]
+fn a_follower_is_not_ready_while_its_disk_lacks_an_entry() {
+    let (nodes, disks) = start();
+    let leader = nodes.leader();
+    let follower = (leader + 1) % 3;
+    let readiness = || nodes.node(follower).run(nodes.node(follower).group.check_ready());
+
+    disks[follower].slow(true);
+    nodes.node(leader).propose(create_database("shop")).unwrap();
+    let while_slow = readiness();
+    disks[follower].slow(false);
+
+    assert!(while_slow.is_err());
+    until("the follower is ready", || readiness().is_ok());
+}
+
+#[test]
 fn proposals_resume_if_the_successor_answers_but_does_not_catch_up() {
     let (nodes, disks) = start();
     let leader = nodes.leader();
