@@ -25,8 +25,8 @@ use tokio::time::Instant;
 use crate::config::{Config, initial_policy};
 use crate::error::StartError;
 use crate::identity::Identity;
-use crate::raft::channels::Channels;
-use crate::raft::introduce::{PeerReplies, introduce_to_peers};
+use crate::raft::network::channels::Channels;
+use crate::raft::network::introduce::{PeerReplies, introduce_to_peers};
 use crate::raft::node::RaftNode;
 use crate::raft::types::Peer;
 

@@ -14,8 +14,8 @@ use stela_proto::raft as pb;
 
 use crate::identity::Identity;
 use crate::raft::codec;
-use crate::raft::levels::LevelReport;
-use crate::raft::snapshot::Snapshots;
+use crate::raft::membership::levels::LevelReport;
+use crate::raft::storage::snapshot::Snapshots;
 use crate::raft::types::{AppendRequest, Image, Payload, Vote, log_id};
 
 /// Decodes the input as a log entry and as each kind of Raft message.

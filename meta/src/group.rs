@@ -14,10 +14,10 @@
 
 use std::sync::Arc;
 
-pub use crate::raft::committed::Committed;
 pub use crate::raft::error::{MAX_COMMAND_BYTES, NotLeading, ProposeError, REQUEST_TIMEOUT};
 pub use crate::raft::membership::Leadership;
 use crate::raft::node::RaftNode;
+pub use crate::raft::requests::committed::Committed;
 
 /// A shared handle to the Raft group that this nameserver belongs to or will join.
 pub type Group = Arc<RaftNode>;

@@ -1,5 +1,5 @@
 //! Checks that the files that released nameservers stored alongside their log, and the entries that they exchange, are
-//! still read and written unchanged (`docs/internals/compatibility.md`). For the log, see `raft/log/released.rs`; for
+//! still read and written unchanged (`docs/internals/compatibility.md`). For the log, see `raft/storage/log/released.rs`; for
 //! commands and states, see `stela_meta_state`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +19,9 @@ use crate::control::backups::{Schedule, schedule};
 use crate::error::StartError;
 use crate::hold::Hold;
 use crate::identity::Identity;
-use crate::raft::applied::Applied;
-use crate::raft::machine::Store;
-use crate::raft::snapshot::Snapshots;
+use crate::raft::storage::applied::Applied;
+use crate::raft::storage::machine::Store;
+use crate::raft::storage::snapshot::Snapshots;
 use crate::raft::types::{
     Entry, Image, Membership, Payload, Peer, SnapshotMeta, StoredMembership, log_id,
 };

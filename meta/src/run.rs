@@ -36,9 +36,10 @@ use stela_rest::Gateway;
 use crate::group::Group;
 use crate::http;
 use crate::identity::{self, Identity, IdentityStore};
+use crate::raft;
 use crate::raft::node::RaftNode;
-use crate::raft::stored::LOG;
-use crate::raft::{self, snapshot};
+use crate::raft::storage::snapshot;
+use crate::raft::storage::stored::LOG;
 use crate::service::{self, NameserverService};
 
 /// The time that in-flight calls get to finish during a clean shutdown.
@@ -187,7 +188,7 @@ async fn run_all(
 
     let group = node.clone();
     let mut routes = Routes::builder();
-    routes.add_service(raft::service::server(node.clone()));
+    routes.add_service(raft::network::service::server(node.clone()));
     attach(&group, &mut routes);
 
     let stop_after_handover = async {
@@ -347,7 +348,7 @@ async fn serve(
             tracing::warn!("following the group as a learner, without a vote until it is admitted");
         }
 
-        raft::level_hold::start_propagation(node).await;
+        raft::membership::level_hold::start_propagation(node).await;
         ready(address);
         std::future::pending::<Result<(), StartError>>().await
     };

@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result};
 use stela_common::fs::Disk;
 use stela_meta::RaftConfig;
 use stela_meta::identity::{Identity, IdentityStore};
-use stela_meta::raft::log::LogStore;
-use stela_meta::raft::machine::Machine;
-use stela_meta::raft::stored;
+use stela_meta::raft::storage::log::LogStore;
+use stela_meta::raft::storage::machine::Machine;
+use stela_meta::raft::storage::stored;
 
 /// Opens the Raft log and the state machine, as the nameserver does at startup.
 ///

@@ -19,7 +19,7 @@ use stela_types::ids::{Incarnation, NodeId, TabletId};
 use super::Control;
 use super::volatile_state::VolatileState;
 use crate::group::Group;
-use crate::raft::voters::MemberStatus;
+use crate::raft::membership::voters::MemberStatus;
 
 /// The interval at which the nameservers are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -13,7 +13,7 @@ use stela_proto::raft as pb;
 use stela_types::level::Level;
 use stela_types::wire::Malformed;
 
-use super::levels::LevelReport;
+use super::membership::levels::LevelReport;
 use super::types::{
     self, AppendRequest, AppendResult, Entry, LogId, Membership, Payload, Peer, SnapshotMeta,
     StoredMembership, Vote, VoteRequest, VoteResponse,

@@ -17,12 +17,12 @@ use futures::future::join_all;
 use stela_proto::raft as pb;
 use tonic::Request;
 
-use super::channels::Lane;
 use super::codec;
-use super::digest::StateChecksum;
-use super::machine::MachineError;
+use super::network::channels::Lane;
+use super::network::service;
 use super::node::RaftNode;
-use super::service;
+use super::storage::digest::StateChecksum;
+use super::storage::machine::MachineError;
 use super::types::{CodecError, Image, SnapshotMeta};
 
 /// The interval between two comparisons.

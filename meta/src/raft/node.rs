@@ -7,7 +7,7 @@
 //! * openraft owns the state machine. When openraft stops, the log therefore learns that no further snapshot will be
 //!   stored.
 //! * A restarted process does not resume its earlier leadership, and knows no leader until it receives a message from
-//!   one ([`LogStore::forget_leadership`]). [`super::witnesses`] decides when it may stand for election.
+//!   one ([`LogStore::forget_leadership`]). [`super::election::witnesses`] decides when it may stand for election.
 
 mod start;
 
@@ -28,23 +28,23 @@ use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::addresses::Addresses;
-use super::applied::CopyWriter;
-use super::channels::Channels;
-use super::coalesce::Coalesce;
-use super::committed::Committed;
 use super::diverged::DivergedLeader;
+use super::election::witnesses::Witnesses;
 use super::error::ProposeError;
-use super::learners::MembershipChanges;
-use super::levels::{LevelReport, PeerLevels};
-use super::log::LogStore;
-use super::machine::{Machine, MachineError, Store, WeakMachine};
 use super::membership::Leadership;
+use super::membership::learners::MembershipChanges;
+use super::membership::levels::{LevelReport, PeerLevels};
 use super::network::SenderIdentity;
-use super::propose::Proposer;
-use super::stored;
+use super::network::addresses::Addresses;
+use super::network::channels::Channels;
+use super::requests::coalesce::Coalesce;
+use super::requests::committed::Committed;
+use super::requests::propose::Proposer;
+use super::storage::applied::CopyWriter;
+use super::storage::log::LogStore;
+use super::storage::machine::{Machine, MachineError, Store, WeakMachine};
+use super::storage::stored;
 use super::types::{Image, Metrics, Raft, SnapshotMeta, StoredMembership};
-use super::witnesses::Witnesses;
 use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
 use crate::identity::IdentityStore;

@@ -27,11 +27,13 @@ use stela_meta_state::state::State;
 use stela_types::ids::Epoch;
 use stela_types::level::Level;
 
-use super::log::LogStore;
-use super::machine::{Machine, Store};
+use super::codec;
+use super::storage::log::LogStore;
+use super::storage::machine::{Machine, Store};
+use super::storage::snapshot;
+use super::storage::stored;
 use super::types::CodecError;
 use super::types::{Image, LogId, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
-use super::{codec, snapshot, stored};
 use crate::config::RaftConfig;
 use crate::error::StartError;
 use crate::hold::Hold;

@@ -13,7 +13,7 @@ use stela_meta_state::state::State;
 use stela_types::level::Level;
 
 use super::error::ReadError;
-use super::machine::Machine;
+use super::storage::machine::Machine;
 
 openraft::declare_raft_types!(
     /// The type parameters of openraft.

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::nameserver::NameserverService;
 use crate::group::Group;
-use crate::raft::channels::{Channels, Lane};
+use crate::raft::network::channels::{Channels, Lane};
 
 /// The gRPC metadata key that marks a forwarded request.
 const FORWARDED: &str = "stela-forwarded";

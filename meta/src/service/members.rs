@@ -7,7 +7,7 @@ use stela_types::wire;
 
 use super::nameserver::{NameserverService, write_reply};
 use crate::group::Committed;
-use crate::raft::voters::{MemberStatus, MembershipChange};
+use crate::raft::membership::voters::{MemberStatus, MembershipChange};
 
 impl NameserverService {
     pub(super) async fn members(&self) -> Result<pb::MembersReply, Refusal> {

@@ -19,7 +19,7 @@ use stela_types::survival::Survival;
 use stela_types::wire::{self, Malformed};
 
 use super::nameserver::NameserverService;
-use crate::raft::voters::MemberStatus;
+use crate::raft::membership::voters::MemberStatus;
 
 /// The time for which a dry run waits for the first reports after a nameserver failover or a tablet restart.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);

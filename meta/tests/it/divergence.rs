@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use stela_common::fs::Disk;
 use stela_meta::identity::{Identity, IdentityStore};
-use stela_meta::raft::snapshot::Snapshots;
-use stela_meta::raft::stored;
+use stela_meta::raft::storage::snapshot::Snapshots;
+use stela_meta::raft::storage::stored;
 use stela_meta::raft::types::Image;
 
 use crate::nodes::{Nodes, create_database, small_limits, until};

@@ -4,7 +4,7 @@ use stela_common::fs::Disk;
 use stela_meta::group::ProposeError;
 use stela_meta::hold::Hold;
 use stela_meta::identity::Identity;
-use stela_meta::raft::levels::LevelReport;
+use stela_meta::raft::membership::levels::LevelReport;
 use stela_meta_state::command::{Command, Register};
 use stela_meta_state::reply::Reply;
 use stela_proto::nameserver::ShowLevelReply;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::raft::recovery;
-use stela_meta::raft::voters::MembershipChange;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::Command;
 use stela_types::level::Level;

@@ -7,11 +7,16 @@ use stela_common::version;
 
 use super::{RaftNode, RunningMember, settings};
 use crate::error::StartError;
-use crate::raft::coalesce::Coalesce;
+use crate::raft::compare;
+use crate::raft::election::witnesses;
+use crate::raft::membership;
+use crate::raft::membership::voters;
 use crate::raft::network::Network;
-use crate::raft::propose::{Limits, Proposer};
+use crate::raft::network::addresses;
+use crate::raft::requests::coalesce::Coalesce;
+use crate::raft::requests::propose::{Limits, Proposer};
+use crate::raft::storage::retain;
 use crate::raft::types::{MetricsWatch, Peer, Raft};
-use crate::raft::{addresses, compare, membership, retain, voters, witnesses};
 
 impl RaftNode {
     /// Starts openraft as member `id`. The ID must already be on disk.

@@ -12,7 +12,7 @@ use stela_common::clock::{Millis, ms};
 use stela_meta::control::failure_detector::Timing;
 use stela_meta::control::updates;
 use stela_meta::control::volatile_state::VolatileState;
-use stela_meta::raft::machine::ChangeHistory;
+use stela_meta::raft::storage::machine::ChangeHistory;
 use stela_meta_state::command::{Batch, ChangeInSync, Command, Register};
 use stela_meta_state::mutations::Mutations;
 use stela_meta_state::object::Changed;
