@@ -124,6 +124,12 @@ impl RaftConfig {
         self.election_max_ms.saturating_sub(self.heartbeat_ms) / 2
     }
 
+    /// Returns the shortest time from the last heartbeat until a follower starts an election.
+    #[must_use]
+    pub fn shortest_election_timeout_ms(&self) -> u64 {
+        self.election_max_ms + self.election_min_ms
+    }
+
     /// Returns the longest time from the last heartbeat until a follower starts an election.
     #[must_use]
     pub fn longest_election_timeout_ms(&self) -> u64 {

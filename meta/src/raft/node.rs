@@ -482,10 +482,7 @@ pub(super) fn settings(config: &Config) -> openraft::Config {
         heartbeat_interval: config.raft.heartbeat_ms,
         election_timeout_min: election_min_ms,
         election_timeout_max: election_max_ms,
-        // A leader without a quorum falls silent for this long, so that the followers that still hear it can elect
-        // another. This covers the longest election timeout and the election itself.
-        quorum_loss_probe_interval: Some(3 * election_max_ms),
-        // That election would bypass the witnesses (O20).
+        // The election of a restarted leader would bypass the witnesses (O20).
         enable_leader_restore: Some(false),
         // A follower may return with a stale disk.
         allow_log_reversion: Some(true),

@@ -95,15 +95,18 @@ fn o23_a_follower_abandons_a_leader_whose_entries_do_not_commit() {
     let leader = nodes.leader();
     let follower = (leader + 1) % 3;
     nodes.kill((leader + 2) % 3);
-    let term = nodes.node(follower).leadership().term;
+    until("the follower knows its leader", || nodes.node(follower).leadership().leader.is_some());
 
     disks[leader].slow(true);
     let group = nodes.node(leader).group.clone();
     let proposal = async move { group.propose(create_database("shop"), None).await };
     nodes.node(leader).handle().spawn(proposal);
-    until("the follower stands for election", || nodes.node(follower).leadership().term > term);
+    until("the follower has timed out", || nodes.node(follower).leadership().leader.is_none());
+    let node = nodes.node(leader);
+    let confirmation = node.run(node.group.confirm());
     disks[leader].slow(false);
 
+    assert!(confirmation.is_ok(), "leases must continue while no other leader is elected");
     assert_eq!(nodes.node(follower).databases(), ["shop"]);
 }
 

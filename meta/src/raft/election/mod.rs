@@ -2,7 +2,7 @@
 //!
 //! * [`witnesses`]: which nameservers may be elected.
 //! * [`transfer`]: transferring the leadership.
-//! * [`stall`]: replacing a leader whose entries do not commit.
+//! * [`stall`]: replacing a leader that cannot commit.
 
 pub(super) mod stall;
 mod transfer;

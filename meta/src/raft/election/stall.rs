@@ -1,16 +1,21 @@
-//! Replaces a leader whose heartbeats are answered, but whose entries do not commit (O23).
+//! Replaces a leader that cannot commit, although some followers still receive its heartbeats (O23).
 //!
-//! This happens if the leader's links drop large packets, or if its disk hangs while it reaches a bare majority. The
-//! leader then marks its heartbeats as stalled, and every follower that could commit without it rejects them. If such
-//! followers form a quorum, they elect another leader.
+//! Such a leader reaches only a minority, or its entries do not commit because its links drop large packets or its disk
+//! hangs. It marks its heartbeats as stalled. The followers answer these without resetting their election timers, and
+//! elect another leader if they form a quorum.
 //!
-//! **Invariant**: a follower that is itself the cause of the stall accepts the heartbeats. An election would not help
-//! it, and could not even finish while its disk is too slow to store a vote.
+//! openraft could instead make the leader fall silent. But a silent leader cannot learn that its quorum was merely late,
+//! so every delay of half a second would end in an election.
+//!
+//! **Invariants**
+//! * An answer to a stalled heartbeat confirms the leader's term, which is all that a read needs (R17). It does not
+//!   grant openraft's lease, so nothing may use lease reads.
+//! * A follower that waits for its own disk resets its timer. It could not store a vote, and may be the cause of the stall.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stela_common::clock::ms;
 use tokio::time::Instant;
 
 use crate::raft::network::channels::Channels;
@@ -20,9 +25,9 @@ use crate::raft::types::AppendRequest;
 /// A leader is stalled once it has had uncommitted entries for this long without committing any.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time since which a log has been waiting for its next commit. Clones share it.
-#[derive(Clone, Default)]
-pub(in crate::raft) struct CommitProgress(Arc<Mutex<Option<Instant>>>);
+/// The time since which a log has been waiting for its next commit.
+#[derive(Default)]
+pub(in crate::raft) struct CommitProgress(Mutex<Option<Instant>>);
 
 impl CommitProgress {
     /// Records that the log has an uncommitted entry.
@@ -46,13 +51,19 @@ impl CommitProgress {
 }
 
 impl RaftNode {
-    /// Returns whether this follower could commit without the leader that has sent this heartbeat, because it has all
-    /// committed entries and is not waiting for its own disk.
-    pub(in crate::raft) fn could_commit_without(&self, heartbeat: &AppendRequest) -> bool {
-        // A deposed leader must get a reply, from which it learns the later term.
+    /// Returns whether this leader must mark its heartbeats, because it has had no quorum for as long as its followers
+    /// would wait for it.
+    pub(in crate::raft) fn is_stalled(&self) -> bool {
+        let timeout = ms(self.config().raft.shortest_election_timeout_ms());
+        self.supports_pre_vote() && self.time_without_quorum().is_some_and(|time| time >= timeout)
+    }
+
+    /// Returns whether this follower can acknowledge a stalled heartbeat without passing it to openraft.
+    pub(in crate::raft) fn can_acknowledge(&self, heartbeat: &AppendRequest) -> bool {
+        // The vote changes in memory before it is granted, so no later leader has been elected with it yet.
         let is_from_leader = self.log().vote() == Some(heartbeat.vote);
-        let matched = heartbeat.prev_log_id;
-        let has_caught_up = matched.is_some() && matched >= heartbeat.leader_commit;
-        is_from_leader && has_caught_up && self.log().is_synced()
+        let matches_log =
+            heartbeat.prev_log_id.is_none_or(|id| self.log().id_at(id.index) == Some(id));
+        heartbeat.entries.is_empty() && is_from_leader && matches_log && self.log().is_synced()
     }
 }

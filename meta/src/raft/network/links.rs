@@ -1,7 +1,7 @@
 //! The state of the links to the other nameservers, as the discovery rounds observe it.
 //!
-//! If the members are too far apart, the leader's lease lapses between two heartbeats (O2). Changes then wait or cause
-//! elections, and only the round-trip time reveals the cause.
+//! If the members are too far apart, the leader's lease lapses between two heartbeats (O2). Changes then wait for the
+//! next reply, and only the round-trip time reveals the cause.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

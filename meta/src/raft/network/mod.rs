@@ -16,7 +16,7 @@ mod links;
 pub mod service;
 mod tablet_probe;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,9 +36,9 @@ use tonic::{Code, Response, Status};
 use self::addresses::Addresses;
 use self::channels::{Channels, Lane};
 use super::codec;
-use super::election::stall::CommitProgress;
 use super::error::ReadError;
 use super::membership::levels::{LevelReport, PeerLevels};
+use super::node::RaftNode;
 use super::storage::machine::Store;
 use super::types::{
     AppendRequest, AppendResult, Image, PRE_VOTE_LEVEL, Peer, RpcError, Snapshot, TypeConfig, Vote,
@@ -90,7 +90,8 @@ pub(super) struct Network {
     /// Receives the members' format level reports.
     pub(super) levels: PeerLevels,
     pub(super) store: Arc<Store>,
-    pub(super) commit_progress: CommitProgress,
+    /// Tells whether the heartbeats must be marked as stalled.
+    pub(super) node: Weak<RaftNode>,
 }
 
 impl Network {
@@ -165,11 +166,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: AppendRequest,
         _: RPCOption,
     ) -> Result<AppendResult, RpcError> {
-        let level = self.network.level();
-        let mut message = codec::append(self.identity(), &rpc, level);
-        message.stalled = level >= PRE_VOTE_LEVEL
-            && self.lane == Lane::Heartbeats
-            && self.network.commit_progress.is_stalled(&self.network.channels);
+        let mut message = codec::append(self.identity(), &rpc, self.network.level());
+        message.stalled = self.lane == Lane::Heartbeats
+            && self.network.node.upgrade().is_some_and(|node| node.is_stalled());
 
         let reply = reply_to(self.client()?.append_entries(message)).await?;
         let report = LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
@@ -341,7 +340,7 @@ mod tests {
             addresses: Addresses::default(),
             levels: PeerLevels::new(&raft),
             store: Arc::new(Store::new(Applied::default())),
-            commit_progress: CommitProgress::default(),
+            node: Weak::new(),
         };
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
         let mut line = network.new_snapshot_client(2, &peer).await;

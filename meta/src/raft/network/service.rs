@@ -66,8 +66,9 @@ impl Raft for Service {
         let is_stalled = request.stalled;
         let append = codec::decode_append(request, sender)?;
         self.node.check_entries(&append)?;
-        if is_stalled && self.node.could_commit_without(&append) {
-            return Err(Status::unavailable("the entries of the leader do not commit"));
+        if is_stalled && self.node.can_acknowledge(&append) {
+            let reply = codec::append_reply(&Ok(append.prev_log_id), self.node.level_report());
+            return Ok(Response::new(reply));
         }
 
         let committed = append.leader_commit;

@@ -38,7 +38,7 @@ impl RaftNode {
             addresses: self.addresses.clone(),
             levels: self.levels.clone(),
             store: self.store.clone(),
-            commit_progress: self.log.commit_progress().clone(),
+            node: Arc::downgrade(self),
         };
 
         self.log.forget_leadership();
