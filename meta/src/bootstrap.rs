@@ -122,6 +122,12 @@ pub async fn become_member(
         let answers = introduce_to_peers(&channels, peer_endpoints(config), &request).await;
         check_peer_replies(config, &answers)?;
 
+        // Only the leader adds a learner, and it may have joined the group after this list was written.
+        let leaders = answers.values().flatten().map(|answer| answer.leader.clone());
+        let mut unlisted_leaders: BTreeSet<String> = leaders.collect();
+        unlisted_leaders.retain(|leader| !leader.is_empty() && !config.list().contains(leader));
+        introduce_to_peers(&channels, unlisted_leaders, &request).await;
+
         match next_step(config, identity, &answers)? {
             BootstrapStep::Bootstrap(members) => {
                 let own_id = members
