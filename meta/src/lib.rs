@@ -5,7 +5,7 @@
 //!
 //! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`diagnosis`]: the
 //!    interface to `stela doctor`. [`config`]: settings. [`identity`]: the identity of the data directory. [`probe`]:
-//!    the handshake with a tablet's port.
+//!    the handshake with a tablet's port. [`host`]: what a simulation replaces.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
 //!    openraft or sled. [`group`]: the interface of the Raft group for the layers above.
 //! 3. **Cluster formation.** [`bootstrap`]: how an empty directory becomes a member. [`initial_access`]: commits the
@@ -26,6 +26,7 @@ pub mod error;
 pub mod fuzz;
 pub mod group;
 pub mod hold;
+pub mod host;
 pub mod http;
 pub mod identity;
 pub mod initial_access;

@@ -13,7 +13,6 @@ use stela_common::credential_problems::explain_tls_failure;
 use stela_proto::tablet::IdentityRequest;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_types::ids::Incarnation;
-use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
 /// The timeout for connecting to a nearby tablet's port.
@@ -40,9 +39,8 @@ pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
 
 /// Like [`probe`], but also describes the problem with TLS if that has made the probe fail.
 pub async fn diagnose(endpoint: &str, incarnation: Incarnation) -> (ProbeResult, Option<String>) {
-    let connect = async { TcpStream::connect(&secure::resolve(endpoint).await?[..]).await };
-    match secure::timeout(endpoint, CONNECT_TIMEOUT, connect).await {
-        Ok(Ok(_)) => {}
+    match secure::timeout(endpoint, CONNECT_TIMEOUT, secure::check_port(endpoint)).await {
+        Ok(Ok(())) => {}
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
             return (ProbeResult::Gone, None);
         }

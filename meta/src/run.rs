@@ -13,7 +13,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
 use stela_client::secure;
 use stela_client::secure::SendsSecret;
 use stela_common::fs::{self, DirLock, Disk};
@@ -21,7 +23,6 @@ use stela_common::{discovery, listen};
 use stela_meta_state::command::Command;
 use stela_meta_state::state::State;
 use stela_types::level::PROOFS;
-use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::{Routes, RoutesBuilder};
@@ -34,6 +35,7 @@ use stela_client::Options;
 use stela_rest::Gateway;
 
 use crate::group::Group;
+use crate::host;
 use crate::http;
 use crate::identity::{self, Identity, IdentityStore};
 use crate::raft;
@@ -81,6 +83,9 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
     let preload_stop = config.preloads_tables.then(|| stop.clone());
     let service_config = config.clone();
     let attach = move |group: &Group, routes: &mut RoutesBuilder| {
+        if let Some(simulation) = host::simulation() {
+            simulation.observe(Arc::<RaftNode>::downgrade(group));
+        }
         attach_services(service_config, group, routes, preload_stop);
     };
     run_boxed(config, stop, ready, Box::new(attach))
@@ -170,11 +175,10 @@ async fn run_all(
     bootstrap::check_cluster(&config, identity.as_ref()).await?;
 
     let bind_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
-    let listener = tokio::select! {
+    let (connections, address) = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        listener = listen::bind(config.listen()) => listener.map_err(bind_error)?,
+        port = open_port(&config) => port.map_err(bind_error)?,
     };
-    let address = listener.local_addr().map_err(bind_error)?;
     let lock = Arc::new(fs::lock_dir(&config.dir)?);
     fs::keep_private(&config.dir);
 
@@ -197,7 +201,7 @@ async fn run_all(
         stopping.cancel();
         std::future::pending().await
     };
-    let listening = Listening { listener, address, routes };
+    let listening = Listening { connections, address, routes };
     let outcome = tokio::select! {
         outcome = serve(&node, &group, &config, listening, sync_failure, ready) => outcome,
         never = stop_after_handover => never,
@@ -297,8 +301,26 @@ fn open(
     Ok((Arc::new(node.with_reloaded_identity()), sync_failure))
 }
 
+type Connections = BoxStream<'static, io::Result<listen::Connection>>;
+
+/// Binds the nameserver's port. Returns the connections that it will accept, and its address.
+async fn open_port(config: &Config) -> io::Result<(Connections, SocketAddr)> {
+    let guard = config.guard.clone();
+    if let Some(simulation) = host::simulation() {
+        let address = config.listen().parse().map_err(io::Error::other)?;
+        let accept = move |wire| Ok(listen::Connection::simulated(wire, &guard));
+        return Ok((simulation.listen().map(accept).boxed(), address));
+    }
+
+    // The guard must not report that the server is listening before the server polls for connections.
+    let listener = listen::bind(config.listen()).await?;
+    let address = listener.local_addr()?;
+    let accepting = stream::once(async move { listen::incoming(listener, guard, None) });
+    Ok((accepting.flatten().boxed(), address))
+}
+
 struct Listening {
-    listener: TcpListener,
+    connections: Connections,
     address: SocketAddr,
     routes: RoutesBuilder,
 }
@@ -312,14 +334,13 @@ async fn serve(
     mut sync_failure: SyncFailure,
     ready: Ready<'_>,
 ) -> Result<(), StartError> {
-    let Listening { listener, address, routes } = listening;
+    let Listening { connections, address, routes } = listening;
     let (drain, draining) = oneshot::channel::<()>();
     let options = listen::ServerOptions {
         idle_timeout: *config.guard.http_idle_timeout.read(),
         ping_timeout: Duration::from_secs(5),
         large_windows: false,
     };
-    let connections = listen::incoming(listener, config.guard.clone(), None);
     let server = listen::serve(connections, routes.routes(), options, async {
         let _ = draining.await; // shut down in either case
     });

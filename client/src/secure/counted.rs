@@ -8,10 +8,10 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::Wire;
+use super::simulation::Duplex;
 
 pub(super) struct CountingStream {
-    pub(super) wire: Wire,
+    pub(super) wire: Box<dyn Duplex>,
     pub(super) received: Arc<AtomicU64>,
 }
 

@@ -36,7 +36,13 @@ static LATENCIES: Mutex<Latencies> = Mutex::new(Latencies(BTreeMap::new()));
 
 /// The measurements by endpoint.
 #[derive(Default)]
-struct Latencies(BTreeMap<String, Measurement>);
+pub struct Latencies(BTreeMap<String, Measurement>);
+
+/// Exchanges the measurements of this process with `other`. A simulation calls this when it switches between the
+/// processes that it runs.
+pub fn swap_latencies(other: &mut Latencies) {
+    std::mem::swap(&mut *LATENCIES.lock(), other);
+}
 
 struct Measurement {
     latency: Duration,
@@ -181,7 +187,7 @@ impl NetworkPath<'_> {
     /// Opens a connection, starts HTTP/2, and waits for the first byte of the response.
     async fn greet(self) -> io::Result<()> {
         let to: Uri = format!("http://{}", self.endpoint).parse().map_err(io::Error::other)?;
-        let mut wire = stream::open(self.security, self.source, &to, &|_| {}).await?.wire;
+        let mut wire = stream::open_for_grpc(self.security, self.source, &to, &|_| {}).await?.wire;
         wire.write_all(HTTP2_GREETING).await?;
         wire.flush().await?;
         wire.read_u8().await.map(drop)

@@ -17,6 +17,8 @@ mod latency;
 mod link;
 pub mod peer;
 pub(crate) mod resolver;
+#[doc(hidden)]
+pub mod simulation;
 mod stream;
 mod tls;
 mod wire;
@@ -41,7 +43,7 @@ pub use self::link::{is_link_request, respond_to_link_request};
 #[doc(hidden)]
 pub use self::link::{is_link_request as asks_for_link, respond_to_link_request as answer_link};
 pub use self::resolver::resolve;
-pub use self::stream::canonical;
+pub use self::stream::{canonical, check_port};
 pub use self::tls::{SYSTEM, certificates, key, provider, roots, trusted};
 pub use self::wire::Wire;
 

@@ -21,7 +21,8 @@ use tonic::codegen::http::Uri;
 
 use super::counted::CountingStream;
 use super::peer::{self, Binding, Outcome};
-use super::resolver::resolve_and_connect;
+use super::resolver::{resolve, resolve_and_connect};
+use super::simulation::{self, Duplex};
 use super::wire::Wire;
 use super::{AuthMethod, NetworkPath, Security};
 
@@ -38,6 +39,13 @@ pub(super) struct OpenConnection {
     pub(super) wire: Wire,
     /// Whether requests carry the credentials, if there are any, in an `Authorization` header.
     sends_auth_header: bool,
+}
+
+/// An [`OpenConnection`], or its counterpart in a simulation.
+pub(super) struct GrpcConnection {
+    pub(super) wire: Box<dyn Duplex>,
+    sends_auth_header: bool,
+    is_encrypted: bool,
 }
 
 /// The connector that opens tonic's HTTP/2 connections.
@@ -75,24 +83,23 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let connection = match timeout {
                 Some(base) => open_within(base, &security, source, &to).await?,
-                None => open(&security, source, &to, &|_| {}).await?,
+                None => open_for_grpc(&security, source, &to, &|_| {}).await?,
             };
             sends_auth_header.store(connection.sends_auth_header, Ordering::Release);
-            let wire = connection.wire;
-            encrypted.store(matches!(wire, Wire::Tls(_)), Ordering::Release);
-            Ok(TokioIo::new(CountingStream { wire, received }))
+            encrypted.store(connection.is_encrypted, Ordering::Release);
+            Ok(TokioIo::new(CountingStream { wire: connection.wire, received }))
         })
     }
 }
 
-/// Like [`open`], with a timeout. The TCP handshake reveals the round-trip time, so that even the first connection to a
+/// Like [`open_for_grpc`], with a timeout. The TCP handshake reveals the round-trip time, so that even the first connection to a
 /// distant server has enough time for the other handshakes.
 async fn open_within(
     base: Duration,
     security: &Security,
     source: Option<IpAddr>,
     to: &Uri,
-) -> io::Result<OpenConnection> {
+) -> io::Result<GrpcConnection> {
     let round_trip = OnceLock::new();
     let on_connected = |elapsed: Duration| {
         round_trip.get_or_init(|| elapsed);
@@ -101,8 +108,40 @@ async fn open_within(
         || base.saturating_add(round_trip.get().copied().unwrap_or_default() * OPENING_ROUND_TRIPS);
 
     let endpoint = to.authority().map_or("", |authority| authority.as_str());
-    let opening = Box::pin(open(security, source, to, &on_connected));
+    let opening = Box::pin(open_for_grpc(security, source, to, &on_connected));
     NetworkPath { security, source, endpoint }.timeout(limit, opening).await?
+}
+
+/// Like [`open`], unless a simulation has replaced TCP.
+pub(super) async fn open_for_grpc(
+    security: &Security,
+    source: Option<IpAddr>,
+    to: &Uri,
+    on_connected: OnConnected<'_>,
+) -> io::Result<GrpcConnection> {
+    if let Some(connect) = simulation::installed() {
+        let started_at = Instant::now();
+        let wire = connect(to.authority().map_or("", |authority| authority.as_str())).await?;
+        on_connected(started_at.elapsed());
+        return Ok(GrpcConnection { wire, sends_auth_header: true, is_encrypted: false });
+    }
+
+    let OpenConnection { wire, sends_auth_header } =
+        open(security, source, to, on_connected).await?;
+    let is_encrypted = matches!(wire, Wire::Tls(_));
+    Ok(GrpcConnection { wire: Box::new(wire), sends_auth_header, is_encrypted })
+}
+
+/// Checks that a port (`host:port`) accepts connections, without any handshake.
+///
+/// # Errors
+/// Fails if the name cannot be resolved, or the connection cannot be opened.
+#[doc(hidden)]
+pub async fn check_port(endpoint: &str) -> io::Result<()> {
+    match simulation::installed() {
+        Some(connect) => connect(endpoint).await.map(drop),
+        None => TcpStream::connect(&resolve(endpoint).await?[..]).await.map(drop),
+    }
 }
 
 /// Opens a connection and runs the peer handshake if there are peer secrets.

@@ -25,6 +25,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
+use stela_client::secure::simulation::Duplex;
 use stela_client::secure::{Wire, respond_to_link_request};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -320,6 +321,24 @@ pub struct Connection {
     linger: Option<Linger>,
     /// The bytes that have been read since the connection last waited or yielded.
     read_since_yield: usize,
+}
+
+impl Connection {
+    /// Wraps a connection that a simulation has accepted. It needs no slot and no handshake.
+    #[must_use]
+    pub fn simulated(wire: Box<dyn Duplex>, guard: &Guard) -> Self {
+        Self {
+            stream: Stream::Open(wire, Vec::new()),
+            tcp: TcpConnectInfo { local_addr: None, remote_addr: None },
+            activity: guard.budget.register_connection(),
+            auth: Arc::new(OnceLock::from(ConnectionAuth::default())),
+            opening: None,
+            links: None,
+            slot: None,
+            linger: None,
+            read_since_yield: 0,
+        }
+    }
 }
 
 impl Connected for Connection {

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
+use stela_client::secure::simulation::Duplex;
 use stela_client::secure::{Wire, is_link_request};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -27,7 +28,7 @@ pub(super) struct Handshake {
 pub(super) enum Stream {
     Handshaking(BoxFuture<'static, io::Result<Handshake>>),
     /// The open connection, with the unconsumed bytes that the handshake read ahead.
-    Open(Wire, Vec<u8>),
+    Open(Box<dyn Duplex>, Vec<u8>),
     /// The client requested a link, so the connection is over as far as HTTP is concerned.
     Link(Wire),
     Failed,
@@ -60,17 +61,20 @@ impl Stream {
     }
 
     /// Drives the handshake until the connection is ready for I/O.
-    fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(&mut Wire, &mut Vec<u8>)>> {
+    fn poll_open(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<(&mut dyn Duplex, &mut Vec<u8>)>> {
         if let Self::Handshaking(pending) = self {
             let result = ready!(pending.as_mut().poll(cx));
             // A completed future must not be polled again, so it is replaced before an error can return.
             *self = Self::Failed;
             let Handshake { wire, read_ahead, is_link } = result?;
-            *self = if is_link { Self::Link(wire) } else { Self::Open(wire, read_ahead) };
+            *self = if is_link { Self::Link(wire) } else { Self::Open(Box::new(wire), read_ahead) };
         }
 
         Poll::Ready(match self {
-            Self::Open(wire, read_ahead) => Ok((wire, read_ahead)),
+            Self::Open(wire, read_ahead) => Ok((wire.as_mut(), read_ahead)),
             _ => Err(io::ErrorKind::NotConnected.into()),
         })
     }

@@ -24,6 +24,7 @@ use super::node::RaftNode;
 use super::storage::digest::StateChecksum;
 use super::storage::machine::MachineError;
 use super::types::{CodecError, Image, SnapshotMeta};
+use crate::host;
 
 /// The interval between two comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
@@ -219,8 +220,7 @@ impl RaftNode {
         reached.map_err(|_| MachineError::NotApplied(upto))??;
 
         let node = self.clone();
-        let replaced =
-            tokio::task::spawn_blocking(move || node.replace_state(&meta, &image)).await?;
+        let replaced = host::blocking(move || node.replace_state(&meta, &image)).await?;
         replaced.map_err(StateTransferError::Machine)
     }
 }

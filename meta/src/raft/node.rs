@@ -47,6 +47,7 @@ use super::storage::stored;
 use super::types::{Image, Metrics, Raft, SnapshotMeta, StoredMembership};
 use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
+use crate::host;
 use crate::identity::IdentityStore;
 
 /// The timeout for requests that a healthy openraft instance completes promptly.
@@ -242,7 +243,7 @@ impl RaftNode {
             tracing::warn!(%error, "the raft group did not stop cleanly");
         }
 
-        let closed = tokio::task::spawn_blocking(move || {
+        let closed = host::blocking(move || {
             self.copy.close();
             self.log.close()
         });

@@ -76,6 +76,18 @@ pub struct NewRecord<'a> {
     pub body: &'a [&'a [u8]],
 }
 
+impl NewRecord<'_> {
+    /// Returns the bytes of the record, which [`parse`] reads.
+    ///
+    /// # Errors
+    /// Fails if the record is longer than 4 GiB.
+    pub fn to_bytes(&self) -> Result<Vec<u8>, Malformed> {
+        let mut bytes = Vec::new();
+        encode(&mut bytes, self, 0)?;
+        Ok(bytes)
+    }
+}
+
 /// A record, borrowed from a map or from received bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use stela_common::clock::ms;
 use tokio::time::Instant;
 
+use crate::host::{self, Mistake};
 use crate::raft::network::channels::Channels;
 use crate::raft::node::RaftNode;
 use crate::raft::types::AppendRequest;
@@ -55,7 +56,9 @@ impl RaftNode {
     /// would wait for it.
     pub(in crate::raft) fn is_stalled(&self) -> bool {
         let timeout = ms(self.config().raft.shortest_election_timeout_ms());
-        self.supports_pre_vote() && self.time_without_quorum().is_some_and(|time| time >= timeout)
+        self.supports_pre_vote()
+            && self.time_without_quorum().is_some_and(|time| time >= timeout)
+            && !host::makes(Mistake::LeaderWithoutQuorum)
     }
 
     /// Returns whether this follower can acknowledge a stalled heartbeat without passing it to openraft.

@@ -24,6 +24,7 @@ use stela_common::clock::wall_ms;
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
+use crate::host::{self, Mistake};
 use crate::raft::codec;
 use crate::raft::network::introduce::PeerReplies;
 use crate::raft::node::{RaftNode, RunningMember};
@@ -262,9 +263,12 @@ impl RaftNode {
     /// Switches openraft's elections on or off. Every switch wakes openraft, so only changes are made.
     fn configure_elections(&self, member: &RunningMember, may_stand: bool) {
         let switches = member.raft.runtime_config();
-        if !switches.is_pre_vote_enabled() && self.supports_pre_vote() {
+        let uses_pre_vote = self.supports_pre_vote() && !host::makes(Mistake::NoPreVote);
+        if uses_pre_vote && !switches.is_pre_vote_enabled() {
             switches.pre_vote(true);
         }
+
+        let may_stand = may_stand && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);
         }
@@ -328,7 +332,8 @@ impl RaftNode {
                 .store()
                 .read(|state| state.tablets.values().any(|tablet| tablet.healthy)),
         };
-        self.witnesses().evidence.lock().objection(last, &context)
+        let objection = self.witnesses().evidence.lock().objection(last, &context);
+        objection.filter(|_| !host::makes(Mistake::NoWitnesses))
     }
 
     /// Returns the rejection for a candidate that must not be elected, or `None` to let openraft decide.

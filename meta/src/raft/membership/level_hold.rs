@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::StartError;
 use crate::hold::Hold;
+use crate::host;
 use crate::raft::network::channels::Lane;
 use crate::raft::node::RaftNode;
 
@@ -129,7 +130,7 @@ impl RaftNode {
         let _deciding = self.level_change_lock.lock().await;
         let owner = self.owner().clone();
         let change = move || owner.change(|identity| identity.hold = change(identity.hold));
-        Ok(tokio::task::spawn_blocking(change).await??)
+        Ok(host::blocking(change).await??)
     }
 
     /// Sends the local decision to these nameservers and merges theirs. Returns the decision of each one that

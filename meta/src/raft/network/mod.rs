@@ -44,6 +44,7 @@ use super::types::{
     AppendRequest, AppendResult, Image, PRE_VOTE_LEVEL, Peer, RpcError, Snapshot, TypeConfig, Vote,
     VoteRequest, VoteResponse,
 };
+use crate::host::{self, Mistake};
 
 /// The timeout of every call other than a snapshot transfer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -154,7 +155,9 @@ fn to_rpc_error(status: impl Into<Status>) -> RpcError {
 async fn reply_to<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, RpcError> {
-    let outcome = timeout(CALL_TIMEOUT, call).await.map_err(|e| NetworkError::new(&e))?;
+    let is_short = host::makes(Mistake::ShortAppendDeadline);
+    let limit = if is_short { Duration::from_millis(100) } else { CALL_TIMEOUT };
+    let outcome = timeout(limit, call).await.map_err(|e| NetworkError::new(&e))?;
     outcome.map(Response::into_inner).map_err(to_rpc_error)
 }
 
@@ -264,7 +267,7 @@ fn messages(
 ) -> impl Stream<Item = pb::SnapshotChunk> + Send + 'static {
     let read = async move {
         let Snapshot { meta, snapshot } = snapshot;
-        match tokio::task::spawn_blocking(move || snapshot.read(&meta)).await {
+        match host::blocking(move || snapshot.read(&meta)).await {
             Ok(Ok(image)) => return std::iter::once(head).chain(chunks(image.bytes)),
             Ok(Err(error)) => drop(fail.send(error)),
             Err(_) => {} // the process is exiting

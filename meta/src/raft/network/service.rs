@@ -21,6 +21,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::channels::MAX_MESSAGE_BYTES;
+use crate::host;
 use crate::raft::codec;
 use crate::raft::error::{ProposeError, REQUEST_TIMEOUT};
 use crate::raft::network::chunks;
@@ -277,7 +278,7 @@ impl Raft for Service {
         self.wait_until_applied(request.get_ref().index).await;
 
         let node = self.node.clone();
-        let captured = tokio::task::spawn_blocking(move || node.capture_state()).await;
+        let captured = host::blocking(move || node.capture_state()).await;
         let (meta, image) = captured
             .map_err(|e| Status::internal(e.to_string()))?
             .map_err(|e| Status::internal(e.to_string()))?;
@@ -319,7 +320,7 @@ pub(in crate::raft) async fn receive(
     }
 
     let bytes: Bytes = bytes.freeze();
-    let decoded = tokio::task::spawn_blocking(move || {
+    let decoded = host::blocking(move || {
         let mut image = Image::from(bytes);
         image.state = Some(image.state()?);
         Ok::<_, CodecError>(image)

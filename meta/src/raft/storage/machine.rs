@@ -29,6 +29,7 @@ use super::digest::{Digest, StateChecksum};
 use super::log::{LogStore, ReadBatchesError};
 use super::snapshot::{Snapshots, WeakSnapshots};
 use crate::error::StartError;
+use crate::host;
 use crate::identity::IdentityStore;
 use crate::raft::types::{
     CodecError, Entry, Image, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
@@ -238,7 +239,11 @@ impl Machine {
     ) -> Result<Self, StartError> {
         let bounds = log.bounds();
         let in_snapshot = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
-        let (stored, copied) = applied::open(dir, |last| classify_copy(last, log, in_snapshot))?;
+
+        // A simulation has no copy, because sled needs threads.
+        let open_copy = || applied::open(dir, |last| classify_copy(last, log, in_snapshot));
+        let (stored, copied) = host::simulation().is_none().then(open_copy).transpose()?.unzip();
+        let copied = copied.flatten();
 
         // The first released version could purge the log before the covering snapshot was stored.
         let state_end = copied.as_ref().and_then(|copy| copy.last).max(in_snapshot);
@@ -274,8 +279,11 @@ impl Machine {
             let store = store.clone();
             Arc::new(move || store.clone_applied())
         };
-        let copy = Arc::new(applied::start(stored, dir, full_state, needs_rewrite, keep)?);
-        Ok(Self { store, snapshots, copy, owner })
+        let copy = match stored {
+            Some(stored) => applied::start(stored, dir, full_state, needs_rewrite, keep)?,
+            None => CopyWriter::abandoned(),
+        };
+        Ok(Self { store, snapshots, copy: Arc::new(copy), owner })
     }
 
     /// Returns the applied state for readers.
@@ -481,7 +489,7 @@ fn invalid_entry(id: LogId, error: &CodecError) -> io::Error {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    host::blocking(work).await?
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Machine {

@@ -7,7 +7,7 @@ mod system;
 use std::time::Duration;
 
 #[cfg(feature = "system-clock")]
-pub use self::system::{Skew, process_time, skew, thread_time, wall_ms, wall_time};
+pub use self::system::{Skew, process_time, simulate, skew, thread_time, wall_ms, wall_time};
 
 /// A time of this machine's `CLOCK_BOOTTIME`, in milliseconds. Times are comparable only within one boot of one
 /// machine.

@@ -7,6 +7,7 @@
 //! from one counter, and their difference changes only when the wall clock is set, so comparing them cannot detect such
 //! a pause. Tables with `read=confirm` do not depend on the clocks.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -53,7 +54,19 @@ pub fn wall_time() -> std::time::Duration {
     skewed_ms.map_or(real, std::time::Duration::from_millis)
 }
 
+static SIMULATED_BOOT_NS: OnceLock<fn() -> u64> = OnceLock::new();
+
+/// Replaces this process's monotonic clock with one that returns nanoseconds. Only a simulation calls this, once.
+#[doc(hidden)]
+pub fn simulate(boot_ns: fn() -> u64) {
+    SIMULATED_BOOT_NS.get_or_init(|| boot_ns);
+}
+
 fn boot_ns() -> u64 {
+    if let Some(simulated) = SIMULATED_BOOT_NS.get() {
+        return simulated();
+    }
+
     let time = clock_gettime(ClockId::Boottime);
     time.tv_sec.unsigned_abs() * 1_000_000_000 + time.tv_nsec.unsigned_abs()
 }

@@ -88,6 +88,20 @@ pub struct CopyWriter {
 pub type StateProvider = Arc<dyn Fn() -> Applied + Send + Sync>;
 
 impl CopyWriter {
+    /// Returns a writer that discards all changes.
+    #[must_use]
+    pub fn abandoned() -> Self {
+        let failed = AtomicBool::new(true);
+        let health = Health { dir: PathBuf::new(), call_started: Mutex::default(), failed };
+        let (jobs, _) = sync_channel(0);
+        Self {
+            jobs,
+            needs_rewrite: Arc::default(),
+            health: Arc::new(health),
+            thread: Mutex::default(),
+        }
+    }
+
     /// Queues the changes of an apply. Never blocks.
     pub fn enqueue(&self, delta: Delta) {
         if self.needs_rewrite.load(Ordering::Acquire) || self.health.has_failed() {

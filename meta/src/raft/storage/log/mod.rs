@@ -28,17 +28,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use stela_common::failpoint;
 use stela_common::fs::Disk;
-use stela_common::log::{Kind, Log, NewRecord, Options, Position};
+use stela_common::log::{Kind, Log, NewRecord, Options};
 use stela_meta_state::command::Batch;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::snapshot::Covered;
 use crate::error::StartError;
+use crate::host::{self, SegmentLog};
 use crate::raft::codec;
 use crate::raft::election::stall::CommitProgress;
 use crate::raft::types::{CodecError, Entry, LogId, Vote};
@@ -78,7 +78,7 @@ pub struct LogStore {
 }
 
 struct Inner {
-    log: Log,
+    log: Box<dyn SegmentLog>,
     max_batch_bytes: usize,
     tail: Mutex<Tail>,
     covered: Covered,
@@ -115,8 +115,13 @@ impl LogStore {
         on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         let options = Options { segment_bytes, ..Options::default() };
-        let (log, recovery) =
-            Log::open(disk, dir, options, on_fatal).map_err(|e| StartError::Log(e.to_string()))?;
+        let (log, recovery): (Box<dyn SegmentLog>, _) = match host::simulation() {
+            Some(simulation) => simulation.open_log(dir),
+            None => match Log::open(disk, dir, options, on_fatal) {
+                Ok((log, recovery)) => (Box::new(log), recovery),
+                Err(error) => return Err(StartError::Log(error.to_string())),
+            },
+        };
         let corrupt = |what: String| StartError::Corrupt { dir: dir.to_owned(), what };
 
         let mut tail = Tail::default();
@@ -135,12 +140,13 @@ impl LogStore {
             )));
         }
 
-        let mut walk = log.walk(Position(0));
-        loop {
-            let position = walk.position();
-            let Some(record) = walk.next() else { break };
-            tail.replay(&record, position).map_err(|e| corrupt(e.to_string()))?;
-        }
+        let mut replayed = Ok(());
+        log.visit(&mut |record, position| {
+            if replayed.is_ok() {
+                replayed = tail.replay(record, position);
+            }
+        });
+        replayed.map_err(|e| corrupt(e.to_string()))?;
         if !tail.follows_purge() {
             return Err(corrupt("its log lacks entries after the last purge".into()));
         }
@@ -258,7 +264,7 @@ impl LogStore {
     /// Returns the size of the log on disk, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.inner.log.size().bytes
+        self.inner.log.bytes()
     }
 
     /// Closes the log cleanly.
@@ -280,7 +286,7 @@ impl LogStore {
             commit_lag: 0,
             body: &body,
         };
-        self.inner.log.append(&[record]).map(drop).map_err(io::Error::other)
+        self.inner.log.append(&[record]).map(drop)
     }
 
     /// Returns whether everything appended so far is synced.
@@ -376,10 +382,10 @@ impl LogStore {
                 .collect();
             records.extend(note_record.take());
 
-            let appended = self.inner.log.append(&records).map_err(io::Error::other)?;
+            let positions = self.inner.log.append(&records)?;
             drop(records);
-            for ((entry, [body]), position) in batch.into_iter().zip(appended.positions.iter()) {
-                tail.push(entry.log_id, *position, Some((entry, body.len())));
+            for ((entry, [body]), position) in batch.into_iter().zip(positions) {
+                tail.push(entry.log_id, position, Some((entry, body.len())));
             }
         }
         Ok(())
@@ -405,9 +411,8 @@ impl LogStore {
         }
 
         let read_error = |e: String| io::Error::other(format!("entry {}: {e}", slot.id.index));
-        let record = self.inner.log.read(slot.position).map_err(|e| read_error(e.to_string()))?;
-        let entry = codec::entry_from_bytes(Bytes::copy_from_slice(record.body()))
-            .map_err(|e| read_error(e.to_string()))?;
+        let body = self.inner.log.read(slot.position).map_err(|e| read_error(e.to_string()))?;
+        let entry = codec::entry_from_bytes(body).map_err(|e| read_error(e.to_string()))?;
 
         if entry.log_id != slot.id {
             return Err(read_error(format!(

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
-use stela_common::log::parse;
+use stela_common::log::{Position, parse};
 use stela_golden as golden;
 use stela_meta_state::command::{Command, Proposal};
 use stela_types::level::Level;
@@ -38,11 +38,10 @@ async fn write(level: u32) -> String {
     log.blocking_append([entry(3, 3, EntryPayload::Blank)]).await.unwrap();
     log.purge(log_id(2, 1, 1)).await.unwrap();
     let mut text = String::new();
-    let mut walk = log.inner.log.walk(Position(0));
-    while let Some(record) = walk.next() {
+    log.inner.log.visit(&mut |record, _| {
         let name = format!("{:?}.{}.{}", record.kind, record.epoch, record.offset);
         text += &golden::line(&name, record.raw);
-    }
+    });
     text + &golden::line("checkpoint", &log.inner.tail.lock().checkpoint())
 }
 
