@@ -7,7 +7,7 @@
 //! The simulations share only the seeded random number generator. Reordering its draws changes what every seed does.
 
 pub mod placement;
-mod random;
+pub mod random;
 pub mod replication;
 pub mod sites;
 

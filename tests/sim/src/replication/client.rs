@@ -172,7 +172,7 @@ impl Client {
             self.partition_count = current.count();
         }
 
-        let row = Row { key: [context.random.next() as u8], value: context.next_id() };
+        let row = Row { key: [context.random.next_u64() as u8], value: context.next_id() };
         let is_scan = !self.is_writer && context.random.chance(400);
         self.key.pid = current.with_count(self.partition_count).partition_of(&row.key);
         self.route = if is_scan { Route::Scan(self.partition_count) } else { Route::Key(row) };

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use stela_common::clock::Millis;
+use stela_common::clock::{Millis, ms};
 use stela_meta::control::failure_detector::StreamId;
 use stela_meta::control::updates::{self, TabletUpdate};
+use stela_meta_state::state::State;
+use stela_proto::heartbeat as pb;
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Table;
@@ -20,6 +22,55 @@ impl HeartbeatStream {
     /// Returns the id of the tablet that opened the stream.
     pub(super) fn tablet_id(&self) -> TabletId {
         tablet_id_of(self.tablet.0)
+    }
+}
+
+impl ControllerMessage {
+    /// Decodes a message of the controller. The options of the partitions' tables are taken from `state`.
+    pub(super) fn decode(message: &pb::HeartbeatDown, state: &State) -> Self {
+        let tables = message.tables.iter().map(|table| {
+            let table = Table::try_from(table).expect("a definition that a tablet can read");
+            (table.tid, table.options)
+        });
+        let views = message.views.iter().filter_map(|view| {
+            let view =
+                View::try_from(view.partition.as_ref()?).expect("a view that a tablet can read");
+            Some((state.tables.get(&view.key.tid)?.options, view))
+        });
+        let addresses = message.tablets.iter();
+        let addresses =
+            addresses.map(|peer| (node_of(TabletId(peer.id)), Incarnation(peer.incarnation)));
+
+        let drains = message.drains.iter().map(|drain| {
+            (
+                PartitionKey::new(drain.tid, drain.pid),
+                Epoch(drain.epoch),
+                u64::from(drain.deadline_ms),
+            )
+        });
+        let table_drops = message.drops.iter().filter(|deletion| deletion.pid.is_none());
+        let removals = message.drops.iter().filter_map(|deletion| {
+            Some((PartitionKey::new(deletion.tid, deletion.pid?), deletion.removal))
+        });
+        let split_table = message.tables.iter().find(|table| table.tid == split::TABLE.0);
+        let preparations = message.split_preparations.iter();
+        let preparations =
+            preparations.map(|order| (PartitionKey::new(order.tid, order.pid), order.child));
+        let lease = (Millis(message.lease_sent), ms(message.lease_ms.into()));
+
+        Self {
+            controller: message.controller_epoch,
+            index: message.index,
+            tables: tables.collect(),
+            views: views.collect(),
+            drops: table_drops.map(|deletion| TableId(deletion.tid)).collect(),
+            removals: removals.collect(),
+            addresses: addresses.collect(),
+            lease: (message.lease_ms != 0).then_some(lease),
+            drains: drains.collect(),
+            partition_count: split_table.map_or(0, |table| table.partition_num),
+            preparations: preparations.collect(),
+        }
     }
 }
 
@@ -204,54 +255,21 @@ impl Nameserver {
             self.volatile.detector.on_update_sent(tablet, stream.incarnation, update.index, now);
         }
 
-        // The update is decoded here, because the simulated stream carries typed messages.
-        let tables = update.tables.iter().map(|table| {
-            let table = Table::try_from(table).expect("a definition that a tablet can read");
-            (table.tid, table.options)
-        });
-        let views = update.views.iter().filter_map(|view| {
-            let view =
-                View::try_from(view.partition.as_ref()?).expect("a view that a tablet can read");
-            Some((self.state.tables.get(&view.key.tid)?.options, view))
-        });
-        let addresses = update.tablets.iter();
-        let addresses = addresses
-            .map(|peer| (node_of(TabletId(peer.id)), Incarnation(peer.incarnation)))
-            .collect();
-        let drains = self.volatile.drains_of(tablet).into_iter();
-        let drains = drains.map(|drain| {
-            (
-                PartitionKey::new(drain.tid, drain.pid),
-                Epoch(drain.epoch),
-                u64::from(drain.deadline_ms),
-            )
-        });
-        let removals = update.drops.iter().filter_map(|deletion| {
-            Some((PartitionKey::new(deletion.tid, deletion.pid?), deletion.removal))
-        });
-        let split_table = update.tables.iter().find(|table| table.tid == split::TABLE.0);
-        let preparations = self.volatile.split_preparations_of(tablet).into_iter();
-        let preparations =
-            preparations.map(|order| (PartitionKey::new(order.tid, order.pid), order.child));
-
-        let message = ControllerMessage {
-            controller: self.controller_epoch,
+        let (lease_sent, lease_duration) = lease.unwrap_or_default();
+        let encoded = pb::HeartbeatDown {
+            controller_epoch: self.controller_epoch,
             index: update.index,
-            tables: tables.collect(),
-            views: views.collect(),
-            drops: update
-                .drops
-                .iter()
-                .filter(|deletion| deletion.pid.is_none())
-                .map(|deletion| TableId(deletion.tid))
-                .collect(),
-            removals: removals.collect(),
-            addresses,
-            lease,
-            drains: drains.collect(),
-            partition_count: split_table.map_or(0, |table| table.partition_num),
-            preparations: preparations.collect(),
+            tables: update.tables,
+            views: update.views,
+            drops: update.drops,
+            tablets: update.tablets,
+            lease_sent: lease_sent.0,
+            lease_ms: u32::try_from(lease_duration.as_millis()).unwrap_or(u32::MAX),
+            drains: self.volatile.drains_of(tablet),
+            split_preparations: self.volatile.split_preparations_of(tablet),
+            ..Default::default()
         };
+        let message = ControllerMessage::decode(&encoded, &self.state);
 
         // `Fault::OldView` delivers this message again later, possibly without the earlier one that has the definition.
         if !message.views.is_empty() {

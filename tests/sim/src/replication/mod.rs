@@ -22,6 +22,8 @@
 //! [`coverage`] counts what a batch of seeds has exercised, because a passing batch with too little coverage proves
 //! nothing. The simulation must also detect every deliberate rule violation listed in [`mistake`].
 //!
+//! The simulation of the nameservers runs the same tablets and oracles through [`external`].
+//!
 //! Any profile of level 5 can also [`split`] its table.
 //!
 //! A seed and a profile fully determine an execution. `stela-tests sim --seed N --trace` replays one and prints each
@@ -37,6 +39,7 @@ pub mod coverage;
 mod crash;
 mod directives;
 mod disk;
+pub mod external;
 mod fault;
 mod inject;
 mod invariants;

@@ -48,6 +48,8 @@ pub struct World {
     /// The members of each in-sync set, as of the last check.
     pub(super) in_sync_sets: BTreeMap<PartitionKey, Vec<usize>>,
     pub(super) former_members: FormerMembers,
+    /// The events for real nameservers, if these replace the simulated group.
+    pub(super) external_events: Option<Vec<MetaEvent>>,
 }
 
 impl World {
@@ -59,12 +61,25 @@ impl World {
         logic: MetaLogic,
         traced: bool,
     ) -> Self {
+        let mut world = Self::empty(seed, profile, make_core, logic, traced);
+        world.bootstrap();
+        world
+    }
+
+    /// Creates machines that run no process yet, and empty metadata.
+    pub(super) fn empty(
+        seed: u64,
+        profile: Profile,
+        make_core: MakeCore,
+        logic: MetaLogic,
+        traced: bool,
+    ) -> Self {
         let mut context = Context::new(seed, profile, traced);
         let machines =
             (0..profile.tablets).map(|node| Machine::new(node, &mut context, make_core)).collect();
         let nameserver = Nameserver::new(logic, &mut context);
 
-        let mut world = Self {
+        Self {
             context,
             machines,
             nameserver,
@@ -72,9 +87,8 @@ impl World {
             discarded_writes: vec![],
             in_sync_sets: BTreeMap::new(),
             former_members: FormerMembers::default(),
-        };
-        world.bootstrap();
-        world
+            external_events: None,
+        }
     }
 
     pub(super) fn bootstrap(&mut self) {
@@ -104,7 +118,12 @@ impl World {
         for node in 0..profile.tablets {
             self.handle_registered(node);
         }
+        self.start_clients_and_faults();
+    }
 
+    /// Starts the workload on the permanent table, and schedules the first fault.
+    pub(super) fn start_clients_and_faults(&mut self) {
+        let profile = self.context.profile;
         let keys: Vec<PartitionKey> = self.nameserver.state.partitions.keys().copied().collect();
         for client in 0..profile.writers + profile.readers {
             let key = keys[client % keys.len()];
@@ -259,6 +278,10 @@ impl World {
 
     /// Passes an event to the nameservers, with the results that their probes of the machines would have now.
     fn handle_meta_event(&mut self, event: MetaEvent) {
+        if let Some(events) = &mut self.external_events {
+            return events.push(event);
+        }
+
         // The events of a paused controller are deferred, while the group keeps committing.
         let paused_until = self.nameserver.paused_until;
         if paused_until > self.context.now && !matches!(event, MetaEvent::Commit(_)) {

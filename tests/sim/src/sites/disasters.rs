@@ -133,7 +133,7 @@ impl World {
 
         let is_new = self.table(target, partition).is_none();
         let repair = Repair {
-            id: self.random.next().max(1),
+            id: self.random.next_u64().max(1),
             from: ClusterId(source as u64),
             partitions: [PartitionId(0)].into(),
             is_forced: false,

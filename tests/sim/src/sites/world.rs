@@ -100,7 +100,7 @@ impl World {
 
     /// Returns the nonce of a new process.
     pub fn new_nonce(&mut self) -> Option<NonZeroU64> {
-        NonZeroU64::new(self.random.next()).filter(|_| !self.makes(Mistake::RepeatMarkers))
+        NonZeroU64::new(self.random.next_u64()).filter(|_| !self.makes(Mistake::RepeatMarkers))
     }
 
     /// Changes a cluster's metadata, and returns whether that succeeded.

@@ -1,0 +1,60 @@
+//! Reports violations, and checks Raft's invariants after every step.
+
+use std::collections::BTreeMap;
+
+use stela_meta::Group;
+
+use crate::network::Host;
+use crate::system;
+
+/// The kind of guarantee that an execution has violated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Violation {
+    /// The metadata is not linearizable, a server has failed, or an oracle of the tablets has objected.
+    Safety,
+    /// A connected majority does not commit, or does not fail a tablet over.
+    Liveness,
+    /// A fault of a minority has deposed a leader that could commit.
+    Stability,
+}
+
+/// Ends the execution with a violation.
+pub fn report(violation: Violation, description: &str) -> ! {
+    println!("{violation:?} at {} ms: {description}", system::now());
+    std::process::exit(1);
+}
+
+/// What the members have revealed about the log and the leaders.
+#[derive(Default)]
+pub struct RaftOracle {
+    /// The term of each entry that was a member's last applied one, and the checksum of the state after it.
+    applied: BTreeMap<u64, (u64, u64)>,
+    /// The leader of each term. openraft orders the votes of one term by node ID, so the ID is part of the term.
+    leaders: BTreeMap<(u64, u64), Host>,
+}
+
+impl RaftOracle {
+    pub fn check(&mut self, host: Host, group: &Group) {
+        let leadership = group.leadership();
+        let leadership = leadership.borrow();
+        if let Some(node) = group.node().filter(|_| leadership.here) {
+            self.leaders.insert((leadership.term, node.0), host);
+        }
+
+        let store = group.store();
+        let Some(last) = store.last() else { return };
+        let outcome = (last.leader_id.term, store.digest().sum);
+        if *self.applied.entry(last.index).or_insert(outcome) != outcome {
+            let index = last.index;
+            report(
+                Violation::Safety,
+                &format!("{host} has applied another entry {index} than its peers"),
+            );
+        }
+    }
+
+    /// Returns the number of leaders that were elected.
+    pub fn elections(&self) -> usize {
+        self.leaders.len()
+    }
+}

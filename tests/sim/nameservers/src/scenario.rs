@@ -1,0 +1,347 @@
+//! The course of one execution.
+//!
+//! 1. The nameservers found their group, the tablets register, and a table is created.
+//! 2. Faults hit the cluster, as the seed's [`Profile`] determines.
+//! 3. A majority is healed, while the others keep their faults and a tablet dies. After [`SETTLE_MS`], the majority
+//!    must commit a change and fail the tablet over.
+//! 4. Everything is healed, and must recover completely.
+
+use std::collections::BTreeMap;
+
+use futures::FutureExt as _;
+use futures::future::select_ok;
+use stela_meta::host::Mistake;
+use stela_sim::random::Random;
+use stela_sim::replication::external::TABLETS;
+use stela_types::clock::ms;
+use stela_types::level::Level;
+
+use crate::cluster::Cluster;
+use crate::faults::{Fault, Faults, LASTING};
+use crate::network::Host;
+use crate::oracle::{Violation, report};
+use crate::process::STEP_MS;
+use crate::system;
+
+const FORMATION_LIMIT_MS: u64 = 5_000;
+const FAULT_PHASE_MS: u64 = 8_000;
+/// The time for which a majority must have been running and connected.
+const SETTLE_MS: u64 = 3_000;
+/// The longest round trip within that majority.
+const MAX_ROUND_TRIP_MS: u64 = 300;
+/// The time in which a change must then be acknowledged. It is the nameservers' own timeout for a request.
+const COMMIT_LIMIT_MS: u64 = 5_000;
+/// The time in which a dead tablet must then be failed over.
+const FAILOVER_LIMIT_MS: u64 = 10_000;
+const RECOVERY_LIMIT_MS: u64 = 15_000;
+const WORKLOAD_CLIENTS: usize = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Profile {
+    /// Any fault hits any nameserver.
+    Mixed,
+    /// Faults hit only a minority without the leader, which must therefore keep its role.
+    Minority,
+    /// The operator changes the members during outages.
+    Membership,
+    /// A rolled-back disk and a lagging member form a majority that lacks committed entries (O20).
+    StaleMajority,
+}
+
+impl Profile {
+    fn of_seed(seed: u64) -> Self {
+        match seed % 10 {
+            0..=4 => Self::Mixed,
+            5 | 6 => Self::Minority,
+            7 | 8 => Self::Membership,
+            _ => Self::StaleMajority,
+        }
+    }
+}
+
+/// The counters and measurements of an execution, by name.
+pub type Figures = BTreeMap<String, u64>;
+
+struct Execution {
+    profile: Profile,
+    cluster: Cluster,
+    faults: Faults,
+    figures: Figures,
+}
+
+/// Runs one seed. A violation ends the process.
+pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
+    let mut random = Random::new(seed);
+    let profile = Profile::of_seed(seed);
+    let founders = if profile != Profile::StaleMajority && random.chance(400) { 5 } else { 3 };
+    let spares = usize::from(profile == Profile::Membership);
+    tracing::info!(?profile, founders, "==== seed {seed}");
+
+    let cluster = Cluster::new(random, founders, spares, mistake, is_traced);
+    let mut execution =
+        Execution { profile, cluster, faults: Faults::default(), figures: Figures::new() };
+    execution.form_cluster();
+    match profile {
+        Profile::Mixed | Profile::Membership => execution.inject_faults_anywhere(),
+        Profile::Minority => execution.check_stability(),
+        Profile::StaleMajority => execution.form_stale_majority(),
+    }
+    execution.check_liveness();
+    execution.check_recovery();
+    execution.into_figures()
+}
+
+impl Execution {
+    fn form_cluster(&mut self) {
+        let cluster = &mut self.cluster;
+        for node in 0..TABLETS {
+            cluster.tablets.start(node);
+            cluster.follow_tablet_machine(node);
+            cluster.run_until_clear(FORMATION_LIMIT_MS, |cluster| {
+                let registered = cluster.tablets.metadata().tablets.len();
+                (registered <= node).then(|| format!("tablet {node} is not registered"))
+            });
+        }
+        cluster.run_until_clear(FORMATION_LIMIT_MS, |cluster| {
+            let is_current = cluster.tablets.metadata().level == Level::KNOWN;
+            (!is_current).then(|| "the format level is not raised".to_owned())
+        });
+
+        let command = cluster.tablets.create_table_command();
+        let nameserver = &cluster.nameservers[0];
+        let group = nameserver.group().expect("no fault has hit yet");
+        let process = nameserver.process().expect("no fault has hit yet");
+        let creation = process.spawn(async move { group.propose(command, None).await });
+        let reply = cluster.complete(creation).expect("a healthy group commits").reply;
+        assert_eq!(reply.refusal(), None);
+        cluster.run_until_clear(FORMATION_LIMIT_MS, |cluster| cluster.tablets.recovery_blocker());
+
+        cluster.tablets.start_workload(self.profile != Profile::StaleMajority);
+        for _ in 0..WORKLOAD_CLIENTS {
+            let client = cluster.new_client();
+            cluster.clients.spawn(client.run_workload());
+        }
+        for host in cluster.hosts() {
+            self.faults.inject(cluster, Fault::TakeImage, host, 0);
+        }
+    }
+
+    /// Picks the delay of the healthy links. Most groups are close together.
+    fn pick_base_delay(&mut self) {
+        let random = &mut self.cluster.random;
+        let max_delay_ms = MAX_ROUND_TRIP_MS / 2 - STEP_MS;
+        self.faults.base_delay_ms = match random.below(10) {
+            0 => max_delay_ms,
+            1..=3 => random.below(max_delay_ms),
+            _ => 0,
+        };
+    }
+
+    fn run_for(&mut self, duration_ms: u64) {
+        for _ in 0..duration_ms.div_ceil(STEP_MS) {
+            self.faults.step(&self.cluster);
+            self.cluster.step();
+        }
+    }
+
+    /// Injects faults for the length of the fault phase. Half of them hit the leader, if it is among the `victims`.
+    fn inject_random_faults(&mut self, faults: &[Fault], victims: &[Host]) {
+        let end = system::now() + FAULT_PHASE_MS;
+        let max_interval_ms = self.cluster.random.between(300, 2500);
+        while system::now() < end {
+            let leader = self.cluster.leader().map(|(host, _)| host);
+            let random = &mut self.cluster.random;
+            let fault = faults[random.index(faults.len())];
+            let leader = leader.filter(|leader| victims.contains(leader) && random.chance(500));
+            let victim = leader.unwrap_or_else(|| victims[random.index(victims.len())]);
+            let max_duration_ms = if random.chance(500) { 500 } else { 5000 };
+            let duration_ms = random.between(50, max_duration_ms);
+            let interval_ms = random.below(max_interval_ms);
+
+            self.faults.inject(&mut self.cluster, fault, victim, duration_ms);
+            self.run_for(interval_ms);
+        }
+    }
+
+    fn inject_faults_anywhere(&mut self) {
+        let hosts = self.cluster.hosts();
+        self.pick_base_delay();
+        self.faults.heal(&mut self.cluster, &hosts);
+
+        let special_faults = match self.profile {
+            Profile::Membership => &[Fault::ChangeMembers; 15],
+            _ => Fault::DATA_LOSSES,
+        };
+        let faults = [Fault::OUTAGES, special_faults, &[Fault::TransferLeadership]].concat();
+        self.inject_random_faults(&faults, &hosts);
+    }
+
+    fn check_stability(&mut self) {
+        let hosts = self.cluster.hosts();
+        self.pick_base_delay();
+        self.faults.heal(&mut self.cluster, &hosts);
+
+        let (leader, term) = self.cluster.leader().expect("the group has just committed");
+        let elections = self.cluster.oracle.elections();
+        let mut minority = hosts;
+        minority.retain(|host| *host != leader);
+        while minority.len() > self.cluster.founders / 2 {
+            minority.swap_remove(self.cluster.random.index(minority.len()));
+        }
+
+        // A member that returns is the most likely one to disrupt the leader.
+        self.inject_random_faults(&[Fault::OUTAGES, Fault::DATA_LOSSES].concat(), &minority);
+        let hosts = self.cluster.hosts();
+        self.faults.heal(&mut self.cluster, &hosts);
+        self.run_for(SETTLE_MS);
+
+        if self.cluster.leader() != Some((leader, term))
+            || self.cluster.oracle.elections() > elections
+        {
+            report(
+                Violation::Stability,
+                &format!("{leader} has lost its leadership of term {term}"),
+            );
+        }
+    }
+
+    /// Lets the leader commit with one follower, and then loses both the leader and that follower's recent entries. Only
+    /// the tablets can tell the remaining majority that it must wait for the leader.
+    fn form_stale_majority(&mut self) {
+        let (leader, _) = self.cluster.leader().expect("the group has just committed");
+        let rolled_back = Host((leader.0 + 1 + self.cluster.random.index(2)) % 3);
+        let lagging = Host(3 - leader.0 - rolled_back.0);
+        let image = self.cluster.nameservers[rolled_back.0].disk().image();
+
+        let outages = [Fault::Kill, Fault::PowerCut, Fault::Pause, Fault::Isolate];
+        let outage = outages[self.cluster.random.index(outages.len())];
+        let lag_ms = self.cluster.random.between(500, 2000);
+        self.faults.inject(&mut self.cluster, outage, lagging, LASTING);
+        self.run_for(lag_ms);
+
+        self.cluster.run_until_clear(FAULT_PHASE_MS, |cluster| {
+            let length = cluster.nameservers[leader.0].disk().written().length;
+            let is_known = (0..TABLETS).all(|node| cluster.tablets.known_index(node) + 1 >= length);
+            (!is_known).then(|| "the tablets do not learn of the last entry".to_owned())
+        });
+        self.faults.inject(&mut self.cluster, Fault::PowerCut, leader, LASTING);
+        self.cluster.nameservers[rolled_back.0].restore(image);
+        self.faults.heal(&mut self.cluster, &[rolled_back, lagging]);
+        self.run_for(FAULT_PHASE_MS / 2);
+    }
+
+    /// Picks the nameservers that keep their faults. The others are a majority of intact voters.
+    fn pick_minority(&mut self) -> Vec<Host> {
+        if matches!(self.profile, Profile::Membership | Profile::StaleMajority) {
+            return Vec::new();
+        }
+
+        let leader = self.cluster.leader().map(|(host, _)| host);
+        let random = &mut self.cluster.random;
+        let mut candidates = Vec::from_iter(self.faults.damaged_host());
+        candidates.extend(leader.filter(|_| random.chance(800)));
+        candidates.extend((0..3).map(|_| Host(random.index(self.cluster.founders))));
+
+        let mut minority = Vec::new();
+        for host in candidates {
+            if minority.len() < self.cluster.founders / 2 && !minority.contains(&host) {
+                minority.push(host);
+            }
+        }
+        minority
+    }
+
+    fn check_liveness(&mut self) {
+        let minority = self.pick_minority();
+        let mut majority = self.cluster.hosts();
+        majority.retain(|host| !minority.contains(host));
+
+        self.pick_base_delay();
+        self.faults.heal(&mut self.cluster, &majority);
+        self.cluster.tablets.heal();
+        for victim in minority {
+            let fault = Fault::OUTAGES[self.cluster.random.index(Fault::OUTAGES.len())];
+            self.faults.inject(&mut self.cluster, fault, victim, LASTING);
+        }
+
+        let death_delay_ms = self.cluster.random.below(SETTLE_MS / STEP_MS) * STEP_MS;
+        self.cluster.run_for(death_delay_ms);
+        let dead_tablet = self.cluster.tablets.fail_leader();
+        self.cluster.follow_tablet_machine(dead_tablet);
+        self.cluster.run_for(SETTLE_MS - death_delay_ms);
+
+        let settled_at = system::now();
+        self.commit_change();
+        self.figures.insert("commit ms".into(), system::now() - settled_at);
+
+        let remaining_ms = FAILOVER_LIMIT_MS.saturating_sub(system::now() - settled_at);
+        self.cluster
+            .run_until_clear(remaining_ms, |cluster| cluster.tablets.failover_blocker(dead_tablet));
+        self.figures.insert("failover ms".into(), system::now() - settled_at);
+    }
+
+    /// Sends one change to each nameserver, without retrying it, and waits for the first acknowledgment. A member of the
+    /// majority may be cut off from a leader that commits through the others.
+    fn commit_change(&mut self) {
+        tracing::info!("==== a change must commit");
+        let mut writes = Vec::new();
+        for host in self.cluster.hosts() {
+            let write = self.cluster.new_client().write_once(host, ms(COMMIT_LIMIT_MS));
+            writes.push(write.map(|is_done| is_done.then_some(()).ok_or(())).boxed());
+        }
+
+        let first_success = self.cluster.clients.spawn(select_ok(writes));
+        if self.cluster.complete(first_success).is_err() {
+            report(Violation::Liveness, "no nameserver has committed a change");
+        }
+    }
+
+    fn check_recovery(&mut self) {
+        let hosts = self.cluster.hosts();
+        self.faults.base_delay_ms = 0;
+        self.faults.heal(&mut self.cluster, &hosts);
+        self.cluster.tablets.heal();
+
+        let committed = self.cluster.most_advanced().map_or(0, |group| group.store().applied());
+        self.cluster.run_until_clear(RECOVERY_LIMIT_MS, |cluster| {
+            let lagging = cluster.nameservers.iter().find(|nameserver| {
+                nameserver.group().is_none_or(|group| group.store().applied() < committed)
+            });
+            let lagging =
+                lagging.map(|nameserver| format!("{} has not caught up", nameserver.host));
+            lagging.or_else(|| cluster.tablets.recovery_blocker())
+        });
+
+        // The last listing shows that no acknowledged change is lost.
+        let mut client = self.cluster.new_client();
+        let read = self.cluster.clients.spawn(async move {
+            for host in hosts {
+                if client.read(host).await {
+                    return true;
+                }
+            }
+            false
+        });
+        if !self.cluster.complete(read) {
+            report(Violation::Liveness, "no nameserver of the recovered group answers a read");
+        }
+    }
+
+    fn into_figures(self) -> Figures {
+        let mut figures = self.figures;
+        let history = self.cluster.history.lock();
+        figures.insert("acknowledged changes".into(), history.acknowledged_writes);
+        figures.insert("listings".into(), history.reads);
+        figures.insert("acknowledged rows".into(), self.cluster.tablets.acknowledged_writes());
+        figures.insert("elections".into(), self.cluster.oracle.elections() as u64);
+        figures.insert("simulated ms".into(), system::now());
+        for (fault, count) in &self.faults.counts {
+            figures.insert(format!("fault {fault:?}"), *count);
+        }
+        drop(history);
+
+        // Shutting the runtimes down would only take time.
+        std::mem::forget(self.cluster);
+        figures
+    }
+}
