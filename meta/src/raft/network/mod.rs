@@ -170,7 +170,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _: RPCOption,
     ) -> Result<AppendResult, RpcError> {
         let mut message = codec::append(self.identity(), &rpc, self.network.level());
-        message.stalled = self.lane == Lane::Heartbeats
+        message.stalled = rpc.entries.is_empty()
             && self.network.node.upgrade().is_some_and(|node| node.is_stalled());
 
         let reply = reply_to(self.client()?.append_entries(message)).await?;
