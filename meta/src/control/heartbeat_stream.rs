@@ -603,7 +603,7 @@ impl HeartbeatSession {
 impl Control {
     /// Builds the final message of a stream, which carries the error and a leader hint.
     fn closing_message(&self, refusal: &Refusal) -> pb::HeartbeatDown {
-        let hint = self.group.leadership().borrow().leader.clone().unwrap_or_default();
+        let hint = self.group.leader_hint();
         pb::HeartbeatDown { status: wire::refused(refusal), hint, ..Default::default() }
     }
 

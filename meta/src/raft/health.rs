@@ -64,6 +64,14 @@ impl RaftNode {
         }
     }
 
+    /// Returns the address to which callers should turn, or an empty string if they must search for the leader. A leader
+    /// without a quorum does not name itself, because a tablet would never try another nameserver.
+    #[must_use]
+    pub fn leader_hint(&self) -> String {
+        let leader = self.leadership().borrow().leader.clone();
+        leader.filter(|_| self.has_majority()).unwrap_or_default()
+    }
+
     /// Returns the time since a quorum last acknowledged this leader or, if its entries are stalled, since it last
     /// committed one. Returns `None` if this nameserver is not the leader.
     pub(super) fn time_without_quorum(&self) -> Option<Duration> {

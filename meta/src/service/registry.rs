@@ -38,10 +38,6 @@ impl RegistryService {
         Self { group, control }
     }
 
-    fn leader(&self) -> String {
-        self.group.leadership().borrow().leader.clone().unwrap_or_default()
-    }
-
     /// Validates and commits a registration. Returns the tablet's ID and the index of the entry.
     async fn register_tablet(
         &self,
@@ -189,7 +185,7 @@ impl RegistryService {
     fn unknown_verdict(&self, refusal: &Refusal) -> pb::ChangeInSyncReply {
         pb::ChangeInSyncReply {
             verdict: pb::Verdict::Unknown as i32,
-            hint: self.leader(),
+            hint: self.group.leader_hint(),
             msg: refusal.text.clone(),
             ..Default::default()
         }
@@ -247,7 +243,7 @@ impl Registry for RegistryService {
                 tracing::debug!(endpoint, %refusal, "registration refused");
                 pb::RegisterReply {
                     status: wire::refused(&refusal),
-                    leader: self.leader(),
+                    leader: self.group.leader_hint(),
                     ..Default::default()
                 }
             }

@@ -267,7 +267,7 @@ impl Control {
                 site: self.describe_for(from),
             },
             Err(refusal) => {
-                let leader = self.group.leadership().borrow().leader.clone().unwrap_or_default();
+                let leader = self.group.leader_hint();
                 pb::ExchangeReply { status: wire::refused(&refusal), leader, site: None }
             }
         }
