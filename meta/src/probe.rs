@@ -39,21 +39,37 @@ pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
 
 /// Like [`probe`], but also describes the problem with TLS if that has made the probe fail.
 pub async fn diagnose(endpoint: &str, incarnation: Incarnation) -> (ProbeResult, Option<String>) {
+    match identify(endpoint).await {
+        Ok(responder) if responder == incarnation => (ProbeResult::Alive, None),
+        Ok(_) | Err(NoResponse::Refused) => (ProbeResult::Gone, None),
+        Err(NoResponse::Other(problem)) => (ProbeResult::Inconclusive, problem),
+    }
+}
+
+/// The reason why no tablet has responded to a probe.
+enum NoResponse {
+    Refused,
+    /// A timeout or another failure, with the problem with TLS if that is its cause.
+    Other(Option<String>),
+}
+
+async fn identify(endpoint: &str) -> Result<Incarnation, NoResponse> {
     match secure::timeout(endpoint, CONNECT_TIMEOUT, secure::check_port(endpoint)).await {
         Ok(Ok(())) => {}
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
-            return (ProbeResult::Gone, None);
+            return Err(NoResponse::Refused);
         }
-        Ok(Err(_)) | Err(_) => return (ProbeResult::Inconclusive, None),
+        Ok(Err(_)) | Err(_) => return Err(NoResponse::Other(None)),
     }
 
     // The port is open, but another process may have taken it over.
-    match secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_incarnation(endpoint)).await {
-        Ok(Ok(responder)) if responder == incarnation => (ProbeResult::Alive, None),
-        Ok(Ok(_)) => (ProbeResult::Gone, None),
-        Ok(Err(problem)) => (ProbeResult::Inconclusive, problem),
-        Err(_) => (ProbeResult::Inconclusive, None),
-    }
+    let reply = secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_incarnation(endpoint)).await;
+    reply.unwrap_or(Err(None)).map_err(NoResponse::Other)
+}
+
+/// Returns the incarnation of the tablet that responds at `endpoint`, if there is one.
+pub async fn responder(endpoint: &str) -> Option<Incarnation> {
+    identify(endpoint).await.ok()
 }
 
 /// Deduplicates concurrent probes, because every partition of a lost tablet triggers one.

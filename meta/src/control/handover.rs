@@ -7,10 +7,11 @@
 //! * A nameserver that keeps handing over waits longer each time, because a tablet that answers probes may have another
 //!   reason for sending no heartbeats.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use stela_common::clock::Millis;
 use stela_types::backoff::Backoff;
 use stela_types::ids::TabletId;
@@ -96,12 +97,13 @@ async fn better_connected_peer(
     silent: &BTreeSet<TabletId>,
 ) -> Option<String> {
     let group = &control.group;
-    let (reached_here, peers) =
-        tokio::join!(group.probe_tablets(silent, usize::MAX), group.reached_by_each_peer(silent));
+    let probes = group.probe_tablets(silent).collect::<BTreeMap<TabletId, bool>>();
+    let (mut responders, peers) = tokio::join!(probes, group.reached_by_each_peer(silent));
 
-    // If most tablets are silent, this nameserver's successful probes do not count. A firewall that blocks only the
-    // connections that tablets open is then likelier than a fault in all of them.
-    let reached_here = if silent.len() > heard.len() { BTreeSet::new() } else { reached_here };
+    // If most tablets are silent although they are registered, this nameserver's probes of them do not count. A firewall
+    // that blocks only the connections that tablets open is then likelier than a fault in all of them.
+    responders.retain(|_, is_registered| !*is_registered || silent.len() <= heard.len());
+    let reached_here: BTreeSet<TabletId> = responders.into_keys().collect();
     if peers.iter().all(|(_, reached)| reached.is_subset(&reached_here)) {
         return None;
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt as _;
 use openraft::raft::AppendError;
 use stela_meta_state::command::Proposal;
 use stela_proto::raft as pb;
@@ -225,8 +226,13 @@ impl Raft for Service {
 
         let requested_tablets = request.tablets.iter().copied().map(TabletId).collect();
         let limit = if request.lists_all { usize::MAX } else { 1 };
-        let reached = self.node.probe_tablets(&requested_tablets, limit).await;
-        let tablets: Vec<u32> = reached.into_iter().map(|tablet| tablet.0).collect();
+
+        // A restarted tablet no longer delays a failover (R19), but needs a leader at which it can register (R19b).
+        let counts = |(tablet, is_registered): (TabletId, bool)| {
+            std::future::ready((is_registered || request.lists_all).then_some(tablet.0))
+        };
+        let reached = self.node.probe_tablets(&requested_tablets).filter_map(counts);
+        let tablets: Vec<u32> = reached.take(limit).collect().await;
         Ok(Response::new(pb::ReachReply { reached: !tablets.is_empty(), tablets }))
     }
 

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::stream::{self, FuturesUnordered};
+use futures::stream::{self, FuturesUnordered, Stream};
 use stela_proto::raft as pb;
 use stela_types::ids::{Incarnation, TabletId};
 use tonic::Request;
 
 use super::channels::Lane;
-use crate::probe::{ProbeResult, probe};
+use crate::probe::responder;
 use crate::raft::node::RaftNode;
 
 /// The timeout of a `Reach` request on a local network.
@@ -73,23 +73,22 @@ impl RaftNode {
         self.peers().into_iter().map(send_request).collect()
     }
 
-    /// Returns the first `limit` of these tablets that answer a probe from this nameserver.
-    pub async fn probe_tablets(
+    /// Probes these tablets from this nameserver. Yields each one at whose address a tablet responds, and whether that is
+    /// the registered incarnation.
+    pub fn probe_tablets(
         &self,
         tablets: &BTreeSet<TabletId>,
-        limit: usize,
-    ) -> BTreeSet<TabletId> {
+    ) -> impl Stream<Item = (TabletId, bool)> + use<> {
         let targets: Vec<(TabletId, String, Incarnation)> = self.store().read(|state| {
             let targets = tablets.iter().filter_map(|id| Some((*id, state.tablets.get(id)?)));
             targets.map(|(id, tablet)| (id, tablet.endpoint.clone(), tablet.incarnation)).collect()
         });
 
-        let probes = targets.into_iter().map(|(id, endpoint, incarnation)| async move {
-            let timeout = self.channels().scale_timeout(PROBE_TIMEOUT);
-            let result = tokio::time::timeout(timeout, probe(&endpoint, incarnation)).await;
-            (result == Ok(ProbeResult::Alive)).then_some(id)
+        let timeout = self.channels().scale_timeout(PROBE_TIMEOUT);
+        let probes = targets.into_iter().map(move |(id, endpoint, registered)| async move {
+            let responder = tokio::time::timeout(timeout, responder(&endpoint)).await.ok()??;
+            Some((id, responder == registered))
         });
-        let results = stream::iter(probes).buffer_unordered(MAX_CONCURRENT_PROBES);
-        results.filter_map(std::future::ready).take(limit).collect().await
+        stream::iter(probes).buffer_unordered(MAX_CONCURRENT_PROBES).filter_map(std::future::ready)
     }
 }
