@@ -55,7 +55,7 @@ struct TabletReport {
 
 /// The evidence that witnesses have provided about the group's log.
 #[derive(Default, Debug)]
-pub(in crate::raft) struct WitnessEvidence {
+struct WitnessEvidence {
     /// The reports of the other nameservers, by directory UUID.
     members: BTreeMap<String, PeerLogReport>,
     /// The directory UUIDs of the nameservers that responded in the last round.
@@ -72,18 +72,18 @@ pub(in crate::raft) struct WitnessEvidence {
 
 /// The inputs of the eligibility check other than the witnesses' evidence.
 #[derive(Clone, Default, Debug)]
-pub(in crate::raft) struct ElectionContext {
+struct ElectionContext {
     /// The time since the process started.
-    pub(in crate::raft) uptime: Duration,
+    uptime: Duration,
     /// The other voters.
-    pub(in crate::raft) voters: Vec<Peer>,
+    voters: Vec<Peer>,
     /// Whether the cluster has healthy tablets.
-    pub(in crate::raft) has_tablets: bool,
+    has_tablets: bool,
 }
 
 /// The reason why a candidate must not be elected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::raft) enum Objection {
+enum Objection {
     /// More witnesses may still respond, or another nameserver has a longer log.
     TooEarly,
     /// The candidate lacks the committed entry with this index. The string is the witness's directory UUID or tablet
@@ -93,23 +93,14 @@ pub(in crate::raft) enum Objection {
 
 impl WitnessEvidence {
     /// Records the commit index and log end that a nameserver reported.
-    pub(in crate::raft) fn record_peer(
-        &mut self,
-        dir_uuid: &str,
-        committed: Option<LogId>,
-        last: Option<LogId>,
-    ) {
+    fn record_peer(&mut self, dir_uuid: &str, committed: Option<LogId>, last: Option<LogId>) {
         let report = self.members.entry(dir_uuid.to_owned()).or_default();
         report.committed = report.committed.max(committed);
         report.last = last;
     }
 
     /// Records which nameservers responded in the last round, and which of them reported a leader.
-    pub(in crate::raft) fn record_round(
-        &mut self,
-        responding: BTreeSet<String>,
-        reporting_leader: BTreeSet<String>,
-    ) {
+    fn record_round(&mut self, responding: BTreeSet<String>, reporting_leader: BTreeSet<String>) {
         self.responding = responding;
         self.reporting_leader = reporting_leader;
     }
@@ -127,7 +118,7 @@ impl WitnessEvidence {
 
     /// Records that a tablet has received decisions up to this term and index. 0 means that it has received none, or
     /// that its version does not report the term.
-    pub(in crate::raft) fn record_tablet(&mut self, term: u64, index: u64, endpoint: &str) {
+    fn record_tablet(&mut self, term: u64, index: u64, endpoint: &str) {
         if self.leader_seen || index == 0 {
             return;
         }
@@ -142,7 +133,7 @@ impl WitnessEvidence {
     }
 
     /// Records a message from the leader with this directory, and its commit index.
-    pub(in crate::raft) fn record_leader(&mut self, dir_uuid: &str, committed: Option<LogId>) {
+    fn record_leader(&mut self, dir_uuid: &str, committed: Option<LogId>) {
         self.leader_seen = true;
         if self.members.get(dir_uuid).is_none_or(|report| report.committed < committed) {
             self.members.entry(dir_uuid.to_owned()).or_default().committed = committed;
@@ -150,11 +141,7 @@ impl WitnessEvidence {
     }
 
     /// Returns the reason why a candidate whose log ends with `last` must not be elected, if there is one.
-    pub(in crate::raft) fn objection(
-        &self,
-        last: Option<LogId>,
-        context: &ElectionContext,
-    ) -> Option<Objection> {
+    fn objection(&self, last: Option<LogId>, context: &ElectionContext) -> Option<Objection> {
         if let Some((index, witness)) = self.missing_entry(last) {
             return Some(Objection::MissingEntry(index, witness.clone()));
         }

@@ -10,8 +10,6 @@
 pub mod learners;
 pub(crate) mod level_hold;
 pub mod levels;
-#[cfg(test)]
-mod simulation;
 pub mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -81,7 +81,7 @@ impl MembershipChange {
 
 /// The reason why a membership change is rejected.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
-pub(in crate::raft) enum ChangeError {
+enum ChangeError {
     #[error("{0} votes already")]
     AlreadyVoter(String),
     #[error(
@@ -139,7 +139,7 @@ fn resolve_members(members: &[MemberStatus], name: &str) -> BTreeSet<u64> {
 }
 
 /// Validates a change and returns the resulting voters.
-pub(in crate::raft) fn voters_after(
+fn voters_after(
     members: &[MemberStatus],
     change: &MembershipChange,
 ) -> Result<BTreeSet<u64>, ChangeError> {
@@ -171,7 +171,7 @@ pub(in crate::raft) fn voters_after(
 
 /// Returns the voters after replacing an unresponsive voter with a caught-up learner at the same address, if there is
 /// such a pair.
-pub(in crate::raft) fn voters_after_rejoin(members: &[MemberStatus]) -> Option<BTreeSet<u64>> {
+fn voters_after_rejoin(members: &[MemberStatus]) -> Option<BTreeSet<u64>> {
     let voters = || members.iter().filter(|member| member.voter);
     for learner in members.iter().filter(|member| !member.voter && member.has_caught_up()) {
         let replaced =

@@ -279,7 +279,7 @@ fn discovered_endpoints(
 }
 
 /// Returns the address of another process with the same directory, if that is the address known to the group.
-pub(crate) fn replaced_at(answers: &PeerReplies, dir_uuid: &str) -> Option<String> {
+fn replaced_at(answers: &PeerReplies, dir_uuid: &str) -> Option<String> {
     let recorded_endpoints: BTreeSet<&str> =
         answers.values().flatten().map(|answer| answer.known_at.as_str()).collect();
     let duplicates = answers
