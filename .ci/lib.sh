@@ -123,7 +123,7 @@ with_clippy() {
 
 build_debug() { with_clippy cargo build --workspace --lib --bins --tests --bench '*' --locked; }
 
-build_release() { cargo build --release --locked -p stela-tests -p stela; }
+build_release() { cargo build --release --locked -p stela-tests -p stela -p stela-nameserver-sim; }
 
 # cargo_sql COMMAND [ARGUMENT...]: runs Cargo in the workspace of stela-sql.
 cargo_sql() { cargo "$1" --manifest-path cli/sql/Cargo.toml --target-dir target/sql --locked "${@:2}"; }

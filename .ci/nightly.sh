@@ -46,6 +46,11 @@ standby_simulation() {
     target/release/stela-tests standby-sim
 }
 
+nameserver_simulation() {
+    build_release
+    in_memory target/release/stela-nameserver-sim --seeds 20000
+}
+
 planning_time() {
     build_release
     target/release/stela-tests placement --benchmark
@@ -152,8 +157,8 @@ workflow_lint() {
 all_parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
     package_build long_storage_tests fuzzing replication_simulation placement_simulation split_simulation
-    standby_simulation planning_time cpu_regression earlier_upgrades speed_drills failover_drills detection_drills
-    correctness_drills
+    standby_simulation nameserver_simulation planning_time cpu_regression earlier_upgrades speed_drills failover_drills
+    detection_drills correctness_drills
 )
 for name; do
     [[ $name != *' '* && " ${all_parts[*]} " = *" $name "* ]] ||

@@ -21,6 +21,8 @@ jobs:
             parts: long_package_test long_image_test package_build
           - name: simulations
             parts: replication_simulation placement_simulation split_simulation standby_simulation planning_time
+          - name: nameservers
+            parts: nameserver_simulation
           - name: speed
             parts: cpu_regression speed_drills
           - name: drills

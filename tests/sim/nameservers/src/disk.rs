@@ -1,6 +1,7 @@
 //! The disk of a nameserver. The Raft log is kept in memory, where a power cut can lose its unsynced batches. The
 //! identity and the snapshot are real files.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -64,7 +65,7 @@ pub enum Speed {
 #[derive(Clone, Default)]
 pub struct Image {
     batches: Batches,
-    files: Vec<(PathBuf, Vec<u8>)>,
+    files: Vec<(OsString, Vec<u8>)>,
     has_log: bool,
 }
 
@@ -115,7 +116,9 @@ impl Disk {
 
     pub fn image(&self) -> Image {
         let paths = fs::read_dir(&self.dir).unwrap_or_default();
-        let files = paths.into_iter().filter_map(|path| Some((path.clone(), fs::read(path).ok()?)));
+        let files = paths
+            .into_iter()
+            .filter_map(|path| Some((path.file_name()?.to_owned(), fs::read(&path).ok()?)));
         let has_log = fs::exists(self.dir.join(LOG));
         Image { batches: self.batches.lock().clone(), files: files.collect(), has_log }
     }
@@ -129,8 +132,8 @@ impl Disk {
 
         let deepest_dir = if image.has_log { self.dir.join(LOG) } else { self.dir.clone() };
         fs::create_dir_all(&real, &deepest_dir).expect("the directory can be created");
-        for (path, bytes) in image.files {
-            fs::write(path, bytes).expect("the file can be written");
+        for (name, bytes) in image.files {
+            fs::write(self.dir.join(name), bytes).expect("the file can be written");
         }
         *self.batches.lock() = image.batches;
     }

@@ -10,6 +10,7 @@ use stela_sim::replication::external::TABLETS;
 
 use crate::cluster::Cluster;
 use crate::disk::{Image, Speed};
+use crate::nameserver::Stutter;
 use crate::network::{Host, Link, network};
 use crate::system;
 
@@ -23,6 +24,10 @@ pub enum Fault {
     /// The process shuts down cleanly, after transferring its leadership.
     Stop,
     Pause,
+    /// The process pauses again and again.
+    Stutter,
+    /// All nameservers stutter.
+    Overload,
     /// The nameserver reaches no other server.
     Isolate,
     /// The nameserver reaches no other nameserver.
@@ -47,6 +52,8 @@ pub enum Fault {
     /// An image of the disk is taken, to which [`RollBack`](Self::RollBack) can return.
     TakeImage,
     RollBack,
+    /// The nameserver and another one restart, each at the other's address.
+    ExchangeAddresses,
     /// The operator promotes, removes or replaces a member.
     ChangeMembers,
     TransferLeadership,
@@ -60,7 +67,7 @@ impl Fault {
         Self::Stop,
         Self::Pause,
         Self::Pause,
-        Self::Pause,
+        Self::Stutter,
         Self::Isolate,
         Self::CutFromPeers,
         Self::Cut,
@@ -134,6 +141,7 @@ impl Faults {
         for host in healthy {
             let nameserver = &mut cluster.nameservers[host.0];
             nameserver.paused_until = 0;
+            nameserver.stutter = Stutter::default();
             nameserver.starts_at = 0;
             nameserver.disk().set_speed(Speed::Healthy);
 
@@ -165,6 +173,15 @@ impl Faults {
                 cluster.nameservers[victim.0].starts_at = end;
             }
             Fault::Pause => cluster.nameservers[victim.0].paused_until = end,
+            Fault::Stutter | Fault::Overload => {
+                for nameserver in &mut cluster.nameservers {
+                    if nameserver.host == victim || fault == Fault::Overload {
+                        let pause_ms = cluster.random.between(50, 900);
+                        nameserver.stutter = Stutter { until: end, pause_ms };
+                        tracing::info!(pause_ms, "{} stutters", nameserver.host);
+                    }
+                }
+            }
             Fault::SlowDisk | Fault::HungDisk => {
                 let slow = Speed::Slow(cluster.random.between(20, 800));
                 let speed = if fault == Fault::SlowDisk { slow } else { Speed::Hung };
@@ -175,6 +192,7 @@ impl Faults {
             Fault::TakeImage => {
                 self.images.insert(victim, cluster.nameservers[victim.0].disk().image());
             }
+            Fault::ExchangeAddresses => exchange_addresses(cluster, victim, end),
             Fault::ChangeMembers | Fault::TransferLeadership => {
                 request_change(cluster, fault, victim);
             }
@@ -264,6 +282,20 @@ fn impair_routes(cluster: &mut Cluster, fault: Fault, victim: Host) -> Vec<(Host
         tracing::info!("{from} -> {to}: {link:?}");
     }
     routes
+}
+
+/// Swaps the disks of `victim` and a random nameserver, and restarts both at `restart_at`.
+fn exchange_addresses(cluster: &mut Cluster, victim: Host, restart_at: u64) {
+    let other = Host(cluster.random.index(cluster.nameservers.len()));
+    tracing::info!("{victim} and {other} exchange their disks");
+
+    let images = [other, victim].map(|host| cluster.nameservers[host.0].disk().image());
+    for (host, image) in [victim, other].into_iter().zip(images) {
+        let nameserver = &mut cluster.nameservers[host.0];
+        nameserver.kill();
+        nameserver.disk().restore(image);
+        nameserver.starts_at = restart_at;
+    }
 }
 
 /// Lets the operator request a change that concerns `member`. The operator keeps at least three voters.

@@ -25,6 +25,7 @@ mod system;
 mod tablet;
 mod trace;
 
+use std::ops::Range;
 use std::process::{Command, ExitCode};
 
 use clap::Parser;
@@ -64,6 +65,9 @@ struct Arguments {
     /// Plants a mistake in the nameservers, and stops at the first seed that detects it.
     #[arg(long, value_parser = MISTAKES.iter().map(|(name, _)| *name).collect::<Vec<_>>())]
     mistake: Option<String>,
+    /// Plants each mistake in turn. The exit status is 1 unless all are detected.
+    #[arg(long, conflicts_with_all = ["seed", "mistake"])]
+    mistakes: bool,
 }
 
 fn main() -> ExitCode {
@@ -79,10 +83,30 @@ fn main() -> ExitCode {
     }
 
     let seeds = arguments.from..arguments.from.saturating_add(arguments.seeds);
+    if arguments.mistakes {
+        return find_mistakes(&seeds);
+    }
+
     let mistake = Vec::from_iter(arguments.mistake.map(|name| format!("--mistake={name}")));
     let mut summary = batch::run(seeds, &mistake, !mistake.is_empty());
     summary.print();
     if summary.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn find_mistakes(seeds: &Range<u64>) -> ExitCode {
+    let mut status = ExitCode::SUCCESS;
+    for (name, _) in MISTAKES {
+        println!("with {name}:");
+        let summary = batch::run(seeds.clone(), &[format!("--mistake={name}")], true);
+
+        // A seed that also fails without the mistake proves nothing.
+        let passes = |seed: &u64| batch::run(*seed..seed + 1, &[], false).violations.is_empty();
+        if !summary.violations.keys().any(passes) {
+            println!("no seed detects this mistake");
+            status = ExitCode::FAILURE;
+        }
+    }
+    status
 }
 
 fn run_seed(seed: u64, arguments: &Arguments) {

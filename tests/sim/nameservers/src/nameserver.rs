@@ -1,6 +1,7 @@
 //! The machine of a nameserver, which runs the real server with its default timing.
 
 use std::any::Any;
+use std::cmp::Reverse;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
@@ -24,10 +25,11 @@ use crate::{socket, system};
 /// The name of the simulated cluster.
 pub const CLUSTER: &str = "simulation";
 
-/// With [`Mistake::AdaptiveTimeout`], a pause of at least this length multiplies the election timeout.
-const ADAPTIVE_PAUSE_MS: u64 = 250;
-const ADAPTIVE_FACTOR: u64 = 4;
-const MAX_ADAPTIVE_TIMEOUT_MS: u64 = 60_000;
+/// With [`Mistake::AdaptiveTimeout`], the election timeout is a multiple of the second longest pause, as in version 0.5.
+const ADAPTIVE_FACTOR: u64 = 8;
+const MAX_ADAPTIVE_TIMEOUT_MS: u64 = 5_000;
+/// The time for which a stuttering process runs between two pauses.
+const STUTTER_RUN_MS: u64 = 100;
 
 /// The part of a machine that its process reaches through [`Simulation`].
 pub struct Hardware {
@@ -39,7 +41,8 @@ pub struct Hardware {
 /// The election timeout of a nameserver that makes [`Mistake::AdaptiveTimeout`].
 #[derive(Default)]
 struct AdaptiveTimeout {
-    timeout_ms: u64,
+    /// The pauses of the process, longest first.
+    pauses_ms: Vec<u64>,
     last_leader_at: u64,
 }
 
@@ -53,7 +56,8 @@ impl Hardware {
         if self.group().is_some_and(|group| group.leadership().borrow().leader.is_some()) {
             adaptive.last_leader_at = system::now();
         }
-        system::now() < adaptive.last_leader_at + adaptive.timeout_ms
+        let timeout_ms = adaptive.pauses_ms.get(1).map_or(0, |pause| pause * ADAPTIVE_FACTOR);
+        system::now() < adaptive.last_leader_at + timeout_ms.min(MAX_ADAPTIVE_TIMEOUT_MS)
     }
 }
 
@@ -101,6 +105,13 @@ struct Running {
     stepped_until: u64,
 }
 
+/// Repeated pauses, as on an overloaded machine.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Stutter {
+    pub until: u64,
+    pub pause_ms: u64,
+}
+
 pub struct Nameserver {
     pub host: Host,
     pub hardware: Arc<Hardware>,
@@ -108,6 +119,7 @@ pub struct Nameserver {
     running: Option<Running>,
     /// The process is paused until this time.
     pub paused_until: u64,
+    pub stutter: Stutter,
     /// The time at which a machine without a process starts one.
     pub starts_at: u64,
 }
@@ -136,6 +148,7 @@ impl Nameserver {
             config,
             running: None,
             paused_until: 0,
+            stutter: Stutter::default(),
             starts_at: 0,
         }
     }
@@ -159,12 +172,15 @@ impl Nameserver {
         if self.running.is_none() && self.starts_at <= now {
             self.start();
         }
+        if now < self.stutter.until && now >= self.paused_until + STUTTER_RUN_MS {
+            self.paused_until = self.stutter.until.min(now + self.stutter.pause_ms);
+        }
         let running = self.running.as_mut().filter(|_| self.paused_until <= now)?;
 
-        if now - running.stepped_until >= ADAPTIVE_PAUSE_MS {
-            let mut adaptive = self.hardware.adaptive_timeout.lock();
-            let lengthened = adaptive.timeout_ms.max(ADAPTIVE_PAUSE_MS) * ADAPTIVE_FACTOR;
-            adaptive.timeout_ms = lengthened.min(MAX_ADAPTIVE_TIMEOUT_MS);
+        if now > running.stepped_until {
+            let pauses_ms = &mut self.hardware.adaptive_timeout.lock().pauses_ms;
+            pauses_ms.push(now - running.stepped_until);
+            pauses_ms.sort_by_key(|pause| Reverse(*pause));
         }
         running.process.step();
         running.stepped_until = now + STEP_MS;

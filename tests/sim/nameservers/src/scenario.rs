@@ -29,8 +29,11 @@ const FAULT_PHASE_MS: u64 = 8_000;
 const SETTLE_MS: u64 = 3_000;
 /// The longest round trip within that majority.
 const MAX_ROUND_TRIP_MS: u64 = 300;
-/// The time in which a change must then be acknowledged. It is the nameservers' own timeout for a request.
-const COMMIT_LIMIT_MS: u64 = 5_000;
+/// A change must then be acknowledged within this time and [`COMMIT_ROUND_TRIPS`].
+const COMMIT_LIMIT_MS: u64 = 500;
+const COMMIT_ROUND_TRIPS: u64 = 8;
+/// The limit if a faulty nameserver still leads. It may commit slowly, or have to be replaced once the change stalls.
+const FAULTY_LEADER_COMMIT_LIMIT_MS: u64 = 5_000;
 /// The time in which a dead tablet must then be failed over.
 const FAILOVER_LIMIT_MS: u64 = 10_000;
 const RECOVERY_LIMIT_MS: u64 = 15_000;
@@ -42,9 +45,9 @@ enum Profile {
     Mixed,
     /// Faults hit only a minority without the leader, which must therefore keep its role.
     Minority,
-    /// The operator changes the members during outages.
+    /// The operator changes the members and their addresses during outages.
     Membership,
-    /// A rolled-back disk and a lagging member form a majority that lacks committed entries (O20).
+    /// Rolled-back disks and lagging members form a majority that lacks committed entries (O20).
     StaleMajority,
 }
 
@@ -73,7 +76,7 @@ struct Execution {
 pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
     let mut random = Random::new(seed);
     let profile = Profile::of_seed(seed);
-    let founders = if profile != Profile::StaleMajority && random.chance(400) { 5 } else { 3 };
+    let founders = if random.chance(400) { 5 } else { 3 };
     let spares = usize::from(profile == Profile::Membership);
     tracing::info!(?profile, founders, "==== seed {seed}");
 
@@ -168,11 +171,13 @@ impl Execution {
         self.pick_base_delay();
         self.faults.heal(&mut self.cluster, &hosts);
 
-        let special_faults = match self.profile {
-            Profile::Membership => &[Fault::ChangeMembers; 15],
-            _ => Fault::DATA_LOSSES,
-        };
-        let faults = [Fault::OUTAGES, special_faults, &[Fault::TransferLeadership]].concat();
+        let mut faults = [Fault::OUTAGES, &[Fault::TransferLeadership, Fault::Overload]].concat();
+        if self.profile == Profile::Membership {
+            faults.extend([Fault::ChangeMembers; 15]);
+            faults.extend([Fault::ExchangeAddresses; 3]);
+        } else {
+            faults.extend(Fault::DATA_LOSSES);
+        }
         self.inject_random_faults(&faults, &hosts);
     }
 
@@ -205,28 +210,45 @@ impl Execution {
         }
     }
 
-    /// Lets the leader commit with one follower, and then loses both the leader and that follower's recent entries. Only
-    /// the tablets can tell the remaining majority that it must wait for the leader.
+    /// Lets the leader commit while some followers lag, and then loses the recent entries of a majority, together with the
+    /// minority that still has them. Only the tablets can tell that majority that it must wait.
     fn form_stale_majority(&mut self) {
         let (leader, _) = self.cluster.leader().expect("the group has just committed");
-        let rolled_back = Host((leader.0 + 1 + self.cluster.random.index(2)) % 3);
-        let lagging = Host(3 - leader.0 - rolled_back.0);
-        let image = self.cluster.nameservers[rolled_back.0].disk().image();
+        let mut complete = self.cluster.hosts();
+        let mut stale = Vec::new();
+        while stale.len() <= self.cluster.founders / 2 {
+            let index = self.cluster.random.index(complete.len());
+            if complete[index] != leader {
+                stale.push(complete.remove(index));
+            }
+        }
 
+        // At least one member is rolled back, and each returns to another time.
         let outages = [Fault::Kill, Fault::PowerCut, Fault::Pause, Fault::Isolate];
-        let outage = outages[self.cluster.random.index(outages.len())];
-        let lag_ms = self.cluster.random.between(500, 2000);
-        self.faults.inject(&mut self.cluster, outage, lagging, LASTING);
-        self.run_for(lag_ms);
+        let mut images = Vec::new();
+        for host in &stale {
+            if images.is_empty() || self.cluster.random.chance(400) {
+                images.push((*host, self.cluster.nameservers[host.0].disk().image()));
+            } else {
+                let outage = outages[self.cluster.random.index(outages.len())];
+                self.faults.inject(&mut self.cluster, outage, *host, LASTING);
+            }
+            let lag_ms = self.cluster.random.between(100, 1000);
+            self.run_for(lag_ms);
+        }
 
         self.cluster.run_until_clear(FAULT_PHASE_MS, |cluster| {
             let length = cluster.nameservers[leader.0].disk().written().length;
             let is_known = (0..TABLETS).all(|node| cluster.tablets.known_index(node) + 1 >= length);
             (!is_known).then(|| "the tablets do not learn of the last entry".to_owned())
         });
-        self.faults.inject(&mut self.cluster, Fault::PowerCut, leader, LASTING);
-        self.cluster.nameservers[rolled_back.0].restore(image);
-        self.faults.heal(&mut self.cluster, &[rolled_back, lagging]);
+        for host in complete {
+            self.faults.inject(&mut self.cluster, Fault::PowerCut, host, LASTING);
+        }
+        for (host, image) in images {
+            self.cluster.nameservers[host.0].restore(image);
+        }
+        self.faults.heal(&mut self.cluster, &stale);
         self.run_for(FAULT_PHASE_MS / 2);
     }
 
@@ -259,7 +281,7 @@ impl Execution {
         self.pick_base_delay();
         self.faults.heal(&mut self.cluster, &majority);
         self.cluster.tablets.heal();
-        for victim in minority {
+        for victim in minority.iter().copied() {
             let fault = Fault::OUTAGES[self.cluster.random.index(Fault::OUTAGES.len())];
             self.faults.inject(&mut self.cluster, fault, victim, LASTING);
         }
@@ -271,7 +293,7 @@ impl Execution {
         self.cluster.run_for(SETTLE_MS - death_delay_ms);
 
         let settled_at = system::now();
-        self.commit_change();
+        self.commit_change(&minority);
         self.figures.insert("commit ms".into(), system::now() - settled_at);
 
         let remaining_ms = FAILOVER_LIMIT_MS.saturating_sub(system::now() - settled_at);
@@ -282,17 +304,28 @@ impl Execution {
 
     /// Sends one change to each nameserver, without retrying it, and waits for the first acknowledgment. A member of the
     /// majority may be cut off from a leader that commits through the others.
-    fn commit_change(&mut self) {
-        tracing::info!("==== a change must commit");
+    fn commit_change(&mut self, minority: &[Host]) {
+        let leader = self.cluster.leader().map(|(host, _)| host);
+        let has_faulty_leader = self.cluster.groups().any(|(host, group)| {
+            Some(host) == leader && minority.contains(&host) && group.has_majority()
+        });
+        let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS);
+        let limit_ms = if has_faulty_leader {
+            FAULTY_LEADER_COMMIT_LIMIT_MS
+        } else {
+            COMMIT_LIMIT_MS + COMMIT_ROUND_TRIPS * round_trip_ms
+        };
+
+        tracing::info!("==== a change must commit within {limit_ms} ms");
         let mut writes = Vec::new();
         for host in self.cluster.hosts() {
-            let write = self.cluster.new_client().write_once(host, ms(COMMIT_LIMIT_MS));
+            let write = self.cluster.new_client().write_once(host, ms(limit_ms));
             writes.push(write.map(|is_done| is_done.then_some(()).ok_or(())).boxed());
         }
 
         let first_success = self.cluster.clients.spawn(select_ok(writes));
         if self.cluster.complete(first_success).is_err() {
-            report(Violation::Liveness, "no nameserver has committed a change");
+            report(Violation::Liveness, &format!("no change has committed within {limit_ms} ms"));
         }
     }
 
