@@ -41,6 +41,7 @@ use crate::error::StartError;
 use crate::host::{self, SegmentLog};
 use crate::raft::codec;
 use crate::raft::election::stall::CommitProgress;
+use crate::raft::election::vote_sync::VoteSync;
 use crate::raft::types::{CodecError, Entry, LogId, Vote};
 use tail::Tail;
 
@@ -85,6 +86,7 @@ struct Inner {
     /// A purge that is waiting for the snapshot that covers it.
     pending_purge: Mutex<Option<LogId>>,
     commit_progress: CommitProgress,
+    vote_sync: VoteSync,
     /// The directory lock, which is dropped after the log.
     _keep: Arc<dyn Any + Send + Sync>,
 }
@@ -170,6 +172,7 @@ impl LogStore {
                 covered,
                 pending_purge: Mutex::new(None),
                 commit_progress: CommitProgress::default(),
+                vote_sync: VoteSync::default(),
                 _keep: keep,
             }),
         };
@@ -183,6 +186,11 @@ impl LogStore {
     /// Returns the record of how long the entries of this log have been waiting for a commit.
     pub(in crate::raft) fn commit_progress(&self) -> &CommitProgress {
         &self.inner.commit_progress
+    }
+
+    /// Returns the record of how long the last vote took to sync.
+    pub(in crate::raft) fn vote_sync(&self) -> &VoteSync {
+        &self.inner.vote_sync
     }
 
     /// Marks the stored vote as uncommitted, so that a restarted process neither resumes its earlier leadership nor
