@@ -21,7 +21,6 @@ use tokio::sync::{Notify, watch};
 const RECORD_BITS: u32 = 16;
 /// Segments are short, so that most executions delete some and restart from a checkpoint.
 const BATCHES_PER_SEGMENT: usize = 8;
-const HEALTHY_LATENCY_MS: u64 = 1;
 const HUNG_POLL_INTERVAL_MS: u64 = 20;
 
 /// What a log has promised to the other members.
@@ -52,12 +51,10 @@ struct Batches {
     synced: usize,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Speed {
-    #[default]
-    Healthy,
-    /// Each operation takes this many ms.
-    Slow(u64),
+    /// Each operation takes this many ms, but at least one.
+    Latency(u64),
     Hung,
 }
 
@@ -77,7 +74,7 @@ pub struct Disk {
 
 impl Disk {
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, batches: Mutex::default(), speed: Mutex::default() }
+        Self { dir, batches: Mutex::default(), speed: Mutex::new(Speed::Latency(0)) }
     }
 
     pub fn set_speed(&self, speed: Speed) {
@@ -87,8 +84,8 @@ impl Disk {
     /// Waits for as long as one operation takes.
     pub async fn wait(&self) {
         let latency_ms = match *self.speed.lock() {
-            Speed::Slow(latency_ms) => latency_ms,
-            Speed::Healthy | Speed::Hung => HEALTHY_LATENCY_MS,
+            Speed::Latency(latency_ms) => latency_ms.max(1),
+            Speed::Hung => HUNG_POLL_INTERVAL_MS,
         };
         tokio::time::sleep(ms(latency_ms)).await;
         while *self.speed.lock() == Speed::Hung {

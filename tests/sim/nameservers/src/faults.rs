@@ -104,6 +104,8 @@ enum Damage {
 pub struct Faults {
     /// The one-way delay of a healthy link between nameservers.
     pub base_delay_ms: u64,
+    /// The time that an operation of a healthy disk takes.
+    pub base_sync_ms: u64,
     repairs: Vec<(u64, Repair)>,
     images: BTreeMap<Host, Image>,
     damaged: Option<(Host, Damage)>,
@@ -124,7 +126,9 @@ impl Faults {
         for (_, repair) in due {
             match repair {
                 Repair::Routes(routes) => self.repair_routes(cluster, &routes),
-                Repair::Disk(host) => cluster.nameservers[host.0].disk().set_speed(Speed::Healthy),
+                Repair::Disk(host) => {
+                    cluster.nameservers[host.0].disk().set_speed(Speed::Latency(self.base_sync_ms))
+                }
             }
         }
 
@@ -135,7 +139,12 @@ impl Faults {
     /// faults become lasting.
     pub fn heal(&mut self, cluster: &mut Cluster, healthy: &[Host]) {
         let names: Vec<String> = healthy.iter().map(Host::to_string).collect();
-        tracing::info!(self.base_delay_ms, "==== healthy from now on: {}", names.join(", "));
+        tracing::info!(
+            self.base_delay_ms,
+            self.base_sync_ms,
+            "==== healthy from now on: {}",
+            names.join(", ")
+        );
         self.repairs.clear();
 
         for host in healthy {
@@ -143,7 +152,7 @@ impl Faults {
             nameserver.paused_until = 0;
             nameserver.stutter = Stutter::default();
             nameserver.starts_at = 0;
-            nameserver.disk().set_speed(Speed::Healthy);
+            nameserver.disk().set_speed(Speed::Latency(self.base_sync_ms));
 
             let others = healthy.iter().copied().chain(tablet_hosts());
             self.repair_routes(cluster, &both_ways(*host, others));
@@ -183,7 +192,7 @@ impl Faults {
                 }
             }
             Fault::SlowDisk | Fault::HungDisk => {
-                let slow = Speed::Slow(cluster.random.between(20, 800));
+                let slow = Speed::Latency(cluster.random.between(20, 800));
                 let speed = if fault == Fault::SlowDisk { slow } else { Speed::Hung };
                 tracing::info!(?speed);
                 cluster.nameservers[victim.0].disk().set_speed(speed);

@@ -1,6 +1,7 @@
 //! Reports violations, and checks Raft's invariants after every step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
 
 use stela_meta::Group;
 
@@ -20,7 +21,8 @@ pub enum Violation {
 
 /// Ends the execution with a violation.
 pub fn report(violation: Violation, description: &str) -> ! {
-    println!("{violation:?} at {} ms: {description}", system::now());
+    // This also runs after a panic, which a closed pipe may have caused.
+    let _ = writeln!(std::io::stdout(), "{violation:?} at {} ms: {description}", system::now());
     std::process::exit(1);
 }
 
@@ -29,8 +31,8 @@ pub fn report(violation: Violation, description: &str) -> ! {
 pub struct RaftOracle {
     /// The term of each entry that was a member's last applied one, and the checksum of the state after it.
     applied: BTreeMap<u64, (u64, u64)>,
-    /// The leader of each term. openraft orders the votes of one term by node ID, so the ID is part of the term.
-    leaders: BTreeMap<(u64, u64), Host>,
+    /// The term and the node ID of each leader. openraft permits several leaders in one term, and orders them by ID.
+    leaders: BTreeSet<(u64, u64)>,
 }
 
 impl RaftOracle {
@@ -38,7 +40,7 @@ impl RaftOracle {
         let leadership = group.leadership();
         let leadership = leadership.borrow();
         if let Some(node) = group.node().filter(|_| leadership.here) {
-            self.leaders.insert((leadership.term, node.0), host);
+            self.leaders.insert((leadership.term, node.0));
         }
 
         let store = group.store();

@@ -29,12 +29,14 @@ const FAULT_PHASE_MS: u64 = 8_000;
 const SETTLE_MS: u64 = 3_000;
 /// The longest round trip within that majority.
 const MAX_ROUND_TRIP_MS: u64 = 300;
+/// The longest sync of a healthy disk.
+const MAX_SYNC_MS: u64 = 100;
 /// A change must then be acknowledged within this time and [`COMMIT_ROUND_TRIPS`].
 const COMMIT_LIMIT_MS: u64 = 500;
 const COMMIT_ROUND_TRIPS: u64 = 8;
-/// The limit if a faulty nameserver still leads. It may commit slowly, or have to be replaced once the change stalls.
-const FAULTY_LEADER_COMMIT_LIMIT_MS: u64 = 5_000;
-/// The time in which a dead tablet must then be failed over.
+/// The additional time while a faulty nameserver leads. It may commit slowly, or be replaced once the change stalls.
+const FAULTY_LEADER_MS: u64 = 4_000;
+/// The time after that change in which a dead tablet must be failed over.
 const FAILOVER_LIMIT_MS: u64 = 10_000;
 const RECOVERY_LIMIT_MS: u64 = 15_000;
 const WORKLOAD_CLIENTS: usize = 3;
@@ -129,8 +131,8 @@ impl Execution {
         }
     }
 
-    /// Picks the delay of the healthy links. Most groups are close together.
-    fn pick_base_delay(&mut self) {
+    /// Picks the delays of the healthy links and disks. Most groups have none.
+    fn pick_base_delays(&mut self) {
         let random = &mut self.cluster.random;
         let max_delay_ms = MAX_ROUND_TRIP_MS / 2 - STEP_MS;
         self.faults.base_delay_ms = match random.below(10) {
@@ -138,6 +140,7 @@ impl Execution {
             1..=3 => random.below(max_delay_ms),
             _ => 0,
         };
+        self.faults.base_sync_ms = if random.chance(100) { random.below(MAX_SYNC_MS) } else { 0 };
     }
 
     fn run_for(&mut self, duration_ms: u64) {
@@ -168,7 +171,7 @@ impl Execution {
 
     fn inject_faults_anywhere(&mut self) {
         let hosts = self.cluster.hosts();
-        self.pick_base_delay();
+        self.pick_base_delays();
         self.faults.heal(&mut self.cluster, &hosts);
 
         let mut faults = [Fault::OUTAGES, &[Fault::TransferLeadership, Fault::Overload]].concat();
@@ -183,7 +186,7 @@ impl Execution {
 
     fn check_stability(&mut self) {
         let hosts = self.cluster.hosts();
-        self.pick_base_delay();
+        self.pick_base_delays();
         self.faults.heal(&mut self.cluster, &hosts);
 
         let (leader, term) = self.cluster.leader().expect("the group has just committed");
@@ -278,7 +281,7 @@ impl Execution {
         let mut majority = self.cluster.hosts();
         majority.retain(|host| !minority.contains(host));
 
-        self.pick_base_delay();
+        self.pick_base_delays();
         self.faults.heal(&mut self.cluster, &majority);
         self.cluster.tablets.heal();
         for victim in minority.iter().copied() {
@@ -296,26 +299,47 @@ impl Execution {
         self.commit_change(&minority);
         self.figures.insert("commit ms".into(), system::now() - settled_at);
 
-        let remaining_ms = FAILOVER_LIMIT_MS.saturating_sub(system::now() - settled_at);
-        self.cluster
-            .run_until_clear(remaining_ms, |cluster| cluster.tablets.failover_blocker(dead_tablet));
+        self.cluster.run_until_clear(FAILOVER_LIMIT_MS, |cluster| {
+            cluster.tablets.failover_blocker(dead_tablet)
+        });
         self.figures.insert("failover ms".into(), system::now() - settled_at);
+    }
+
+    fn commit_change(&mut self, minority: &[Host]) {
+        let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS) + self.faults.base_sync_ms;
+        let healthy_limit_ms = COMMIT_LIMIT_MS + COMMIT_ROUND_TRIPS * round_trip_ms;
+
+        // The successor of a faulty leader may be another faulty member, which must be replaced in turn.
+        let mut faulty_leader = self.faulty_leader(minority);
+        loop {
+            let limit_ms = healthy_limit_ms + faulty_leader.map_or(0, |_| FAULTY_LEADER_MS);
+            if self.try_commit(limit_ms) {
+                return;
+            }
+
+            let leader = self.cluster.leader().filter(|(host, _)| minority.contains(host));
+            if leader.is_none() || leader == faulty_leader {
+                report(
+                    Violation::Liveness,
+                    &format!("no change has committed within {limit_ms} ms"),
+                );
+            }
+            faulty_leader = leader;
+        }
+    }
+
+    /// Returns the leader and its term, if it is in the minority and the majority still follows it.
+    fn faulty_leader(&self, minority: &[Host]) -> Option<(Host, u64)> {
+        let (leader, term) = self.cluster.leader().filter(|(host, _)| minority.contains(host))?;
+        let is_followed = self.cluster.groups().any(|(host, group)| {
+            !minority.contains(&host) && group.leader_hint() == leader.endpoint()
+        });
+        is_followed.then_some((leader, term))
     }
 
     /// Sends one change to each nameserver, without retrying it, and waits for the first acknowledgment. A member of the
     /// majority may be cut off from a leader that commits through the others.
-    fn commit_change(&mut self, minority: &[Host]) {
-        let leader = self.cluster.leader().map(|(host, _)| host);
-        let has_faulty_leader = self.cluster.groups().any(|(host, group)| {
-            Some(host) == leader && minority.contains(&host) && group.has_majority()
-        });
-        let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS);
-        let limit_ms = if has_faulty_leader {
-            FAULTY_LEADER_COMMIT_LIMIT_MS
-        } else {
-            COMMIT_LIMIT_MS + COMMIT_ROUND_TRIPS * round_trip_ms
-        };
-
+    fn try_commit(&mut self, limit_ms: u64) -> bool {
         tracing::info!("==== a change must commit within {limit_ms} ms");
         let mut writes = Vec::new();
         for host in self.cluster.hosts() {
@@ -324,14 +348,13 @@ impl Execution {
         }
 
         let first_success = self.cluster.clients.spawn(select_ok(writes));
-        if self.cluster.complete(first_success).is_err() {
-            report(Violation::Liveness, &format!("no change has committed within {limit_ms} ms"));
-        }
+        self.cluster.complete(first_success).is_ok()
     }
 
     fn check_recovery(&mut self) {
         let hosts = self.cluster.hosts();
         self.faults.base_delay_ms = 0;
+        self.faults.base_sync_ms = 0;
         self.faults.heal(&mut self.cluster, &hosts);
         self.cluster.tablets.heal();
 
