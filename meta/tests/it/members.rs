@@ -63,6 +63,36 @@ impl Nodes {
 }
 
 #[test]
+fn wiped_nameserver_joins_through_a_leader_that_its_list_does_not_name() {
+    let mut nodes = Nodes::ready(3, RaftConfig::default());
+    let added = nodes.add(7004);
+    let endpoint = nodes.configs[added].endpoint.clone();
+    let leader = nodes.node(nodes.leader());
+    let promotion = MembershipChange::Promote(endpoint.clone());
+    until("it votes", || leader.run(leader.group.change_members(&promotion)).is_ok());
+    leader.run(leader.group.hand_over(Some(&endpoint))).unwrap();
+
+    nodes.stop(0);
+    std::fs::rename(nodes.dir(0), nodes.path("wiped")).unwrap();
+    nodes.start_all();
+    assert!(nodes.node(0).group.node().is_some());
+    assert_eq!(nodes.leader(), added);
+}
+
+#[test]
+fn leader_without_a_quorum_gives_no_hint() {
+    let mut nodes = Nodes::ready(3, RaftConfig::default());
+    let leader = nodes.leader();
+    let group = nodes.node(leader).group.clone();
+    assert_eq!(group.leader_hint(), nodes.configs[leader].endpoint);
+
+    nodes.kill((leader + 1) % 3);
+    nodes.kill((leader + 2) % 3);
+    until("the leader no longer names itself", || group.leader_hint().is_empty());
+    assert!(nodes.node(leader).leadership().here);
+}
+
+#[test]
 fn wiped_nameserver_joins_as_a_new_member_and_replaces_the_old_one() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();

@@ -1,9 +1,11 @@
 //! Nameservers whose syncs take longer than an election timeout.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use stela_common::fs::{Disk, Recorder};
+use stela_common::fs::{Disk, Handle, Hook, Op, Recorder, SyncReason, Synced};
 use stela_meta::{ProposeError, RaftConfig};
 use stela_meta_state::command::{Command, RequestId};
 use stela_meta_state::reply::Reply;
@@ -50,6 +52,48 @@ fn slow_syncs_cause_no_election_and_do_not_delay_the_confirmation_of_leadership(
     assert!(confirmations.iter().all(Result::is_ok), "{confirmations:?}");
     until("all members have the entry", || (0..3).all(|n| nodes.node(n).databases() == ["shop"]));
     assert_eq!([0, 1, 2].map(|n| nodes.node(n).leadership().term), [term; 3]);
+}
+
+/// A disk on which, once it is slow, the sync of a vote outlasts a candidate's election timeout.
+#[derive(Default)]
+struct SlowVotes(AtomicBool);
+
+impl Hook for SlowVotes {
+    fn handle(&self) -> Handle {
+        Handle(0)
+    }
+
+    fn run(&self, _: Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        run()
+    }
+
+    fn sync(
+        &self,
+        _: Synced,
+        _: SyncReason,
+        _: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.0.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(RaftConfig::default().election_max_ms + 100));
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn o17_a_leader_is_elected_although_each_vote_takes_longer_than_the_election_timeout() {
+    let mut nodes = Nodes::new(3, RaftConfig::default());
+    let disk = Arc::new(SlowVotes::default());
+    for config in &mut nodes.configs {
+        config.log_disk = Disk::with_hook(disk.clone());
+    }
+    nodes.start_all();
+    nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
+
+    let first = nodes.leader();
+    disk.0.store(true, Ordering::Relaxed);
+    nodes.kill(first);
+    nodes.node(nodes.leader()).propose(create_database("shop")).unwrap();
 }
 
 #[test]
