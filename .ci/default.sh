@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The default tier: format, lints, documentation, the Rust tests and the Python client.
+# The default tier: format, lints, documentation, the Rust tests, the Python client and the simulation of the nameservers.
 source .ci/lib.sh
 need_rust clippy rustfmt
 need_python
@@ -18,8 +18,12 @@ doc=$!
 trap wait EXIT
 in_memory with_clippy cargo test --workspace --locked
 
-step Python
+step "Python and the simulation of the nameservers"
+# The Python tests mostly wait, so the simulation uses the idle time beside them.
+in_memory nice -n 10 target/debug/stela-nameserver-sim --seeds 200 >target/nameserver-simulation.log 2>&1 &
+simulating=$!
 in_memory with_clippy python/test
+wait "$simulating" || fail "the simulation of the nameservers failed: $(cat target/nameserver-simulation.log)"
 
 wait "$doc" || fail "rustdoc failed: its errors are among the output of the tests"
 

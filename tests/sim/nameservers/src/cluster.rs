@@ -16,7 +16,8 @@ use crate::history::History;
 use crate::nameserver::{Machines, Nameserver};
 use crate::network::{Host, network};
 use crate::oracle::{RaftOracle, Violation, report};
-use crate::process::{Process, STEP_MS};
+use crate::process::Process;
+use crate::system::STEP_MS;
 use crate::tablet::Tablet;
 use crate::{socket, system};
 

@@ -19,7 +19,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::disk::{Disk, Image};
 use crate::network::{Host, network};
-use crate::process::{Process, STEP_MS, current_host};
+use crate::process::{Process, current_host};
+use crate::system::STEP_MS;
 use crate::{socket, system};
 
 /// The name of the simulated cluster.

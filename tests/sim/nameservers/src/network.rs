@@ -16,8 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::ReadBuf;
 use tokio::sync::mpsc;
 
-use crate::process::STEP_MS;
-use crate::system;
+use crate::system::{self, STEP_MS};
 
 /// Linux's initial retransmission timeouts.
 const DATA_RETRANSMISSION_MS: u64 = 200;

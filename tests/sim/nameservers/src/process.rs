@@ -12,9 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::network::Host;
-
-/// The simulated time by which each process advances in turn. It is also the longest latency of a link without delay.
-pub const STEP_MS: u64 = 5;
+use crate::system::STEP_MS;
 
 static CURRENT_HOST: AtomicUsize = AtomicUsize::new(0);
 

@@ -20,8 +20,7 @@ use crate::cluster::Cluster;
 use crate::faults::{Fault, Faults, LASTING};
 use crate::network::Host;
 use crate::oracle::{Violation, report};
-use crate::process::STEP_MS;
-use crate::system;
+use crate::system::{self, STEP_MS};
 
 const FORMATION_LIMIT_MS: u64 = 5_000;
 const FAULT_PHASE_MS: u64 = 8_000;

@@ -13,15 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use stela_common::fs::{self, Handle, Hook, Op, SyncReason, Synced};
 use stela_sim::random::Random;
+
+/// The simulated time by which each process advances in turn. It is also the longest latency of a link without delay.
+pub const STEP_MS: u64 = 5;
 
 /// The reading of the monotonic clock at the start of an execution.
 const BOOT_MS: u64 = 1_000_000;
 /// The reading of the wall clock at the start of an execution.
 const WALL_MS: u64 = 1_800_000_000_000;
-/// An execution that takes longer than this in real time is stuck in a loop that never waits.
-const REAL_TIME_LIMIT_SECONDS: u32 = 200;
+/// An execution that needs more CPU time than this is stuck in a loop that never waits.
+const CPU_LIMIT_SECONDS: u64 = 120;
 const STACK_BYTES: usize = 16 << 20;
 
 const NOT_STARTED: u64 = u64::MAX;
@@ -30,8 +34,8 @@ static ENTROPY: Mutex<Option<Random>> = Mutex::new(None);
 
 /// Runs an execution with the clocks and random numbers of `seed`. A process can do this only once.
 pub fn simulate<T: Send + 'static>(seed: u64, execution: impl FnOnce() -> T + Send + 'static) -> T {
-    // SAFETY: `alarm` has no preconditions.
-    unsafe { libc::alarm(REAL_TIME_LIMIT_SECONDS) };
+    let limit = Rlimit { current: Some(CPU_LIMIT_SECONDS), ..getrlimit(Resource::Cpu) };
+    setrlimit(Resource::Cpu, limit).expect("a process may lower its limits");
 
     *ENTROPY.lock() = Some(Random::new(!seed));
     set_time(0);

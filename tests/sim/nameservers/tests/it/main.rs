@@ -1,11 +1,7 @@
-//! Runs the first 200 seeds. The `drills` tier checks that the deliberate mistakes are detected, and `nightly` runs
-//! 20,000 seeds.
+//! Runs one seed of each kind. The default tier runs 200 seeds, the `drills` tier checks that the deliberate mistakes are
+//! detected, and `nightly` runs 20,000 seeds.
 
 use std::process::Command;
-
-use parking_lot::Mutex;
-
-const SEEDS_PER_TEST: u64 = 40;
 
 /// Runs the simulation, which must succeed, and returns its output.
 fn simulate(arguments: &[&str]) -> String {
@@ -16,39 +12,10 @@ fn simulate(arguments: &[&str]) -> String {
     text
 }
 
-/// A batch uses all cores. The batches take turns, so that each finishes within the time limit of a test.
-fn run_batch(first_seed: u64) {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock();
-
-    let summary =
-        simulate(&[&format!("--from={first_seed}"), &format!("--seeds={SEEDS_PER_TEST}")]);
-    assert!(summary.contains(&format!("{SEEDS_PER_TEST} seeds passed")), "{summary}");
-}
-
 #[test]
-fn seeds_0_to_39_pass() {
-    run_batch(0);
-}
-
-#[test]
-fn seeds_40_to_79_pass() {
-    run_batch(40);
-}
-
-#[test]
-fn seeds_80_to_119_pass() {
-    run_batch(80);
-}
-
-#[test]
-fn seeds_120_to_159_pass() {
-    run_batch(120);
-}
-
-#[test]
-fn seeds_160_to_199_pass() {
-    run_batch(160);
+fn the_guarantees_hold_in_every_profile() {
+    let summary = simulate(&["--seeds=10"]);
+    assert!(summary.contains("10 seeds passed"), "{summary}");
 }
 
 #[test]
