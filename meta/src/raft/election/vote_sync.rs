@@ -2,7 +2,8 @@
 //!
 //! openraft's election timer keeps running while openraft waits for the sync of a vote. If that sync takes longer than
 //! the timeout, a candidate would start the next election before the replies to its first one arrive, and would reset
-//! the timers of all voters each time. No leader would ever be elected.
+//! the timers of all voters each time. A slow voter would likewise grant the candidate's next pre-vote just as its vote
+//! arrives. In both cases, no leader would ever be elected.
 //!
 //! **Invariant**: the delay follows only a slow sync, and ends within one election timeout. It therefore never delays the
 //! failover from a leader that was established meanwhile.
@@ -10,7 +11,10 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stela_common::clock::ms;
 use tokio::time::Instant;
+
+use crate::raft::node::RaftNode;
 
 /// After its own sync, a member waits for two more: the voters', and the one with which the winner starts to lead.
 const AWAITED_SYNCS: u32 = 2;
@@ -39,10 +43,13 @@ impl VoteSync {
         *self.0.lock() = Phase::Done { ended_at: Instant::now(), duration: started_at.elapsed() };
         outcome
     }
+}
 
-    /// Returns whether this nameserver must not start an election yet.
-    pub(super) fn delays_election(&self, election_timeout: Duration) -> bool {
-        match *self.0.lock() {
+impl RaftNode {
+    /// Returns whether this nameserver must neither start another election yet, nor grant a pre-vote for one.
+    pub(in crate::raft) fn awaits_election_result(&self) -> bool {
+        let election_timeout = ms(self.config().raft.longest_election_timeout_ms());
+        match *self.log().vote_sync().0.lock() {
             Phase::NoVote => false,
             Phase::Running => true,
             Phase::Done { ended_at, duration } => {

@@ -20,7 +20,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stela_common::clock::{ms, wall_ms};
+use stela_common::clock::wall_ms;
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
@@ -255,10 +255,8 @@ impl RaftNode {
             switches.pre_vote(true);
         }
 
-        let election_timeout = ms(self.config().raft.longest_election_timeout_ms());
-        let may_stand = may_stand
-            && !self.log().vote_sync().delays_election(election_timeout)
-            && !host::makes(Mistake::AdaptiveTimeout);
+        let may_stand =
+            may_stand && !self.awaits_election_result() && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);
         }

@@ -29,7 +29,7 @@ use crate::raft::network::chunks;
 use crate::raft::node::RaftNode;
 use crate::raft::requests::committed::Committed;
 use crate::raft::types::CodecError;
-use crate::raft::types::{Image, Snapshot};
+use crate::raft::types::{Image, Snapshot, VoteResponse};
 
 /// The maximum size of a snapshot accepted from another nameserver.
 const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
@@ -115,6 +115,9 @@ impl Raft for Service {
 
         let reply = match self.node.vote_rejection(&vote) {
             Some(rejection) => rejection,
+            None if self.node.awaits_election_result() => {
+                VoteResponse::new(member.metrics().vote, self.node.log().bounds().last, false)
+            }
             None => {
                 member.raft.pre_vote(vote).await.map_err(|e| Status::unavailable(e.to_string()))?
             }
