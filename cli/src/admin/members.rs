@@ -72,7 +72,14 @@ pub(crate) fn change(
         while let Err(refusal) = admin.change_members(request.clone()).await {
             let is_retryable = wait && refusal.code == Code::InvalidParameter;
             if !is_retryable || Instant::now() >= deadline {
-                bail!("the nameservers are not changed: {}", refusal.text);
+                // After a timeout, the change may still take effect.
+                let outcome = match refusal.code {
+                    Code::SetFailed | Code::UnknownOutcome => {
+                        "the outcome of the change is unknown"
+                    }
+                    _ => "the nameservers are not changed",
+                };
+                bail!("{outcome}: {}", refusal.text);
             }
             if last_error != refusal.text {
                 crate::eprint_status(&format!("waits: {}", refusal.text));

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use stela_common::fs::{Disk, Handle, Hook, Op, Recorder, SyncReason, Synced};
+use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::{ProposeError, RaftConfig};
 use stela_meta_state::command::{Command, RequestId};
 use stela_meta_state::reply::Reply;
@@ -80,20 +81,32 @@ impl Hook for SlowVotes {
     }
 }
 
-#[test]
-fn o17_a_leader_is_elected_although_each_vote_takes_longer_than_the_election_timeout() {
+/// Kills the leader after the disks of this many followers have become slow, and requires another one to commit.
+fn fail_over_with_slow_votes(slow_followers: usize) {
     let mut nodes = Nodes::new(3, RaftConfig::default());
-    let disk = Arc::new(SlowVotes::default());
-    for config in &mut nodes.configs {
+    let disks = [(); 3].map(|()| Arc::new(SlowVotes::default()));
+    for (config, disk) in nodes.configs.iter_mut().zip(&disks) {
         config.log_disk = Disk::with_hook(disk.clone());
     }
     nodes.start_all();
     nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
 
     let first = nodes.leader();
-    disk.0.store(true, Ordering::Relaxed);
+    for follower in 1..=slow_followers {
+        disks[(first + follower) % 3].0.store(true, Ordering::Relaxed);
+    }
     nodes.kill(first);
     nodes.node(nodes.leader()).propose(create_database("shop")).unwrap();
+}
+
+#[test]
+fn o17_a_fast_candidate_waits_for_a_slow_voter() {
+    fail_over_with_slow_votes(1);
+}
+
+#[test]
+fn o17_a_leader_is_elected_although_every_vote_is_slow() {
+    fail_over_with_slow_votes(2);
 }
 
 #[test]
@@ -152,6 +165,21 @@ fn o23_a_follower_abandons_a_leader_whose_entries_do_not_commit() {
 
     assert!(confirmation.is_ok(), "leases must continue while no other leader is elected");
     assert_eq!(nodes.node(follower).databases(), ["shop"]);
+}
+
+#[test]
+fn a_voter_is_not_removed_if_the_remaining_majority_needs_a_hung_disk() {
+    let (nodes, disks) = start();
+    let leader = nodes.leader();
+    let node = nodes.node(leader);
+    let removal = MembershipChange::Remove(nodes.configs[(leader + 2) % 3].endpoint.clone());
+
+    disks[(leader + 1) % 3].slow(true);
+    let outcome = node.run(node.group.change_members(&removal));
+    disks[(leader + 1) % 3].slow(false);
+
+    let refusal = outcome.unwrap_err();
+    assert!(refusal.text.contains("not a majority"), "{refusal}");
 }
 
 #[test]

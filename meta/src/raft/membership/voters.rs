@@ -3,7 +3,7 @@
 //! **Invariants**
 //! * Only a learner that has caught up becomes a voter. The voters change one step at a time, and a change that an
 //!   earlier leader started is completed first.
-//! * A change is rejected unless a majority of the resulting voters is responsive.
+//! * A change is rejected unless a majority of the resulting voters stores an entry that is proposed after the request.
 //! * A wiped directory is a new member. It replaces the old member as a voter in a single step, because the nameserver
 //!   at that address has shown that the old directory is gone (O13).
 
@@ -12,13 +12,14 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use stela_types::code::{Code, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::raft::error::{NotLeading, REQUEST_TIMEOUT};
 use crate::raft::node::RaftNode;
-use crate::raft::types::Peer;
+use crate::raft::types::{Metrics, Peer};
 
 /// The interval at which the leader checks for members that have caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -160,13 +161,16 @@ fn voters_after(
         voters.retain(|id| !removed.contains(id));
     }
 
-    // A group without a responsive majority could not even undo the change.
-    let reachable =
-        members.iter().filter(|member| member.responsive && voters.contains(&member.id)).count();
+    Ok(voters)
+}
+
+/// Checks that a majority of `voters` is among the `working` members. Otherwise the group could not even undo the change.
+fn check_majority(voters: &BTreeSet<u64>, working: &BTreeSet<u64>) -> Result<(), ChangeError> {
+    let reachable = voters.intersection(working).count();
     if reachable * 2 <= voters.len() {
         return Err(ChangeError::NoQuorum { voters: voters.len(), reachable });
     }
-    Ok(voters)
+    Ok(())
 }
 
 /// Returns the voters after replacing an unresponsive voter with a caught-up learner at the same address, if there is
@@ -279,6 +283,25 @@ impl RaftNode {
         }
     }
 
+    /// Commits an empty entry, and returns the members that have stored it once they are a majority of `voters`, or after
+    /// a timeout. A recent heartbeat proves less, because a member may have crashed since, or its disk may hang.
+    async fn working_members(&self, voters: &BTreeSet<u64>) -> Result<BTreeSet<u64>, Refusal> {
+        let member = self.member().ok_or(Code::NotLeader)?;
+        let index = self.propose_batch(Vec::new()).await?.index;
+        let working = |metrics: &Metrics| {
+            let progress = metrics.replication.iter().flatten();
+            let stored =
+                progress.filter(|(_, matched)| matched.is_some_and(|id| id.index >= index));
+            stored.map(|(id, _)| *id).collect()
+        };
+
+        let mut metrics = member.raft.metrics();
+        let majority =
+            metrics.wait_until(|metrics| check_majority(voters, &working(metrics)).is_ok());
+        let _ = timeout(self.channels().scale_timeout(VOTER_RESPONSE_TIMEOUT), majority).await;
+        Ok(working(&member.metrics()))
+    }
+
     /// Changes the set of voters. Only the leader can do this.
     ///
     /// # Errors
@@ -287,6 +310,8 @@ impl RaftNode {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let members = self.settled_members().await;
         let voters = voters_after(&members, change).map_err(|e| rejected(e.to_string()))?;
+        let working = self.working_members(&voters).await?;
+        check_majority(&voters, &working).map_err(|e| rejected(e.to_string()))?;
 
         let leader = members.iter().find(|member| member.leader).ok_or(Code::NotLeader)?;
         let removed =
@@ -337,7 +362,10 @@ impl RaftNode {
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
                 Err(Refusal::new(Code::InvalidParameter, error.to_string()))
             }
-            Ok(Err(_)) | Err(_) => Err(Code::SetFailed.into()),
+            Ok(Err(_)) | Err(_) => Err(Refusal::new(
+                Code::SetFailed,
+                "the change has not committed in time, but may still take effect: check stela cluster members",
+            )),
         }
     }
 }
@@ -397,14 +425,11 @@ mod tests {
                 .contains("no nameserver is known")
         );
         members[1].responsive = false;
-        assert!(
-            voters_after(&members, &remove("3:1"))
-                .unwrap_err()
-                .to_string()
-                .contains("not a majority")
-        );
+        let refusal = check_majority(&set([1, 2]), &set([1, 3])).unwrap_err();
+        assert!(refusal.to_string().contains("not a majority"));
+        assert_eq!(check_majority(&set([1, 2, 4]), &set([1, 3, 4])), Ok(()));
         assert_eq!(voters_after(&members, &remove("2:1")), Ok(set([1, 3])), "the one that is gone");
-        assert!(voters_after(&three()[..1], &remove("1:1")).is_err(), "the last one");
+        assert!(check_majority(&set([]), &set([1])).is_err(), "the last one");
         members[2].endpoint = "2:1".into();
         assert_eq!(
             voters_after(&members, &remove("2:1")),
