@@ -2,8 +2,8 @@
 //!
 //! **Invariants**
 //! * A call from another nameserver is accepted only if it is addressed to this cluster, node ID and directory, and
-//!   comes from the directory that the membership records for the sender's ID (O13). An unknown sender is accepted,
-//!   because the group may have added it in the meantime.
+//!   comes from the directory that the membership records for the sender's ID (O13). An unknown sender is accepted
+//!   only if the group may have added it in the meantime.
 //! * A change of leadership is published as soon as openraft reports it. A follower that has not heard from its leader
 //!   for the longest election timeout knows no leader, although a failed pre-vote leaves its vote unchanged.
 
@@ -157,12 +157,14 @@ impl RaftNode {
             ));
         }
 
-        // A sender that the membership lacks is accepted, because the group may have added it since.
         let recorded_uuid = self
             .with_membership(|membership| {
                 membership.get_node(&from.node).map(|peer| peer.dir_uuid.clone())
             })
             .flatten();
+        if recorded_uuid.is_none() && self.was_removed(from.node) {
+            return reject(format!("nameserver {} was removed from the group", from.node));
+        }
         if recorded_uuid.is_some_and(|uuid| uuid != from.dir_uuid) {
             return reject(format!(
                 "nameserver {} has another directory than the group knows",
@@ -170,6 +172,13 @@ impl RaftNode {
             ));
         }
         Ok(member)
+    }
+
+    /// Returns whether the group has removed this member, which may have returned from a disk snapshot and lead others
+    /// like it. Node IDs only grow, so a member that was added since the last applied entry has a higher one than all.
+    fn was_removed(&self, id: u64) -> bool {
+        let committed = self.store().membership();
+        committed.get_node(&id).is_none() && committed.nodes().any(|(other, _)| *other > id)
     }
 }
 
