@@ -14,8 +14,9 @@ use super::node::RaftNode;
 pub(super) const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// A leader that has had no quorum acknowledgement for this long may have lost its majority.
 const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout of the read with which a readiness check proves that this nameserver has caught up.
-const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of the read with which a readiness check proves that this nameserver has caught up. On a follower, it
+/// takes up to seven round trips.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl RaftNode {
     /// Checks that the group would keep its quorum if another nameserver stopped instead of this one.
