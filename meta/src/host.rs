@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use stela_client::secure::simulation::Duplex;
+use stela_common::clock::Millis;
 use stela_common::log::{Log, NewRecord, Position, Record, Recovery};
 use stela_common::metrics::Histogram;
 use tokio::sync::watch;
@@ -119,6 +120,9 @@ pub trait SegmentLog: Send + Sync {
     /// Returns the size of the log on disk.
     fn bytes(&self) -> u64;
 
+    /// See [`Log::syncing_since`].
+    fn syncing_since(&self) -> Option<Millis>;
+
     /// See [`Log::sync_times`].
     fn sync_times(&self) -> Histogram;
 
@@ -167,6 +171,10 @@ impl SegmentLog for Log {
 
     fn bytes(&self) -> u64 {
         self.size().bytes
+    }
+
+    fn syncing_since(&self) -> Option<Millis> {
+        Self::syncing_since(self)
     }
 
     fn sync_times(&self) -> Histogram {

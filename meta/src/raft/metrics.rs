@@ -120,6 +120,13 @@ impl RaftNode {
             text.gauge("stela_raft_quorum_silent_seconds", help, silence.as_secs_f64());
         }
 
+        let help = "How long the running sync of the log has taken; 0 if none runs.";
+        text.gauge(
+            "stela_raft_sync_running_seconds",
+            help,
+            self.log().running_sync().as_secs_f64(),
+        );
+
         let help = "How long syncs of the log took.";
         text.histogram("stela_raft_sync_seconds", help, &self.log().sync_times());
     }

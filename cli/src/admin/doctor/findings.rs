@@ -16,7 +16,7 @@ mod leaderless;
 mod links;
 mod network;
 mod placement;
-mod quorum;
+pub(super) mod quorum;
 mod repairs;
 mod replication;
 mod servers;
@@ -211,6 +211,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let are_far = tables::check_round_trips(facts, &mut findings);
     quorum::check(facts, are_far, &mut findings);
     tables::nameservers(facts, &mut findings);
+    quorum::check_running_voters(facts, &mut findings);
     tables::tablets(facts, &mut findings);
     network::check(facts, &mut findings);
     tables::partitions(facts, &mut findings);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use stela_types::survival::Survival;
 
 use super::facts::Facts;
+use super::findings::quorum::has_impaired_voter;
 use super::findings::summarize;
 use crate::admin::placement::table_name;
 
@@ -58,5 +59,5 @@ pub(super) fn statements(facts: &Facts) -> Vec<Statement> {
         text: format!("The nameservers' quorum survives {}.", survives.describe("nameserver")),
         meaning: "The quorum survives a failure if a majority of the voters remains.",
     };
-    tables.chain([quorum]).collect()
+    tables.chain((!has_impaired_voter(facts)).then_some(quorum)).collect()
 }

@@ -28,10 +28,10 @@ use crate::raft::error::REQUEST_TIMEOUT;
 use crate::raft::node::RaftNode;
 use crate::raft::types::Peer;
 
-/// The interval between discovery rounds while this nameserver is part of a quorum.
+/// The interval between discovery rounds while this nameserver is part of a quorum, and reaches all members.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval between discovery rounds while this nameserver is not part of a quorum.
-const LEADERLESS_POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The interval between discovery rounds at all other times.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum number of address hints kept for the next round.
 const MAX_HINTS: usize = 16;
 
@@ -112,14 +112,15 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
     loop {
         {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
-            if !node.has_majority() || Instant::now() >= next_idle_round {
+            let has_broken_link = node.channels().links().states().iter().any(|(_, is_up)| !is_up);
+            if !node.has_majority() || has_broken_link || Instant::now() >= next_idle_round {
                 node.discover_peers().await;
                 node.channels().links().log_long_round_trip(&node.config().raft, &mut warned_ms);
                 next_idle_round = Instant::now() + IDLE_POLL_INTERVAL;
             }
         }
 
-        match timeout(LEADERLESS_POLL_INTERVAL, leadership.changed()).await {
+        match timeout(FAST_POLL_INTERVAL, leadership.changed()).await {
             Ok(Ok(())) => next_idle_round = Instant::now(),
             Ok(Err(_)) => return,
             Err(_) => {}

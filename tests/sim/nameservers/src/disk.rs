@@ -14,7 +14,7 @@ use stela_common::metrics::Histogram;
 use stela_meta::host::SegmentLog;
 use stela_meta::raft::storage::stored::LOG;
 use stela_sim::random::Random;
-use stela_types::clock::ms;
+use stela_types::clock::{Millis, ms};
 use tokio::sync::{Notify, watch};
 
 /// A position consists of the number of a batch, and the number of a record in these low bits.
@@ -257,6 +257,10 @@ impl SegmentLog for OpenLog {
         let batches = self.disk.batches.lock();
         let records = batches.all[batches.purged..].iter().flat_map(|batch| &batch.records);
         records.map(|record| record.len() as u64).sum()
+    }
+
+    fn syncing_since(&self) -> Option<Millis> {
+        None
     }
 
     fn sync_times(&self) -> Histogram {

@@ -104,8 +104,8 @@ enum Damage {
 pub struct Faults {
     /// The one-way delay of a healthy link between nameservers.
     pub base_delay_ms: u64,
-    /// The time that an operation of a healthy disk takes.
-    pub base_sync_ms: u64,
+    /// The time that an operation takes on each healthy disk that is not instantaneous.
+    pub base_sync_ms: BTreeMap<Host, u64>,
     repairs: Vec<(u64, Repair)>,
     images: BTreeMap<Host, Image>,
     damaged: Option<(Host, Damage)>,
@@ -127,7 +127,7 @@ impl Faults {
             match repair {
                 Repair::Routes(routes) => self.repair_routes(cluster, &routes),
                 Repair::Disk(host) => {
-                    cluster.nameservers[host.0].disk().set_speed(Speed::Latency(self.base_sync_ms))
+                    cluster.nameservers[host.0].disk().set_speed(self.healthy_speed(host))
                 }
             }
         }
@@ -141,7 +141,7 @@ impl Faults {
         let names: Vec<String> = healthy.iter().map(Host::to_string).collect();
         tracing::info!(
             self.base_delay_ms,
-            self.base_sync_ms,
+            ?self.base_sync_ms,
             "==== healthy from now on: {}",
             names.join(", ")
         );
@@ -152,11 +152,15 @@ impl Faults {
             nameserver.paused_until = 0;
             nameserver.stutter = Stutter::default();
             nameserver.starts_at = 0;
-            nameserver.disk().set_speed(Speed::Latency(self.base_sync_ms));
+            nameserver.disk().set_speed(self.healthy_speed(*host));
 
             let others = healthy.iter().copied().chain(tablet_hosts());
             self.repair_routes(cluster, &both_ways(*host, others));
         }
+    }
+
+    fn healthy_speed(&self, host: Host) -> Speed {
+        Speed::Latency(self.base_sync_ms.get(&host).copied().unwrap_or(0))
     }
 
     fn repair_routes(&self, cluster: &Cluster, routes: &[(Host, Host)]) {

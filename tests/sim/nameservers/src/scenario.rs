@@ -29,7 +29,7 @@ const SETTLE_MS: u64 = 3_000;
 /// The longest round trip within that majority.
 const MAX_ROUND_TRIP_MS: u64 = 300;
 /// The longest sync of a healthy disk.
-const MAX_SYNC_MS: u64 = 100;
+const MAX_SYNC_MS: u64 = 700;
 /// A change must then be acknowledged within this time and [`COMMIT_ROUND_TRIPS`].
 const COMMIT_LIMIT_MS: u64 = 500;
 const COMMIT_ROUND_TRIPS: u64 = 8;
@@ -139,7 +139,14 @@ impl Execution {
             1..=3 => random.below(max_delay_ms),
             _ => 0,
         };
-        self.faults.base_sync_ms = if random.chance(100) { random.below(MAX_SYNC_MS) } else { 0 };
+
+        self.faults.base_sync_ms.clear();
+        if random.chance(150) {
+            for host in (0..self.cluster.founders).map(Host) {
+                let sync_ms = if random.chance(500) { random.below(MAX_SYNC_MS) } else { 0 };
+                self.faults.base_sync_ms.insert(host, sync_ms);
+            }
+        }
     }
 
     fn run_for(&mut self, duration_ms: u64) {
@@ -305,7 +312,8 @@ impl Execution {
     }
 
     fn commit_change(&mut self, minority: &[Host]) {
-        let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS) + self.faults.base_sync_ms;
+        let sync_ms = self.faults.base_sync_ms.values().max().unwrap_or(&0);
+        let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS) + sync_ms;
         let healthy_limit_ms = COMMIT_LIMIT_MS + COMMIT_ROUND_TRIPS * round_trip_ms;
 
         // The successor of a faulty leader may be another faulty member, which must be replaced in turn.
@@ -353,7 +361,7 @@ impl Execution {
     fn check_recovery(&mut self) {
         let hosts = self.cluster.hosts();
         self.faults.base_delay_ms = 0;
-        self.faults.base_sync_ms = 0;
+        self.faults.base_sync_ms.clear();
         self.faults.heal(&mut self.cluster, &hosts);
         self.cluster.tablets.heal();
 

@@ -62,6 +62,19 @@ impl<'a> Links<'a> {
         down
     }
 
+    /// Describes the links that are down in both directions. After a restart, one direction briefly appears to be down.
+    pub(super) fn severed(&self) -> Vec<String> {
+        let mut severed = Vec::new();
+        for (position, first) in self.voters.iter().copied().enumerate() {
+            let others = self.voters[position + 1..].iter().copied();
+            let cut_off = others.filter(|second| !first.reaches(*second) && !second.reaches(first));
+            severed.extend(
+                cut_off.map(|second| format!("{} and {}", first.endpoint, second.endpoint)),
+            );
+        }
+        severed
+    }
+
     /// Returns the remedy if a leader without a quorum prevents an election, or if no election is possible at all.
     pub(super) fn remedy(&self) -> Option<String> {
         let is_leader = |voter: &&Voter<'_>| voter.metrics.quorum_silence_secs().is_some();

@@ -1,6 +1,8 @@
-//! Reports why the state of the cluster could not be read, above all the loss of the nameservers' quorum.
+//! Reports why the state of the cluster could not be read, above all the loss of the nameservers' quorum. Also reports
+//! running nameservers on which the quorum cannot rely.
 
 use super::links::Links;
+use super::writes::STALL_THRESHOLD_SECS;
 use super::{Facts, Findings, Level, list_names};
 
 /// Reports missing facts. `are_far` means that the round-trip time between the nameservers explains a lost quorum.
@@ -31,7 +33,10 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
             Level::Bad,
             format!("the nameservers have no quorum: their leader {leader} cannot commit changes"),
             "Nothing fails over, and no table can be changed.",
-            format!("check the disks of the nameservers; if only the disk or the network of {leader} is slow, stop it"),
+            match &hung_disks(facts)[..] {
+                [] => format!("check the disks of the nameservers; if only the disk or the network of {leader} is slow, stop it"),
+                hung => format!("repair the disk of {}, or start the nameservers that are down", list_names(hung)),
+            },
         );
     } else if !facts.missing.is_empty() {
         findings.add(
@@ -42,6 +47,50 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
             "try again; if this persists, check the load and the log of the leading nameserver",
         );
     }
+}
+
+/// Reports the running voters that could not help to replace the leader, because of their disks or their links.
+pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
+    for endpoint in hung_disks(facts) {
+        findings
+            .add(
+                "nameserver-down",
+                Level::Warning,
+                format!("the disk of nameserver {endpoint} hangs"),
+                "It stores no changes, so the quorum cannot rely on it.",
+                "check its disk; if that is lost, restart it with an empty directory",
+            )
+            .for_server(&endpoint);
+    }
+
+    // A lost quorum names the links itself, and a broken link to the leader makes a member count as silent.
+    let down = Links::new(facts).severed();
+    let is_explained =
+        facts.leader_error.is_some() || facts.members.iter().any(|member| !member.answers);
+    if !down.is_empty() && !is_explained {
+        findings.add(
+            "nameserver-down",
+            Level::Warning,
+            format!("these links between the nameservers are down: {}", down.join(", ")),
+            "If the leader stops, the others may be unable to elect another.",
+            "check the network and firewall between the nameservers",
+        );
+    }
+}
+
+/// Returns whether a running voter has a hung disk or a broken link, which the placement does not take into account.
+pub(in crate::admin::doctor) fn has_impaired_voter(facts: &Facts) -> bool {
+    !hung_disks(facts).is_empty() || !Links::new(facts).severed().is_empty()
+}
+
+/// Returns the voters whose running sync has stalled.
+fn hung_disks(facts: &Facts) -> Vec<String> {
+    let voters =
+        facts.answering_servers().filter(|(endpoint, _)| facts.nameservers.contains(endpoint));
+    let hung = voters.filter(|(_, metrics)| {
+        metrics.get("stela_raft_sync_running_seconds") >= Some(STALL_THRESHOLD_SECS)
+    });
+    hung.map(|(endpoint, _)| endpoint.clone()).collect()
 }
 
 fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, findings: &mut Findings) {

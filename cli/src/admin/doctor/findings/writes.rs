@@ -3,7 +3,7 @@
 use super::{Findings, Level, ServerMetrics};
 
 /// A write or a sync that has waited this long counts as stalled.
-const STALL_THRESHOLD_SECS: f64 = 3.0;
+pub(super) const STALL_THRESHOLD_SECS: f64 = 3.0;
 
 /// Checks one server. `earlier` holds its metrics from a few seconds ago.
 pub(super) fn check(

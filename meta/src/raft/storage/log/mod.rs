@@ -27,9 +27,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message as _;
+use stela_common::clock::Millis;
 use stela_common::failpoint;
 use stela_common::fs::Disk;
 use stela_common::log::{Kind, Log, NewRecord, Options};
@@ -267,6 +269,11 @@ impl LogStore {
     #[must_use]
     pub fn sync_times(&self) -> stela_common::metrics::Histogram {
         self.inner.log.sync_times()
+    }
+
+    /// Returns how long the running sync has taken, or zero if none runs.
+    pub(in crate::raft) fn running_sync(&self) -> Duration {
+        self.inner.log.syncing_since().map(|since| Millis::now().since(since)).unwrap_or_default()
     }
 
     /// Returns the size of the log on disk, in bytes.

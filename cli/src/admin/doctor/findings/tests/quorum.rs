@@ -59,3 +59,20 @@ fn a_leader_that_answers_but_cannot_commit_has_no_quorum() {
     facts.servers.insert("n1:1".into(), Ok(ServerMetrics::parse(LEADS_NO_QUORUM.into(), 0.0)));
     assert!(quorum_finding(&facts).title.ends_with("leader n1:1 cannot commit changes"));
 }
+
+#[test]
+fn a_hung_disk_and_a_link_between_followers_are_reported_despite_a_quorum() {
+    let hangs = "stela_raft_has_leader 1\nstela_raft_sync_running_seconds 30\n";
+    let mut facts = group(&[(9, FOLLOWS), (9, FOLLOWS), (8, hangs)], &[(0, 1), (0, 2)]);
+    facts.leader_error = None;
+
+    let warnings = findings(&facts).into_iter().filter(|finding| finding.row == "nameserver-down");
+    let titles: Vec<String> = warnings.map(|finding| finding.title).collect();
+    assert_eq!(
+        titles,
+        [
+            "the disk of nameserver n2 hangs",
+            "these links between the nameservers are down: n1 and n2"
+        ]
+    );
+}
