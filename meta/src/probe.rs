@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use stela_client::secure;
 use stela_common::clock::Millis;
 use stela_common::credential_problems::explain_tls_failure;
-use stela_proto::tablet::IdentityRequest;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_proto::tablet::{IdentityReply, IdentityRequest};
 use stela_types::ids::Incarnation;
 use tonic::transport::Endpoint;
 
@@ -40,7 +40,7 @@ pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
 /// Like [`probe`], but also describes the problem with TLS if that has made the probe fail.
 pub async fn diagnose(endpoint: &str, incarnation: Incarnation) -> (ProbeResult, Option<String>) {
     match identify(endpoint).await {
-        Ok(responder) if responder == incarnation => (ProbeResult::Alive, None),
+        Ok(reply) if reply.incarnation == incarnation.0 => (ProbeResult::Alive, None),
         Ok(_) | Err(NoResponse::Refused) => (ProbeResult::Gone, None),
         Err(NoResponse::Other(problem)) => (ProbeResult::Inconclusive, problem),
     }
@@ -53,7 +53,7 @@ enum NoResponse {
     Other(Option<String>),
 }
 
-async fn identify(endpoint: &str) -> Result<Incarnation, NoResponse> {
+async fn identify(endpoint: &str) -> Result<IdentityReply, NoResponse> {
     match secure::timeout(endpoint, CONNECT_TIMEOUT, secure::check_port(endpoint)).await {
         Ok(Ok(())) => {}
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
@@ -63,12 +63,12 @@ async fn identify(endpoint: &str) -> Result<Incarnation, NoResponse> {
     }
 
     // The port is open, but another process may have taken it over.
-    let reply = secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_incarnation(endpoint)).await;
+    let reply = secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_identity(endpoint)).await;
     reply.unwrap_or(Err(None)).map_err(NoResponse::Other)
 }
 
-/// Returns the incarnation of the tablet that responds at `endpoint`, if there is one.
-pub async fn responder(endpoint: &str) -> Option<Incarnation> {
+/// Returns the identity of the tablet that responds at `endpoint`, if there is one.
+pub async fn responder(endpoint: &str) -> Option<IdentityReply> {
     identify(endpoint).await.ok()
 }
 
@@ -94,8 +94,8 @@ impl ProbeCache {
     }
 }
 
-/// Asks a tablet for its incarnation. The error describes the problem with TLS, if that is the cause.
-async fn fetch_incarnation(endpoint: &str) -> Result<Incarnation, Option<String>> {
+/// Asks a tablet for its identity. The error describes the problem with TLS, if that is the cause.
+async fn fetch_identity(endpoint: &str) -> Result<IdentityReply, Option<String>> {
     let address =
         Endpoint::from_shared(format!("http://{endpoint}")).map_err(|_| None::<String>)?;
     let channel = secure::connect(&address).await.map_err(|error| tls_problem(&error))?;
@@ -103,7 +103,7 @@ async fn fetch_incarnation(endpoint: &str) -> Result<Incarnation, Option<String>
         .identity(IdentityRequest {})
         .await
         .map_err(|error| tls_problem(&error))?;
-    Ok(Incarnation(reply.into_inner().incarnation))
+    Ok(reply.into_inner())
 }
 
 fn tls_problem(error: &(dyn Error + 'static)) -> Option<String> {

@@ -59,6 +59,12 @@ impl Control {
         Self { tables, fences, ..Self::default() }
     }
 
+    /// Returns the Raft index of the last decision that this tablet has received or has stored.
+    #[must_use]
+    pub fn last_decision(&self) -> u64 {
+        self.known_index.max(self.fences.decision)
+    }
+
     /// Counts an answered heartbeat, and forgets the confirmations that have been sent often enough.
     pub fn count_confirmation(&mut self) {
         let count_down = |heartbeats: &mut u32| {
@@ -71,6 +77,14 @@ impl Control {
 }
 
 impl Node {
+    /// Returns the Raft index and term of the last decision, unless it stems from an earlier cluster. Probes call this,
+    /// so it returns `None` instead of waiting for the lock.
+    pub(crate) fn try_known_decision(&self) -> Option<(u64, u64)> {
+        let control = self.control.try_lock()?;
+        let index = control.last_decision();
+        (!control.fences.is_foreign(index)).then_some((index, control.known_term))
+    }
+
     /// Returns the dropped tables and replicas whose purge records are synced, so that they cannot reappear after a
     /// crash. Each replica is paired with the Raft index of its removal.
     #[must_use]

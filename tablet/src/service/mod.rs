@@ -464,7 +464,10 @@ impl Tablet for Service {
         &self,
         _: Request<pb::IdentityRequest>,
     ) -> Result<Response<pb::IdentityReply>, Status> {
+        let (known_index, known_term) = self.node.try_known_decision().unwrap_or_default();
         Ok(Response::new(pb::IdentityReply {
+            known_index,
+            known_term,
             cluster: self.node.config.cluster.clone(),
             tablet: self.node.tablet().0,
             incarnation: self.node.cluster.incarnation.0,

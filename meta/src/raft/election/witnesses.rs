@@ -19,12 +19,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use stela_common::clock::wall_ms;
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
 use crate::host::{self, Mistake};
+use crate::probe;
 use crate::raft::codec;
 use crate::raft::network::introduce::PeerReplies;
 use crate::raft::node::{RaftNode, RunningMember};
@@ -36,6 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a restarted nameserver waits for a tablet if some nameserver does not respond.
 const TABLET_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of tablets that a restarted nameserver asks. All that follow the leader know about the same.
+const MAX_ASKED_TABLETS: usize = 16;
 
 /// The log positions that another nameserver has reported.
 #[derive(Clone, Copy, Default, Debug)]
@@ -222,6 +226,40 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
             node.report_objection(objection);
         }
         sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Asks the tablets for their last decisions while a restarted nameserver waits for witnesses. Those that follow other
+/// nameservers would never come by themselves, for example if this directory was replaced after its disk snapshot.
+pub(in crate::raft) async fn ask_tablets(node: Weak<RaftNode>) {
+    loop {
+        // Usually a leader is heard first, and no tablet needs to be asked.
+        sleep(PEER_WAIT_TIMEOUT / 4).await;
+        let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
+        let witnesses = node.witnesses();
+        if witnesses.evidence.lock().leader_seen
+            || witnesses.started.elapsed() > TABLET_WAIT_TIMEOUT
+        {
+            return;
+        }
+
+        let (cluster_id, endpoints) = node.store().read(|state| {
+            let healthy = state.tablets.values().filter(|tablet| tablet.healthy);
+            let endpoints = healthy.take(MAX_ASKED_TABLETS).map(|tablet| tablet.endpoint.clone());
+            (state.cluster_id().to_owned(), Vec::from_iter(endpoints))
+        });
+        let ask = async |endpoint: &String| {
+            let Some(reply) = probe::responder(endpoint).await else { return };
+            let is_same_id = cluster_id.is_empty() || reply.cluster_id == cluster_id;
+            if reply.cluster == node.cluster() && is_same_id {
+                node.record_tablet_witness(reply.known_term, reply.known_index, endpoint);
+            }
+        };
+        let mut requests = Vec::new();
+        for endpoint in &endpoints {
+            requests.push(ask(endpoint));
+        }
+        join_all(requests).await;
     }
 }
 

@@ -87,7 +87,7 @@ impl RaftNode {
         let timeout = self.channels().scale_timeout(PROBE_TIMEOUT);
         let probes = targets.into_iter().map(move |(id, endpoint, registered)| async move {
             let responder = tokio::time::timeout(timeout, responder(&endpoint)).await.ok()??;
-            Some((id, responder == registered))
+            Some((id, responder.incarnation == registered.0))
         });
         stream::iter(probes).buffer_unordered(MAX_CONCURRENT_PROBES).filter_map(std::future::ready)
     }

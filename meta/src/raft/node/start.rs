@@ -93,6 +93,7 @@ impl RaftNode {
         tokio::spawn(addresses::run(Arc::downgrade(self)));
         tokio::spawn(voters::run(Arc::downgrade(self)));
         tokio::spawn(witnesses::run(Arc::downgrade(self)));
+        tokio::spawn(witnesses::ask_tablets(Arc::downgrade(self)));
     }
 
     /// Bootstraps a new group with these members. This directory is a member once the entry is on its disk.

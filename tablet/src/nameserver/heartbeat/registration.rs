@@ -80,7 +80,7 @@ fn build_request(node: &Node) -> (pb::RegisterRequest, u64) {
 
     let control = node.control();
     let fences = control.fences.clone();
-    let last_decision = control.known_index.max(fences.decision);
+    let last_decision = control.last_decision();
     let known_term = control.known_term;
     drop(control);
 

@@ -62,6 +62,12 @@ impl Tablet {
         let registration = watch::Sender::new(None);
         let (requests, pending_requests) = mpsc::unbounded_channel();
         let replies: Arc<Mutex<Vec<Reply>>> = Arc::default();
+        let identity = Arc::new(Mutex::new(IdentityReply {
+            cluster: CLUSTER.into(),
+            incarnation: incarnation.0,
+            known_index,
+            ..Default::default()
+        }));
         let client = Client {
             nameservers: (0..nameservers).map(|index| Host(index).endpoint()).collect(),
             registration: registration.subscribe(),
@@ -69,13 +75,12 @@ impl Tablet {
             replies: replies.clone(),
             is_registered: false,
             last_heartbeat: None,
-            known_index,
-            known_term: 0,
+            identity: identity.clone(),
         };
 
         let process = Process::new(host);
         process.spawn(client.run());
-        process.spawn(answer_probes(incarnation));
+        process.spawn(answer_probes(identity));
         Self { process, incarnation, boot, registration, requests, replies }
     }
 
@@ -98,8 +103,8 @@ struct Client {
     replies: Arc<Mutex<Vec<Reply>>>,
     is_registered: bool,
     last_heartbeat: Option<pb::HeartbeatUp>,
-    known_index: u64,
-    known_term: u64,
+    /// What the tablet tells probes about itself.
+    identity: Arc<Mutex<IdentityReply>>,
 }
 
 impl Client {
@@ -130,7 +135,7 @@ impl Client {
                 return Some(reply.leader);
             }
             self.is_registered = true;
-            self.known_term = 0;
+            self.identity.lock().known_term = 0;
             self.replies.lock().push(Reply::Registered);
         }
 
@@ -140,6 +145,7 @@ impl Client {
     async fn registration(&mut self) -> pb::RegisterRequest {
         let register = self.registration.wait_for(Option::is_some).await.ok();
         let register = register.and_then(|register| register.clone()).expect("the tablet runs");
+        let identity = self.identity.lock();
         pb::RegisterRequest {
             cluster: CLUSTER.into(),
             endpoint: register.endpoint,
@@ -148,8 +154,8 @@ impl Client {
             boot_id: register.boot_id,
             clean: register.clean,
             level: Level::KNOWN.0,
-            known_index: self.known_index,
-            known_term: self.known_term,
+            known_index: identity.known_index,
+            known_term: identity.known_term,
             ..Default::default()
         }
     }
@@ -210,13 +216,19 @@ impl Client {
 
     fn heartbeat(&self) -> Option<pb::HeartbeatUp> {
         let heartbeat = self.last_heartbeat.clone()?;
-        Some(pb::HeartbeatUp { cluster: CLUSTER.into(), known_term: self.known_term, ..heartbeat })
+        Some(pb::HeartbeatUp {
+            cluster: CLUSTER.into(),
+            known_term: self.identity.lock().known_term,
+            ..heartbeat
+        })
     }
 
     fn receive(&mut self, update: pb::HeartbeatDown) {
-        if update.index >= self.known_index {
-            self.known_index = update.index;
-            self.known_term = update.term;
+        let mut identity = self.identity.lock();
+        identity.cluster_id.clone_from(&update.cluster_id);
+        if update.index >= identity.known_index {
+            identity.known_index = update.index;
+            identity.known_term = update.term;
         }
         self.replies.lock().push(Reply::Update(Box::new(update)));
     }
@@ -249,7 +261,7 @@ async fn propose(
     }
 }
 
-async fn answer_probes(incarnation: Incarnation) {
+async fn answer_probes(identity: Arc<Mutex<IdentityReply>>) {
     let guard = Guard::default();
     let connections = socket::listen().map(move |wire| Ok(Connection::simulated(wire, &guard)));
     let options = ServerOptions {
@@ -258,14 +270,14 @@ async fn answer_probes(incarnation: Incarnation) {
         large_windows: false,
     };
 
-    let routes = Routes::new(TabletService(incarnation));
+    let routes = Routes::new(TabletService(identity));
     let served = listen::serve(connections, routes, options, std::future::pending()).await;
     served.expect("the port stays open");
 }
 
 /// The tablet's gRPC service, of which the simulated nameservers call only `Identity`.
 #[derive(Clone)]
-struct TabletService(Incarnation);
+struct TabletService(Arc<Mutex<IdentityReply>>);
 
 impl NamedService for TabletService {
     const NAME: &str = "stela.tablet.Tablet";
@@ -282,21 +294,20 @@ impl Service<http::Request<Body>> for TabletService {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         assert_eq!(request.uri().path(), "/stela.tablet.Tablet/Identity");
-        let method = IdentityMethod(self.0);
+        let method = IdentityMethod(self.0.lock().clone());
         Box::pin(async move {
             Ok(Grpc::new(tonic_prost::ProstCodec::default()).unary(method, request).await)
         })
     }
 }
 
-struct IdentityMethod(Incarnation);
+struct IdentityMethod(IdentityReply);
 
 impl UnaryService<IdentityRequest> for IdentityMethod {
     type Response = IdentityReply;
     type Future = Ready<Result<tonic::Response<IdentityReply>, tonic::Status>>;
 
     fn call(&mut self, _: tonic::Request<IdentityRequest>) -> Self::Future {
-        let reply = IdentityReply { incarnation: self.0.0, ..Default::default() };
-        ready(Ok(tonic::Response::new(reply)))
+        ready(Ok(tonic::Response::new(self.0.clone())))
     }
 }
