@@ -333,11 +333,7 @@ impl LogStore {
         failpoint::pass(|| Some("raft.purge.covered".into()));
         self.write_purge(upto)?;
         failpoint::pass(|| Some("raft.purge.written".into()));
-        self.synced().await?;
-        failpoint::pass(|| Some("raft.purge.synced".into()));
-
-        self.delete_purged_segments()?;
-        failpoint::pass(|| Some("raft.purge.done".into()));
+        tokio::spawn(self.delete_purged_segments());
         *self.inner.pending_purge.lock() = None;
         Ok(())
     }
@@ -355,10 +351,23 @@ impl LogStore {
         Ok(())
     }
 
-    /// Deletes the segments that contain only purged entries. The purge record must already be synced.
-    fn delete_purged_segments(&self) -> io::Result<()> {
-        let first_needed = self.inner.tail.lock().entries.front().map(|slot| slot.position);
-        self.inner.log.purge(first_needed.unwrap_or_else(|| self.inner.log.end()))
+    /// Returns a task that deletes the segments with only purged entries, once the purge is synced. openraft must not
+    /// wait for that sync, because a leader sends no heartbeats meanwhile.
+    fn delete_purged_segments(&self) -> impl Future<Output = ()> + use<> {
+        let first_entry = self.inner.tail.lock().entries.front().map(|slot| slot.position);
+        let first_needed = first_entry.unwrap_or_else(|| self.inner.log.end());
+        let synced = self.synced();
+        let inner = Arc::downgrade(&self.inner);
+
+        async move {
+            let Ok(()) = synced.await else { return };
+            let Some(inner) = inner.upgrade() else { return };
+            failpoint::pass(|| Some("raft.purge.synced".into()));
+            if let Err(error) = inner.log.purge(first_needed) {
+                tracing::warn!(%error, "cannot delete old segments of the log; the next purge retries");
+            }
+            failpoint::pass(|| Some("raft.purge.done".into()));
+        }
     }
 
     /// Appends entries without waiting for a sync.
