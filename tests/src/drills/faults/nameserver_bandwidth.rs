@@ -52,6 +52,8 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let elapsed = started.elapsed();
     println!("with a slow leader, a table was created in {elapsed:.1?}");
     ensure!(elapsed < MAX_REPLACEMENT_TIME, "the slow leader was not replaced");
+
+    cluster.net()?.set(between(&parties, &parties, Flow::Pass));
     Ok(if cluster.panics().is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
