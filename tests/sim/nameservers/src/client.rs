@@ -70,10 +70,15 @@ impl Client {
         }
     }
 
-    /// Sends one creation to one nameserver, and returns whether it was acknowledged in time.
-    pub async fn write_once(mut self, host: Host, limit: Duration) -> bool {
+    /// Retries one creation at one nameserver, and returns whether it was acknowledged in time.
+    pub async fn write_within(mut self, host: Host, limit: Duration) -> bool {
         let (database, request) = self.start_write();
-        self.try_write(host, database, &request, limit).await
+        let attempts = async {
+            while !self.try_write(host, database, &request, limit).await {
+                sleep(ms(MAX_PAUSE_MS)).await;
+            }
+        };
+        timeout(limit, attempts).await.is_ok()
     }
 
     fn start_write(&mut self) -> (usize, pb::DbRequest) {

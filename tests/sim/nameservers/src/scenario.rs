@@ -188,6 +188,12 @@ impl Execution {
             faults.extend(Fault::DATA_LOSSES);
         }
         self.inject_random_faults(&faults, &hosts);
+
+        // Harmless trouble just before the last failure must not slow down the recovery from it.
+        if self.cluster.random.chance(200) {
+            self.faults.inject(&mut self.cluster, Fault::Overload, hosts[0], SETTLE_MS);
+            self.run_for(SETTLE_MS);
+        }
     }
 
     fn check_stability(&mut self) {
@@ -344,13 +350,13 @@ impl Execution {
         is_followed.then_some((leader, term))
     }
 
-    /// Sends one change to each nameserver, without retrying it, and waits for the first acknowledgment. A member of the
+    /// Sends one change to each nameserver, and waits for the first acknowledgment. A member of the
     /// majority may be cut off from a leader that commits through the others.
     fn try_commit(&mut self, limit_ms: u64) -> bool {
         tracing::info!("==== a change must commit within {limit_ms} ms");
         let mut writes = Vec::new();
         for host in self.cluster.hosts() {
-            let write = self.cluster.new_client().write_once(host, ms(limit_ms));
+            let write = self.cluster.new_client().write_within(host, ms(limit_ms));
             writes.push(write.map(|is_done| is_done.then_some(()).ok_or(())).boxed());
         }
 
