@@ -230,7 +230,7 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
 }
 
 /// Asks the tablets for their last decisions while a restarted nameserver waits for witnesses. Those that follow other
-/// nameservers would never come by themselves, for example if this directory was replaced after its disk snapshot.
+/// nameservers never connect to this one, for example if it was replaced after its disk snapshot was taken.
 pub(in crate::raft) async fn ask_tablets(node: Weak<RaftNode>) {
     loop {
         // Usually a leader is heard first, and no tablet needs to be asked.
