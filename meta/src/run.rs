@@ -219,7 +219,7 @@ async fn hand_over(node: &RaftNode) {
         return;
     }
 
-    let transfer = node.hand_over_because(None, "it was shutting down");
+    let transfer = node.hand_over_because(&[], "it was shutting down");
     match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
         Ok(Ok(())) => tracing::info!("transferred leadership to another nameserver"),
         Ok(Err(error)) => tracing::info!(%error, "stopping without a transfer of leadership"),

@@ -59,11 +59,12 @@ pub(super) async fn run(control: Arc<Control>) {
             continue;
         }
 
-        let Some(successor) = better_connected_peer(&control, &heard, &silent).await else {
+        let successors = better_connected_peers(&control, &heard, &silent).await;
+        if successors.is_empty() {
             was_outdone = false;
             tokio::time::sleep(IDLE_ROUND_INTERVAL).await;
             continue;
-        };
+        }
 
         // A handover needs a better connected peer in two consecutive rounds, and an expired backoff.
         if !was_outdone {
@@ -75,14 +76,15 @@ pub(super) async fn run(control: Arc<Control>) {
         }
 
         tracing::warn!(
-            successor,
+            ?successors,
             silent = silent.len(),
             "another nameserver reaches more tablets: handing over to it"
         );
         // The transfer must outlive this task, which ends with the controller role.
         let group = control.group.clone();
         let transfer = tokio::spawn(async move {
-            group.hand_over_because(Some(&successor), "it reached fewer tablets").await
+            let successors: Vec<&str> = successors.iter().map(String::as_str).collect();
+            group.hand_over_because(&successors, "it reached fewer tablets").await
         });
         if let Ok(Err(refusal)) = transfer.await {
             tracing::warn!(%refusal, "the handover has failed");
@@ -90,12 +92,12 @@ pub(super) async fn run(control: Arc<Control>) {
     }
 }
 
-/// Returns the address of the nameserver that reaches the most tablets, if it reaches more than this one.
-async fn better_connected_peer(
+/// Returns the addresses of all nameservers that reach more tablets than this one. Some may be unable to lead.
+async fn better_connected_peers(
     control: &Control,
     heard: &BTreeSet<TabletId>,
     silent: &BTreeSet<TabletId>,
-) -> Option<String> {
+) -> Vec<String> {
     let group = &control.group;
     let probes = group.probe_tablets(silent).collect::<BTreeMap<TabletId, bool>>();
     let (mut responders, peers) = tokio::join!(probes, group.reached_by_each_peer(silent));
@@ -105,7 +107,7 @@ async fn better_connected_peer(
     responders.retain(|_, is_registered| !*is_registered || silent.len() <= heard.len());
     let reached_here: BTreeSet<TabletId> = responders.into_keys().collect();
     if peers.iter().all(|(_, reached)| reached.is_subset(&reached_here)) {
-        return None;
+        return Vec::new();
     }
 
     // A peer may miss tablets that this nameserver hears, so the comparison must cover those too.
@@ -114,13 +116,12 @@ async fn better_connected_peer(
         let (_, others) = also_reached.iter().find(|(peer, _)| *peer == endpoint)?;
         Some((reached.len() + others.len(), endpoint))
     });
-    let (total, endpoint) = totals.max()?;
 
     // A tablet that has just started or resumed answers probes a moment before its first heartbeat arrives.
     let (heard_now, _) =
         control.read_state(|volatile, state| volatile.heard_and_silent(state, Millis::now()));
     let own_total = heard.union(&reached_here).chain(&heard_now).collect::<BTreeSet<_>>().len();
-    (total > own_total).then_some(endpoint)
+    totals.filter(|(total, _)| *total > own_total).map(|(_, endpoint)| endpoint).collect()
 }
 
 #[cfg(test)]

@@ -215,7 +215,32 @@ fn proposals_resume_if_the_successor_answers_but_does_not_catch_up() {
     disks[successor].slow(false);
 
     let refusal = transfer.unwrap_err();
-    assert!(refusal.text.contains("has not received the last entries"), "{refusal}");
+    assert!(refusal.text.contains("has not stored the last entries"), "{refusal}");
     proposal.unwrap();
     assert_eq!(node.databases(), ["a", "b", "c"]);
+}
+
+#[test]
+fn a_transfer_passes_over_a_voter_whose_disk_hangs_although_it_has_every_entry() {
+    for offset in [1, 2] {
+        let (nodes, disks) = start();
+        let leader = nodes.leader();
+        let node = nodes.node(leader);
+        let hung = (leader + offset) % 3;
+        node.propose(create_database("a")).unwrap();
+        until("the voter is ready", || {
+            let voter = nodes.node(hung);
+            voter.run(voter.group.check_ready()).is_ok()
+        });
+
+        disks[hung].slow(true);
+        let named = node.run(node.group.hand_over(Some(&nodes.configs[hung].endpoint)));
+        let kept_role = node.leadership().here;
+        let any = node.run(node.group.hand_over(None));
+        disks[hung].slow(false);
+
+        assert!(named.unwrap_err().text.contains("check its disk") && kept_role);
+        any.unwrap();
+        until("the remaining voter leads", || nodes.leader() == 3 - leader - hung);
+    }
 }

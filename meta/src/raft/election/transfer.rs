@@ -3,10 +3,13 @@
 //! **Invariants**
 //! * The successor stands for election only once it has the leader's entire log, and only if the witnesses allow it
 //!   (O20). Voters would reject a candidate with a shorter log.
-//! * Nothing is paused before the successor has answered a heartbeat, so a failed voter does not delay other failovers.
+//! * Nothing is paused before the successor has stored a new entry, so a voter that has failed, or whose disk hangs, does
+//!   not delay other changes.
+//! * A nameserver does not stand for election while it hands over, because it may be about to exit.
 //! * Once the successor has been asked, the leader sends no more heartbeats. If the transfer fails then, an ordinary
 //!   election follows.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -27,29 +30,16 @@ use crate::raft::types::{Metrics, TypeConfig};
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the leader waits for a possible successor to answer. This is less than a client's first attempt lasts.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long the leader waits for its successor to receive the entries in flight.
+/// How long the leader waits for a successor to store a new entry, and then for it to store those in flight.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RaftNode {
-    /// Transfers leadership to the voter at address `to`, or to the first voter that answers.
+    /// Transfers leadership to the voter at address `to`, or to the first voter that stores a new entry.
     ///
     /// # Errors
     /// Fails if there is no eligible voter, or it does not take over in time.
     pub async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
-        self.hand_over_because(to, "an operator requested it").await
-    }
-
-    /// Like [`hand_over`](Self::hand_over), with the reason that the successor records in the timeline.
-    pub(crate) async fn hand_over_because(
-        &self,
-        to: Option<&str>,
-        reason: &str,
-    ) -> Result<(), Refusal> {
-        let mut members = self.member_statuses();
-        if !members.iter().any(|member| may_succeed(member, to)) {
-            members = self.settled_members().await;
-        }
-        self.hand_over_among(&members, to, reason).await
+        self.hand_over_because(to.as_slice(), "an operator requested it").await
     }
 
     /// Like [`hand_over`](Self::hand_over), for a request that may be a retry. It succeeds immediately if leadership
@@ -67,31 +57,20 @@ impl RaftNode {
         self.hand_over(to).await
     }
 
-    /// Chooses a successor among `members`, lets it catch up, and asks it to stand for election.
-    pub(in crate::raft) async fn hand_over_among(
-        &self,
-        members: &[MemberStatus],
-        to: Option<&str>,
-        reason: &str,
-    ) -> Result<(), Refusal> {
-        let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
-        let member = self.member().ok_or(Code::NotLeader)?;
-        let Some((endpoint, identity)) = self.find_successor(member, members, to).await else {
-            return Err(rejected(match to {
-                Some(to) if members.iter().any(|member| member.leader && member.endpoint == to) => {
-                    format!("{to} leads already")
-                }
-                Some(to) => format!("{to} cannot lead: it does not vote, or does not answer"),
-                None => "no other nameserver can lead".into(),
-            }));
-        };
-
+    /// Transfers leadership to one of the voters at the addresses `to`, or to any if that is empty. The successor records
+    /// the reason in the timeline.
+    pub(crate) async fn hand_over_because(&self, to: &[&str], reason: &str) -> Result<(), Refusal> {
         let _transfer = self.transfer_lock.lock().await;
+        if !self.leadership().borrow().here {
+            return Err(Code::NotLeader.into());
+        }
+
+        let member = self.member().ok_or(Code::NotLeader)?;
+        let (endpoint, identity) = self.choose_successor(member, to).await?;
+
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
-        let Ok(Some(())) = timeout(catch_up_timeout, self.stop_leading(member, identity.to)).await
-        else {
-            return Err(rejected(format!("{endpoint} has not received the last entries in time")));
-        };
+        let stopped = timeout(catch_up_timeout, self.stop_leading(member, identity.to)).await;
+        stopped.ok().flatten().ok_or_else(|| too_slow(&[&endpoint]))?;
 
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
@@ -106,14 +85,17 @@ impl RaftNode {
         let transfer_timeout = self.channels().scale_timeout(LEADERSHIP_TRANSFER_TIMEOUT);
         let outcome = tokio::select! {
             outcome = timeout(transfer_timeout, request) => outcome,
-            Ok(_) = succeeded, if to.is_none() => return Ok(()),
+            Ok(_) = succeeded, if to.is_empty() => return Ok(()),
         };
 
-        match outcome {
-            Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
-            Ok(Err(status)) => Err(rejected(format!("{endpoint}: {}", status.message()))),
-            _ => Err(rejected(format!("{endpoint} has not taken over in time"))),
-        }
+        let cause = match outcome {
+            Ok(Ok(reply)) if reply.get_ref().leads => return Ok(()),
+            Ok(Err(status)) => format!("{endpoint}: {}", status.message()),
+            _ => format!("{endpoint} has not taken over in time"),
+        };
+        let text =
+            format!("{cause}, so an election decides who leads: check stela cluster members");
+        Err(Refusal::new(Code::SetFailed, text))
     }
 
     /// Returns whether this nameserver is waiting for its successor, and therefore must not stand for election itself.
@@ -121,34 +103,49 @@ impl RaftNode {
         self.transfer_lock.try_lock().is_err()
     }
 
-    /// Returns the address of the first possible successor that answers a heartbeat, and the identity for calls to it.
-    async fn find_successor(
+    /// Returns the address of the first possible successor that stores a new entry, and the identity for calls to it.
+    async fn choose_successor(
         &self,
         member: &RunningMember,
-        members: &[MemberStatus],
-        to: Option<&str>,
-    ) -> Option<(String, pb::Identity)> {
-        let candidates = members.iter().filter(|member| may_succeed(member, to));
-        let candidates: Vec<u64> = candidates.map(|member| member.id).collect();
-        if candidates.is_empty() {
-            return None;
+        to: &[&str],
+    ) -> Result<(String, pb::Identity), Refusal> {
+        let mut members = self.member_statuses();
+        if !members.iter().any(|member| may_succeed(member, to)) {
+            members = self.settled_members().await;
         }
 
+        let candidates = members.iter().filter(|member| may_succeed(member, to));
+        let candidates: BTreeSet<u64> = candidates.map(|member| member.id).collect();
+        if candidates.is_empty() || self.probe(member, &candidates).await.is_none() {
+            let text = match to {
+                [to] if *to == self.endpoint() => format!("{to} leads already"),
+                [to] => format!("{to} cannot lead: it does not vote, or does not answer"),
+                _ => "no other nameserver can lead".into(),
+            };
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+
+        let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
+        let working = self.working_members(|working| !working.is_disjoint(&candidates));
+        let working = timeout(catch_up_timeout, working).await.unwrap_or(Ok(BTreeSet::new()))?;
+        let successor = working.intersection(&candidates).next();
+
+        let mut peers = self.peers().into_iter();
+        peers.find(|(_, identity)| Some(&identity.to) == successor).ok_or_else(|| too_slow(to))
+    }
+
+    /// Sends a heartbeat, and returns `None` unless one of the `candidates` answers it in time.
+    async fn probe(&self, member: &RunningMember, candidates: &BTreeSet<u64>) -> Option<()> {
         let started_at = InstantOf::<TypeConfig>::now();
-        let answering = |metrics: &Metrics| {
+        let has_answer = |metrics: &Metrics| {
             let sent_at = |id: &u64| *metrics.heartbeat.as_ref()?.get(id)?;
-            candidates
-                .iter()
-                .copied()
-                .find(|id| sent_at(id).is_some_and(|time| *time >= started_at))
+            candidates.iter().filter_map(sent_at).any(|time| *time >= started_at)
         };
         member.raft.trigger().heartbeat().await.ok()?;
 
         let mut metrics = member.raft.metrics();
-        let answered = metrics.wait_until(|metrics| answering(metrics).is_some());
-        let answered = timeout(self.channels().scale_timeout(PROBE_TIMEOUT), answered).await;
-        let successor = answering(&answered.ok()?.ok()?)?;
-        self.peers().into_iter().find(|(_, identity)| identity.to == successor)
+        let probe_timeout = self.channels().scale_timeout(PROBE_TIMEOUT);
+        timeout(probe_timeout, metrics.wait_until(has_answer)).await.ok()?.ok().map(drop)
     }
 
     /// Pauses the proposals until the member `successor` has every entry, and then makes openraft stop its heartbeats
@@ -208,8 +205,19 @@ impl RaftNode {
     }
 }
 
-/// Returns whether a member can become the leader, if the request names the address `to`.
-fn may_succeed(member: &MemberStatus, to: Option<&str>) -> bool {
-    let is_requested = to.is_none_or(|to| to == member.endpoint);
+/// Returns the refusal for successors that answer heartbeats, but do not store entries.
+fn too_slow(successors: &[&str]) -> Refusal {
+    let text = match successors {
+        [only] => {
+            format!("{only} has not stored the last entries in time: check its disk and network")
+        }
+        _ => "no other nameserver has stored the last entries in time".into(),
+    };
+    Refusal::new(Code::InvalidParameter, text)
+}
+
+/// Returns whether a member can become the leader, if the request names the addresses `to`.
+fn may_succeed(member: &MemberStatus, to: &[&str]) -> bool {
+    let is_requested = to.is_empty() || to.contains(&member.endpoint.as_str());
     is_requested && member.voter && !member.leader && member.has_caught_up()
 }

@@ -283,9 +283,12 @@ impl RaftNode {
         }
     }
 
-    /// Commits an empty entry, and returns the members that have stored it once they are a majority of `voters`, or after
-    /// a timeout. A recent heartbeat proves less, because a member may have crashed since, or its disk may hang.
-    async fn working_members(&self, voters: &BTreeSet<u64>) -> Result<BTreeSet<u64>, Refusal> {
+    /// Commits an empty entry, and returns the members that have stored it once they are enough, or after a timeout. A
+    /// recent heartbeat proves less, because a member may have crashed since, or its disk may hang.
+    pub(in crate::raft) async fn working_members(
+        &self,
+        are_enough: impl Fn(&BTreeSet<u64>) -> bool + Send + Sync,
+    ) -> Result<BTreeSet<u64>, Refusal> {
         let member = self.member().ok_or(Code::NotLeader)?;
         let index = self.propose_batch(Vec::new()).await?.index;
         let working = |metrics: &Metrics| {
@@ -296,9 +299,8 @@ impl RaftNode {
         };
 
         let mut metrics = member.raft.metrics();
-        let majority =
-            metrics.wait_until(|metrics| check_majority(voters, &working(metrics)).is_ok());
-        let _ = timeout(self.channels().scale_timeout(VOTER_RESPONSE_TIMEOUT), majority).await;
+        let enough = metrics.wait_until(|metrics| are_enough(&working(metrics)));
+        let _ = timeout(self.channels().scale_timeout(VOTER_RESPONSE_TIMEOUT), enough).await;
         Ok(working(&member.metrics()))
     }
 
@@ -310,7 +312,8 @@ impl RaftNode {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let members = self.settled_members().await;
         let voters = voters_after(&members, change).map_err(|e| rejected(e.to_string()))?;
-        let working = self.working_members(&voters).await?;
+        let working =
+            self.working_members(|working| check_majority(&voters, working).is_ok()).await?;
         check_majority(&voters, &working).map_err(|e| rejected(e.to_string()))?;
 
         let leader = members.iter().find(|member| member.leader).ok_or(Code::NotLeader)?;
@@ -318,7 +321,7 @@ impl RaftNode {
             change.removes().map(|old| resolve_members(&members, old)).unwrap_or_default();
         if removed.contains(&leader.id) {
             // The next leader removes this one.
-            self.hand_over_among(&members, None, "it was being removed").await?;
+            self.hand_over_because(&[], "it was being removed").await?;
             return Err(Code::NotLeader.into());
         }
 
