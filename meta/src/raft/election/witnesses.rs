@@ -209,8 +209,12 @@ impl Witnesses {
 pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
     loop {
         {
-            let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
+            let Some(node) = node.upgrade() else { return };
             let Some(member) = node.member() else { return };
+            if node.is_stopping() {
+                // A candidate that exits would keep its voters from electing another one for a whole timeout.
+                return node.configure_elections(member, false);
+            }
             if node.leadership().borrow().here {
                 node.witnesses().evidence.lock().leader_seen = true;
             }
