@@ -219,15 +219,14 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
                 node.witnesses().evidence.lock().leader_seen = true;
             }
 
-            let objection = node.objection(node.log().bounds().last);
+            // A voter that cannot lead also seeds its term now. Doing so on a candidate's request would fail that election.
             let voters = node.other_voters();
-            if objection.is_none() && node.witnesses().evidence.lock().is_election_possible(&voters)
-            {
+            if node.witnesses().evidence.lock().is_election_possible(&voters) {
                 node.seed_term_from_clock(member).await;
             }
 
             node.configure_elections(member, node.is_eligible() && !node.is_handing_over());
-            node.report_objection(objection);
+            node.report_objection(node.objection(node.log().bounds().last));
         }
         sleep(CHECK_INTERVAL).await;
     }
