@@ -38,6 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a restarted nameserver waits for a tablet if some nameserver does not respond.
 const TABLET_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time before each round of asking the tablets. Usually a leader is heard first, and no tablet is asked.
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of tablets that a restarted nameserver asks. All that follow the leader know about the same.
 const MAX_ASKED_TABLETS: usize = 16;
 
@@ -236,8 +238,7 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
 /// nameservers never connect to this one, for example if it was replaced after its disk snapshot was taken.
 pub(in crate::raft) async fn ask_tablets(node: Weak<RaftNode>) {
     loop {
-        // Usually a leader is heard first, and no tablet needs to be asked.
-        sleep(PEER_WAIT_TIMEOUT / 4).await;
+        sleep(ASK_INTERVAL).await;
         let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
         let witnesses = node.witnesses();
         if witnesses.evidence.lock().leader_seen

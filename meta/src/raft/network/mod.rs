@@ -26,6 +26,7 @@ use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::SnapshotResponse;
 use openraft::{ErrorSubject, ErrorVerb, StorageError};
 use stela_client::secure::Channel;
+use stela_common::clock::ms;
 use stela_proto::raft as pb;
 use stela_proto::raft::raft_client::RaftClient;
 use stela_types::level::Level;
@@ -44,6 +45,7 @@ use super::types::{
     AppendRequest, AppendResult, Image, PRE_VOTE_LEVEL, Peer, RpcError, Snapshot, TypeConfig, Vote,
     VoteRequest, VoteResponse,
 };
+use crate::config::RaftConfig;
 use crate::host::{self, Mistake};
 
 /// The timeout of every call other than a snapshot transfer.
@@ -156,7 +158,7 @@ async fn reply_to<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, RpcError> {
     let is_short = host::makes(Mistake::ShortAppendDeadline);
-    let limit = if is_short { Duration::from_millis(100) } else { CALL_TIMEOUT };
+    let limit = if is_short { ms(RaftConfig::default().heartbeat_ms) } else { CALL_TIMEOUT };
     let outcome = timeout(limit, call).await.map_err(|e| NetworkError::new(&e))?;
     outcome.map(Response::into_inner).map_err(to_rpc_error)
 }
@@ -293,7 +295,6 @@ mod tests {
     use super::super::storage::snapshot::Snapshots;
     use super::super::types::SnapshotMeta;
     use super::*;
-    use crate::config::RaftConfig;
     use crate::raft::storage::applied::Applied;
 
     #[test]

@@ -26,10 +26,9 @@ use crate::host;
 use crate::raft::codec;
 use crate::raft::error::{ProposeError, REQUEST_TIMEOUT};
 use crate::raft::network::chunks;
-use crate::raft::node::RaftNode;
+use crate::raft::node::{RaftNode, RunningMember};
 use crate::raft::requests::committed::Committed;
-use crate::raft::types::CodecError;
-use crate::raft::types::{Image, Snapshot, VoteResponse};
+use crate::raft::types::{CodecError, Image, Snapshot, VoteRequest, VoteResponse};
 
 /// The maximum size of a snapshot accepted from another nameserver.
 const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
@@ -91,10 +90,7 @@ impl Raft for Service {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteReply>, Status> {
-        let request = request.into_inner();
-        let member = self.node.check_caller(request.from.as_ref())?;
-        let vote = codec::decode_vote_request(&request, sender(request.from.as_ref())?)?;
-
+        let (member, vote) = self.check_vote_request(request.get_ref())?;
         let reply = match self.node.vote_rejection(&vote) {
             Some(rejection) => rejection,
             None => {
@@ -109,10 +105,7 @@ impl Raft for Service {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteReply>, Status> {
-        let request = request.into_inner();
-        let member = self.node.check_caller(request.from.as_ref())?;
-        let vote = codec::decode_vote_request(&request, sender(request.from.as_ref())?)?;
-
+        let (member, vote) = self.check_vote_request(request.get_ref())?;
         let reply = match self.node.vote_rejection(&vote) {
             Some(rejection) => rejection,
             None if self.node.awaits_election_result() => {
@@ -300,6 +293,16 @@ impl Raft for Service {
 }
 
 impl Service {
+    /// Validates and decodes the request for a vote or a pre-vote.
+    fn check_vote_request(
+        &self,
+        request: &pb::VoteRequest,
+    ) -> Result<(&RunningMember, VoteRequest), Status> {
+        let member = self.node.check_caller(request.from.as_ref())?;
+        let vote = codec::decode_vote_request(request, sender(request.from.as_ref())?)?;
+        Ok((member, vote))
+    }
+
     /// Waits briefly for the entry at `index` to be applied locally.
     async fn wait_until_applied(&self, index: u64) {
         let mut applied = self.node.store().watch();

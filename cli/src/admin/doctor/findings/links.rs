@@ -27,6 +27,16 @@ impl Voter<'_> {
     fn link_to(self, other: Self) -> String {
         format!("{} to {}", self.endpoint, other.endpoint)
     }
+
+    /// Describes the link between this nameserver and `other`, if it is down in one direction or in both.
+    fn broken_link_with(self, other: Self) -> Option<String> {
+        match (self.reaches(other), other.reaches(self)) {
+            (false, false) => Some(format!("{} and {}", self.endpoint, other.endpoint)),
+            (false, true) => Some(self.link_to(other)),
+            (true, false) => Some(other.link_to(self)),
+            (true, true) => None,
+        }
+    }
 }
 
 /// The running voters of a group.
@@ -46,33 +56,22 @@ impl<'a> Links<'a> {
 
     /// Describes the links that are down in one direction or in both.
     pub(super) fn down(&self) -> Vec<String> {
-        let mut down = Vec::new();
-        for (position, first) in self.voters.iter().copied().enumerate() {
-            for second in self.voters[position + 1..].iter().copied() {
-                match (first.reaches(second), second.reaches(first)) {
-                    (false, false) => {
-                        down.push(format!("{} and {}", first.endpoint, second.endpoint))
-                    }
-                    (false, true) => down.push(first.link_to(second)),
-                    (true, false) => down.push(second.link_to(first)),
-                    (true, true) => {}
-                }
-            }
-        }
-        down
+        self.pairs().filter_map(|(first, second)| first.broken_link_with(second)).collect()
     }
 
     /// Describes the links that are down in both directions. After a restart, one direction briefly appears to be down.
     pub(super) fn severed(&self) -> Vec<String> {
-        let mut severed = Vec::new();
-        for (position, first) in self.voters.iter().copied().enumerate() {
-            let others = self.voters[position + 1..].iter().copied();
-            let cut_off = others.filter(|second| !first.reaches(*second) && !second.reaches(first));
-            severed.extend(
-                cut_off.map(|second| format!("{} and {}", first.endpoint, second.endpoint)),
-            );
-        }
-        severed
+        let severed = self
+            .pairs()
+            .filter(|(first, second)| !first.reaches(*second) && !second.reaches(*first));
+        severed.filter_map(|(first, second)| first.broken_link_with(second)).collect()
+    }
+
+    /// Returns each pair of voters once.
+    fn pairs(&self) -> impl Iterator<Item = (Voter<'a>, Voter<'a>)> {
+        self.voters.iter().enumerate().flat_map(|(position, first)| {
+            self.voters[position + 1..].iter().map(|second| (*first, *second))
+        })
     }
 
     /// Returns the remedy if a leader without a quorum prevents an election, or if no election is possible at all.
