@@ -56,6 +56,11 @@ impl RaftNode {
                 "1 while this nameserver is a voter and knows a leader.",
                 f64::from(u8::from(has_leader)),
             ),
+            (
+                "lacks_entries",
+                "1 while no running nameserver has an entry that is known to be committed.",
+                f64::from(u8::from(self.waiting().borrow().is_some())),
+            ),
             ("term", "The term, which grows with each election.", metrics.current_term as f64),
             (
                 "last_index",

@@ -72,6 +72,19 @@ async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> 
     replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
 }
 
+/// Returns the voters that answer the leader's heartbeats, but do not receive or store its entries. Any follower lags
+/// briefly, so one counts only if it does not become ready either.
+async fn find_lagging_voters(members: &[pb::MemberRow], timeout: Duration) -> Vec<String> {
+    let security = Security::process_default();
+    let suspects =
+        members.iter().filter(|member| member.voter && member.answers && member.behind != Some(0));
+    let checks = suspects.map(|member| async {
+        let readiness = security.get_within(&member.endpoint, "/readyz", timeout).await;
+        readiness.is_err().then(|| member.endpoint.clone())
+    });
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
 /// Returns whether an error comes from an HTTP response, whose status code is then its first word.
 fn starts_with_http_status(error: &anyhow::Error) -> bool {
     error.to_string().split_once(' ').is_some_and(|(word, _)| word.parse::<u16>().is_ok())
@@ -98,6 +111,8 @@ pub(super) struct Facts {
     pub(super) level_waits: String,
     /// The voting nameservers or, if they are unknown, those from the command line.
     pub(super) nameservers: Vec<String>,
+    /// The voters that answer the leader, but have not caught up with it.
+    pub(super) lagging: Vec<String>,
     /// Metrics of the same servers from a few seconds earlier.
     pub(super) earlier: Samples,
     /// The metrics of each server by address, or the error from fetching them.
@@ -157,7 +172,15 @@ impl Facts {
             facts.nameservers = survey.nameservers;
         }
 
-        facts.servers.extend(fetch_metrics(facts.nameservers_to_recheck(), timeout).await);
+        let (rechecked, lagging) = tokio::join!(
+            fetch_metrics(facts.nameservers_to_recheck(), timeout),
+            find_lagging_voters(&facts.members, timeout),
+        );
+        facts.servers.extend(rechecked);
+        facts.lagging = lagging;
+
+        // A nameserver that has just stopped still counts as answering the leader, and is reported as down.
+        facts.lagging.retain(|endpoint| facts.servers.get(endpoint).is_some_and(Result::is_ok));
 
         match earlier {
             Some(earlier) => facts.earlier = earlier,

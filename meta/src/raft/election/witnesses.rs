@@ -173,6 +173,13 @@ impl WitnessEvidence {
         member.max(tablet)
     }
 
+    /// Returns whether one of the `voters` responds, and has every entry that a witness knows to be committed.
+    fn has_complete_log(&self, voters: &[Peer]) -> bool {
+        let responding = voters.iter().filter(|peer| self.responding.contains(&peer.dir_uuid));
+        let mut reports = responding.filter_map(|peer| self.members.get(&peer.dir_uuid));
+        reports.any(|report| self.missing_entry(report.last).is_none())
+    }
+
     /// Returns whether a restarted nameserver must still wait before it helps to elect a log that ends with `last`.
     fn is_too_early(&self, last: Option<LogId>, context: &ElectionContext) -> bool {
         let responds = |peer: &&Peer| self.responding.contains(&peer.dir_uuid);
@@ -408,7 +415,12 @@ impl RaftNode {
             return self.end_waiting();
         };
 
+        // The election of a running nameserver that has the entry needs no operator.
         let others = self.other_voters();
+        if self.witnesses().evidence.lock().has_complete_log(&others) {
+            return self.end_waiting();
+        }
+
         let witness_peer = others.iter().find(|peer| peer.dir_uuid == witness);
         let is_tablet = witness_peer.is_none();
         let witness = witness_peer.map_or(witness, |peer| self.addresses().endpoint_of(peer));
@@ -438,7 +450,7 @@ fn missing_entry_message(last: u64, index: u64, witness: &str, silent: &[String]
         silent => silent.join(", "),
     };
     format!(
-        "{witness} knows that entry {index} was committed, and this directory, which ends at entry {last}, lacks it: to lose nothing, this nameserver neither leads nor votes for one that lacks it; start {start}; if that is lost for good, stop all nameservers and run stela cluster recover on the directory with the highest last entry"
+        "{witness} knows that entry {index} was committed, and this directory, which ends at entry {last}, lacks it: to lose nothing, this nameserver neither leads nor votes for one that lacks it; start {start}; if that runs already, restore the network to it; if it is lost for good, stop all nameservers and run stela cluster recover on the directory with the highest last entry"
     )
 }
 
@@ -489,6 +501,18 @@ mod tests {
             "uncommitted"
         );
         assert_eq!(evidence.objection(at(3, 11), &after(LATE, true)), None);
+    }
+
+    #[test]
+    fn only_a_responding_voter_with_every_committed_entry_ends_the_wait_for_an_operator() {
+        let voters = ["b", "c"].map(peer);
+        let mut evidence = answering(&["b"]);
+        evidence.record_peer("b", at(2, 8), at(2, 9));
+        evidence.record_peer("c", at(2, 10), at(2, 10));
+        assert!(!evidence.has_complete_log(&voters));
+
+        evidence.record_peer("b", at(2, 8), at(2, 10));
+        assert!(evidence.has_complete_log(&voters));
     }
 
     #[test]

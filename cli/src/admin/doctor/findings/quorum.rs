@@ -51,7 +51,8 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
 
 /// Reports the running voters that could not help to replace the leader, because of their disks or their links.
 pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
-    for endpoint in hung_disks(facts) {
+    let hung = hung_disks(facts);
+    for endpoint in &hung {
         findings
             .add(
                 "nameserver-down",
@@ -60,7 +61,19 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
                 "It stores no changes, so the quorum cannot rely on it.",
                 "check its disk; if that is lost, restart it with an empty directory",
             )
-            .for_server(&endpoint);
+            .for_server(endpoint);
+    }
+
+    for endpoint in facts.lagging.iter().filter(|endpoint| !hung.contains(endpoint)) {
+        findings
+            .add(
+                "nameserver-down",
+                Level::Warning,
+                format!("nameserver {endpoint} answers the leader, but has not caught up"),
+                "The quorum cannot rely on it yet.",
+                "if this persists, check its disk, and the bandwidth and the MTU of its link to the leader",
+            )
+            .for_server(endpoint);
     }
 
     // A lost quorum names the links itself, and a broken link to the leader makes a member count as silent.
@@ -78,9 +91,11 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// Returns whether a running voter has a hung disk or a broken link, which the placement does not take into account.
+/// Returns whether a running voter lags, or has a hung disk or a broken link, which the placement does not take into account.
 pub(in crate::admin::doctor) fn has_impaired_voter(facts: &Facts) -> bool {
-    !hung_disks(facts).is_empty() || !Links::new(facts).severed().is_empty()
+    !facts.lagging.is_empty()
+        || !hung_disks(facts).is_empty()
+        || !Links::new(facts).severed().is_empty()
 }
 
 /// Returns the voters whose running sync has stalled.
@@ -132,6 +147,15 @@ fn describe_running_majority(facts: &Facts, running: usize) -> (String, String) 
     let down = links.down();
     if !down.is_empty() {
         title.push_str(&format!("; these links are down: {}", down.join(", ")));
+    }
+
+    let mut stale = facts.answering_servers();
+    if let Some((endpoint, _)) =
+        stale.find(|(_, metrics)| metrics.get("stela_raft_lacks_entries") == Some(1.0))
+    {
+        title.push_str(&format!("; {endpoint} and all that it reaches lack committed metadata"));
+        let remedy = "start or reconnect the nameserver that has it; if that is lost: docs/operate/disaster-recovery.md#recover-a-nameserver-that-has-a-stale-disk";
+        return (title, remedy.to_owned());
     }
 
     let wait = "an election takes a few seconds; if this persists, check their logs and the network between them";

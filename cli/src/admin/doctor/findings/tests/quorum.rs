@@ -76,3 +76,18 @@ fn a_hung_disk_and_a_link_between_followers_are_reported_despite_a_quorum() {
         ]
     );
 }
+
+#[test]
+fn a_stale_majority_is_not_told_to_wait_for_an_election() {
+    let stale = "stela_raft_lacks_entries 1\n";
+    let finding = quorum_finding(&group(&[(5, stale), (4, stale), (9, "")], &[(0, 1)]));
+    assert!(finding.title.ends_with("n0 and all that it reaches lack committed metadata"));
+    assert!(finding.remedy.ends_with("has-a-stale-disk"), "{}", finding.remedy);
+}
+
+#[test]
+fn a_voter_that_does_not_catch_up_is_reported() {
+    let facts = Facts { lagging: vec!["n2:1".into()], ..healthy() };
+    let titles: Vec<String> = findings(&facts).into_iter().map(|finding| finding.title).collect();
+    assert_eq!(titles, ["nameserver n2:1 answers the leader, but has not caught up"]);
+}
