@@ -244,7 +244,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "66",
         &[Role::Nameserver],
-        "ms of the longest round trip between nameservers, if they are far apart; at most 300, the same on all",
+        "ms of the longest round trip between nameservers, if it exceeds 130; at most 300, the same on all",
     ),
     flag(
         "replace_after",

@@ -153,8 +153,9 @@ impl RaftConfig {
     /// Returns advice for an operator whose message deadline is too short for this round-trip time.
     #[must_use]
     pub fn round_trip_remedy(round_trip_ms: u64) -> String {
-        let setting_ms = (round_trip_ms / ROUND_TRIP_STEP_MS + 1) * ROUND_TRIP_STEP_MS;
-        if setting_ms <= LONGEST_ROUND_TRIP_MS {
+        let rounded_ms = (round_trip_ms / ROUND_TRIP_STEP_MS + 1) * ROUND_TRIP_STEP_MS;
+        if rounded_ms <= LONGEST_ROUND_TRIP_MS + ROUND_TRIP_STEP_MS {
+            let setting_ms = rounded_ms.min(LONGEST_ROUND_TRIP_MS);
             format!("start every nameserver with --nameserver_round_trip_ms={setting_ms}")
         } else {
             format!(

@@ -77,7 +77,7 @@ fn advice(ms: u64, raft: &RaftConfig) -> Option<String> {
     }
     let remedy = RaftConfig::round_trip_remedy(ms);
     Some(format!(
-        "a round trip to this nameserver takes {ms} ms, and a leader loses its lease above {limit} ms; {remedy}"
+        "a round trip to this nameserver takes {ms} ms, which is more than two thirds of the {limit} ms at which a leader loses its lease; {remedy}"
     ))
 }
 
@@ -94,6 +94,7 @@ mod tests {
         let reported = advice(140, &usual).unwrap();
         let set = reported.split("--nameserver_round_trip_ms=").nth(1).unwrap().parse().unwrap();
         assert_eq!(advice(140, &usual.with_round_trip(set)), None);
+        assert!(advice(302, &usual).unwrap().ends_with("_ms=300"));
         assert!(advice(400, &usual).unwrap().contains("at most 300 ms"));
     }
 
