@@ -22,6 +22,8 @@ use crate::oracle::{Violation, report};
 
 /// The time after which a client of the workload tries another nameserver.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The timeout of a client that waits for the nameserver's own answer.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_PAUSE_MS: u64 = 400;
 /// Names have up to this much padding, so that some entries exceed the packet size of a faulty link.
 const MAX_PADDING: usize = 100;
@@ -70,15 +72,12 @@ impl Client {
         }
     }
 
-    /// Retries one creation at one nameserver, and returns whether it was acknowledged in time.
-    pub async fn write_within(mut self, host: Host, limit: Duration) -> bool {
+    /// Retries one creation at one nameserver until it is acknowledged.
+    pub async fn write_at(mut self, host: Host) {
         let (database, request) = self.start_write();
-        let attempts = async {
-            while !self.try_write(host, database, &request, limit).await {
-                sleep(ms(MAX_PAUSE_MS)).await;
-            }
-        };
-        timeout(limit, attempts).await.is_ok()
+        while !self.try_write(host, database, &request, PATIENT_TIMEOUT).await {
+            sleep(ms(MAX_PAUSE_MS)).await;
+        }
     }
 
     fn start_write(&mut self) -> (usize, pb::DbRequest) {

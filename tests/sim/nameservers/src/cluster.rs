@@ -97,12 +97,6 @@ impl Cluster {
         self.groups().map(|(_, group)| group).max_by_key(|group| group.store().applied())
     }
 
-    pub fn run_for(&mut self, duration_ms: u64) {
-        for _ in 0..duration_ms.div_ceil(STEP_MS) {
-            self.step();
-        }
-    }
-
     /// Runs until `blocker` finds no obstacle. If that takes longer than `limit_ms`, the obstacle violates liveness.
     pub fn run_until_clear(&mut self, limit_ms: u64, blocker: impl Fn(&Self) -> Option<String>) {
         let deadline = system::now() + limit_ms;

@@ -6,14 +6,13 @@
 //!    must commit a change and fail the tablet over.
 //! 4. Everything is healed, and must recover completely.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::FutureExt as _;
-use futures::future::select_ok;
+use futures::future::select_all;
 use stela_meta::host::Mistake;
 use stela_sim::random::Random;
 use stela_sim::replication::external::TABLETS;
-use stela_types::clock::ms;
 use stela_types::level::Level;
 
 use crate::cluster::Cluster;
@@ -33,8 +32,11 @@ const MAX_SYNC_MS: u64 = 700;
 /// A change must then be acknowledged within this time and [`COMMIT_ROUND_TRIPS`].
 const COMMIT_LIMIT_MS: u64 = 500;
 const COMMIT_ROUND_TRIPS: u64 = 8;
-/// The additional time while a faulty nameserver leads. It may commit slowly, or be replaced once the change stalls.
+/// The additional time for each faulty nameserver that leads during the change, or in the [`ELECTION_MS`] before it. It
+/// may commit slowly, or be replaced once the change stalls.
 const FAULTY_LEADER_MS: u64 = 4_000;
+/// The longest election timeout.
+const ELECTION_MS: u64 = 1_000;
 /// The time after that change in which a dead tablet must be failed over.
 const FAILOVER_LIMIT_MS: u64 = 10_000;
 const RECOVERY_LIMIT_MS: u64 = 15_000;
@@ -301,14 +303,24 @@ impl Execution {
             self.faults.inject(&mut self.cluster, fault, victim, LASTING);
         }
 
-        let death_delay_ms = self.cluster.random.below(SETTLE_MS / STEP_MS) * STEP_MS;
-        self.cluster.run_for(death_delay_ms);
-        let dead_tablet = self.cluster.tablets.fail_leader();
-        self.cluster.follow_tablet_machine(dead_tablet);
-        self.cluster.run_for(SETTLE_MS - death_delay_ms);
+        let dies_at = system::now() + self.cluster.random.below(SETTLE_MS);
+        let settled_at = system::now() + SETTLE_MS;
+        let mut dead_tablet = None;
+        let mut faulty_leaders = BTreeSet::new();
+        while system::now() < settled_at {
+            if dead_tablet.is_none() && system::now() + STEP_MS > dies_at {
+                let node = self.cluster.tablets.fail_leader();
+                self.cluster.follow_tablet_machine(node);
+                dead_tablet = Some(node);
+            }
+            if system::now() + ELECTION_MS >= settled_at {
+                faulty_leaders.extend(self.faulty_leader(&minority));
+            }
+            self.cluster.step();
+        }
+        let dead_tablet = dead_tablet.expect("the tablet dies before the majority has settled");
 
-        let settled_at = system::now();
-        self.commit_change(&minority);
+        self.commit_change(&minority, faulty_leaders);
         self.figures.insert("commit ms".into(), system::now() - settled_at);
 
         self.cluster.run_until_clear(FAILOVER_LIMIT_MS, |cluster| {
@@ -317,51 +329,40 @@ impl Execution {
         self.figures.insert("failover ms".into(), system::now() - settled_at);
     }
 
-    fn commit_change(&mut self, minority: &[Host]) {
+    /// Sends one change to each nameserver, and waits for the first acknowledgment. A member of the majority may be cut
+    /// off from a leader that commits through the others.
+    fn commit_change(&mut self, minority: &[Host], mut faulty_leaders: BTreeSet<Host>) {
         let sync_ms = self.faults.base_sync_ms.values().max().unwrap_or(&0);
         let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS) + sync_ms;
         let healthy_limit_ms = COMMIT_LIMIT_MS + COMMIT_ROUND_TRIPS * round_trip_ms;
 
-        // The successor of a faulty leader may be another faulty member, which must be replaced in turn.
-        let mut faulty_leader = self.faulty_leader(minority);
-        loop {
-            let limit_ms = healthy_limit_ms + faulty_leader.map_or(0, |_| FAULTY_LEADER_MS);
-            if self.try_commit(limit_ms) {
-                return;
-            }
+        tracing::info!("==== a change must commit now");
+        let started_at = system::now();
+        let hosts = self.cluster.hosts().into_iter();
+        let writes = hosts.map(|host| self.cluster.new_client().write_at(host).boxed());
+        let first_write = select_all(writes);
+        let first_write = self.cluster.clients.spawn(first_write.map(drop));
 
-            let leader = self.cluster.leader().filter(|(host, _)| minority.contains(host));
-            if leader.is_none() || leader == faulty_leader {
+        while !first_write.is_finished() {
+            faulty_leaders.extend(self.faulty_leader(minority));
+            let limit_ms = healthy_limit_ms + FAULTY_LEADER_MS * faulty_leaders.len() as u64;
+            if system::now() - started_at > limit_ms {
                 report(
                     Violation::Liveness,
                     &format!("no change has committed within {limit_ms} ms"),
                 );
             }
-            faulty_leader = leader;
+            self.cluster.step();
         }
     }
 
-    /// Returns the leader and its term, if it is in the minority and the majority still follows it.
-    fn faulty_leader(&self, minority: &[Host]) -> Option<(Host, u64)> {
-        let (leader, term) = self.cluster.leader().filter(|(host, _)| minority.contains(host))?;
+    /// Returns the leader, if it is in the minority and the majority still follows it.
+    fn faulty_leader(&self, minority: &[Host]) -> Option<Host> {
+        let (leader, _) = self.cluster.leader().filter(|(host, _)| minority.contains(host))?;
         let is_followed = self.cluster.groups().any(|(host, group)| {
             !minority.contains(&host) && group.leader_hint() == leader.endpoint()
         });
-        is_followed.then_some((leader, term))
-    }
-
-    /// Sends one change to each nameserver, and waits for the first acknowledgment. A member of the
-    /// majority may be cut off from a leader that commits through the others.
-    fn try_commit(&mut self, limit_ms: u64) -> bool {
-        tracing::info!("==== a change must commit within {limit_ms} ms");
-        let mut writes = Vec::new();
-        for host in self.cluster.hosts() {
-            let write = self.cluster.new_client().write_within(host, ms(limit_ms));
-            writes.push(write.map(|is_done| is_done.then_some(()).ok_or(())).boxed());
-        }
-
-        let first_success = self.cluster.clients.spawn(select_ok(writes));
-        self.cluster.complete(first_success).is_ok()
+        is_followed.then_some(leader)
     }
 
     fn check_recovery(&mut self) {
