@@ -128,7 +128,8 @@ pub struct Nameserver {
 impl Nameserver {
     /// Creates a machine with an empty disk. It helps to found the group if it is one of the `founders`.
     pub fn new(host: Host, founders: usize, random: &mut Random) -> Self {
-        let hosts = (0..founders.max(host.0 + 1)).map(Host);
+        let spare = (host.0 >= founders).then_some(host);
+        let hosts = (0..founders).map(Host).chain(spare);
         let endpoints = hosts.map(Host::endpoint).collect();
         let mut config =
             Config::new(host.endpoint(), endpoints, host.to_string().into(), CLUSTER.into());

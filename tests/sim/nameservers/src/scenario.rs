@@ -10,12 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::FutureExt as _;
 use futures::future::select_all;
+use stela_meta::Group;
 use stela_meta::host::Mistake;
+use stela_proto::nameserver::change_members_request::Change;
 use stela_sim::random::Random;
 use stela_sim::replication::external::TABLETS;
 use stela_types::level::Level;
 
 use crate::cluster::Cluster;
+use crate::disk::Image;
 use crate::faults::{Fault, Faults, LASTING};
 use crate::network::Host;
 use crate::oracle::{Violation, report};
@@ -52,6 +55,8 @@ enum Profile {
     Membership,
     /// Rolled-back disks and lagging members form a majority that lacks committed entries (O20).
     StaleMajority,
+    /// A majority of the founders is replaced, and then returns from disk snapshots (O20).
+    ReplacedMajority,
 }
 
 impl Profile {
@@ -60,6 +65,7 @@ impl Profile {
             0..=4 => Self::Mixed,
             5 | 6 => Self::Minority,
             7 | 8 => Self::Membership,
+            _ if seed % 40 == 39 => Self::ReplacedMajority,
             _ => Self::StaleMajority,
         }
     }
@@ -80,7 +86,11 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
     let mut random = Random::new(seed);
     let profile = Profile::of_seed(seed);
     let founders = if random.chance(400) { 5 } else { 3 };
-    let spares = usize::from(profile == Profile::Membership);
+    let spares = match profile {
+        Profile::Membership => 1,
+        Profile::ReplacedMajority => founders / 2 + 1,
+        _ => 0,
+    };
     tracing::info!(?profile, founders, "==== seed {seed}");
 
     let cluster = Cluster::new(random, founders, spares, mistake, is_traced);
@@ -91,6 +101,7 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
         Profile::Mixed | Profile::Membership => execution.inject_faults_anywhere(),
         Profile::Minority => execution.check_stability(),
         Profile::StaleMajority => execution.form_stale_majority(),
+        Profile::ReplacedMajority => execution.revive_replaced_majority(),
     }
     execution.check_liveness();
     execution.check_recovery();
@@ -122,7 +133,10 @@ impl Execution {
         assert_eq!(reply.refusal(), None);
         cluster.run_until_clear(FORMATION_LIMIT_MS, |cluster| cluster.tablets.recovery_blocker());
 
-        cluster.tablets.start_workload(self.profile != Profile::StaleMajority);
+        // The tablets of these profiles stay healthy, because they are the only witnesses.
+        let needs_witnesses =
+            matches!(self.profile, Profile::StaleMajority | Profile::ReplacedMajority);
+        cluster.tablets.start_workload(!needs_witnesses);
         for _ in 0..WORKLOAD_CLIENTS {
             let client = cluster.new_client();
             cluster.clients.spawn(client.run_workload());
@@ -269,9 +283,53 @@ impl Execution {
         self.run_for(FAULT_PHASE_MS / 2);
     }
 
+    /// Replaces a majority of the founders with the spares, stops the other founders, and starts the replaced ones from
+    /// old disk snapshots. The tablets follow the spares, so they never connect to the replaced members.
+    fn revive_replaced_majority(&mut self) {
+        let hosts = self.cluster.hosts();
+        let (founders, spares) = hosts.split_at(self.cluster.founders);
+        let (replaced, remaining) = founders.split_at(spares.len());
+        let images = Vec::from_iter(
+            replaced.iter().map(|host| self.cluster.nameservers[host.0].disk().image()),
+        );
+
+        for (old, new) in replaced.iter().zip(spares) {
+            self.replace_voter(*old, *new);
+        }
+        for host in remaining.iter().chain(replaced) {
+            self.faults.inject(&mut self.cluster, Fault::PowerCut, *host, LASTING);
+        }
+        self.run_for(SETTLE_MS);
+
+        for (host, image) in replaced.iter().zip(images) {
+            self.cluster.nameservers[host.0].restore(image);
+        }
+        self.faults.heal(&mut self.cluster, replaced);
+        self.run_for(FAULT_PHASE_MS / 2);
+
+        // The operator finally empties their directories.
+        for host in replaced {
+            self.cluster.nameservers[host.0].restore(Image::default());
+        }
+    }
+
+    /// Repeats the operator's request until the learner `new` votes instead of `old`.
+    fn replace_voter(&mut self, old: Host, new: Host) {
+        let deadline = system::now() + RECOVERY_LIMIT_MS;
+        let votes = |group: Group| group.node().is_some_and(|id| group.voters().contains(&id.0));
+        while !self.cluster.nameservers[new.0].group().is_some_and(votes) {
+            if system::now() >= deadline {
+                report(Violation::Liveness, &format!("{new} has not replaced {old}"));
+            }
+            let request = self.cluster.new_client().change_members(Change::Replace, new, Some(old));
+            let request = self.cluster.clients.spawn(request);
+            self.cluster.complete(request);
+        }
+    }
+
     /// Picks the nameservers that keep their faults. The others are a majority of intact voters.
     fn pick_minority(&mut self) -> Vec<Host> {
-        if matches!(self.profile, Profile::Membership | Profile::StaleMajority) {
+        if !matches!(self.profile, Profile::Mixed | Profile::Minority) {
             return Vec::new();
         }
 
