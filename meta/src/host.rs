@@ -43,12 +43,18 @@ pub enum Mistake {
     NoPreVote,
     /// A leader that cannot commit keeps resetting the election timers of its followers (O23).
     LeaderWithoutQuorum,
+    /// A leader keeps its role while a quorum answers its heartbeats, although its entries do not commit (O23).
+    NoStallTimeout,
+    /// A member joins the next election immediately after the slow sync of its vote (O17).
+    NoVoteDelay,
     /// A reply counts only if it arrives within one heartbeat interval.
     ShortAppendDeadline,
     /// Every pause of a follower lengthens its election timeout.
     AdaptiveTimeout,
     /// A restarted nameserver ignores the witnesses (O20).
     NoWitnesses,
+    /// A restarted nameserver relies on the tablets that connect to it, and asks no others (O20).
+    NoTabletProbes,
 }
 
 static SIMULATION: OnceLock<Box<dyn Simulation>> = OnceLock::new();

@@ -48,6 +48,7 @@ impl CommitProgress {
 
     pub(in crate::raft) fn is_stalled(&self, channels: &Channels) -> bool {
         self.wait_time() >= channels.scale_timeout(STALL_TIMEOUT)
+            && !host::makes(Mistake::NoStallTimeout)
     }
 }
 

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use stela_common::clock::ms;
 use tokio::time::Instant;
 
+use crate::host::{self, Mistake};
 use crate::raft::node::RaftNode;
 
 /// After its own sync, a member waits for two more: the voters', and the one with which the winner starts to lead.
@@ -50,6 +51,7 @@ impl RaftNode {
     pub(in crate::raft) fn awaits_election_result(&self) -> bool {
         let election_timeout = ms(self.config().raft.longest_election_timeout_ms());
         match *self.log().vote_sync().0.lock() {
+            _ if host::makes(Mistake::NoVoteDelay) => false,
             Phase::NoVote => false,
             Phase::Running => true,
             Phase::Done { ended_at, duration } => {

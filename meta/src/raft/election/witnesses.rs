@@ -250,6 +250,7 @@ pub(in crate::raft) async fn ask_tablets(node: Weak<RaftNode>) {
         let witnesses = node.witnesses();
         if witnesses.evidence.lock().leader_seen
             || witnesses.started.elapsed() > TABLET_WAIT_TIMEOUT
+            || host::makes(Mistake::NoTabletProbes)
         {
             return;
         }

@@ -38,9 +38,12 @@ use crate::oracle::{Violation, report};
 const MISTAKES: &[(&str, Mistake)] = &[
     ("no-pre-vote", Mistake::NoPreVote),
     ("leader-without-quorum", Mistake::LeaderWithoutQuorum),
+    ("no-stall-timeout", Mistake::NoStallTimeout),
+    ("no-vote-delay", Mistake::NoVoteDelay),
     ("short-append-deadline", Mistake::ShortAppendDeadline),
     ("adaptive-timeout", Mistake::AdaptiveTimeout),
     ("no-witnesses", Mistake::NoWitnesses),
+    ("no-tablet-probes", Mistake::NoTabletProbes),
 ];
 
 /// Runs real nameservers under simulated faults. The exit status is 1 if a seed violates a guarantee.
