@@ -9,6 +9,7 @@ use stela_meta_state::command::Command;
 use stela_types::level::Level;
 
 use crate::nodes::{Nodes, create_database, start, until};
+use crate::storage::copy_dir;
 
 /// Long enough that another nameserver would be elected if the leader sent no heartbeats.
 const STABLE_LEADERSHIP_PERIOD: Duration = Duration::from_secs(2);
@@ -340,4 +341,46 @@ fn the_next_nameserver_can_stop_as_soon_as_a_wiped_one_is_ready() {
     });
     nodes.kill(leader);
     nodes.node(wiped).propose_as(create_database("shop"), 1, 1).unwrap();
+}
+
+/// Without tablets, nothing tells the two replaced members that they must not elect a leader.
+#[test]
+fn replaced_members_that_return_from_disk_snapshots_cannot_lead_a_current_member() {
+    let mut nodes = Nodes::ready(3, RaftConfig::default());
+    let replaced = [0, 1];
+    let current = 2;
+    for n in replaced {
+        nodes.stop(n);
+        copy_dir(&nodes.dir(n), &nodes.path(&format!("image{n}")));
+        nodes.start_all();
+    }
+
+    let spares = [7004, 7005].map(|port| nodes.add(port));
+    for (old, new) in replaced.into_iter().zip(spares) {
+        let [old_endpoint, new_endpoint] = [old, new].map(|n| nodes.configs[n].endpoint.clone());
+        nodes
+            .change_membership(&MembershipChange::Replace { old: old_endpoint, new: new_endpoint });
+        nodes.kill(old);
+    }
+    nodes.node(current).propose_as(create_database("current"), 1, 1).unwrap();
+    assert_eq!(nodes.node(current).databases(), ["current"]);
+    for n in spares.into_iter().chain([current]) {
+        nodes.stop(n);
+    }
+
+    for n in replaced {
+        std::fs::remove_dir_all(nodes.dir(n)).unwrap();
+        copy_dir(&nodes.path(&format!("image{n}")), &nodes.dir(n));
+        nodes.start(n);
+    }
+    nodes.node(0).await_ready();
+
+    // The stale leader's term is the highest, and its messages reach the current member first.
+    nodes.start(current);
+    let mut leadership = nodes.node(current).group.leadership();
+    let changed =
+        async { tokio::time::timeout(STABLE_LEADERSHIP_PERIOD, leadership.changed()).await };
+    let _ = nodes.node(current).run(changed);
+    nodes.start_all();
+    assert_eq!(nodes.node(current).databases(), ["current"]);
 }
