@@ -1,8 +1,8 @@
 //! Replaces a leader that cannot commit, although some followers still receive its heartbeats (O23).
 //!
-//! Such a leader reaches only a minority, or its entries do not commit because its links drop large packets or its disk
-//! hangs. It marks its heartbeats as stalled. The followers answer these without resetting their election timers, and
-//! elect another leader if they form a quorum.
+//! Such a leader reaches only a minority, or the replies are too late for its lease, or its entries do not commit
+//! because its links drop large packets or its disk hangs. It marks its heartbeats as stalled. The followers answer
+//! these without resetting their election timers, and elect another leader if they form a quorum.
 //!
 //! openraft could instead make the leader fall silent. But a silent leader cannot learn that its quorum was merely late,
 //! so every delay of half a second would end in an election.
@@ -23,27 +23,38 @@ use crate::raft::network::channels::Channels;
 use crate::raft::node::RaftNode;
 use crate::raft::types::AppendRequest;
 
-/// A leader is stalled once it has had uncommitted entries for this long without committing any.
+/// A leader is stalled once proposals have waited this long for its lease, or entries for its next commit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time since which a log has been waiting for its next commit.
+/// The times since which a leader's changes have been waiting.
 #[derive(Default)]
-pub(in crate::raft) struct CommitProgress(Mutex<Option<Instant>>);
+pub(in crate::raft) struct CommitProgress {
+    awaits_commit_since: Mutex<Option<Instant>>,
+    awaits_lease_since: Mutex<Option<Instant>>,
+}
 
 impl CommitProgress {
     /// Records that the log has an uncommitted entry.
     pub(in crate::raft) fn await_commit(&self) {
-        self.0.lock().get_or_insert_with(Instant::now);
+        self.awaits_commit_since.lock().get_or_insert_with(Instant::now);
     }
 
     /// Records a commit or a change of the leader.
     pub(in crate::raft) fn reset(&self) {
-        *self.0.lock() = None;
+        *self.awaits_commit_since.lock() = None;
     }
 
-    /// Returns how long the log has been waiting. The result is meaningful only on the leader.
+    /// Awaits the lease, without which a proposal does not even reach the log (O2).
+    pub(in crate::raft) async fn await_lease(&self, lease: impl Future<Output = ()>) {
+        *self.awaits_lease_since.lock() = Some(Instant::now());
+        lease.await;
+        *self.awaits_lease_since.lock() = None;
+    }
+
+    /// Returns how long a change has been waiting. The result is meaningful only on the leader.
     pub(in crate::raft) fn wait_time(&self) -> Duration {
-        self.0.lock().map_or(Duration::ZERO, |since| since.elapsed())
+        let starts = [*self.awaits_commit_since.lock(), *self.awaits_lease_since.lock()];
+        starts.into_iter().flatten().min().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(in crate::raft) fn is_stalled(&self, channels: &Channels) -> bool {

@@ -70,8 +70,8 @@ impl RaftNode {
             })
         };
 
-        let proposer =
-            Proposer::start(raft.clone(), Limits::for_segments(self.config.raft.segment_bytes));
+        let limits = Limits::for_segments(self.config.raft.segment_bytes);
+        let proposer = Proposer::start(raft.clone(), self.log.clone(), limits);
         tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
         RunningMember { id, raft, proposer, read_index_rounds }
     }

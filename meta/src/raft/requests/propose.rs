@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use super::committed::Committed;
 use crate::raft::error::{MAX_COMMAND_BYTES, ProposeError};
 use crate::raft::membership::quorum_silence;
+use crate::raft::storage::log::LogStore;
 use crate::raft::types::{Metrics, Payload, Raft};
 
 /// The maximum number of entries in flight.
@@ -100,10 +101,10 @@ impl Ticket {
 impl Proposer {
     /// Spawns the task that proposes the queued commands.
     #[must_use]
-    pub fn start(raft: Raft, limits: Limits) -> Self {
+    pub fn start(raft: Raft, log: LogStore, limits: Limits) -> Self {
         let (queue, calls) = mpsc::channel(QUEUE_CAPACITY);
         let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT_ENTRIES as usize));
-        tokio::spawn(run(raft, calls, limits, slots.clone()));
+        tokio::spawn(run(raft, log, calls, limits, slots.clone()));
         Self { queue, limits, slots }
     }
 
@@ -158,7 +159,13 @@ fn stopping() -> ProposeError {
 }
 
 /// Batches the queued calls into entries until the proposer is dropped.
-async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots: Arc<Semaphore>) {
+async fn run(
+    raft: Raft,
+    log: LogStore,
+    mut calls: mpsc::Receiver<Call>,
+    limits: Limits,
+    slots: Arc<Semaphore>,
+) {
     // A call that did not fit into the previous entry starts the next one.
     let mut deferred = None;
     loop {
@@ -170,7 +177,7 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits, slots:
             },
         };
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        wait_for_lease(&raft).await;
+        log.commit_progress().await_lease(wait_for_lease(&raft)).await;
 
         // The entry is built only now, so that it includes everything that arrived while the slots were taken.
         let mut entry = Vec::new();
