@@ -217,6 +217,12 @@ impl Nameserver {
         }
     }
 
+    /// Returns whether the process has opened its port and its directory, and was not asked to stop.
+    pub fn is_running(&self) -> bool {
+        let is_stopping = self.running.as_ref().is_some_and(|running| running.stop.is_cancelled());
+        self.group().is_some() && !is_stopping
+    }
+
     /// Kills the process. The kernel closes its sockets, and keeps what it has written.
     pub fn kill(&mut self) {
         self.running = None;

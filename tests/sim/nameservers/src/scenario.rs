@@ -361,6 +361,12 @@ impl Execution {
             self.faults.inject(&mut self.cluster, fault, victim, LASTING);
         }
 
+        // A healed nameserver may still have to stop, or to open its port.
+        self.cluster.run_until_clear(RECOVERY_LIMIT_MS, |cluster| {
+            let absent = majority.iter().find(|host| !cluster.nameservers[host.0].is_running());
+            absent.map(|host| format!("{host} is not running"))
+        });
+
         let dies_at = system::now() + self.cluster.random.below(SETTLE_MS);
         let settled_at = system::now() + SETTLE_MS;
         let mut dead_tablet = None;
