@@ -5,8 +5,8 @@
 //! * An address is associated with a directory once the nameserver there reports that UUID, and until a different one
 //!   responds there.
 //! * The leader writes new addresses into the membership. Until then, members discover each other by polling the
-//!   addresses in their configured list, in the membership, and of members that contacted them. A group therefore
-//!   recovers even if all of its addresses change simultaneously.
+//!   addresses in their configured list, in the membership, of members that contacted them, and of their leaders. A
+//!   group therefore recovers even if all of its addresses change simultaneously.
 //! * A host name may lead to the wrong nameserver until it is resolved again. Such replies are ignored.
 //! * If two processes run with the same directory, the one at the address known to the group keeps running.
 
@@ -181,6 +181,11 @@ impl RaftNode {
         });
         let members: Vec<Peer> = members.unwrap_or_default();
         self.record_member_replies(&answers, &members);
+
+        // The leader may have joined while this nameserver was down, and only its reply can reveal a removal.
+        for answer in answers.values().flatten().filter(|answer| answer.cluster == self.cluster()) {
+            self.addresses().hint(&answer.leader);
+        }
         for (dir_uuid, endpoint) in discovered_endpoints(&answers, self.cluster(), members) {
             if dir_uuid != self.dir_uuid() {
                 self.addresses().learn(&dir_uuid, &endpoint);
