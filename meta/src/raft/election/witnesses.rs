@@ -308,8 +308,8 @@ impl RaftNode {
             switches.pre_vote(true);
         }
 
-        let may_stand =
-            may_stand && !self.awaits_election_result() && !host::makes(Mistake::AdaptiveTimeout);
+        let must_wait = self.has_just_stalled() || self.awaits_election_result();
+        let may_stand = may_stand && !must_wait && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);
         }
