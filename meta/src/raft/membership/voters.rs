@@ -3,7 +3,8 @@
 //! **Invariants**
 //! * Only a learner that has caught up becomes a voter. The voters change one step at a time, and a change that an
 //!   earlier leader started is completed first.
-//! * A change is rejected unless a majority of the resulting voters stores an entry that is proposed after the request.
+//! * A change is rejected unless the new voter and a majority of the resulting voters store an entry that is proposed
+//!   after the request.
 //! * A wiped directory is a new member. It replaces the old member as a voter in a single step, because the nameserver
 //!   at that address has shown that the old directory is gone (O13).
 
@@ -95,6 +96,8 @@ enum ChangeError {
     Lagging { endpoint: String, entries: u64 },
     #[error("{0} is catching up")]
     LagUnknown(String),
+    #[error("{0} has not stored the last entry in time: check its disk and network")]
+    NotStoring(String),
     #[error("no nameserver is known at {0}")]
     UnknownMember(String),
     #[error(
@@ -162,6 +165,17 @@ fn voters_after(
     }
 
     Ok(voters)
+}
+
+/// Checks that each learner among the new `voters` is one of the `working` members.
+fn check_promoted(
+    members: &[MemberStatus],
+    voters: &BTreeSet<u64>,
+    working: &BTreeSet<u64>,
+) -> Result<(), ChangeError> {
+    let mut promoted = members.iter().filter(|member| !member.voter && voters.contains(&member.id));
+    let failed = promoted.find(|member| !working.contains(&member.id));
+    failed.map_or(Ok(()), |member| Err(ChangeError::NotStoring(member.endpoint.clone())))
 }
 
 /// Checks that a majority of `voters` is among the `working` members. Otherwise the group could not even undo the change.
@@ -310,11 +324,16 @@ impl RaftNode {
     /// Fails if the change is invalid or unsafe, or is not committed in time.
     pub async fn change_members(&self, change: &MembershipChange) -> Result<(), Refusal> {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
+
+        // The request may be a retry, which must not be rejected because of its own uncommitted change.
+        self.committed_members().await?;
         let members = self.settled_members().await;
         let voters = voters_after(&members, change).map_err(|e| rejected(e.to_string()))?;
-        let working =
-            self.working_members(|working| check_majority(&voters, working).is_ok()).await?;
-        check_majority(&voters, &working).map_err(|e| rejected(e.to_string()))?;
+        let check = |working: &BTreeSet<u64>| {
+            check_promoted(&members, &voters, working).and(check_majority(&voters, working))
+        };
+        let working = self.working_members(|working| check(working).is_ok()).await?;
+        check(&working).map_err(|e| rejected(e.to_string()))?;
 
         let leader = members.iter().find(|member| member.leader).ok_or(Code::NotLeader)?;
         let removed =
@@ -440,6 +459,15 @@ mod tests {
             "its address has another one"
         );
         assert_eq!(voters_after(&members, &remove("2")), Ok(set([1, 3])));
+    }
+
+    #[test]
+    fn learner_that_stores_no_entry_is_not_promoted() {
+        let members = [three(), vec![member(4, false)]].concat();
+        let refusal = check_promoted(&members, &set([1, 2, 4]), &set([1, 2, 3]));
+        assert_eq!(refusal, Err(ChangeError::NotStoring("4:1".into())));
+        assert_eq!(check_promoted(&members, &set([1, 2, 4]), &set([1, 4])), Ok(()));
+        assert_eq!(check_promoted(&members, &set([1, 2]), &set([1, 2])), Ok(()));
     }
 
     #[test]
