@@ -72,9 +72,9 @@ pub(crate) fn change(
         while let Err(refusal) = admin.change_members(request.clone()).await {
             let is_retryable = wait && refusal.code == Code::InvalidParameter;
             if !is_retryable || Instant::now() >= deadline {
-                // After a timeout, the change may still take effect.
+                // After a timeout or the loss of the quorum, the change may still take effect.
                 let outcome = match refusal.code {
-                    Code::SetFailed | Code::UnknownOutcome => {
+                    Code::SetFailed | Code::UnknownOutcome | Code::NotLeader | Code::RpcFailed => {
                         "the outcome of the change is unknown"
                     }
                     _ => "the nameservers are not changed",

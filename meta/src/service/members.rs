@@ -2,11 +2,11 @@
 
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::change_members_request::Change as RequestedChange;
-use stela_types::code::Refusal;
+use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
 use super::nameserver::{NameserverService, write_reply};
-use crate::group::Committed;
+use crate::group::{Committed, Group};
 use crate::raft::membership::voters::{MemberStatus, MembershipChange};
 
 impl NameserverService {
@@ -36,16 +36,20 @@ impl NameserverService {
                 MembershipChange::Replace { old: instead_of, new: endpoint }
             }
             RequestedChange::Lead => {
-                let to = (!endpoint.is_empty()).then_some(endpoint.as_str());
-                let transferred = if instead_of.is_empty() {
-                    group.hand_over(to).await
-                } else {
-                    group.hand_over_from(&instead_of, to).await
-                };
+                // A transfer cannot be undone, so it continues if the client retries or exits.
+                let transfer =
+                    tokio::spawn(transfer_leadership(group.clone(), instead_of, endpoint));
+                let transferred = transfer.await.unwrap_or_else(|_| Err(Code::NotLeader.into()));
                 return write_reply(transferred.map(|()| Committed::done(0)));
             }
         };
 
         write_reply(group.change_members(&change).await.map(|()| Committed::done(0)))
     }
+}
+
+/// Transfers the leadership from the nameserver at `from` to the one at `to`. An empty address stands for any.
+async fn transfer_leadership(group: Group, from: String, to: String) -> Result<(), Refusal> {
+    let to = (!to.is_empty()).then_some(to.as_str());
+    if from.is_empty() { group.hand_over(to).await } else { group.hand_over_from(&from, to).await }
 }

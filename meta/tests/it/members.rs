@@ -6,6 +6,7 @@ use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::raft::recovery;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::Command;
+use stela_types::code::Code;
 use stela_types::level::Level;
 
 use crate::nodes::{Nodes, create_database, start, until};
@@ -210,7 +211,7 @@ fn group_grows_to_three_members_and_shrinks_to_one() {
     assert_eq!(nodes.node(0).databases(), ["a", "b"]);
 }
 
-/// `stela cluster transfer-leader` may exit at any time, and the server then drops its request.
+/// A transfer may be canceled at any time, for example by a timeout.
 #[test]
 fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
     let nodes = Nodes::ready(3, RaftConfig::default());
@@ -278,6 +279,9 @@ fn the_retry_of_a_transfer_does_not_transfer_again() {
 
     let refusal = node.run(node.group.hand_over_from(endpoint, Some(endpoint))).unwrap_err();
     assert!(refusal.text.contains("leads already"), "{refusal}");
+
+    let refusal = node.run(node.group.hand_over_from(from, Some("absent:1"))).unwrap_err();
+    assert_eq!(refusal.code, Code::SetFailed, "{refusal}");
 }
 
 #[test]

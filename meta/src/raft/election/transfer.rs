@@ -54,7 +54,17 @@ impl RaftNode {
         if self.member_statuses().iter().any(is_successor) {
             return Ok(());
         }
-        self.hand_over(to).await
+
+        // A refusal must not claim that nothing has changed if an earlier attempt has deposed `from`.
+        let outcome = self.hand_over(to).await;
+        outcome.map_err(|refusal| match refusal.code {
+            Code::InvalidParameter if from != self.endpoint() => {
+                let text =
+                    format!("{}, and {} leads instead of {from}", refusal.text, self.endpoint());
+                Refusal::new(Code::SetFailed, text)
+            }
+            _ => refusal,
+        })
     }
 
     /// Transfers leadership to one of the voters at the addresses `to`, or to any if that is empty. The successor records
