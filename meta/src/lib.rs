@@ -5,7 +5,8 @@
 //!
 //! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`diagnosis`]: the
 //!    interface to `stela doctor`. [`config`]: settings. [`identity`]: the identity of the data directory. [`probe`]:
-//!    the handshake with a tablet's port. [`host`]: what a simulation replaces.
+//!    the handshake with a tablet's port. [`host`]: what a simulation replaces. `disk_probe`: the test write of a
+//!    readiness check.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
 //!    openraft or sled. [`group`]: the interface of the Raft group for the layers above.
 //! 3. **Cluster formation.** [`bootstrap`]: how an empty directory becomes a member. [`initial_access`]: commits the
@@ -21,6 +22,7 @@ pub mod config;
 pub mod console;
 pub mod control;
 pub mod diagnosis;
+mod disk_probe;
 pub mod error;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

@@ -18,6 +18,11 @@ const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// takes up to seven round trips.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The reason why a nameserver that lacks committed entries is not ready.
+pub const LAGS: &str = "it has not caught up with a quorum of the nameservers";
+/// The reason why a nameserver that cannot store entries is not ready.
+pub const DISK_HANGS: &str = "its disk does not complete writes";
+
 impl RaftNode {
     /// Checks that the group would keep its quorum if another nameserver stopped instead of this one.
     ///
@@ -25,13 +30,21 @@ impl RaftNode {
     /// Returns the reason why the group cannot rely on this nameserver yet.
     pub async fn check_ready(&self) -> Result<(), &'static str> {
         let check_timeout = self.channels().scale_timeout(READINESS_TIMEOUT);
-        if !self.has_majority()
-            || !matches!(timeout(check_timeout, self.linearizable()).await, Ok(Ok(_)))
-        {
-            return Err("it has not caught up with a quorum of the nameservers");
+        let caught_up = async {
+            self.has_majority()
+                && matches!(timeout(check_timeout, self.linearizable()).await, Ok(Ok(_)))
+        };
+        let disk_answer = timeout(check_timeout, self.disk_probe.wait_for_answer());
+        let (has_caught_up, disk_answer) = tokio::join!(caught_up, disk_answer);
+
+        if disk_answer.is_err() {
+            return Err(DISK_HANGS);
+        }
+        if !has_caught_up {
+            return Err(LAGS);
         }
         if !matches!(timeout(check_timeout, self.log().synced()).await, Ok(Ok(()))) {
-            return Err("its disk has not stored the latest changes");
+            return Err(DISK_HANGS);
         }
         if self.replaces_voter() {
             return Err("it has not taken over the vote of its previous directory yet");

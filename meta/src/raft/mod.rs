@@ -17,7 +17,7 @@ mod compare;
 mod diverged;
 mod election;
 pub mod error;
-mod health;
+pub mod health;
 pub mod membership;
 mod metrics;
 pub mod network;

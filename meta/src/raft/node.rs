@@ -46,6 +46,7 @@ use super::storage::machine::{Machine, MachineError, Store, WeakMachine};
 use super::storage::stored;
 use super::types::{Image, Metrics, Raft, SnapshotMeta, StoredMembership};
 use crate::config::{Config, RaftConfig};
+use crate::disk_probe::DiskProbe;
 use crate::error::StartError;
 use crate::host;
 use crate::identity::IdentityStore;
@@ -84,6 +85,8 @@ pub struct RaftNode {
     machine: Mutex<Option<Machine>>,
     /// Whether the local state differs from that of the other members.
     state_mismatch: AtomicBool,
+    /// Checks for a hung disk while the log is idle.
+    pub(super) disk_probe: DiskProbe,
 
     // The network.
     /// The pool of connections to other nameservers.
@@ -179,6 +182,7 @@ impl RaftNode {
             copy: machine.copy(),
             weak_machine: machine.downgrade(),
             machine: Mutex::new(Some(machine)),
+            disk_probe: DiskProbe::new(config.log_disk.clone(), &config.dir),
             channels: Channels::new(&config.raft),
             addresses: Addresses::default(),
             replaced: SetOnce::new(),

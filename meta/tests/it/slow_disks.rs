@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use stela_common::fs::{Disk, Handle, Hook, Op, Recorder, SyncReason, Synced};
+use stela_meta::raft::health::DISK_HANGS;
 use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::{ProposeError, RaftConfig};
 use stela_meta_state::command::{Command, RequestId};
@@ -243,4 +244,18 @@ fn a_transfer_passes_over_a_voter_whose_disk_hangs_although_it_has_every_entry()
         any.unwrap();
         until("the remaining voter leads", || nodes.leader() == 3 - leader - hung);
     }
+}
+
+#[test]
+fn an_idle_nameserver_is_not_ready_while_its_disk_hangs() {
+    let (nodes, disks) = start();
+    let follower = (nodes.leader() + 1) % 3;
+    let node = nodes.node(follower);
+    let readiness = || node.run(node.group.check_ready());
+    until("the follower is ready", || readiness().is_ok());
+
+    disks[follower].slow(true);
+    until("the follower notices its disk", || readiness() == Err(DISK_HANGS));
+    disks[follower].slow(false);
+    until("the follower is ready again", || readiness().is_ok());
 }

@@ -10,6 +10,7 @@ use stela_common::clock::wall_ms;
 use stela_common::code::Refusal;
 use stela_meta::console::standby_of;
 use stela_meta::diagnosis::PASSIVE_SCRAPE_QUERY;
+use stela_meta::raft::health::{DISK_HANGS, LAGS};
 use stela_proto::nameserver as pb;
 use tokio::sync::Notify;
 
@@ -72,15 +73,17 @@ async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> 
     replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
 }
 
-/// Returns the voters that answer the leader's heartbeats, but do not receive or store its entries. Any follower lags
-/// briefly, so one counts only if it does not become ready either.
-async fn find_lagging_voters(members: &[pb::MemberRow], timeout: Duration) -> Vec<String> {
+/// Returns the members that answer the leader's heartbeats, but do not receive or store entries, each with the reason.
+async fn find_unready_members(
+    members: &[pb::MemberRow],
+    timeout: Duration,
+) -> BTreeMap<String, &'static str> {
     let security = Security::process_default();
-    let suspects =
-        members.iter().filter(|member| member.voter && member.answers && member.behind != Some(0));
-    let checks = suspects.map(|member| async {
-        let readiness = security.get_within(&member.endpoint, "/readyz", timeout).await;
-        readiness.is_err().then(|| member.endpoint.clone())
+    let checks = members.iter().filter(|member| member.answers).map(|member| async {
+        let error = security.get_within(&member.endpoint, "/readyz", timeout).await.err()?;
+        // The other reasons have findings of their own.
+        let reason = [LAGS, DISK_HANGS].into_iter().find(|reason| error.ends_with(reason))?;
+        Some((member.endpoint.clone(), reason))
     });
     join_all(checks).await.into_iter().flatten().collect()
 }
@@ -111,8 +114,8 @@ pub(super) struct Facts {
     pub(super) level_waits: String,
     /// The voting nameservers or, if they are unknown, those from the command line.
     pub(super) nameservers: Vec<String>,
-    /// The voters that answer the leader, but have not caught up with it.
-    pub(super) lagging: Vec<String>,
+    /// The members that answer the leader but cannot store its entries, each with the reason.
+    pub(super) unready: BTreeMap<String, &'static str>,
     /// Metrics of the same servers from a few seconds earlier.
     pub(super) earlier: Samples,
     /// The metrics of each server by address, or the error from fetching them.
@@ -172,15 +175,9 @@ impl Facts {
             facts.nameservers = survey.nameservers;
         }
 
-        let (rechecked, lagging) = tokio::join!(
-            fetch_metrics(facts.nameservers_to_recheck(), timeout),
-            find_lagging_voters(&facts.members, timeout),
-        );
-        facts.servers.extend(rechecked);
-        facts.lagging = lagging;
-
-        // A nameserver that has just stopped still counts as answering the leader, and is reported as down.
-        facts.lagging.retain(|endpoint| facts.servers.get(endpoint).is_some_and(Result::is_ok));
+        // The readiness checks may take seconds, so the metrics are rechecked after them.
+        facts.unready = find_unready_members(&facts.members, timeout).await;
+        facts.servers.extend(fetch_metrics(facts.nameservers_to_recheck(), timeout).await);
 
         match earlier {
             Some(earlier) => facts.earlier = earlier,

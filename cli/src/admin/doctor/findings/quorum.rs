@@ -1,6 +1,8 @@
 //! Reports why the state of the cluster could not be read, above all the loss of the nameservers' quorum. Also reports
 //! running nameservers on which the quorum cannot rely.
 
+use stela_meta::raft::health::{DISK_HANGS, LAGS};
+
 use super::links::Links;
 use super::writes::STALL_THRESHOLD_SECS;
 use super::{Facts, Findings, Level, list_names};
@@ -34,9 +36,17 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
             format!("the nameservers have no quorum: their leader {leader} cannot commit changes"),
             "Nothing fails over, and no table can be changed.",
             match &hung_disks(facts)[..] {
-                [] => format!("check the disks of the nameservers; if only the disk or the network of {leader} is slow, stop it"),
+                [] => format!("check the disks of the nameservers, and the delay and the MTU of their links; if only {leader} is affected, stop it"),
                 hung => format!("repair the disk of {}, or start the nameservers that are down", list_names(hung)),
             },
+        );
+    } else if let Some(hung) = hung_majority(facts) {
+        findings.add(
+            "no-majority",
+            Level::Bad,
+            format!("the nameservers have no quorum: the disks of {} hang", list_names(&hung)),
+            "Nothing fails over, and no table can be changed.",
+            "repair these disks, or start the nameservers that are down",
         );
     } else if !facts.missing.is_empty() {
         findings.add(
@@ -51,8 +61,7 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
 
 /// Reports the running voters that could not help to replace the leader, because of their disks or their links.
 pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
-    let hung = hung_disks(facts);
-    for endpoint in &hung {
+    for endpoint in &hung_disks(facts) {
         findings
             .add(
                 "nameserver-down",
@@ -64,7 +73,7 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
             .for_server(endpoint);
     }
 
-    for endpoint in facts.lagging.iter().filter(|endpoint| !hung.contains(endpoint)) {
+    for endpoint in &lagging_voters(facts) {
         findings
             .add(
                 "nameserver-down",
@@ -93,19 +102,35 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
 
 /// Returns whether a running voter lags, or has a hung disk or a broken link, which the placement does not take into account.
 pub(in crate::admin::doctor) fn has_impaired_voter(facts: &Facts) -> bool {
-    !facts.lagging.is_empty()
+    !lagging_voters(facts).is_empty()
         || !hung_disks(facts).is_empty()
         || !Links::new(facts).severed().is_empty()
 }
 
-/// Returns the voters whose running sync has stalled.
+/// Returns the nameservers whose running sync or readiness check has stalled.
 fn hung_disks(facts: &Facts) -> Vec<String> {
-    let voters =
-        facts.answering_servers().filter(|(endpoint, _)| facts.nameservers.contains(endpoint));
-    let hung = voters.filter(|(_, metrics)| {
+    let hung = facts.answering_servers().filter(|(endpoint, metrics)| {
         metrics.get("stela_raft_sync_running_seconds") >= Some(STALL_THRESHOLD_SECS)
+            || facts.unready.get(*endpoint) == Some(&DISK_HANGS)
     });
     hung.map(|(endpoint, _)| endpoint.clone()).collect()
+}
+
+/// Returns the voters whose disks hang, if the others that answer are too few to commit a change.
+fn hung_majority(facts: &Facts) -> Option<Vec<String>> {
+    let mut hung = hung_disks(facts);
+    hung.retain(|endpoint| facts.nameservers.contains(endpoint));
+
+    let working = facts.members.iter().filter(|member| member.voter && member.answers);
+    let working = working.filter(|member| !hung.contains(&member.endpoint)).count();
+    (!hung.is_empty() && 2 * working <= facts.nameservers.len()).then_some(hung)
+}
+
+/// Returns the voters that do not receive the leader's entries. A learner is expected to lag while it joins.
+fn lagging_voters(facts: &Facts) -> Vec<String> {
+    let hung = hung_disks(facts);
+    let lags = |voter: &&String| facts.unready.get(*voter) == Some(&LAGS) && !hung.contains(voter);
+    facts.nameservers.iter().filter(lags).cloned().collect()
 }
 
 fn report_missing_leader(facts: &Facts, error: &str, are_far: bool, findings: &mut Findings) {

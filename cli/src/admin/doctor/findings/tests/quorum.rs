@@ -1,5 +1,7 @@
 //! A quorum that is lost although enough nameservers are running.
 
+use stela_meta::raft::health::{DISK_HANGS, LAGS};
+
 use super::*;
 
 const FOLLOWS: &str = "stela_raft_has_leader 1\n";
@@ -20,6 +22,12 @@ fn group(members: &[(u64, &str)], links: &[(usize, usize)]) -> Facts {
         facts.servers.insert(format!("n{member}"), Ok(ServerMetrics::parse(text, 0.0)));
     }
     facts
+}
+
+fn three_voters() -> Facts {
+    let facts = healthy();
+    let nameservers = facts.members.iter().map(|member| member.endpoint.clone()).collect();
+    Facts { nameservers, ..facts }
 }
 
 fn quorum_finding(facts: &Facts) -> Finding {
@@ -87,7 +95,19 @@ fn a_stale_majority_is_not_told_to_wait_for_an_election() {
 
 #[test]
 fn a_voter_that_does_not_catch_up_is_reported() {
-    let facts = Facts { lagging: vec!["n2:1".into()], ..healthy() };
+    let facts = Facts { unready: [("n2:1".into(), LAGS)].into(), ..three_voters() };
     let titles: Vec<String> = findings(&facts).into_iter().map(|finding| finding.title).collect();
     assert_eq!(titles, ["nameserver n2:1 answers the leader, but has not caught up"]);
+}
+
+#[test]
+fn an_idle_group_has_no_quorum_if_most_disks_hang() {
+    let mut facts = three_voters();
+    for endpoint in ["n2:1", "n3:1"] {
+        facts.servers.insert(endpoint.into(), Ok(ServerMetrics::parse(FOLLOWS.into(), 0.0)));
+        facts.unready.insert(endpoint.into(), DISK_HANGS);
+    }
+    assert!(
+        quorum_finding(&facts).title.starts_with("the nameservers have no quorum: the disks of")
+    );
 }
