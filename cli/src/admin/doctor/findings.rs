@@ -214,7 +214,10 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     quorum::check_running_voters(facts, &mut findings);
     tables::tablets(facts, &mut findings);
     network::check(facts, &mut findings);
-    tables::partitions(facts, &mut findings);
+    // A leader that cannot commit loses the tablets' reports, although their partitions are still served.
+    if facts.stalled_leader().is_none() {
+        tables::partitions(facts, &mut findings);
+    }
     tables::degraded_writes(facts, &mut findings);
     servers::servers(facts, &mut findings);
 

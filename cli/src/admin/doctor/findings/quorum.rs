@@ -34,9 +34,9 @@ pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
             "no-majority",
             Level::Bad,
             format!("the nameservers have no quorum: their leader {leader} cannot commit changes"),
-            "Nothing fails over, and no table can be changed.",
+            "Nothing fails over, no table can be changed, and partitions cannot be checked.",
             match &hung_disks(facts)[..] {
-                [] => format!("check the disks of the nameservers, and the delay and the MTU of their links; if only {leader} is affected, stop it"),
+                [] => format!("start the nameservers that are down; check the disks of the others, and the delay and the MTU of their links; if only {leader} is affected, stop it"),
                 hung => format!("repair the disk of {}, or start the nameservers that are down", list_names(hung)),
             },
         );
@@ -126,8 +126,13 @@ fn hung_majority(facts: &Facts) -> Option<Vec<String>> {
     (!hung.is_empty() && 2 * working <= facts.nameservers.len()).then_some(hung)
 }
 
-/// Returns the voters that do not receive the leader's entries. A learner is expected to lag while it joins.
+/// Returns the voters that do not receive the leader's entries. A learner lags while it joins, and no member is ready
+/// without a quorum.
 fn lagging_voters(facts: &Facts) -> Vec<String> {
+    if facts.stalled_leader().is_some() {
+        return Vec::new();
+    }
+
     let hung = hung_disks(facts);
     let lags = |voter: &&String| facts.unready.get(*voter) == Some(&LAGS) && !hung.contains(voter);
     facts.nameservers.iter().filter(lags).cloned().collect()

@@ -66,6 +66,9 @@ fn a_leader_that_answers_but_cannot_commit_has_no_quorum() {
     facts.members[0].leader = true;
     facts.servers.insert("n1:1".into(), Ok(ServerMetrics::parse(LEADS_NO_QUORUM.into(), 0.0)));
     assert!(quorum_finding(&facts).title.ends_with("leader n1:1 cannot commit changes"));
+
+    facts.tables[0].partitions[0].serving = false;
+    assert!(findings(&facts).iter().all(|finding| !finding.title.contains("not served")));
 }
 
 #[test]
