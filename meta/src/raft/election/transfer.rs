@@ -158,10 +158,12 @@ impl RaftNode {
         timeout(probe_timeout, metrics.wait_until(has_answer)).await.ok()?.ok().map(drop)
     }
 
-    /// Pauses the proposals until the member `successor` has every entry, and then makes openraft stop its heartbeats
+    /// Pauses all changes until the member `successor` has every entry, and then makes openraft stop its heartbeats
     /// and reject all proposals. Returns `None` if openraft has stopped.
     async fn stop_leading(&self, member: &RunningMember, successor: u64) -> Option<()> {
-        let _pause = member.proposer.pause().await?;
+        // A membership change may need a proposal, and appends its own entries without the proposer.
+        let _membership_pause = self.membership_changes.pause().await;
+        let _proposal_pause = member.proposer.pause().await?;
 
         // The metrics may not show the last entry yet, although it has been applied.
         let applied = self.store().applied();

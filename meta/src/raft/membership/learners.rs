@@ -47,6 +47,11 @@ impl MembershipChanges {
         self.busy.clone().try_lock_owned().ok()
     }
 
+    /// Waits for the change in progress, and prevents others until the guard is dropped.
+    pub(in crate::raft) async fn pause(&self) -> OwnedMutexGuard<()> {
+        self.busy.clone().lock_owned().await
+    }
+
     /// Logs that a nameserver cannot join because its version is too old.
     fn log_rejection(&self, endpoint: &str, level: Level) {
         let mut rejected = self.rejected.lock();
