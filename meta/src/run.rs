@@ -197,6 +197,7 @@ async fn run_all(
 
     let stop_after_handover = async {
         stop.cancelled().await;
+        node.retire();
         hand_over(&node).await;
         stopping.cancel();
         std::future::pending().await

@@ -5,11 +5,12 @@
 //!   (O20). Voters would reject a candidate with a shorter log.
 //! * Nothing is paused before the successor has stored a new entry, so a voter that has failed, or whose disk hangs, does
 //!   not delay other changes.
-//! * A nameserver does not stand for election while it hands over, because it may be about to exit.
+//! * A nameserver that is about to exit does not stand for election, because its voters would wait for it in vain.
 //! * Once the successor has been asked, the leader sends no more heartbeats. If the transfer fails then, an ordinary
 //!   election follows.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -108,9 +109,16 @@ impl RaftNode {
         Err(Refusal::new(Code::SetFailed, text))
     }
 
-    /// Returns whether this nameserver is waiting for its successor, and therefore must not stand for election itself.
+    /// Keeps this nameserver from standing for election again, because it is about to exit.
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this nameserver must leave the next election to others. Before level 6, its successor wins only
+    /// the second attempt, and needs time for that.
     pub(in crate::raft) fn is_handing_over(&self) -> bool {
-        self.transfer_lock.try_lock().is_err()
+        self.is_retired.load(Ordering::Relaxed)
+            || (self.transfer_lock.try_lock().is_err() && !self.supports_pre_vote())
     }
 
     /// Returns the address of the first possible successor that stores a new entry, and the identity for calls to it.

@@ -224,7 +224,6 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
             let Some(node) = node.upgrade() else { return };
             let Some(member) = node.member() else { return };
             if node.is_stopping() {
-                // A candidate that exits would keep its voters from electing another one for a whole timeout.
                 return node.configure_elections(member, false);
             }
             if node.leadership().borrow().here {
