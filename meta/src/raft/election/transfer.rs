@@ -5,7 +5,8 @@
 //!   (O20). Voters would reject a candidate with a shorter log.
 //! * Nothing is paused before the successor has stored a new entry, so a voter that has failed, or whose disk hangs, does
 //!   not delay other changes.
-//! * A nameserver that is about to exit does not stand for election, because its voters would wait for it in vain.
+//! * A former leader leaves the next election to its successor. One that is about to exit does not stand at all, because
+//!   its voters would wait for it in vain.
 //! * Once the successor has been asked, the leader sends no more heartbeats. If the transfer fails then, an ordinary
 //!   election follows.
 
@@ -82,6 +83,7 @@ impl RaftNode {
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
         let stopped = timeout(catch_up_timeout, self.stop_leading(member, identity.to)).await;
         stopped.ok().flatten().ok_or_else(|| too_slow(&[&endpoint]))?;
+        *self.stepped_down_at.lock() = Some(Instant::now());
 
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
@@ -114,11 +116,12 @@ impl RaftNode {
         self.is_retired.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether this nameserver must leave the next election to others. Before level 6, its successor wins only
-    /// the second attempt, and needs time for that.
+    /// Returns whether this nameserver must leave the next election to others.
     pub(in crate::raft) fn is_handing_over(&self) -> bool {
+        // After a failed transfer, the former leader may be the only member that can be elected.
+        let abstention = ms(2 * self.config().raft.longest_election_timeout_ms());
         self.is_retired.load(Ordering::Relaxed)
-            || (self.transfer_lock.try_lock().is_err() && !self.supports_pre_vote())
+            || self.stepped_down_at.lock().is_some_and(|time| time.elapsed() < abstention)
     }
 
     /// Returns the address of the first possible successor that stores a new entry, and the identity for calls to it.
