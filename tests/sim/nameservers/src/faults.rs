@@ -119,6 +119,11 @@ impl Faults {
         self.damaged.map(|(host, _)| host)
     }
 
+    /// Returns the time that an operation takes on the slowest healthy disk.
+    pub fn longest_sync_ms(&self) -> u64 {
+        self.base_sync_ms.values().copied().max().unwrap_or(0)
+    }
+
     /// Ends the faults that are due.
     pub fn step(&mut self, cluster: &Cluster) {
         let now = system::now();

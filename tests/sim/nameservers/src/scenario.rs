@@ -40,8 +40,10 @@ const COMMIT_ROUND_TRIPS: u64 = 8;
 const FAULTY_LEADER_MS: u64 = 4_000;
 /// The longest election timeout.
 const ELECTION_MS: u64 = 1_000;
-/// The time after that change in which a dead tablet must be failed over.
+/// After that change, a dead tablet must be failed over within this time and [`FAILOVER_SYNCS`].
 const FAILOVER_LIMIT_MS: u64 = 10_000;
+/// A failover takes up to four changes in turn, each of which may queue behind two entries.
+const FAILOVER_SYNCS: u64 = 12;
 const RECOVERY_LIMIT_MS: u64 = 15_000;
 const WORKLOAD_CLIENTS: usize = 3;
 
@@ -387,7 +389,8 @@ impl Execution {
         self.commit_change(&minority, faulty_leaders);
         self.figures.insert("commit ms".into(), system::now() - settled_at);
 
-        self.cluster.run_until_clear(FAILOVER_LIMIT_MS, |cluster| {
+        let failover_limit_ms = FAILOVER_LIMIT_MS + FAILOVER_SYNCS * self.faults.longest_sync_ms();
+        self.cluster.run_until_clear(failover_limit_ms, |cluster| {
             cluster.tablets.failover_blocker(dead_tablet)
         });
         self.figures.insert("failover ms".into(), system::now() - settled_at);
@@ -396,7 +399,7 @@ impl Execution {
     /// Sends one change to each nameserver, and waits for the first acknowledgment. A member of the majority may be cut
     /// off from a leader that commits through the others.
     fn commit_change(&mut self, minority: &[Host], mut faulty_leaders: BTreeSet<Host>) {
-        let sync_ms = self.faults.base_sync_ms.values().max().unwrap_or(&0);
+        let sync_ms = self.faults.longest_sync_ms();
         let round_trip_ms = 2 * (self.faults.base_delay_ms + STEP_MS) + sync_ms;
         let healthy_limit_ms = COMMIT_LIMIT_MS + COMMIT_ROUND_TRIPS * round_trip_ms;
 
