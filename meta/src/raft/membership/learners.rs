@@ -90,8 +90,11 @@ impl RaftNode {
         let stored_address = if is_same_cluster { self.stored_address(&uuid) } else { None };
 
         // A member announces its current address, which the next discovery round verifies.
-        if stored_address.is_some() && !request.member_at.is_empty() {
-            self.addresses().hint(&request.member_at);
+        if let Some(endpoint) = stored_address.clone().filter(|_| !request.member_at.is_empty()) {
+            let peer = Peer { endpoint, dir_uuid: uuid.clone() };
+            if self.addresses().endpoint_of(&peer) != request.member_at {
+                self.addresses().hint(&request.member_at);
+            }
             self.addresses().record_version(&uuid, &request.version);
             self.addresses().record_locality(&uuid, request.locality.as_ref());
         }

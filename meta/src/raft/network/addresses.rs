@@ -28,7 +28,8 @@ use crate::raft::error::REQUEST_TIMEOUT;
 use crate::raft::node::RaftNode;
 use crate::raft::types::Peer;
 
-/// The interval between discovery rounds while this nameserver is part of a quorum, and reaches all members.
+/// The interval between discovery rounds while this nameserver is part of a quorum, and knows where all members
+/// answer.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between discovery rounds at all other times.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -99,6 +100,10 @@ impl Addresses {
         }
     }
 
+    fn has_hints(&self) -> bool {
+        !self.0.lock().hints.is_empty()
+    }
+
     fn take_hints(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.0.lock().hints)
     }
@@ -113,7 +118,8 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
         {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
             let has_broken_link = node.channels().links().states().iter().any(|(_, is_up)| !is_up);
-            if !node.has_majority() || has_broken_link || Instant::now() >= next_idle_round {
+            let is_urgent = !node.has_majority() || has_broken_link || node.addresses().has_hints();
+            if is_urgent || Instant::now() >= next_idle_round {
                 node.discover_peers().await;
                 node.channels().links().log_long_round_trip(&node.config().raft, &mut warned_ms);
                 next_idle_round = Instant::now() + IDLE_POLL_INTERVAL;
@@ -183,8 +189,10 @@ impl RaftNode {
         self.record_member_replies(&answers, &members);
 
         // The leader may have joined while this nameserver was down, and only its reply can reveal a removal.
-        for answer in answers.values().flatten().filter(|answer| answer.cluster == self.cluster()) {
-            self.addresses().hint(&answer.leader);
+        if self.leadership().borrow().leader.is_none() {
+            let replies =
+                answers.values().flatten().filter(|reply| reply.cluster == self.cluster());
+            replies.for_each(|reply| self.addresses().hint(&reply.leader));
         }
         for (dir_uuid, endpoint) in discovered_endpoints(&answers, self.cluster(), members) {
             if dir_uuid != self.dir_uuid() {
