@@ -197,7 +197,8 @@ async fn run_all(
 
     let stop_after_handover = async {
         stop.cancelled().await;
-        node.retire();
+        // The voters of a candidate that exits would wait for it in vain.
+        node.abstain_for(2 * HANDOVER_TIMEOUT);
         hand_over(&node).await;
         stopping.cancel();
         std::future::pending().await

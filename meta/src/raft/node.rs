@@ -105,10 +105,6 @@ pub struct RaftNode {
     pub(super) transfer_reason: Mutex<Option<(String, Instant)>>,
     /// Held while this nameserver waits for another one to take over its leadership.
     pub(super) transfer_lock: tokio::sync::Mutex<()>,
-    /// The time at which this nameserver last stepped down for a successor.
-    pub(super) stepped_down_at: Mutex<Option<Instant>>,
-    /// Whether this process was asked to stop, and no longer stands for election.
-    pub(super) is_retired: AtomicBool,
     /// The reason why this nameserver is blocked: it is not a member yet, or lacks committed entries.
     waiting: watch::Sender<Option<String>>,
     /// Ensures that only one membership change runs at a time.
@@ -178,8 +174,6 @@ impl RaftNode {
             level_blockers: Mutex::default(),
             transfer_reason: Mutex::default(),
             transfer_lock: tokio::sync::Mutex::default(),
-            stepped_down_at: Mutex::default(),
-            is_retired: AtomicBool::new(false),
             leader_sends_level: AtomicBool::new(true),
             state_mismatch: AtomicBool::new(false),
             unsupported_level: SetOnce::new(),

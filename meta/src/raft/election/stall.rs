@@ -10,8 +10,6 @@
 //! **Invariants**
 //! * An answer to a stalled heartbeat confirms the leader's term, which is all that a read needs (R17). It does not
 //!   grant openraft's lease, so nothing may use lease reads.
-//! * A leader that was deposed while its changes were stalled does not stand for election for one more stall timeout. Its
-//!   log is the longest, so it would otherwise often win again.
 //! * A follower that waits for its own disk resets its timer. It could not store a vote, and may be the cause of the stall.
 
 use std::time::Duration;
@@ -33,8 +31,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(in crate::raft) struct CommitProgress {
     awaits_commit_since: Mutex<Option<Instant>>,
     awaits_lease_since: Mutex<Option<Instant>>,
-    /// The last time at which this nameserver led with stalled changes.
-    stalled_at: Mutex<Option<Instant>>,
 }
 
 impl CommitProgress {
@@ -75,17 +71,6 @@ impl RaftNode {
         self.supports_pre_vote()
             && self.time_without_quorum().is_some_and(|time| time >= timeout)
             && !host::makes(Mistake::LeaderWithoutQuorum)
-    }
-
-    /// Returns whether this nameserver has led with stalled changes within the last stall timeout. It notices only the
-    /// stalls during which it is called.
-    pub(in crate::raft) fn has_just_stalled(&self) -> bool {
-        let progress = self.log().commit_progress();
-        let mut stalled_at = progress.stalled_at.lock();
-        if self.leadership().borrow().here && progress.is_stalled(self.channels()) {
-            *stalled_at = Some(Instant::now());
-        }
-        stalled_at.is_some_and(|time| time.elapsed() < self.channels().scale_timeout(STALL_TIMEOUT))
     }
 
     /// Returns whether this follower can acknowledge a stalled heartbeat without passing it to openraft.

@@ -3,15 +3,12 @@
 //! **Invariants**
 //! * The successor stands for election only once it has the leader's entire log, and only if the witnesses allow it
 //!   (O20). Voters would reject a candidate with a shorter log.
-//! * Nothing is paused before the successor has stored a new entry, so a voter that has failed, or whose disk hangs, does
-//!   not delay other changes.
-//! * A former leader leaves the next election to its successor. One that is about to exit does not stand at all, because
-//!   its voters would wait for it in vain.
+//! * Nothing is paused before the successor has stored a new entry, so a voter that has failed, or whose disk hangs,
+//!   does not delay other changes.
 //! * Once the successor has been asked, the leader sends no more heartbeats. If the transfer fails then, an ordinary
 //!   election follows.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -69,8 +66,8 @@ impl RaftNode {
         })
     }
 
-    /// Transfers leadership to one of the voters at the addresses `to`, or to any if that is empty. The successor records
-    /// the reason in the timeline.
+    /// Transfers leadership to one of the voters at the addresses `to`, or to any if that is empty. The successor
+    /// records the reason in the timeline.
     pub(crate) async fn hand_over_because(&self, to: &[&str], reason: &str) -> Result<(), Refusal> {
         let _transfer = self.transfer_lock.lock().await;
         if !self.leadership().borrow().here {
@@ -82,8 +79,8 @@ impl RaftNode {
 
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
         let stopped = timeout(catch_up_timeout, self.stop_leading(member, identity.to)).await;
-        stopped.ok().flatten().ok_or_else(|| too_slow(&[&endpoint]))?;
-        *self.stepped_down_at.lock() = Some(Instant::now());
+        stopped.ok().flatten().ok_or_else(too_slow)?;
+        self.leave_election_to_others();
 
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
@@ -109,19 +106,6 @@ impl RaftNode {
         let text =
             format!("{cause}, so an election decides who leads: check stela cluster members");
         Err(Refusal::new(Code::SetFailed, text))
-    }
-
-    /// Keeps this nameserver from standing for election again, because it is about to exit.
-    pub(crate) fn retire(&self) {
-        self.is_retired.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether this nameserver must leave the next election to others.
-    pub(in crate::raft) fn is_handing_over(&self) -> bool {
-        // After a failed transfer, the former leader may be the only member that can be elected.
-        let abstention = ms(2 * self.config().raft.longest_election_timeout_ms());
-        self.is_retired.load(Ordering::Relaxed)
-            || self.stepped_down_at.lock().is_some_and(|time| time.elapsed() < abstention)
     }
 
     /// Returns the address of the first possible successor that stores a new entry, and the identity for calls to it.
@@ -152,7 +136,7 @@ impl RaftNode {
         let successor = working.intersection(&candidates).next();
 
         let mut peers = self.peers().into_iter();
-        peers.find(|(_, identity)| Some(&identity.to) == successor).ok_or_else(|| too_slow(to))
+        peers.find(|(_, identity)| Some(&identity.to) == successor).ok_or_else(too_slow)
     }
 
     /// Sends a heartbeat, and returns `None` unless one of the `candidates` answers it in time.
@@ -228,14 +212,9 @@ impl RaftNode {
     }
 }
 
-/// Returns the refusal for successors that answer heartbeats, but do not store entries.
-fn too_slow(successors: &[&str]) -> Refusal {
-    let text = match successors {
-        [only] => {
-            format!("{only} has not stored the last entries in time: check its disk and network")
-        }
-        _ => "no other nameserver has stored the last entries in time".into(),
-    };
+/// Returns the refusal for a successor that answers heartbeats, but does not store entries.
+fn too_slow() -> Refusal {
+    let text = "the successor has not stored the last entries in time: check its disk and network";
     Refusal::new(Code::InvalidParameter, text)
 }
 

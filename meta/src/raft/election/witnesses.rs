@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use stela_common::clock::wall_ms;
+use stela_common::clock::{ms, wall_ms};
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
@@ -209,11 +209,14 @@ impl WitnessEvidence {
 pub(in crate::raft) struct Witnesses {
     started: Instant,
     evidence: Mutex<WitnessEvidence>,
+    /// This nameserver does not stand for election before this time.
+    abstains_until: Mutex<Instant>,
 }
 
 impl Witnesses {
     pub(in crate::raft) fn new() -> Self {
-        Self { started: Instant::now(), evidence: Mutex::default() }
+        let started = Instant::now();
+        Self { started, evidence: Mutex::default(), abstains_until: Mutex::new(started) }
     }
 }
 
@@ -228,15 +231,18 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
             }
             if node.leadership().borrow().here {
                 node.witnesses().evidence.lock().leader_seen = true;
+                if node.log().commit_progress().is_stalled(node.channels()) {
+                    node.leave_election_to_others();
+                }
             }
 
-            // A voter that cannot lead also seeds its term now. Doing so on a candidate's request would fail that election.
+            // A lagging voter seeds its term too, because doing so on a candidate's request would fail that election.
             let voters = node.other_voters();
             if node.witnesses().evidence.lock().is_election_possible(&voters) {
                 node.seed_term_from_clock(member).await;
             }
 
-            node.configure_elections(member, node.is_eligible() && !node.is_handing_over());
+            node.configure_elections(member, node.is_eligible());
             node.report_objection(node.objection(node.log().bounds().last));
         }
         sleep(CHECK_INTERVAL).await;
@@ -299,6 +305,18 @@ impl RaftNode {
         }
     }
 
+    /// Keeps this nameserver from standing for election for at least `duration`.
+    pub(crate) fn abstain_for(&self, duration: Duration) {
+        let mut until = self.witnesses().abstains_until.lock();
+        *until = (*until).max(Instant::now() + duration);
+    }
+
+    /// Lets others win the election after this leader has stalled or stepped down, although its log is the longest
+    /// (O23). The abstention is short, because this may be the only electable member.
+    pub(in crate::raft) fn leave_election_to_others(&self) {
+        self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
+    }
+
     /// Switches openraft's elections on or off. Every switch wakes openraft, so only changes are made.
     fn configure_elections(&self, member: &RunningMember, may_stand: bool) {
         let switches = member.raft.runtime_config();
@@ -307,7 +325,8 @@ impl RaftNode {
             switches.pre_vote(true);
         }
 
-        let must_wait = self.has_just_stalled() || self.awaits_election_result();
+        let abstains = Instant::now() < *self.witnesses().abstains_until.lock();
+        let must_wait = abstains || self.awaits_election_result();
         let may_stand = may_stand && !must_wait && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);

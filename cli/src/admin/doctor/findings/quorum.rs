@@ -100,7 +100,7 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// Returns whether a running voter lags, or has a hung disk or a broken link, which the placement does not take into account.
+/// Returns whether a running voter lags, or has a hung disk or a broken link. The placement knows nothing of these.
 pub(in crate::admin::doctor) fn has_impaired_voter(facts: &Facts) -> bool {
     !lagging_voters(facts).is_empty()
         || !hung_disks(facts).is_empty()
