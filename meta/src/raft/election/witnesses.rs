@@ -427,21 +427,15 @@ impl RaftNode {
 
     /// Publishes why no leader can be elected, and logs each distinct reason once.
     fn report_objection(&self, objection: Option<Objection>) {
-        // A leader that the other nameservers know will send the missing entries once it reaches this one.
+        // No operator is needed if the other nameservers know a leader, or one of them can become one.
+        let others = self.other_voters();
         let has_leader = self.leadership().borrow().leader.is_some()
             || !self.witnesses().evidence.lock().reporting_leader.is_empty();
-        if has_leader {
-            return self.end_waiting();
-        }
-        let Some(Objection::MissingEntry(index, witness)) = objection else {
+        let can_recover = has_leader || self.witnesses().evidence.lock().has_complete_log(&others);
+        let Some(Objection::MissingEntry(index, witness)) = objection.filter(|_| !can_recover)
+        else {
             return self.end_waiting();
         };
-
-        // The election of a running nameserver that has the entry needs no operator.
-        let others = self.other_voters();
-        if self.witnesses().evidence.lock().has_complete_log(&others) {
-            return self.end_waiting();
-        }
 
         let witness_peer = others.iter().find(|peer| peer.dir_uuid == witness);
         let is_tablet = witness_peer.is_none();
