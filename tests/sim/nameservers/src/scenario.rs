@@ -113,6 +113,13 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
 impl Execution {
     fn form_cluster(&mut self) {
         let cluster = &mut self.cluster;
+        if self.profile == Profile::ReplacedMajority {
+            // The founders' disk snapshots must not know the spares, which would otherwise be witnesses too.
+            for spare in &mut cluster.nameservers[cluster.founders..] {
+                spare.starts_at = LASTING;
+            }
+        }
+
         for node in 0..TABLETS {
             cluster.tablets.start(node);
             cluster.follow_tablet_machine(node);
@@ -295,6 +302,7 @@ impl Execution {
             replaced.iter().map(|host| self.cluster.nameservers[host.0].disk().image()),
         );
 
+        self.faults.heal(&mut self.cluster, &hosts);
         for (old, new) in replaced.iter().zip(spares) {
             self.replace_voter(*old, *new);
         }
