@@ -9,7 +9,7 @@
 //!   that the candidate lacks.
 //! * Until it hears from a leader, a restarted nameserver waits for the other nameservers and for one tablet. It waits
 //!   at most [`PEER_WAIT_TIMEOUT`], or [`TABLET_WAIT_TIMEOUT`] if some nameserver does not respond. Until
-//!   [`YIELD_TIMEOUT`], only the longest log can be elected.
+//!   the latter, only the longest log can be elected.
 //! * Reports from tablets count only until a leader is heard. After that the leader reports what is committed, so a
 //!   tablet from an earlier cluster cannot block an election.
 //! * Until it hears from a leader, a restarted voter takes part in no election before it has seeded its term (O21). It
@@ -36,11 +36,8 @@ use crate::raft::types::{LogId, PRE_VOTE_LEVEL, Peer, Vote, VoteRequest, VoteRes
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a restarted nameserver waits for the other nameservers or, if all of them respond, for a tablet.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a restarted nameserver waits for a tablet if some nameserver does not respond.
+/// How long a restarted nameserver waits for a tablet if some nameserver does not respond, and yields to a longer log.
 const TABLET_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a restarted nameserver yields to a longer log. Its owner may start one [`PEER_WAIT_TIMEOUT`] later, and then
-/// wait as long itself. It may also be faulty, and never win.
-const YIELD_TIMEOUT: Duration = PEER_WAIT_TIMEOUT.saturating_mul(2);
 /// The time before each round of asking the tablets. Usually a leader is heard first, and no tablet is asked.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of tablets that a restarted nameserver asks. All that follow the leader know about the same.
@@ -198,7 +195,7 @@ impl WitnessEvidence {
 
         let has_longer_log =
             |peer: &Peer| self.members.get(&peer.dir_uuid).is_some_and(|report| report.last > last);
-        let yields_to_longer_log = context.uptime < YIELD_TIMEOUT
+        let yields_to_longer_log = context.uptime < TABLET_WAIT_TIMEOUT
             && context.voters.iter().filter(responds).any(has_longer_log);
 
         awaits_peers || awaits_tablet || yields_to_longer_log
@@ -582,7 +579,7 @@ mod tests {
 
         evidence.record_round(["b".to_owned(), "c".to_owned()].into(), [].into());
         evidence.record_peer("b", None, at(1, 2));
-        assert_eq!(waits(&evidence, true), 2_000, "the longest log leads");
+        assert_eq!(waits(&evidence, true), 3_000, "the longest log leads");
         assert_eq!(evidence.objection(at(1, 2), &after(Duration::ZERO, true)), None);
     }
 }
