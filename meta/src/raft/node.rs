@@ -97,6 +97,8 @@ pub struct RaftNode {
     // Membership and leadership.
     /// The state that decides whether this process may stand for election.
     witnesses: Witnesses,
+    /// This nameserver does not stand for election before this time.
+    pub(super) abstains_until: Mutex<Instant>,
     /// Set once this nameserver is a member and openraft has started.
     member: SetOnce<RunningMember>,
     /// The leader of the group, as far as this nameserver knows.
@@ -189,6 +191,7 @@ impl RaftNode {
             removed: SetOnce::new(),
             diverged_leader: SetOnce::new(),
             witnesses: Witnesses::new(),
+            abstains_until: Mutex::new(Instant::now()),
             member: SetOnce::new(),
             leadership: watch::Sender::default(),
             waiting: watch::Sender::default(),

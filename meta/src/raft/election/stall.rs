@@ -73,6 +73,22 @@ impl RaftNode {
             && !host::makes(Mistake::LeaderWithoutQuorum)
     }
 
+    /// Keeps this nameserver from standing for election for at least `duration`.
+    pub(crate) fn abstain_for(&self, duration: Duration) {
+        let mut until = self.abstains_until.lock();
+        *until = (*until).max(Instant::now() + duration);
+    }
+
+    /// Lets others win the election after this leader has stalled or stepped down, although its log is the longest. The
+    /// abstention is short, because this may be the only electable member.
+    pub(super) fn leave_election_to_others(&self) {
+        self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
+    }
+
+    pub(super) fn abstains(&self) -> bool {
+        Instant::now() < *self.abstains_until.lock() && !host::makes(Mistake::NoAbstention)
+    }
+
     /// Returns whether this follower can acknowledge a stalled heartbeat without passing it to openraft.
     pub(in crate::raft) fn can_acknowledge(&self, heartbeat: &AppendRequest) -> bool {
         // The vote changes in memory before it is granted, so no later leader has been elected with it yet.

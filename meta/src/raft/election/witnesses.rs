@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use stela_common::clock::{ms, wall_ms};
+use stela_common::clock::wall_ms;
 use stela_proto::raft as pb;
 use tokio::time::sleep;
 
@@ -206,14 +206,11 @@ impl WitnessEvidence {
 pub(in crate::raft) struct Witnesses {
     started: Instant,
     evidence: Mutex<WitnessEvidence>,
-    /// This nameserver does not stand for election before this time.
-    abstains_until: Mutex<Instant>,
 }
 
 impl Witnesses {
     pub(in crate::raft) fn new() -> Self {
-        let started = Instant::now();
-        Self { started, evidence: Mutex::default(), abstains_until: Mutex::new(started) }
+        Self { started: Instant::now(), evidence: Mutex::default() }
     }
 }
 
@@ -302,18 +299,6 @@ impl RaftNode {
         }
     }
 
-    /// Keeps this nameserver from standing for election for at least `duration`.
-    pub(crate) fn abstain_for(&self, duration: Duration) {
-        let mut until = self.witnesses().abstains_until.lock();
-        *until = (*until).max(Instant::now() + duration);
-    }
-
-    /// Lets others win the election after this leader has stalled or stepped down, although its log is the longest
-    /// (O23). The abstention is short, because this may be the only electable member.
-    pub(in crate::raft) fn leave_election_to_others(&self) {
-        self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
-    }
-
     /// Switches openraft's elections on or off. Every switch wakes openraft, so only changes are made.
     fn configure_elections(&self, member: &RunningMember, may_stand: bool) {
         let switches = member.raft.runtime_config();
@@ -322,8 +307,7 @@ impl RaftNode {
             switches.pre_vote(true);
         }
 
-        let abstains = Instant::now() < *self.witnesses().abstains_until.lock();
-        let must_wait = abstains || self.awaits_election_result();
+        let must_wait = self.abstains() || self.awaits_election_result();
         let may_stand = may_stand && !must_wait && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);
