@@ -57,6 +57,8 @@ pub enum Mistake {
     NoWitnesses,
     /// A restarted nameserver relies on the tablets that connect to it, and asks no others (O20).
     NoTabletProbes,
+    /// Readiness and the operator's changes ignore the links between the followers.
+    NoLinkChecks,
 }
 
 static SIMULATION: OnceLock<Box<dyn Simulation>> = OnceLock::new();

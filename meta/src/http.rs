@@ -24,6 +24,7 @@ use stela_types::wire;
 
 use crate::console::{self, HealthMonitor};
 use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
+use crate::readiness;
 use crate::service::NameserverService;
 
 /// Returns the nameserver's HTTP routes.
@@ -67,23 +68,8 @@ async fn metrics(
 
 /// Serves the readiness check for load balancers and supervisors.
 async fn is_ready(State(service): State<Arc<NameserverService>>) -> Response {
-    let has_leader = service.group().leadership().borrow().leader.is_some();
-    if let Some(problem) = service.group().channels().credential_problems().current(has_leader) {
-        return http::readiness(Err(&problem));
-    }
-    if has_leader && service.group().is_cut_off() {
-        return http::readiness(Err("it leads, and no majority of the nameservers answers it"));
-    }
-    if has_leader && service.group().guard().access().is_none() {
-        return http::readiness(Err("it has not confirmed the access policy yet"));
-    }
-
-    if has_leader {
-        return http::readiness(service.group().check_ready().await);
-    }
-
-    let waiting = service.group().waiting().borrow().clone();
-    http::readiness(Err(waiting.as_deref().unwrap_or("no nameserver is known to lead")))
+    let outcome = readiness::check(service.group()).await;
+    http::readiness(outcome.as_ref().copied().map_err(String::as_str))
 }
 
 /// The request body of `ShowTable`, which selects the tables.

@@ -8,7 +8,8 @@
 //!    the handshake with a tablet's port. [`host`]: what a simulation replaces. `disk_probe`: the test write of a
 //!    readiness check.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
-//!    openraft or sled. [`group`]: the interface of the Raft group for the layers above.
+//!    openraft or sled. [`group`]: the interface of the Raft group for the layers above. `connectivity`: the links
+//!    between the followers. [`readiness`]: whether the group can rely on this member.
 //! 3. **Cluster formation.** [`bootstrap`]: how an empty directory becomes a member. [`initial_access`]: commits the
 //!    access policy with which a new cluster starts.
 //! 4. **Control.** [`control`]: failure detection, elections and other decisions about tablets.
@@ -19,6 +20,7 @@
 
 pub mod bootstrap;
 pub mod config;
+mod connectivity;
 pub mod console;
 pub mod control;
 pub mod diagnosis;
@@ -36,6 +38,7 @@ mod metrics;
 mod preload;
 pub mod probe;
 pub mod raft;
+pub mod readiness;
 #[cfg(test)]
 mod released;
 pub mod run;

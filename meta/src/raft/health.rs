@@ -24,7 +24,7 @@ pub const LAGS: &str = "it has not caught up with a quorum of the nameservers";
 pub const DISK_HANGS: &str = "its disk does not complete writes";
 
 impl RaftNode {
-    /// Checks that the group would keep its quorum if another nameserver stopped instead of this one.
+    /// Checks that this nameserver has stored every committed entry, and can store more.
     ///
     /// # Errors
     /// Returns the reason why the group cannot rely on this nameserver yet.

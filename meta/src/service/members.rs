@@ -6,6 +6,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 
 use super::nameserver::{NameserverService, write_reply};
+use crate::connectivity;
 use crate::group::{Committed, Group};
 use crate::raft::membership::voters::{MemberStatus, MembershipChange};
 
@@ -44,12 +45,39 @@ impl NameserverService {
             }
         };
 
-        write_reply(group.change_members(&change).await.map(|()| Committed::done(0)))
+        write_reply(change_voters(group, &change).await.map(|()| Committed::done(0)))
     }
+}
+
+async fn change_voters(group: &Group, change: &MembershipChange) -> Result<(), Refusal> {
+    connectivity::check_change(group, change).await?;
+    group.change_members(change).await
 }
 
 /// Transfers the leadership from the nameserver at `from` to the one at `to`. An empty address stands for any.
 async fn transfer_leadership(group: Group, from: String, to: String) -> Result<(), Refusal> {
     let to = (!to.is_empty()).then_some(to.as_str());
-    if from.is_empty() { group.hand_over(to).await } else { group.hand_over_from(&from, to).await }
+    let endpoint = group.endpoint();
+
+    // The request may be the retry of one that has deposed `from` already.
+    let has_leader_changed = !from.is_empty() && from != endpoint;
+    if has_leader_changed && group.leadership().borrow().here && to.is_none_or(|to| to == endpoint)
+    {
+        return Ok(());
+    }
+
+    match hand_over(&group, to).await {
+        // The refusal must not claim that nothing has changed.
+        Err(refusal) if has_leader_changed && refusal.code == Code::InvalidParameter => {
+            let text = format!("{}, and {endpoint} leads instead of {from}", refusal.text);
+            Err(Refusal::new(Code::SetFailed, text))
+        }
+        outcome => outcome,
+    }
+}
+
+async fn hand_over(group: &Group, to: Option<&str>) -> Result<(), Refusal> {
+    let successors = connectivity::successors(group, to).await?;
+    let successors: Vec<&str> = successors.iter().map(String::as_str).collect();
+    group.hand_over_because(&successors, "an operator requested it").await
 }

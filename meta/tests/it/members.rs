@@ -6,10 +6,14 @@ use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::raft::recovery;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::Command;
-use stela_types::code::Code;
+use stela_proto::nameserver::ChangeMembersRequest;
+use stela_proto::nameserver::change_members_request::Change;
+use stela_proto::nameserver::nameserver_client::NameserverClient;
+use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
+use stela_types::wire;
 
-use crate::nodes::{Nodes, create_database, start, until};
+use crate::nodes::{Nodes, REASON, create_database, start, until};
 use crate::storage::copy_dir;
 
 /// Long enough that another nameserver would be elected if the leader sent no heartbeats.
@@ -55,6 +59,25 @@ impl Nodes {
         members.into_iter().filter(|m| m.voter).map(|m| m.endpoint).collect()
     }
 
+    /// Requests a transfer of the leadership as a client does, and retries while no controller is active.
+    fn request_transfer(&self, from: &str, to: &str) -> Result<(), Refusal> {
+        let request = ChangeMembersRequest {
+            change: Change::Lead.into(),
+            endpoint: to.to_owned(),
+            instead_of: from.to_owned(),
+        };
+        let mut outcome = Ok(());
+        until("the leader handles the request", || {
+            let leader = self.node(self.leader());
+            let address = format!("http://{}", leader.group.endpoint());
+            let mut client = leader.run(NameserverClient::connect(address)).unwrap();
+            let reply = leader.run(client.change_members(request.clone())).unwrap();
+            outcome = wire::outcome(reply.get_ref().status.as_ref());
+            !outcome.as_ref().is_err_and(|refusal| refusal.code == Code::NotLeader)
+        });
+        outcome
+    }
+
     /// Requests a membership change at the leader, and retries until it succeeds.
     fn change_membership(&self, change: &MembershipChange) {
         until(&format!("{change:?}"), || {
@@ -72,7 +95,7 @@ fn wiped_nameserver_joins_through_a_leader_that_its_list_does_not_name() {
     let leader = nodes.node(nodes.leader());
     let promotion = MembershipChange::Promote(endpoint.clone());
     until("it votes", || leader.run(leader.group.change_members(&promotion)).is_ok());
-    leader.run(leader.group.hand_over(Some(&endpoint))).unwrap();
+    leader.run(leader.group.hand_over_because(&[&endpoint], REASON)).unwrap();
 
     nodes.stop(0);
     std::fs::rename(nodes.dir(0), nodes.path("wiped")).unwrap();
@@ -195,7 +218,7 @@ fn group_grows_to_three_members_and_shrinks_to_one() {
     let next = nodes.configs[1].endpoint.clone();
     if nodes.leader() != 1 {
         let leader = nodes.node(nodes.leader());
-        leader.run(leader.group.hand_over(Some(&next))).unwrap();
+        leader.run(leader.group.hand_over_because(&[&next], REASON)).unwrap();
     }
     assert_eq!(nodes.leader(), 1);
 
@@ -219,7 +242,7 @@ fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
     let node = nodes.node(first);
 
     let is_pending = node.run(async {
-        let mut request = std::pin::pin!(node.group.hand_over(None));
+        let mut request = std::pin::pin!(node.group.hand_over_because(&[], REASON));
         futures::poll!(request.as_mut()).is_pending()
     });
     assert!(is_pending, "the transfer waits for the next leader");
@@ -229,7 +252,9 @@ fn member_can_still_lead_after_a_cancelled_leadership_transfer() {
         let leader = nodes.leader();
         if leader != first {
             // The transfer may fail because an election is in progress.
-            let _ = nodes.node(leader).run(nodes.node(leader).group.hand_over(Some(endpoint)));
+            let _ = nodes
+                .node(leader)
+                .run(nodes.node(leader).group.hand_over_because(&[endpoint], REASON));
             return false;
         }
         let mut leadership = node.group.leadership();
@@ -253,10 +278,10 @@ fn a_transfer_passes_over_a_voter_that_has_just_failed() {
         nodes.kill(failed);
         let node = nodes.node(leader);
         node.propose(create_database("b")).unwrap();
-        let refusal = node.run(node.group.hand_over(Some(&endpoint))).unwrap_err();
+        let refusal = node.run(node.group.hand_over_because(&[&endpoint], REASON)).unwrap_err();
         assert!(refusal.text.contains("does not answer"), "{refusal}");
 
-        node.run(node.group.hand_over(None)).unwrap();
+        node.run(node.group.hand_over_because(&[], REASON)).unwrap();
         until("the remaining voter leads", || nodes.leader() == 3 - leader - failed);
     }
 }
@@ -266,21 +291,20 @@ fn the_retry_of_a_transfer_does_not_transfer_again() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let first = nodes.leader();
     let from = &nodes.configs[first].endpoint;
-    nodes.node(first).run(nodes.node(first).group.hand_over_from(from, None)).unwrap();
+    until("the leader hands over", || nodes.request_transfer(from, "").is_ok());
     until("another voter leads", || nodes.leader() != first);
 
     let second = nodes.leader();
-    let node = nodes.node(second);
     let endpoint = &nodes.configs[second].endpoint;
-    for to in [None, Some(endpoint.as_str())] {
-        node.run(node.group.hand_over_from(from, to)).unwrap();
-        assert!(node.leadership().here);
+    for to in ["", endpoint] {
+        nodes.request_transfer(from, to).unwrap();
+        assert!(nodes.node(second).leadership().here);
     }
 
-    let refusal = node.run(node.group.hand_over_from(endpoint, Some(endpoint))).unwrap_err();
+    let refusal = nodes.request_transfer(endpoint, endpoint).unwrap_err();
     assert!(refusal.text.contains("leads already"), "{refusal}");
 
-    let refusal = node.run(node.group.hand_over_from(from, Some("absent:1"))).unwrap_err();
+    let refusal = nodes.request_transfer(from, "absent:1").unwrap_err();
     assert_eq!(refusal.code, Code::SetFailed, "{refusal}");
 }
 

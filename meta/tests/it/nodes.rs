@@ -37,6 +37,9 @@ pub struct Nodes {
     pub running: Vec<Option<Node>>,
 }
 
+/// The reason for the transfers of the leadership in tests.
+pub const REASON: &str = "a test requested it";
+
 /// Returns a configuration with small limits, so that segments roll over and snapshots are taken.
 pub fn small_limits() -> RaftConfig {
     RaftConfig {

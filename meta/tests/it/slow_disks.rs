@@ -13,7 +13,7 @@ use stela_meta_state::command::{Command, RequestId};
 use stela_meta_state::reply::Reply;
 use stela_types::level::Level;
 
-use crate::nodes::{Nodes, create_database, until};
+use crate::nodes::{Nodes, REASON, create_database, until};
 
 /// The duration of a slow sync. An election starts at most 1 s after the last heartbeat.
 const SLOW_SYNC: Duration = Duration::from_millis(1300);
@@ -211,7 +211,7 @@ fn proposals_resume_if_the_successor_answers_but_does_not_catch_up() {
 
     disks[successor].slow(true);
     node.propose(create_database("b")).unwrap();
-    let transfer = node.run(node.group.hand_over(Some(endpoint)));
+    let transfer = node.run(node.group.hand_over_because(&[endpoint], REASON));
     let proposal = node.propose(create_database("c"));
     disks[successor].slow(false);
 
@@ -235,9 +235,10 @@ fn a_transfer_passes_over_a_voter_whose_disk_hangs_although_it_has_every_entry()
         });
 
         disks[hung].slow(true);
-        let named = node.run(node.group.hand_over(Some(&nodes.configs[hung].endpoint)));
+        let named =
+            node.run(node.group.hand_over_because(&[&nodes.configs[hung].endpoint], REASON));
         let kept_role = node.leadership().here;
-        let any = node.run(node.group.hand_over(None));
+        let any = node.run(node.group.hand_over_because(&[], REASON));
         disks[hung].slow(false);
 
         assert!(named.unwrap_err().text.contains("check its disk") && kept_role);

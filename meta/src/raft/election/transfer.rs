@@ -33,42 +33,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RaftNode {
-    /// Transfers leadership to the voter at address `to`, or to the first voter that stores a new entry.
+    /// Transfers leadership to the first voter that stores a new entry, among those at the addresses `to` or, if that is
+    /// empty, among all. The successor records the reason in the timeline.
     ///
     /// # Errors
     /// Fails if there is no eligible voter, or it does not take over in time.
-    pub async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
-        self.hand_over_because(to.as_slice(), "an operator requested it").await
-    }
-
-    /// Like [`hand_over`](Self::hand_over), for a request that may be a retry. It succeeds immediately if leadership
-    /// has already passed from the nameserver at `from` to this one, and this one satisfies the request.
-    ///
-    /// # Errors
-    /// Fails for the same reasons as `hand_over`.
-    pub async fn hand_over_from(&self, from: &str, to: Option<&str>) -> Result<(), Refusal> {
-        let is_successor = |member: &MemberStatus| {
-            member.leader && member.endpoint != from && to.is_none_or(|to| to == member.endpoint)
-        };
-        if self.member_statuses().iter().any(is_successor) {
-            return Ok(());
-        }
-
-        // A refusal must not claim that nothing has changed if an earlier attempt has deposed `from`.
-        let outcome = self.hand_over(to).await;
-        outcome.map_err(|refusal| match refusal.code {
-            Code::InvalidParameter if from != self.endpoint() => {
-                let text =
-                    format!("{}, and {} leads instead of {from}", refusal.text, self.endpoint());
-                Refusal::new(Code::SetFailed, text)
-            }
-            _ => refusal,
-        })
-    }
-
-    /// Transfers leadership to one of the voters at the addresses `to`, or to any if that is empty. The successor
-    /// records the reason in the timeline.
-    pub(crate) async fn hand_over_because(&self, to: &[&str], reason: &str) -> Result<(), Refusal> {
+    pub async fn hand_over_because(&self, to: &[&str], reason: &str) -> Result<(), Refusal> {
         let _transfer = self.transfer_lock.lock().await;
         if !self.leadership().borrow().here {
             return Err(Code::NotLeader.into());

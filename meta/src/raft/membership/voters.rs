@@ -83,7 +83,7 @@ impl MembershipChange {
 
 /// The reason why a membership change is rejected.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
-enum ChangeError {
+pub(crate) enum ChangeError {
     #[error("{0} votes already")]
     AlreadyVoter(String),
     #[error(
@@ -143,7 +143,7 @@ fn resolve_members(members: &[MemberStatus], name: &str) -> BTreeSet<u64> {
 }
 
 /// Validates a change and returns the resulting voters.
-fn voters_after(
+pub(crate) fn voters_after(
     members: &[MemberStatus],
     change: &MembershipChange,
 ) -> Result<BTreeSet<u64>, ChangeError> {
@@ -280,7 +280,7 @@ impl RaftNode {
 
     /// Returns the status of all members after giving the voters time to respond, because a newly elected leader has
     /// not heard from all of them yet.
-    pub(in crate::raft) async fn settled_members(&self) -> Vec<MemberStatus> {
+    pub(crate) async fn settled_members(&self) -> Vec<MemberStatus> {
         let started_at = Instant::now();
         loop {
             let members = self.member_statuses();

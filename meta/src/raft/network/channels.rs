@@ -39,7 +39,7 @@ pub enum Lane {
     Heartbeats,
     /// Snapshots.
     Bulk,
-    /// Client requests that are forwarded to the leader.
+    /// Client requests that are forwarded to the leader, and probes of followers.
     Requests,
 }
 

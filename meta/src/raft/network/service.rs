@@ -229,7 +229,8 @@ impl Raft for Service {
         };
         let reached = self.node.probe_tablets(&requested_tablets).filter_map(counts);
         let tablets: Vec<u32> = reached.take(limit).collect().await;
-        Ok(Response::new(pb::ReachReply { reached: !tablets.is_empty(), tablets }))
+        let members = Some(pb::NodeSet { ids: self.node.probe_members(&request.members).await });
+        Ok(Response::new(pb::ReachReply { reached: !tablets.is_empty(), tablets, members }))
     }
 
     async fn lead(

@@ -1,15 +1,16 @@
-//! Asks other nameservers whether they can reach tablets that appear silent to this one (R19, R19b).
+//! Asks other nameservers whether they can reach tablets that appear silent to this one (R19, R19b), or each other.
 //!
-//! Invariant: only registered tablets are probed, at the addresses in the prober's own metadata.
+//! Invariant: only registered tablets and members are probed, at the addresses in the prober's own metadata.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::{self, FuturesUnordered, Stream};
 use stela_proto::raft as pb;
 use stela_types::ids::{Incarnation, TabletId};
-use tonic::Request;
 
 use super::channels::Lane;
 use crate::probe::responder;
@@ -21,18 +22,15 @@ const REACH_TIMEOUT: Duration = Duration::from_millis(1000);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// The maximum number of concurrent probes.
 const MAX_CONCURRENT_PROBES: usize = 256;
+/// The padding of a member's probe. It exceeds a jumbo frame, as entries may.
+static PADDING: [u8; 10_000] = [0; _];
 
 impl RaftNode {
     /// Returns whether the first other nameserver to respond can reach any of these tablets, or `None` if none responds
     /// (R19).
     pub async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
-        let mut replies = self.ask_peers(tablets, false);
-        while let Some(reply) = replies.next().await {
-            if let Some((_, reply)) = reply {
-                return Some(reply.reached);
-            }
-        }
-        None
+        let mut replies = self.ask_peers(tablets, false).filter_map(std::future::ready);
+        replies.next().await.map(|(_, reply)| reply.reached)
     }
 
     /// Returns the address of each other nameserver that responds, with those of the tablets that it can reach (R19b).
@@ -54,23 +52,49 @@ impl RaftNode {
         tablets: &BTreeSet<TabletId>,
         lists_all: bool,
     ) -> FuturesUnordered<impl Future<Output = Option<(String, pb::ReachReply)>>> {
-        let tablets: Vec<u32> = tablets.iter().map(|tablet| tablet.0).collect();
-        let send_request = |(endpoint, from): (String, pb::Identity)| {
-            let mut request = Request::new(pb::ReachRequest {
-                from: Some(from),
-                tablets: tablets.clone(),
-                lists_all,
-            });
-            let timeout = self.channels().scale_timeout(REACH_TIMEOUT);
-            request.set_timeout(timeout);
-            let client = self.channels().client(&endpoint, Lane::Control);
+        let tablets = tablets.iter().map(|tablet| tablet.0).collect();
+        let request = pb::ReachRequest { tablets, lists_all, ..Default::default() };
+        let send = |peer| self.send_reach(peer, Lane::Control, request.clone(), REACH_TIMEOUT);
+        self.peers().into_iter().map(send).collect()
+    }
 
-            async move {
-                let reply = tokio::time::timeout(timeout, client.ok()?.reach(request)).await;
-                Some((endpoint, reply.ok()?.ok()?.into_inner()))
-            }
+    /// Returns those of the `members` that the member `prober` reaches, unless it is silent or older than level 6.
+    pub(crate) async fn reached_by(&self, prober: u64, members: &[u64]) -> Option<Vec<u64>> {
+        let Some(peer) = self.peers().into_iter().find(|(_, from)| from.to == prober) else {
+            return Some(self.probe_members(members).await);
         };
-        self.peers().into_iter().map(send_request).collect()
+        let request = pb::ReachRequest { members: members.to_vec(), ..Default::default() };
+        let (_, reply) = self.send_reach(peer, Lane::Control, request, REACH_TIMEOUT).await?;
+        Some(reply.members?.ids)
+    }
+
+    /// Returns those of the `members` that answer a large request. A leader skips those that miss its heartbeats.
+    pub(super) async fn probe_members(&self, members: &[u64]) -> Vec<u64> {
+        let is_leader = self.leadership().borrow().here;
+        let mut peers = self.peers();
+        peers.retain(|(_, from)| members.contains(&from.to));
+        peers.retain(|(_, from)| !is_leader || self.is_responsive(from.to));
+
+        // A lost probe blocks its connection, so it uses a lane on which followers receive nothing else.
+        let probe =
+            pb::ReachRequest { padding: Bytes::from_static(&PADDING), ..Default::default() };
+        let send = |peer| self.send_reach(peer, Lane::Requests, probe.clone(), PROBE_TIMEOUT);
+        let replies = join_all(peers.iter().cloned().map(send)).await;
+        peers.iter().zip(replies).filter_map(|((_, from), reply)| reply.map(|_| from.to)).collect()
+    }
+
+    /// Sends a `Reach` request to a peer, and returns its address and its reply.
+    async fn send_reach(
+        &self,
+        (endpoint, from): (String, pb::Identity),
+        lane: Lane,
+        request: pb::ReachRequest,
+        timeout: Duration,
+    ) -> Option<(String, pb::ReachReply)> {
+        let mut client = self.channels().client(&endpoint, lane).ok()?;
+        let call = client.reach(pb::ReachRequest { from: Some(from), ..request });
+        let reply = tokio::time::timeout(self.channels().scale_timeout(timeout), call).await;
+        Some((endpoint, reply.ok()?.ok()?.into_inner()))
     }
 
     /// Probes these tablets from this nameserver. Yields each one at whose address a tablet responds, and whether that is
