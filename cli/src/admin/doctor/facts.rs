@@ -1,7 +1,7 @@
 //! Collects the metadata and metrics that the servers of a cluster report.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use stela_client::secure::Security;
@@ -11,6 +11,7 @@ use stela_common::code::Refusal;
 use stela_meta::console::standby_of;
 use stela_meta::diagnosis::PASSIVE_SCRAPE_QUERY;
 use stela_meta::raft::health::{DISK_HANGS, LAGS};
+use stela_meta::readiness::BROKEN_LINKS;
 use stela_proto::nameserver as pb;
 use tokio::sync::Notify;
 
@@ -73,17 +74,21 @@ async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> 
     replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
 }
 
-/// Returns the members that answer the leader's heartbeats, but do not receive or store entries, each with the reason.
-async fn find_unready_members(
-    members: &[pb::MemberRow],
-    timeout: Duration,
-) -> BTreeMap<String, &'static str> {
+/// Returns the members that answer the leader's heartbeats, but on which the quorum cannot rely, each with the reason.
+async fn find_unready_members(facts: &Facts, timeout: Duration) -> BTreeMap<String, String> {
     let security = Security::process_default();
-    let checks = members.iter().filter(|member| member.answers).map(|member| async {
+    let is_running = |member: &&pb::MemberRow| {
+        member.answers && facts.servers.get(&member.endpoint).is_some_and(Result::is_ok)
+    };
+    let checks = facts.members.iter().filter(is_running).map(|member| async {
+        let started_at = Instant::now();
         let error = security.get_within(&member.endpoint, "/readyz", timeout).await.err()?;
-        // The other reasons have findings of their own.
-        let reason = [LAGS, DISK_HANGS].into_iter().find(|reason| error.ends_with(reason))?;
-        Some((member.endpoint.clone(), reason))
+
+        // A check that times out is still waiting for an entry. The other reasons have findings of their own.
+        let start = [LAGS, DISK_HANGS, BROKEN_LINKS].iter().find_map(|reason| error.find(reason));
+        let timed_out = (started_at.elapsed() >= timeout).then_some(LAGS);
+        let reason = start.map(|start| error[start..].trim_end()).or(timed_out)?;
+        Some((member.endpoint.clone(), reason.to_owned()))
     });
     join_all(checks).await.into_iter().flatten().collect()
 }
@@ -114,8 +119,8 @@ pub(super) struct Facts {
     pub(super) level_waits: String,
     /// The voting nameservers or, if they are unknown, those from the command line.
     pub(super) nameservers: Vec<String>,
-    /// The members that answer the leader but cannot store its entries, each with the reason.
-    pub(super) unready: BTreeMap<String, &'static str>,
+    /// The members that answer the leader but are not ready, each with the reason.
+    pub(super) unready: BTreeMap<String, String>,
     /// Metrics of the same servers from a few seconds earlier.
     pub(super) earlier: Samples,
     /// The metrics of each server by address, or the error from fetching them.
@@ -176,7 +181,7 @@ impl Facts {
         }
 
         // The readiness checks may take seconds, so the metrics are rechecked after them.
-        facts.unready = find_unready_members(&facts.members, timeout).await;
+        facts.unready = find_unready_members(&facts, timeout).await;
         facts.servers.extend(fetch_metrics(facts.nameservers_to_recheck(), timeout).await);
 
         match earlier {

@@ -2,6 +2,7 @@
 //! running nameservers on which the quorum cannot rely.
 
 use stela_meta::raft::health::{DISK_HANGS, LAGS};
+use stela_meta::readiness::BROKEN_LINKS;
 
 use super::links::Links;
 use super::writes::STALL_THRESHOLD_SECS;
@@ -86,7 +87,7 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
     }
 
     // A lost quorum names the links itself, and a broken link to the leader makes a member count as silent.
-    let down = Links::new(facts).severed();
+    let down = broken_links(facts);
     let is_explained =
         facts.leader_error.is_some() || facts.members.iter().any(|member| !member.answers);
     if !down.is_empty() && !is_explained {
@@ -95,23 +96,37 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
             Level::Warning,
             format!("these links between the nameservers are down: {}", down.join(", ")),
             "If the leader stops, the others may be unable to elect another.",
-            "check the network and firewall between the nameservers",
+            "check the firewall, the delay and the MTU between these nameservers",
         );
     }
+}
+
+/// Describes the broken links. The metrics name those that drop everything, and the readiness checks also reveal those
+/// that drop only large packets, or have just failed.
+fn broken_links(facts: &Facts) -> Vec<String> {
+    let severed = Links::new(facts).severed();
+    if !severed.is_empty() {
+        return severed;
+    }
+
+    let describe = |(endpoint, reason): (&String, &String)| {
+        Some(format!("{endpoint} to{}", reason.strip_prefix(BROKEN_LINKS)?))
+    };
+    facts.unready.iter().filter_map(describe).collect()
 }
 
 /// Returns whether a running voter lags, or has a hung disk or a broken link. The placement knows nothing of these.
 pub(in crate::admin::doctor) fn has_impaired_voter(facts: &Facts) -> bool {
     !lagging_voters(facts).is_empty()
         || !hung_disks(facts).is_empty()
-        || !Links::new(facts).severed().is_empty()
+        || !broken_links(facts).is_empty()
 }
 
 /// Returns the nameservers whose running sync or readiness check has stalled.
 fn hung_disks(facts: &Facts) -> Vec<String> {
     let hung = facts.answering_servers().filter(|(endpoint, metrics)| {
         metrics.get("stela_raft_sync_running_seconds") >= Some(STALL_THRESHOLD_SECS)
-            || facts.unready.get(*endpoint) == Some(&DISK_HANGS)
+            || facts.unready.get(*endpoint).is_some_and(|reason| reason == DISK_HANGS)
     });
     hung.map(|(endpoint, _)| endpoint.clone()).collect()
 }
@@ -134,7 +149,9 @@ fn lagging_voters(facts: &Facts) -> Vec<String> {
     }
 
     let hung = hung_disks(facts);
-    let lags = |voter: &&String| facts.unready.get(*voter) == Some(&LAGS) && !hung.contains(voter);
+    let lags = |voter: &&String| {
+        facts.unready.get(*voter).is_some_and(|reason| reason == LAGS) && !hung.contains(voter)
+    };
     facts.nameservers.iter().filter(lags).cloned().collect()
 }
 

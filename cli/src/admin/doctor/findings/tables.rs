@@ -67,16 +67,22 @@ pub(super) fn nameservers(facts: &Facts, findings: &mut Findings) {
                 .for_server(endpoint)
                 .suggest_start(facts, "nameserver", is_down.then_some(endpoint));
         } else if !member.voter {
-            findings
+            let unready = facts.unready.get(endpoint);
+            let remedy = unready.map_or("give it a vote".to_owned(), |reason| {
+                format!("give it a vote once it is ready; {reason}")
+            });
+            let finding = findings
                 .add(
                     "nameserver-without-vote",
                     Level::Note,
                     format!("nameserver {endpoint} has no vote"),
                     "It is a learner and does not count towards the quorum.",
-                    "give it a vote",
+                    remedy,
                 )
-                .for_server(endpoint)
-                .suggest(facts.command(&format!("cluster promote {}", quoted(endpoint))));
+                .for_server(endpoint);
+            if unready.is_none() {
+                finding.suggest(facts.command(&format!("cluster promote {}", quoted(endpoint))));
+            }
         }
     }
 

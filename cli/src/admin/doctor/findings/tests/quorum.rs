@@ -1,6 +1,7 @@
 //! A quorum that is lost although enough nameservers are running.
 
 use stela_meta::raft::health::{DISK_HANGS, LAGS};
+use stela_meta::readiness::BROKEN_LINKS;
 
 use super::*;
 
@@ -98,9 +99,17 @@ fn a_stale_majority_is_not_told_to_wait_for_an_election() {
 
 #[test]
 fn a_voter_that_does_not_catch_up_is_reported() {
-    let facts = Facts { unready: [("n2:1".into(), LAGS)].into(), ..three_voters() };
+    let facts = Facts { unready: [("n2:1".into(), LAGS.into())].into(), ..three_voters() };
     let titles: Vec<String> = findings(&facts).into_iter().map(|finding| finding.title).collect();
     assert_eq!(titles, ["nameserver n2:1 answers the leader, but has not caught up"]);
+}
+
+#[test]
+fn a_link_that_only_the_readiness_check_reveals_is_reported() {
+    let unready = [("n2:1".into(), format!("{BROKEN_LINKS} n3:1"))].into();
+    let facts = Facts { unready, ..three_voters() };
+    let titles: Vec<String> = findings(&facts).into_iter().map(|finding| finding.title).collect();
+    assert_eq!(titles, ["these links between the nameservers are down: n2:1 to n3:1"]);
 }
 
 #[test]
@@ -108,7 +117,7 @@ fn an_idle_group_has_no_quorum_if_most_disks_hang() {
     let mut facts = three_voters();
     for endpoint in ["n2:1", "n3:1"] {
         facts.servers.insert(endpoint.into(), Ok(ServerMetrics::parse(FOLLOWS.into(), 0.0)));
-        facts.unready.insert(endpoint.into(), DISK_HANGS);
+        facts.unready.insert(endpoint.into(), DISK_HANGS.into());
     }
     assert!(
         quorum_finding(&facts).title.starts_with("the nameservers have no quorum: the disks of")
