@@ -20,7 +20,7 @@ simulations() {
     part "${simulate[@]}" sim --seeds 500
     part "${simulate[@]}" sim --splits
     part "${simulate[@]}" standby-sim --seeds 4000
-    part in_memory chrt --idle 0 target/release/stela-nameserver-sim --mistakes --seeds 2000
+    part in_memory chrt --idle 0 target/release/stela-nameserver-sim --mistakes --seeds 20000
     check_parts
 }
 # Unlike a background job, a process substitution receives an interrupt from the terminal.

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 use std::process::Command;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -19,13 +17,17 @@ pub struct Summary {
 }
 
 /// Runs the seeds on all cores with these further arguments. With `stops_early`, the first violation ends the batch.
-pub fn run(seeds: Range<u64>, arguments: &[String], stops_early: bool) -> Summary {
+pub fn run(
+    seeds: impl Iterator<Item = u64> + Send,
+    arguments: &[String],
+    stops_early: bool,
+) -> Summary {
     let summary = Mutex::new(Summary::default());
-    let next_seed = AtomicU64::new(seeds.start);
+    let seeds = Mutex::new(seeds);
     let work = || {
         loop {
-            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds.end || (stops_early && !summary.lock().violations.is_empty()) {
+            let Some(seed) = seeds.lock().next() else { return };
+            if stops_early && !summary.lock().violations.is_empty() {
                 return;
             }
             let outcome = run_child(seed, arguments);

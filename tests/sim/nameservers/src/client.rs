@@ -11,7 +11,7 @@ use stela_proto::nameserver::change_members_request::Change;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_sim::random::Random;
 use stela_types::clock::ms;
-use stela_types::code::Code;
+use stela_types::code::{Code, Refusal};
 use stela_types::wire;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
@@ -134,15 +134,31 @@ impl Client {
 
     /// Requests a change of the members at a random nameserver, which may reject it.
     pub async fn change_members(mut self, change: Change, member: Host, instead_of: Option<Host>) {
+        let host = self.random_host();
+        let request = self.change_members_at(host, change, Some(member), instead_of);
+        let _ = timeout(ATTEMPT_TIMEOUT, request).await; // the oracles hold whatever the outcome is
+    }
+
+    /// Requests a change of the members at one nameserver, and waits for its answer.
+    pub async fn change_members_at(
+        mut self,
+        host: Host,
+        change: Change,
+        member: Option<Host>,
+        instead_of: Option<Host>,
+    ) -> Result<(), Refusal> {
         let request = pb::ChangeMembersRequest {
             change: change.into(),
-            endpoint: member.endpoint(),
+            endpoint: member.map(Host::endpoint).unwrap_or_default(),
             instead_of: instead_of.map(Host::endpoint).unwrap_or_default(),
         };
-        let host = self.random_host();
-        let reply = timeout(ATTEMPT_TIMEOUT, self.connection(host).change_members(request)).await;
-        let status = reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().status);
-        tracing::info!(%host, ?change, %member, ?status, "the operator has a reply");
+        let reply = timeout(PATIENT_TIMEOUT, self.connection(host).change_members(request)).await;
+        let outcome = match reply {
+            Ok(Ok(reply)) => wire::outcome(reply.get_ref().status.as_ref()),
+            _ => Err(Code::RpcFailed.into()),
+        };
+        tracing::info!(%host, ?change, ?member, ?outcome, "the operator has a reply");
+        outcome
     }
 
     fn random_host(&mut self) -> Host {

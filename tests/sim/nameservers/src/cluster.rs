@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use stela_meta::host::{self, Mistake};
-use stela_meta::{Group, StartError};
+use stela_meta::{Group, StartError, readiness};
 use stela_sim::random::Random;
 use stela_sim::replication::external::{TABLETS, Tablets};
 use tokio::task::JoinHandle;
@@ -114,6 +114,32 @@ impl Cluster {
             self.step();
         }
         task.now_or_never().and_then(Result::ok).expect("the process of the task keeps running")
+    }
+
+    /// Runs the readiness check of a nameserver, and returns the reason if it is not ready.
+    pub fn readiness(&mut self, host: Host) -> Result<(), String> {
+        let nameserver = &self.nameservers[host.0];
+        let (Some(process), Some(group)) = (nameserver.process(), nameserver.group()) else {
+            return Err("it is not running".into());
+        };
+        let check = process.spawn(async move { readiness::check(&group).await });
+        while !check.is_finished() {
+            self.step();
+        }
+        check.now_or_never().and_then(Result::ok).unwrap_or(Err("it has stopped".into()))
+    }
+
+    /// Runs until each nameserver has been ready. If that takes longer than `limit_ms`, the readiness is untrue.
+    pub fn await_readiness(&mut self, limit_ms: u64) {
+        let deadline = system::now() + limit_ms;
+        for host in self.hosts() {
+            while let Err(reason) = self.readiness(host) {
+                if system::now() >= deadline {
+                    report(Violation::Truth, &format!("{host} does not become ready: {reason}"));
+                }
+                self.step();
+            }
+        }
     }
 
     pub fn step(&mut self) {

@@ -3,13 +3,14 @@
 //!
 //! * The machines: [`system`] (clocks and random numbers), [`process`], [`network`], [`socket`] and [`disk`].
 //! * What runs on them: [`nameserver`], [`tablet`] and [`client`], which together form the [`cluster`].
-//! * What happens to them: [`scenario`] and [`faults`].
+//! * What happens to them: [`scenario`], [`broken_links`] and [`faults`].
 //! * What must hold: [`oracle`] and [`history`].
 //! * Running seeds: [`batch`] and [`trace`].
 //!
 //! A seed determines an execution of one build. Any change to the code changes what a seed does.
 
 mod batch;
+mod broken_links;
 mod client;
 mod cluster;
 mod disk;
@@ -39,11 +40,13 @@ const MISTAKES: &[(&str, Mistake)] = &[
     ("no-pre-vote", Mistake::NoPreVote),
     ("leader-without-quorum", Mistake::LeaderWithoutQuorum),
     ("no-stall-timeout", Mistake::NoStallTimeout),
+    ("no-abstention", Mistake::NoAbstention),
     ("no-vote-delay", Mistake::NoVoteDelay),
     ("short-append-deadline", Mistake::ShortAppendDeadline),
     ("adaptive-timeout", Mistake::AdaptiveTimeout),
     ("no-witnesses", Mistake::NoWitnesses),
     ("no-tablet-probes", Mistake::NoTabletProbes),
+    ("no-link-checks", Mistake::NoLinkChecks),
 ];
 
 /// Runs real nameservers under simulated faults. The exit status is 1 if a seed violates a guarantee.
@@ -98,9 +101,10 @@ fn main() -> ExitCode {
 
 fn find_mistakes(seeds: &Range<u64>) -> ExitCode {
     let mut status = ExitCode::SUCCESS;
-    for (name, _) in MISTAKES {
+    for (name, mistake) in MISTAKES {
         println!("with {name}:");
-        let summary = batch::run(seeds.clone(), &[format!("--mistake={name}")], true);
+        let relevant = seeds.clone().filter(|seed| scenario::may_detect(*seed, *mistake));
+        let summary = batch::run(relevant, &[format!("--mistake={name}")], true);
 
         // A seed that also fails without the mistake proves nothing.
         let passes = |seed: &u64| batch::run(*seed..seed + 1, &[], false).violations.is_empty();

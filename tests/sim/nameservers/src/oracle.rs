@@ -17,6 +17,8 @@ pub enum Violation {
     Liveness,
     /// A fault of a minority has deposed a leader that could commit.
     Stability,
+    /// The answer to a readiness check or to an operator's request is untrue.
+    Truth,
 }
 
 /// Ends the execution with a violation.

@@ -17,6 +17,7 @@ use stela_sim::random::Random;
 use stela_sim::replication::external::TABLETS;
 use stela_types::level::Level;
 
+use crate::broken_links;
 use crate::cluster::Cluster;
 use crate::disk::Image;
 use crate::faults::{Fault, Faults, LASTING};
@@ -30,6 +31,8 @@ const FAULT_PHASE_MS: u64 = 8_000;
 const SETTLE_MS: u64 = 3_000;
 /// The longest round trip within that majority.
 const MAX_ROUND_TRIP_MS: u64 = 300;
+/// The longest round trip for which the manual recommends the default timing.
+const MAX_LOCAL_ROUND_TRIP_MS: u64 = 130;
 /// The longest sync of a healthy disk.
 const MAX_SYNC_MS: u64 = 700;
 /// A change must then be acknowledged within this time and [`COMMIT_ROUND_TRIPS`].
@@ -59,17 +62,35 @@ enum Profile {
     StaleMajority,
     /// A majority of the founders is replaced, and then returns from disk snapshots (O20).
     ReplacedMajority,
+    /// A follower reaches only the leader, and the operator requests changes.
+    BrokenLinks,
+    /// All nameservers restart, and the one with the longest log cannot store a vote (O20).
+    LongerLog,
+    /// The entries of a distant leader are lost, while its votes and heartbeats arrive (O23).
+    StalledLeader,
 }
 
 impl Profile {
     fn of_seed(seed: u64) -> Self {
-        match seed % 10 {
-            0..=4 => Self::Mixed,
-            5 | 6 => Self::Minority,
-            7 | 8 => Self::Membership,
-            _ if seed % 40 == 39 => Self::ReplacedMajority,
+        match (seed % 40, seed % 10) {
+            (4, _) => Self::LongerLog,
+            (24, _) => Self::StalledLeader,
+            (19, _) => Self::BrokenLinks,
+            (39, _) => Self::ReplacedMajority,
+            (_, 0..=4) => Self::Mixed,
+            (_, 5 | 6) => Self::Minority,
+            (_, 7 | 8) => Self::Membership,
             _ => Self::StaleMajority,
         }
+    }
+}
+
+/// Returns whether a seed is worth running in search of a mistake. Some mistakes hardly ever show in other profiles.
+pub fn may_detect(seed: u64, mistake: Mistake) -> bool {
+    match mistake {
+        Mistake::NoAbstention => Profile::of_seed(seed) == Profile::StalledLeader,
+        Mistake::NoLinkChecks => Profile::of_seed(seed) == Profile::BrokenLinks,
+        _ => true,
     }
 }
 
@@ -89,7 +110,7 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
     let profile = Profile::of_seed(seed);
     let founders = if random.chance(400) { 5 } else { 3 };
     let spares = match profile {
-        Profile::Membership => 1,
+        Profile::Membership | Profile::BrokenLinks => 1,
         Profile::ReplacedMajority => founders / 2 + 1,
         _ => 0,
     };
@@ -99,13 +120,24 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
     let mut execution =
         Execution { profile, cluster, faults: Faults::default(), figures: Figures::new() };
     execution.form_cluster();
+    let (leader, _) = execution.cluster.leader().expect("the group has just committed");
     match profile {
         Profile::Mixed | Profile::Membership => execution.inject_faults_anywhere(),
         Profile::Minority => execution.check_stability(),
         Profile::StaleMajority => execution.form_stale_majority(),
         Profile::ReplacedMajority => execution.revive_replaced_majority(),
+        Profile::BrokenLinks => execution.break_links_of_follower(),
+        Profile::LongerLog => execution.restart_with_longer_log(leader),
+        Profile::StalledLeader => {}
     }
-    execution.check_liveness();
+
+    let lasting_faults = match profile {
+        Profile::Mixed | Profile::Minority => execution.pick_lasting_faults(),
+        Profile::LongerLog => vec![(leader, Fault::HungDisk)],
+        Profile::StalledLeader => vec![(leader, Fault::DropLargePackets)],
+        _ => Vec::new(),
+    };
+    execution.check_liveness(&lasting_faults);
     execution.check_recovery();
     execution.into_figures()
 }
@@ -160,6 +192,7 @@ impl Execution {
         let random = &mut self.cluster.random;
         let max_delay_ms = MAX_ROUND_TRIP_MS / 2 - STEP_MS;
         self.faults.base_delay_ms = match random.below(10) {
+            _ if self.profile == Profile::StalledLeader => max_delay_ms,
             0 => max_delay_ms,
             1..=3 => random.below(max_delay_ms),
             _ => 0,
@@ -323,6 +356,14 @@ impl Execution {
         }
     }
 
+    fn break_links_of_follower(&mut self) {
+        let hosts = self.cluster.hosts();
+        self.faults.base_delay_ms = self.cluster.random.below(MAX_LOCAL_ROUND_TRIP_MS / 2);
+        self.faults.heal(&mut self.cluster, &hosts);
+        self.cluster.await_readiness(FORMATION_LIMIT_MS);
+        broken_links::check(&mut self.cluster);
+    }
+
     /// Repeats the operator's request until the learner `new` votes instead of `old`.
     fn replace_voter(&mut self, old: Host, new: Host) {
         let deadline = system::now() + RECOVERY_LIMIT_MS;
@@ -337,12 +378,23 @@ impl Execution {
         }
     }
 
-    /// Picks the nameservers that keep their faults. The others are a majority of intact voters.
-    fn pick_minority(&mut self) -> Vec<Host> {
-        if !matches!(self.profile, Profile::Mixed | Profile::Minority) {
-            return Vec::new();
-        }
+    /// Lets the leader append entries that no follower receives, and restarts it before the others.
+    fn restart_with_longer_log(&mut self, leader: Host) {
+        self.faults.inject(&mut self.cluster, Fault::Mute, leader, LASTING);
+        self.run_for(ELECTION_MS / 2);
 
+        let hosts = self.cluster.hosts();
+        self.faults.heal(&mut self.cluster, &hosts);
+        for host in hosts {
+            let downtime_ms = if host == leader { 0 } else { LASTING };
+            self.faults.inject(&mut self.cluster, Fault::PowerCut, host, downtime_ms);
+        }
+        self.run_for(ELECTION_MS);
+    }
+
+    /// Picks the nameservers that keep their faults, and a further fault for each. The others are a majority of intact
+    /// voters.
+    fn pick_lasting_faults(&mut self) -> Vec<(Host, Fault)> {
         let leader = self.cluster.leader().map(|(host, _)| host);
         let random = &mut self.cluster.random;
         let mut candidates = Vec::from_iter(self.faults.damaged_host());
@@ -355,19 +407,19 @@ impl Execution {
                 minority.push(host);
             }
         }
-        minority
+        let with_fault = |host| (host, Fault::OUTAGES[random.index(Fault::OUTAGES.len())]);
+        minority.into_iter().map(with_fault).collect()
     }
 
-    fn check_liveness(&mut self) {
-        let minority = self.pick_minority();
+    fn check_liveness(&mut self, lasting_faults: &[(Host, Fault)]) {
+        let minority: Vec<Host> = lasting_faults.iter().map(|(host, _)| *host).collect();
         let mut majority = self.cluster.hosts();
         majority.retain(|host| !minority.contains(host));
 
         self.pick_base_delays();
         self.faults.heal(&mut self.cluster, &majority);
         self.cluster.tablets.heal();
-        for victim in minority.iter().copied() {
-            let fault = Fault::OUTAGES[self.cluster.random.index(Fault::OUTAGES.len())];
+        for (victim, fault) in lasting_faults.iter().copied() {
             self.faults.inject(&mut self.cluster, fault, victim, LASTING);
         }
 
@@ -456,6 +508,8 @@ impl Execution {
                 lagging.map(|nameserver| format!("{} has not caught up", nameserver.host));
             lagging.or_else(|| cluster.tablets.recovery_blocker())
         });
+
+        self.cluster.await_readiness(RECOVERY_LIMIT_MS);
 
         // The last listing shows that no acknowledged change is lost.
         let mut client = self.cluster.new_client();
