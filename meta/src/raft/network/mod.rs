@@ -13,8 +13,8 @@ pub mod addresses;
 pub mod channels;
 pub(crate) mod introduce;
 mod links;
+mod reach;
 pub mod service;
-mod tablet_probe;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
