@@ -1,5 +1,6 @@
-//! Checks the links between the followers. The leader's replication does not use them, but the election of its successor
-//! does, so they decide whether a member is ready, and whether an operator's change is safe.
+//! Probes the links between the nameservers. Heartbeats are small, and use only the leader's links, so they show neither
+//! that a follower receives entries, nor that it could replace the leader. The probes decide whether a member is ready,
+//! and whether an operator's change is safe.
 //!
 //! **Invariants**
 //! * A voter that the leader does not reach either is down, and does not count against another member's links.
@@ -16,7 +17,54 @@ use crate::host::{self, Mistake};
 use crate::raft::membership::voters::{MemberStatus, MembershipChange, voters_after};
 
 /// A link counts as broken only after this many probes, because a member may start, stop or pause during one.
-const ATTEMPTS: usize = 2;
+const ATTEMPTS: usize = 3;
+
+/// What the probes have found out about the links of one follower.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Connectivity {
+    Complete,
+    /// The follower does not reach these running followers, but could be elected without them and without the leader.
+    Sufficient(Vec<u64>),
+    /// The follower does not reach these running followers, and would need one of their votes.
+    Insufficient(Vec<u64>),
+    /// The follower may answer heartbeats, but the leader's probe does not reach it.
+    CutFromLeader,
+}
+
+impl Connectivity {
+    /// Judges a follower that has `reached` some of the other `running` followers, in a group of this many `voters`.
+    fn judge(voters: usize, running: &[u64], reached: &[u64]) -> Self {
+        let required = running.len().min(voters / 2);
+        let unreached = Vec::from_iter(running.iter().copied().filter(|id| !reached.contains(id)));
+        if unreached.is_empty() {
+            Self::Complete
+        } else if reached.len() >= required {
+            Self::Sufficient(unreached)
+        } else {
+            Self::Insufficient(unreached)
+        }
+    }
+
+    /// Returns how many running followers this one would cut off as the leader, or `None` if it cannot become that.
+    fn followers_lost(&self) -> Option<usize> {
+        match self {
+            Self::Complete => Some(0),
+            Self::Sufficient(unreached) => Some(unreached.len()),
+            Self::Insufficient(_) | Self::CutFromLeader => None,
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        *self == Self::Complete
+    }
+
+    fn is_electable(&self) -> bool {
+        self.followers_lost().is_some()
+    }
+}
+
+/// A follower, and the result of its probes.
+type Verdict<'a> = (&'a MemberStatus, Connectivity);
 
 /// The members of the group, and the voters among whom a leader would be elected.
 struct Electorate<'a> {
@@ -33,119 +81,154 @@ impl<'a> Electorate<'a> {
         Self { group, members, voters }
     }
 
+    fn leader(&self) -> Option<&MemberStatus> {
+        self.members.iter().find(|member| member.leader)
+    }
+
     /// Returns the voters other than the leader.
     fn followers(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| self.voters.contains(&member.id) && !member.leader)
     }
 
-    /// Returns the addresses that the member `id` does not reach, if it would need them to replace the leader.
-    async fn broken_links_of(&self, id: u64) -> Option<String> {
-        if host::makes(Mistake::NoLinkChecks) {
-            return None;
+    /// Probes the followers from the leader, and then those that are running from the member `id`.
+    async fn probe(&self, id: u64) -> Option<Connectivity> {
+        let leader = self.leader().filter(|leader| leader.id != id)?;
+        let followers: Vec<u64> = self.followers().map(|member| member.id).chain([id]).collect();
+        let mut running = self.group.reached_by(leader.id, &followers).await?;
+        if !running.contains(&id) {
+            return Some(Connectivity::CutFromLeader);
         }
 
-        let mut unreached = Vec::new();
-        for _ in 0..ATTEMPTS {
-            unreached = self.probe_from(id).await?;
-        }
-
-        let unreached = self.members.iter().filter(|member| unreached.contains(&member.id));
-        Some(Vec::from_iter(unreached.map(|member| member.endpoint.as_str())).join(" or "))
-    }
-
-    /// Probes the other followers from the leader, and then those that are running from the member `id`.
-    async fn probe_from(&self, id: u64) -> Option<Vec<u64>> {
-        let leader = self.members.iter().find(|member| member.leader && member.id != id)?;
-        let followers = self.followers().map(|member| member.id);
-        let others: Vec<u64> = followers.filter(|other| *other != id).collect();
-
-        let running = self.group.reached_by(leader.id, &others).await?;
+        running.retain(|other| *other != id);
         let reached = self.group.reached_by(id, &running).await?;
-        missing_votes(self.voters.len(), &running, &reached)
+        Some(Connectivity::judge(self.voters.len(), &running, &reached))
     }
 
-    /// Checks the followers that answer the leader. Returns each with the refusal that its links cause, if any.
-    async fn check_followers(&self, only: Option<&str>) -> Vec<(&str, Result<(), Refusal>)> {
+    /// Repeats the probes of the member `id` until their result `is_good`, and returns the last result.
+    async fn check(&self, id: u64, is_good: fn(&Connectivity) -> bool) -> Connectivity {
+        let mut connectivity = Connectivity::Complete;
+        for _ in 0..ATTEMPTS {
+            let result = self.probe(id).await.filter(|_| !host::makes(Mistake::NoLinkChecks));
+            connectivity = result.unwrap_or(Connectivity::Complete);
+            if is_good(&connectivity) {
+                break;
+            }
+        }
+        connectivity
+    }
+
+    /// Checks the followers that answer the leader's heartbeats, or `only` the one at this address.
+    async fn check_followers(&self, only: Option<&str>) -> Vec<Verdict<'_>> {
         let is_checked = |member: &&MemberStatus| {
             member.responsive && only.is_none_or(|endpoint| endpoint == member.endpoint)
         };
-        let checks = self.followers().filter(is_checked).map(|member| async {
-            let unreached = self.broken_links_of(member.id).await;
-            let refusal = unreached.map(|unreached| refusal(&member.endpoint, &unreached));
-            (member.endpoint.as_str(), refusal.map_or(Ok(()), Err))
-        });
-        join_all(checks).await
+        let followers: Vec<&MemberStatus> = self.followers().filter(is_checked).collect();
+        let checks =
+            followers.iter().map(|member| self.check(member.id, Connectivity::is_complete));
+        let results = join_all(checks).await;
+        followers.into_iter().zip(results).collect()
+    }
+
+    /// Lists the broken links in the `verdicts`.
+    fn describe(&self, verdicts: &[Verdict<'_>]) -> String {
+        let mut links = Vec::new();
+        for (follower, connectivity) in verdicts {
+            match connectivity {
+                Connectivity::Complete => {}
+                Connectivity::CutFromLeader => {
+                    links.extend(self.leader().map(|leader| (leader, *follower)))
+                }
+                Connectivity::Sufficient(unreached) | Connectivity::Insufficient(unreached) => {
+                    let others = self.members.iter().filter(|other| unreached.contains(&other.id));
+                    links.extend(others.map(|other| (*follower, other)));
+                }
+            }
+        }
+
+        let names = links.iter().map(|(from, to)| format!("{} to {}", from.endpoint, to.endpoint));
+        Vec::from_iter(names).join(", ")
+    }
+
+    fn refusal(&self, verdicts: &[Verdict<'_>]) -> Refusal {
+        let text = format!(
+            "these links between the nameservers are down or too slow: {}; check their firewall, delay and MTU",
+            self.describe(verdicts)
+        );
+        Refusal::new(Code::InvalidParameter, text)
     }
 }
 
-/// Returns the `running` followers that a candidate has not `reached`, if it would need one of their votes.
-fn missing_votes(voters: usize, running: &[u64], reached: &[u64]) -> Option<Vec<u64>> {
-    let required = running.len().min(voters / 2);
-    let unreached = running.iter().copied().filter(|id| !reached.contains(id));
-    (reached.len() < required).then(|| unreached.collect())
-}
-
-fn refusal(endpoint: &str, unreached: &str) -> Refusal {
-    let text = format!(
-        "{endpoint} does not reach {unreached}, so it could not be elected without the leader: check the firewall and the MTU between them"
-    );
-    Refusal::new(Code::InvalidParameter, text)
-}
-
-/// Returns the addresses that this nameserver does not reach, if it would need them to replace the leader.
+/// Lists the broken links of this nameserver, if they keep it from receiving entries or from replacing the leader.
 pub(crate) async fn own_broken_links(group: &Group) -> Option<String> {
-    Electorate::of(group).broken_links_of(group.node()?.0).await
+    let electorate = Electorate::of(group);
+    let id = group.node()?.0;
+    let member = electorate.members.iter().find(|member| member.id == id)?;
+    let connectivity = electorate.check(id, Connectivity::is_electable).await;
+    (!connectivity.is_electable()).then(|| electorate.describe(&[(member, connectivity)]))
 }
 
 /// Returns the addresses among which a transfer may choose the successor. An empty list, like `to == None`, means any.
 ///
 /// # Errors
-/// Fails if the links of all possible successors are broken.
+/// Fails if the requested successor has a broken link, or if no follower could be elected without the leader.
 pub(crate) async fn successors(group: &Group, to: Option<&str>) -> Result<Vec<String>, Refusal> {
     let electorate = Electorate::of(group);
-    let outcomes = electorate.check_followers(to).await;
-    let Some(refusal) = outcomes.iter().find_map(|(_, outcome)| outcome.clone().err()) else {
+    let verdicts = electorate.check_followers(to).await;
+    if verdicts.iter().all(|(_, connectivity)| connectivity.is_complete()) {
         return Ok(Vec::from_iter(to.map(str::to_owned)));
-    };
+    }
 
-    let connected = outcomes.iter().filter(|(_, outcome)| outcome.is_ok());
-    let connected: Vec<String> = connected.map(|(endpoint, _)| (*endpoint).to_owned()).collect();
-    if connected.is_empty() { Err(refusal) } else { Ok(connected) }
+    let fewest_lost =
+        verdicts.iter().filter_map(|(_, connectivity)| connectivity.followers_lost()).min();
+    if to.is_some() || fewest_lost.is_none() {
+        return Err(electorate.refusal(&verdicts));
+    }
+    let best =
+        verdicts.iter().filter(|(_, connectivity)| connectivity.followers_lost() == fewest_lost);
+    Ok(best.map(|(member, _)| member.endpoint.clone()).collect())
 }
 
-/// Checks the links between the voters that would result from a change. The removal of a follower is never refused,
-/// because it may be the remedy.
+/// Checks the links between the voters that would result from a change.
 ///
 /// # Errors
-/// Fails if one of these voters could not replace the leader.
+/// Fails if one of them is broken. The removal of a follower may be the remedy for that, so it fails only if the leader
+/// would not reach a quorum.
 pub(crate) async fn check_change(group: &Group, change: &MembershipChange) -> Result<(), Refusal> {
     let members = group.settled_members().await;
     let Ok(voters) = voters_after(&members, change) else { return Ok(()) }; // the change itself reports this
-    let keeps_leader = members.iter().any(|member| member.leader && voters.contains(&member.id));
+    let electorate = Electorate { group, members, voters };
+    let mut verdicts = electorate.check_followers(None).await;
+
+    let keeps_leader =
+        electorate.leader().is_some_and(|leader| electorate.voters.contains(&leader.id));
     if keeps_leader && matches!(change, MembershipChange::Remove(_)) {
-        return Ok(());
+        let responsive = verdicts.len();
+        verdicts.retain(|(_, connectivity)| *connectivity == Connectivity::CutFromLeader);
+        if responsive - verdicts.len() >= electorate.voters.len() / 2 {
+            return Ok(());
+        }
     }
 
-    let electorate = Electorate { group, members, voters };
-    electorate.check_followers(None).await.into_iter().try_for_each(|(_, outcome)| outcome)
+    let is_safe = verdicts.iter().all(|(_, connectivity)| connectivity.is_complete());
+    if is_safe { Ok(()) } else { Err(electorate.refusal(&verdicts)) }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::Connectivity::{self, Complete, Insufficient, Sufficient};
 
     #[test]
     fn a_follower_must_reach_a_quorum_without_the_leader() {
-        assert_eq!(missing_votes(3, &[3], &[3]), None);
-        assert_eq!(missing_votes(3, &[3], &[]), Some(vec![3]));
-        assert_eq!(missing_votes(5, &[3, 4, 5], &[3, 5]), None);
-        assert_eq!(missing_votes(5, &[3, 4, 5], &[4]), Some(vec![3, 5]));
+        assert_eq!(Connectivity::judge(3, &[3], &[3]), Complete);
+        assert_eq!(Connectivity::judge(3, &[3], &[]), Insufficient(vec![3]));
+        assert_eq!(Connectivity::judge(5, &[3, 4, 5], &[3, 5]), Sufficient(vec![4]));
+        assert_eq!(Connectivity::judge(5, &[3, 4, 5], &[4]), Insufficient(vec![3, 5]));
     }
 
     #[test]
     fn a_member_that_is_down_is_not_a_broken_link() {
-        assert_eq!(missing_votes(3, &[], &[]), None);
-        assert_eq!(missing_votes(5, &[4], &[4]), None);
-        assert_eq!(missing_votes(5, &[3, 4], &[4]), Some(vec![3]));
+        assert_eq!(Connectivity::judge(3, &[], &[]), Complete);
+        assert_eq!(Connectivity::judge(5, &[4], &[4]), Complete);
+        assert_eq!(Connectivity::judge(5, &[3, 4], &[4]), Insufficient(vec![3]));
     }
 }

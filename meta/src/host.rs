@@ -57,7 +57,7 @@ pub enum Mistake {
     NoWitnesses,
     /// A restarted nameserver relies on the tablets that connect to it, and asks no others (O20).
     NoTabletProbes,
-    /// Readiness and the operator's changes ignore the links between the followers.
+    /// Readiness and the operator's changes ignore the probes of the links.
     NoLinkChecks,
 }
 

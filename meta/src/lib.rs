@@ -8,8 +8,8 @@
 //!    the handshake with a tablet's port. [`host`]: what a simulation replaces. `disk_probe`: the test write of a
 //!    readiness check.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
-//!    openraft or sled. [`group`]: the interface of the Raft group for the layers above. `connectivity`: the links
-//!    between the followers. [`readiness`]: whether the group can rely on this member.
+//!    openraft or sled. [`group`]: the interface of the Raft group for the layers above. `connectivity`: the probes
+//!    of the links. [`readiness`]: whether the group can rely on this member.
 //! 3. **Cluster formation.** [`bootstrap`]: how an empty directory becomes a member. [`initial_access`]: commits the
 //!    access policy with which a new cluster starts.
 //! 4. **Control.** [`control`]: failure detection, elections and other decisions about tablets.

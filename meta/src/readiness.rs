@@ -5,8 +5,9 @@
 use crate::connectivity;
 use crate::group::Group;
 
-/// The start of the reason why a follower with broken links is not ready. The addresses of their other ends follow.
-pub const BROKEN_LINKS: &str = "it could not replace the leader, because it does not reach";
+/// The start of the reason why a follower with broken links is not ready. Their list follows.
+pub const BROKEN_LINKS: &str =
+    "the quorum cannot rely on it, because these links are down or too slow: ";
 
 /// Checks that the group can rely on this nameserver.
 ///
@@ -28,8 +29,8 @@ pub async fn check(group: &Group) -> Result<(), String> {
         return Err("it has not confirmed the access policy yet".into());
     }
 
-    let (replication, unreached) =
+    let (replication, broken_links) =
         tokio::join!(group.check_ready(), connectivity::own_broken_links(group));
     replication?;
-    unreached.map_or(Ok(()), |unreached| Err(format!("{BROKEN_LINKS} {unreached}")))
+    broken_links.map_or(Ok(()), |links| Err(format!("{BROKEN_LINKS}{links}")))
 }

@@ -8,11 +8,10 @@ use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::Command;
 use stela_proto::nameserver::ChangeMembersRequest;
 use stela_proto::nameserver::change_members_request::Change;
-use stela_proto::nameserver::nameserver_client::NameserverClient;
-use stela_types::code::{Code, Refusal};
+use stela_types::code::Code;
 use stela_types::level::Level;
-use stela_types::wire;
 
+use crate::control::Cluster;
 use crate::nodes::{Nodes, REASON, create_database, start, until};
 use crate::storage::copy_dir;
 
@@ -57,25 +56,6 @@ impl Nodes {
             leader.run(leader.group.committed_members()).map(|seen| members = seen).is_ok()
         });
         members.into_iter().filter(|m| m.voter).map(|m| m.endpoint).collect()
-    }
-
-    /// Requests a transfer of the leadership as a client does, and retries while no controller is active.
-    fn request_transfer(&self, from: &str, to: &str) -> Result<(), Refusal> {
-        let request = ChangeMembersRequest {
-            change: Change::Lead.into(),
-            endpoint: to.to_owned(),
-            instead_of: from.to_owned(),
-        };
-        let mut outcome = Ok(());
-        until("the leader handles the request", || {
-            let leader = self.node(self.leader());
-            let address = format!("http://{}", leader.group.endpoint());
-            let mut client = leader.run(NameserverClient::connect(address)).unwrap();
-            let reply = leader.run(client.change_members(request.clone())).unwrap();
-            outcome = wire::outcome(reply.get_ref().status.as_ref());
-            !outcome.as_ref().is_err_and(|refusal| refusal.code == Code::NotLeader)
-        });
-        outcome
     }
 
     /// Requests a membership change at the leader, and retries until it succeeds.
@@ -288,23 +268,35 @@ fn a_transfer_passes_over_a_voter_that_has_just_failed() {
 
 #[test]
 fn the_retry_of_a_transfer_does_not_transfer_again() {
-    let nodes = Nodes::ready(3, RaftConfig::default());
-    let first = nodes.leader();
-    let from = &nodes.configs[first].endpoint;
-    until("the leader hands over", || nodes.request_transfer(from, "").is_ok());
-    until("another voter leads", || nodes.leader() != first);
+    let cluster = Cluster::start(3, 0);
+    let admin = cluster.client.admin();
+    let leader = || {
+        let members = cluster.block_on(admin.members()).unwrap().members;
+        members.into_iter().find(|member| member.leader).unwrap().endpoint
+    };
+    let transfer = |from: &str, to: &str| {
+        let request = ChangeMembersRequest {
+            change: Change::Lead.into(),
+            endpoint: to.to_owned(),
+            instead_of: from.to_owned(),
+        };
+        cluster.block_on(admin.change_members(request))
+    };
 
-    let second = nodes.leader();
-    let endpoint = &nodes.configs[second].endpoint;
-    for to in ["", endpoint] {
-        nodes.request_transfer(from, to).unwrap();
-        assert!(nodes.node(second).leadership().here);
+    let first = leader();
+    until("the leader hands over", || transfer(&first, "").is_ok());
+    let second = leader();
+    assert_ne!(second, first);
+
+    for to in ["", &second] {
+        transfer(&first, to).unwrap();
+        assert_eq!(leader(), second);
     }
 
-    let refusal = nodes.request_transfer(endpoint, endpoint).unwrap_err();
+    let refusal = transfer(&second, &second).unwrap_err();
     assert!(refusal.text.contains("leads already"), "{refusal}");
 
-    let refusal = nodes.request_transfer(from, "absent:1").unwrap_err();
+    let refusal = transfer(&first, "absent:1").unwrap_err();
     assert_eq!(refusal.code, Code::SetFailed, "{refusal}");
 }
 

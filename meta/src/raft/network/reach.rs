@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{self, FuturesUnordered, Stream};
+use stela_common::clock::ms;
 use stela_proto::raft as pb;
 use stela_types::ids::{Incarnation, TabletId};
 
@@ -54,31 +55,36 @@ impl RaftNode {
     ) -> FuturesUnordered<impl Future<Output = Option<(String, pb::ReachReply)>>> {
         let tablets = tablets.iter().map(|tablet| tablet.0).collect();
         let request = pb::ReachRequest { tablets, lists_all, ..Default::default() };
-        let send = |peer| self.send_reach(peer, Lane::Control, request.clone(), REACH_TIMEOUT);
+        let timeout = self.channels().scale_timeout(REACH_TIMEOUT);
+        let send = |peer| self.send_reach(peer, Lane::Control, request.clone(), timeout);
         self.peers().into_iter().map(send).collect()
     }
 
     /// Returns those of the `members` that the member `prober` reaches, unless it is silent or older than level 6.
     pub(crate) async fn reached_by(&self, prober: u64, members: &[u64]) -> Option<Vec<u64>> {
         let Some(peer) = self.peers().into_iter().find(|(_, from)| from.to == prober) else {
-            return Some(self.probe_members(members).await);
+            return Some(self.probe_members(members, prober).await);
         };
         let request = pb::ReachRequest { members: members.to_vec(), ..Default::default() };
-        let (_, reply) = self.send_reach(peer, Lane::Control, request, REACH_TIMEOUT).await?;
+        let timeout = self.channels().scale_timeout(REACH_TIMEOUT);
+        let (_, reply) = self.send_reach(peer, Lane::Control, request, timeout).await?;
         Some(reply.members?.ids)
     }
 
-    /// Returns those of the `members` that answer a large request. A leader skips those that miss its heartbeats.
-    pub(super) async fn probe_members(&self, members: &[u64]) -> Vec<u64> {
+    /// Returns those of the `members` that answer a large request. A leader does not wait for those that miss its
+    /// heartbeats, except for the `caller`, which is evidently running.
+    pub(super) async fn probe_members(&self, members: &[u64], caller: u64) -> Vec<u64> {
         let is_leader = self.leadership().borrow().here;
         let mut peers = self.peers();
         peers.retain(|(_, from)| members.contains(&from.to));
-        peers.retain(|(_, from)| !is_leader || self.is_responsive(from.to));
+        peers.retain(|(_, from)| !is_leader || from.to == caller || self.is_responsive(from.to));
 
+        // A link that is slower than this cannot keep a leader's lease alive (O2).
+        let timeout = ms(2 * self.config().raft.deadline_ms());
         // A lost probe blocks its connection, so it uses a lane on which followers receive nothing else.
         let probe =
             pb::ReachRequest { padding: Bytes::from_static(&PADDING), ..Default::default() };
-        let send = |peer| self.send_reach(peer, Lane::Requests, probe.clone(), PROBE_TIMEOUT);
+        let send = |peer| self.send_reach(peer, Lane::Requests, probe.clone(), timeout);
         let replies = join_all(peers.iter().cloned().map(send)).await;
         peers.iter().zip(replies).filter_map(|((_, from), reply)| reply.map(|_| from.to)).collect()
     }
@@ -93,7 +99,7 @@ impl RaftNode {
     ) -> Option<(String, pb::ReachReply)> {
         let mut client = self.channels().client(&endpoint, lane).ok()?;
         let call = client.reach(pb::ReachRequest { from: Some(from), ..request });
-        let reply = tokio::time::timeout(self.channels().scale_timeout(timeout), call).await;
+        let reply = tokio::time::timeout(timeout, call).await;
         Some((endpoint, reply.ok()?.ok()?.into_inner()))
     }
 

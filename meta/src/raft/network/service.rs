@@ -229,7 +229,8 @@ impl Raft for Service {
         };
         let reached = self.node.probe_tablets(&requested_tablets).filter_map(counts);
         let tablets: Vec<u32> = reached.take(limit).collect().await;
-        let members = Some(pb::NodeSet { ids: self.node.probe_members(&request.members).await });
+        let ids = self.node.probe_members(&request.members, sender(request.from.as_ref())?).await;
+        let members = Some(pb::NodeSet { ids });
         Ok(Response::new(pb::ReachReply { reached: !tablets.is_empty(), tablets, members }))
     }
 

@@ -1,73 +1,123 @@
-//! Cuts one follower off from all members except the leader. The group still commits, so only the checks of the links
-//! can reveal that this follower could not replace the leader.
+//! Breaks the links of one follower so that the group still commits. Only the probes of the links can then reveal that
+//! the group cannot rely on this follower.
 
 use stela_meta::readiness::BROKEN_LINKS;
 use stela_proto::nameserver::change_members_request::Change;
 use stela_types::code::Refusal;
 
 use crate::cluster::Cluster;
-use crate::network::{Host, network};
+use crate::network::{Host, Link, network};
 use crate::oracle::{Violation, report};
+
+/// A round trip with which a leader never has a lease.
+const EXCESSIVE_DELAY_MS: u64 = 520;
+
+/// A change of the members, the member that it concerns, and the one that this replaces.
+type Request = (Change, Option<Host>, Option<Host>);
+
+/// The parts that the nameservers play.
+struct Roles {
+    leader: Host,
+    /// The follower whose links break.
+    victim: Host,
+    other_followers: Vec<Host>,
+    spare: Host,
+}
 
 /// Breaks the links, and checks the readiness and the operator's requests. The cluster must have one spare.
 pub fn check(cluster: &mut Cluster) {
     let (leader, _) = cluster.leader().expect("the group has just committed");
-    let spare = Host(cluster.founders);
-    let mut followers: Vec<Host> = (0..cluster.founders).map(Host).collect();
-    followers.retain(|host| *host != leader);
-    let victim = followers.swap_remove(cluster.random.index(followers.len()));
-    break_links(cluster, victim, &[&followers[..], &[spare]].concat());
+    let mut other_followers: Vec<Host> = (0..cluster.founders).map(Host).collect();
+    other_followers.retain(|host| *host != leader);
+    let victim = other_followers.swap_remove(cluster.random.index(other_followers.len()));
+    let roles = Roles { leader, victim, other_followers, spare: Host(cluster.founders) };
 
-    let readiness = cluster.readiness(victim);
-    if !readiness.as_ref().is_err_and(|reason| reason.starts_with(BROKEN_LINKS)) {
-        report(Violation::Truth, &format!("the readiness of {victim} is {readiness:?}"));
+    match cluster.random.below(3) {
+        0 => cut_from_followers(cluster, &roles),
+        1 => drop_large_packets_of_leader(cluster, &roles),
+        _ => cut_from_spare(cluster, &roles),
+    }
+}
+
+fn cut_from_followers(cluster: &mut Cluster, roles: &Roles) {
+    let Roles { leader, victim, spare, .. } = *roles;
+    let link = match cluster.random.below(3) {
+        0 => Link { is_blocked: true, ..Link::default() },
+        1 => Link { delay_ms: EXCESSIVE_DELAY_MS, ..Link::default() },
+        _ => small_packets_only(cluster),
+    };
+    for other in roles.other_followers.iter().chain([&spare]) {
+        break_link(victim, *other, link);
     }
 
-    let unsafe_changes = [
-        (Change::Lead, victim, None),
-        (Change::Remove, leader, None),
-        (Change::Promote, spare, None),
-        (Change::Replace, spare, Some(followers[0])),
-    ];
-    for (change, member, instead_of) in unsafe_changes {
-        let outcome = request(cluster, leader, change, Some(member), instead_of);
-        if !outcome.as_ref().is_err_and(|refusal| refusal.text.contains("does not reach")) {
-            report(Violation::Truth, &format!("{change:?} of {member} has ended in {outcome:?}"));
-        }
-    }
+    expect_unready(cluster, victim);
+    expect_refusal(cluster, leader, (Change::Lead, Some(victim), None));
+    expect_refusal(cluster, leader, (Change::Remove, Some(leader), None));
+    expect_refusal(cluster, leader, (Change::Promote, Some(spare), None));
+    expect_refusal(cluster, leader, (Change::Replace, Some(spare), Some(roles.other_followers[0])));
 
     // With five voters, the other followers are a quorum. With three, replacing the victim is the remedy.
-    let outcome = match cluster.founders {
-        3 => request(cluster, leader, Change::Replace, Some(spare), Some(victim)),
-        _ => request(cluster, leader, Change::Lead, None, None),
-    };
-    if outcome.is_err() || cluster.leader().is_some_and(|(host, _)| host == victim) {
-        report(Violation::Truth, &format!("a safe change has ended in {outcome:?}"));
+    match cluster.founders {
+        3 => expect_success(cluster, roles, (Change::Replace, Some(spare), Some(victim))),
+        _ => expect_success(cluster, roles, (Change::Lead, None, None)),
     }
 }
 
-/// Blocks the links from `victim` to the `others`, or makes them drop large packets.
-fn break_links(cluster: &mut Cluster, victim: Host, others: &[Host]) {
-    let drops_everything = cluster.random.chance(500);
-    let max_packet_bytes = cluster.random.between(500, 8_000) as usize;
-    tracing::info!(drops_everything, max_packet_bytes, "---- {victim} keeps only the leader");
+fn drop_large_packets_of_leader(cluster: &mut Cluster, roles: &Roles) {
+    let Roles { leader, victim, .. } = *roles;
+    break_link(leader, victim, small_packets_only(cluster));
 
-    for other in others {
-        let mut network = network();
-        let link = network.link(victim, *other);
-        link.is_blocked = drops_everything;
-        link.max_packet_bytes = Some(max_packet_bytes);
+    expect_unready(cluster, victim);
+    if let [other] = roles.other_followers[..] {
+        expect_refusal(cluster, leader, (Change::Remove, Some(other), None));
+    }
+    expect_success(cluster, roles, (Change::Lead, None, None));
+}
+
+/// The leader must keep its role, because its successor could not complete the change either.
+fn cut_from_spare(cluster: &mut Cluster, roles: &Roles) {
+    let Roles { leader, victim, spare, .. } = *roles;
+    break_link(victim, spare, Link { is_blocked: true, ..Link::default() });
+
+    expect_refusal(cluster, leader, (Change::Replace, Some(spare), Some(leader)));
+    expect_success(cluster, roles, (Change::Replace, Some(spare), Some(victim)));
+}
+
+/// Returns a link that carries the entries of the workload, but not the largest possible ones.
+fn small_packets_only(cluster: &mut Cluster) -> Link {
+    let max_packet_bytes = cluster.random.between(4_000, 9_000) as usize;
+    Link { max_packet_bytes: Some(max_packet_bytes), ..Link::default() }
+}
+
+fn break_link(from: Host, to: Host, link: Link) {
+    tracing::info!("---- {from} -> {to}: {link:?}");
+    *network().link(from, to) = link;
+}
+
+fn expect_unready(cluster: &mut Cluster, host: Host) {
+    let readiness = cluster.readiness(host);
+    if !readiness.as_ref().is_err_and(|reason| reason.starts_with(BROKEN_LINKS)) {
+        report(Violation::Truth, &format!("the readiness of {host} is {readiness:?}"));
     }
 }
 
-fn request(
-    cluster: &mut Cluster,
-    leader: Host,
-    change: Change,
-    member: Option<Host>,
-    instead_of: Option<Host>,
-) -> Result<(), Refusal> {
-    let request = cluster.new_client().change_members_at(leader, change, member, instead_of);
-    let request = cluster.clients.spawn(request);
-    cluster.complete(request)
+fn expect_refusal(cluster: &mut Cluster, leader: Host, request: Request) {
+    let outcome = send(cluster, leader, request);
+    if !outcome.as_ref().is_err_and(|refusal| refusal.text.starts_with("these links")) {
+        report(Violation::Truth, &format!("the unsafe {request:?} has ended in {outcome:?}"));
+    }
+}
+
+fn expect_success(cluster: &mut Cluster, roles: &Roles, request: Request) {
+    let outcome = send(cluster, roles.leader, request);
+    if outcome.is_err() || cluster.leader().is_some_and(|(host, _)| host == roles.victim) {
+        report(Violation::Truth, &format!("the safe {request:?} has ended in {outcome:?}"));
+    }
+}
+
+fn send(cluster: &mut Cluster, leader: Host, request: Request) -> Result<(), Refusal> {
+    let (change, member, instead_of) = request;
+    let call = cluster.new_client().change_members_at(leader, change, member, instead_of);
+    let call = cluster.clients.spawn(call);
+    cluster.complete(call)
 }

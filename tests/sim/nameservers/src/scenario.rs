@@ -62,7 +62,7 @@ enum Profile {
     StaleMajority,
     /// A majority of the founders is replaced, and then returns from disk snapshots (O20).
     ReplacedMajority,
-    /// A follower reaches only the leader, and the operator requests changes.
+    /// Some links of a follower break, and the operator requests changes.
     BrokenLinks,
     /// All nameservers restart, and the one with the longest log cannot store a vote (O20).
     LongerLog,

@@ -54,6 +54,16 @@ impl<'a> Links<'a> {
         Self { voters, required_votes: facts.nameservers.len() / 2 }
     }
 
+    /// Omits the members that do not answer the leader, because these have a finding of their own.
+    pub(super) fn of_answering_members(facts: &'a Facts) -> Self {
+        let is_silent = |voter: &Voter<'_>| {
+            facts.members.iter().any(|member| member.endpoint == voter.endpoint && !member.answers)
+        };
+        let mut links = Self::new(facts);
+        links.voters.retain(|voter| !is_silent(voter));
+        links
+    }
+
     /// Describes the links that are down in one direction or in both.
     pub(super) fn down(&self) -> Vec<String> {
         self.pairs().filter_map(|(first, second)| first.broken_link_with(second)).collect()

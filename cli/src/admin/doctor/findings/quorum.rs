@@ -86,11 +86,9 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
             .for_server(endpoint);
     }
 
-    // A lost quorum names the links itself, and a broken link to the leader makes a member count as silent.
+    // A lost quorum names the links itself.
     let down = broken_links(facts);
-    let is_explained =
-        facts.leader_error.is_some() || facts.members.iter().any(|member| !member.answers);
-    if !down.is_empty() && !is_explained {
+    if !down.is_empty() && facts.leader_error.is_none() {
         findings.add(
             "nameserver-down",
             Level::Warning,
@@ -104,15 +102,13 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
 /// Describes the broken links. The metrics name those that drop everything, and the readiness checks also reveal those
 /// that drop only large packets, or have just failed.
 fn broken_links(facts: &Facts) -> Vec<String> {
-    let severed = Links::new(facts).severed();
+    let severed = Links::of_answering_members(facts).severed();
     if !severed.is_empty() {
         return severed;
     }
 
-    let describe = |(endpoint, reason): (&String, &String)| {
-        Some(format!("{endpoint} to{}", reason.strip_prefix(BROKEN_LINKS)?))
-    };
-    facts.unready.iter().filter_map(describe).collect()
+    let lists = facts.unready.values().filter_map(|reason| reason.strip_prefix(BROKEN_LINKS));
+    lists.map(str::to_owned).collect()
 }
 
 /// Returns whether a running voter lags, or has a hung disk or a broken link. The placement knows nothing of these.

@@ -106,7 +106,7 @@ fn a_voter_that_does_not_catch_up_is_reported() {
 
 #[test]
 fn a_link_that_only_the_readiness_check_reveals_is_reported() {
-    let unready = [("n2:1".into(), format!("{BROKEN_LINKS} n3:1"))].into();
+    let unready = [("n2:1".into(), format!("{BROKEN_LINKS}n2:1 to n3:1"))].into();
     let facts = Facts { unready, ..three_voters() };
     let titles: Vec<String> = findings(&facts).into_iter().map(|finding| finding.title).collect();
     assert_eq!(titles, ["these links between the nameservers are down: n2:1 to n3:1"]);
