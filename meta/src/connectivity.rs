@@ -29,6 +29,8 @@ enum Connectivity {
     Insufficient(Vec<u64>),
     /// The follower may answer heartbeats, but the leader's probe does not reach it.
     CutFromLeader,
+    /// The follower's probe does not reach the leader, so it can neither forward requests nor send entries there.
+    CutToLeader,
 }
 
 impl Connectivity {
@@ -50,7 +52,7 @@ impl Connectivity {
         match self {
             Self::Complete => Some(0),
             Self::Sufficient(unreached) => Some(unreached.len()),
-            Self::Insufficient(_) | Self::CutFromLeader => None,
+            Self::Insufficient(_) | Self::CutFromLeader | Self::CutToLeader => None,
         }
     }
 
@@ -90,7 +92,7 @@ impl<'a> Electorate<'a> {
         self.members.iter().filter(|member| self.voters.contains(&member.id) && !member.leader)
     }
 
-    /// Probes the followers from the leader, and then those that are running from the member `id`.
+    /// Probes the followers from the leader, and then the running voters from the member `id`.
     async fn probe(&self, id: u64) -> Option<Connectivity> {
         let leader = self.leader().filter(|leader| leader.id != id)?;
         let followers: Vec<u64> = self.followers().map(|member| member.id).chain([id]).collect();
@@ -99,8 +101,16 @@ impl<'a> Electorate<'a> {
             return Some(Connectivity::CutFromLeader);
         }
 
+        // The link to a leader that is being removed does not matter.
         running.retain(|other| *other != id);
-        let reached = self.group.reached_by(id, &running).await?;
+        let voting_leader = Some(leader.id).filter(|id| self.voters.contains(id));
+        let targets: Vec<u64> = running.iter().copied().chain(voting_leader).collect();
+        let mut reached = self.group.reached_by(id, &targets).await?;
+        if voting_leader.is_some_and(|leader| !reached.contains(&leader)) {
+            return Some(Connectivity::CutToLeader);
+        }
+
+        reached.retain(|other| *other != leader.id);
         Some(Connectivity::judge(self.voters.len(), &running, &reached))
     }
 
@@ -137,6 +147,9 @@ impl<'a> Electorate<'a> {
                 Connectivity::Complete => {}
                 Connectivity::CutFromLeader => {
                     links.extend(self.leader().map(|leader| (leader, *follower)))
+                }
+                Connectivity::CutToLeader => {
+                    links.extend(self.leader().map(|leader| (*follower, leader)))
                 }
                 Connectivity::Sufficient(unreached) | Connectivity::Insufficient(unreached) => {
                     let others = self.members.iter().filter(|other| unreached.contains(&other.id));

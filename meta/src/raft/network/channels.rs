@@ -39,8 +39,10 @@ pub enum Lane {
     Heartbeats,
     /// Snapshots.
     Bulk,
-    /// Client requests that are forwarded to the leader, and probes of followers.
+    /// Client requests that are forwarded to the leader.
     Requests,
+    /// Probes of the links. A lost probe blocks its connection.
+    Probes,
 }
 
 /// The pool of connections to other nameservers. Clones share the pool.
@@ -119,10 +121,8 @@ impl Channels {
         }
 
         let keep_alive_timeout = match lane {
-            Lane::Control | Lane::Heartbeats | Lane::Requests => {
-                self.scale_timeout(KEEP_ALIVE_TIMEOUT)
-            }
             Lane::Bulk => BULK_KEEP_ALIVE_TIMEOUT,
+            _ => self.scale_timeout(KEEP_ALIVE_TIMEOUT),
         };
         let address = Endpoint::from_shared(format!("http://{endpoint}"))
             .map_err(|e| {

@@ -81,10 +81,9 @@ impl RaftNode {
 
         // A link that is slower than this cannot keep a leader's lease alive (O2).
         let timeout = ms(2 * self.config().raft.deadline_ms());
-        // A lost probe blocks its connection, so it uses a lane on which followers receive nothing else.
         let probe =
             pb::ReachRequest { padding: Bytes::from_static(&PADDING), ..Default::default() };
-        let send = |peer| self.send_reach(peer, Lane::Requests, probe.clone(), timeout);
+        let send = |peer| self.send_reach(peer, Lane::Probes, probe.clone(), timeout);
         let replies = join_all(peers.iter().cloned().map(send)).await;
         peers.iter().zip(replies).filter_map(|((_, from), reply)| reply.map(|_| from.to)).collect()
     }

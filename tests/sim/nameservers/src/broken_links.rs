@@ -32,9 +32,10 @@ pub fn check(cluster: &mut Cluster) {
     let victim = other_followers.swap_remove(cluster.random.index(other_followers.len()));
     let roles = Roles { leader, victim, other_followers, spare: Host(cluster.founders) };
 
-    match cluster.random.below(3) {
+    match cluster.random.below(4) {
         0 => cut_from_followers(cluster, &roles),
         1 => drop_large_packets_of_leader(cluster, &roles),
+        2 => drop_large_packets_to_leader(cluster, &roles),
         _ => cut_from_spare(cluster, &roles),
     }
 }
@@ -71,6 +72,16 @@ fn drop_large_packets_of_leader(cluster: &mut Cluster, roles: &Roles) {
     if let [other] = roles.other_followers[..] {
         expect_refusal(cluster, leader, (Change::Remove, Some(other), None));
     }
+    expect_success(cluster, roles, (Change::Lead, None, None));
+}
+
+/// The victim stores every entry, but could not send one to its predecessor if it became the leader.
+fn drop_large_packets_to_leader(cluster: &mut Cluster, roles: &Roles) {
+    let Roles { leader, victim, .. } = *roles;
+    break_link(victim, leader, small_packets_only(cluster));
+
+    expect_unready(cluster, victim);
+    expect_refusal(cluster, leader, (Change::Lead, Some(victim), None));
     expect_success(cluster, roles, (Change::Lead, None, None));
 }
 
