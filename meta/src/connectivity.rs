@@ -204,11 +204,15 @@ pub(crate) async fn successors(group: &Group, to: Option<&str>) -> Result<Vec<St
 /// Checks the links between the voters that would result from a change.
 ///
 /// # Errors
-/// Fails if one of them is broken. The removal of a follower may be the remedy for that, so it fails only if the leader
-/// would not reach a quorum.
+/// Fails if the change is invalid, or one of these links is broken. The removal of a follower may be the remedy for that,
+/// so it fails only if the leader would not reach a quorum.
 pub(crate) async fn check_change(group: &Group, change: &MembershipChange) -> Result<(), Refusal> {
+    // The request may be a retry, which must not be rejected because of its own uncommitted change.
+    group.committed_members().await?;
     let members = group.settled_members().await;
-    let Ok(voters) = voters_after(&members, change) else { return Ok(()) }; // the change itself reports this
+    let voters = voters_after(&members, change)
+        .map_err(|error| Refusal::new(Code::InvalidParameter, error.to_string()))?;
+
     let electorate = Electorate { group, members, voters };
     let mut verdicts = electorate.check_followers(None).await;
 

@@ -10,7 +10,7 @@ mod split;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::change_members_request::Change;
@@ -21,8 +21,12 @@ use stela_types::table::{Ack, Read, Sync, Table};
 use stela_types::wire;
 
 use crate::Shared;
-use crate::nameservers::Client;
+use crate::nameservers::{Client, MAX_ATTEMPT_TIMEOUT};
 use crate::sending::Sending;
+
+/// The longest attempt to change the nameservers. At the longest supported round trip, the leader waits almost 4 s for a
+/// member that is down, and probes a broken link for 8 s.
+const MEMBERSHIP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Changes to the options of a table. Options that are `None` stay as they are.
 ///
@@ -229,7 +233,12 @@ impl Admin {
             let call =
                 rpc_name!(change_replication(ChangeReplicationRequest) -> ChangeReplicationReply);
             if matches!(request.change, Some(Change::Add(_) | Change::Remove(_))) {
-                return this.0.nameservers.send_slow_write(this.deadline(), call, &request);
+                return this.0.nameservers.send_slow_write(
+                    this.deadline(),
+                    MAX_ATTEMPT_TIMEOUT,
+                    call,
+                    &request,
+                );
             }
             this.0.nameservers.send_request(true, this.deadline(), call, &request)
         }
@@ -253,7 +262,12 @@ impl Admin {
         type Answer = Result<pb::WriteReply, Refusal>;
         fn send(this: &Admin, request: pb::ChangeMembersRequest) -> Sending<'_, Answer> {
             let call = rpc_name!(change_members(ChangeMembersRequest) -> WriteReply);
-            this.0.nameservers.send_request(true, this.deadline(), call, &request)
+            this.0.nameservers.send_slow_write(
+                this.deadline(),
+                MEMBERSHIP_ATTEMPT_TIMEOUT,
+                call,
+                &request,
+            )
         }
 
         let was_pending = self.is_applied(&request).await == Some(false);

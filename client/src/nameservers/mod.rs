@@ -51,7 +51,7 @@ const SURVEY_PERIOD: Duration = Duration::from_millis(1500);
 /// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
 /// arrives in time.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long an urgent read waits for one nameserver before it asks a second.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
@@ -95,16 +95,17 @@ impl Nameservers {
         Box::pin(async move { downcast_reply(answer.await?) })
     }
 
-    /// Like [`send_request`](Self::send_request), for a write that also changes another cluster. The first attempt is
-    /// long, because abandoning it interrupts the nameserver between the two changes.
+    /// Like [`send_request`](Self::send_request), for a write that takes several steps. The first attempt gets half of
+    /// the time, but at most `attempt_limit`, because abandoning it interrupts the nameserver between the steps.
     pub(super) fn send_slow_write<'a, R: Reply + Message + Default>(
         &'a self,
         deadline: Instant,
+        attempt_limit: Duration,
         call: &'static str,
         request: &impl Message,
     ) -> Sending<'a, Result<R, Refusal>> {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let attempt_timeout = (remaining / 2).clamp(INITIAL_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
+        let attempt_timeout = (remaining / 2).clamp(INITIAL_ATTEMPT_TIMEOUT, attempt_limit);
         let answer =
             self.send_boxed(true, deadline, attempt_timeout, unary_request::<R>(call, request));
         Box::pin(async move { downcast_reply(answer.await?) })
@@ -255,8 +256,9 @@ impl Nameservers {
             AttemptError::NoAnswer { sent, text } => {
                 self.advance_past(peer);
                 if sent {
+                    let limit = state.attempt_timeout.max(MAX_ATTEMPT_TIMEOUT);
                     state.maybe_applied = true;
-                    state.attempt_timeout = (state.attempt_timeout * 2).min(MAX_ATTEMPT_TIMEOUT);
+                    state.attempt_timeout = (state.attempt_timeout * 2).min(limit);
                 }
                 Ok(Refusal::new(Code::RpcFailed, text))
             }

@@ -101,7 +101,11 @@ impl Cluster {
 
     /// Starts a cluster whose leases last `lease_ms`.
     fn with_lease(lease_ms: u64, nameservers: usize, tablets: usize) -> Self {
-        let mut nodes = Nodes::new(nameservers, RaftConfig::default());
+        Self::on_nodes(Nodes::new(nameservers, RaftConfig::default()), lease_ms, tablets)
+    }
+
+    /// Starts a cluster whose nameservers have the settings of `nodes`.
+    pub fn on_nodes(mut nodes: Nodes, lease_ms: u64, tablets: usize) -> Self {
         for config in &mut nodes.configs {
             config.lease_ms = lease_ms;
             config.heartbeat_ms = 100;

@@ -1,6 +1,6 @@
 //! Tests of adding, removing, moving and replacing nameservers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::raft::recovery;
@@ -11,7 +11,7 @@ use stela_proto::nameserver::change_members_request::Change;
 use stela_types::code::Code;
 use stela_types::level::Level;
 
-use crate::control::Cluster;
+use crate::control::{Cluster, LEASE_MS};
 use crate::nodes::{Nodes, REASON, create_database, start, until};
 use crate::storage::copy_dir;
 
@@ -298,6 +298,32 @@ fn the_retry_of_a_transfer_does_not_transfer_again() {
 
     let refusal = transfer(&first, "absent:1").unwrap_err();
     assert_eq!(refusal.code, Code::SetFailed, "{refusal}");
+}
+
+#[test]
+fn a_dead_member_of_a_distant_group_is_removed_within_one_attempt_of_a_released_client() {
+    let nodes = Nodes::new(3, RaftConfig::default().with_round_trip(300));
+    let mut cluster = Cluster::on_nodes(nodes, LEASE_MS, 0);
+    let admin = cluster.client.admin();
+    let members = cluster.block_on(admin.members()).unwrap().members;
+    let dead = members.into_iter().find(|member| !member.leader).unwrap().endpoint;
+
+    let position = cluster.nameservers.iter().position(|other| other.endpoint == dead).unwrap();
+    cluster.nameservers.remove(position).kill();
+    until("the leader has noticed the failure", || {
+        let members = cluster.block_on(admin.members()).unwrap().members;
+        members.iter().any(|member| member.endpoint == dead && !member.answers)
+    });
+
+    // Released clients abandon an attempt after 8 s, of which the round trips of a real network take over 2 s.
+    let started_at = Instant::now();
+    let removal = ChangeMembersRequest {
+        change: Change::Remove.into(),
+        endpoint: dead,
+        ..Default::default()
+    };
+    cluster.block_on(admin.change_members(removal)).unwrap();
+    assert!(started_at.elapsed() < Duration::from_secs(6), "{:?}", started_at.elapsed());
 }
 
 #[test]

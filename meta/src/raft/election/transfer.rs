@@ -27,7 +27,7 @@ use crate::raft::types::{Metrics, TypeConfig};
 
 /// The timeout of a leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the leader waits for a possible successor to answer. This is less than a client's first attempt lasts.
+/// How long the leader waits for a possible successor to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long the leader waits for a successor to store a new entry, and then for it to store those in flight.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);

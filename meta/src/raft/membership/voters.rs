@@ -26,8 +26,7 @@ use crate::raft::types::{Metrics, Peer};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lags by at most this many entries counts as caught up, because it is about to receive them.
 const MAX_CAUGHT_UP_LAG: u64 = 100;
-/// How long a leader waits for the other voters to respond. This is shorter than the one second after which clients
-/// retry.
+/// How long a leader waits for the other voters to respond.
 const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The interval at which a leader checks whether the other voters have responded.
 const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -325,9 +324,7 @@ impl RaftNode {
     pub async fn change_members(&self, change: &MembershipChange) -> Result<(), Refusal> {
         let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
 
-        // The request may be a retry, which must not be rejected because of its own uncommitted change.
-        self.committed_members().await?;
-        let members = self.settled_members().await;
+        let members = self.committed_members().await?;
         let voters = voters_after(&members, change).map_err(|e| rejected(e.to_string()))?;
         let check = |working: &BTreeSet<u64>| {
             check_promoted(&members, &voters, working).and(check_majority(&voters, working))
