@@ -171,13 +171,27 @@ impl<'a> Electorate<'a> {
     }
 }
 
-/// Lists the broken links of this nameserver, if they keep it from receiving entries or from replacing the leader.
-pub(crate) async fn own_broken_links(group: &Group) -> Option<String> {
+/// The links that must work for a nameserver to be ready.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RequiredLinks {
+    /// Those with the leader, and those that it needs to replace the leader.
+    Quorum,
+    /// Those to all running voters.
+    All,
+}
+
+/// Lists the broken links of this nameserver, unless the `required` ones work.
+pub(crate) async fn own_broken_links(group: &Group, required: RequiredLinks) -> Option<String> {
+    let is_good = match required {
+        RequiredLinks::Quorum => Connectivity::is_electable,
+        RequiredLinks::All => Connectivity::is_complete,
+    };
+
     let electorate = Electorate::of(group);
     let id = group.node()?.0;
     let member = electorate.members.iter().find(|member| member.id == id)?;
-    let connectivity = electorate.check(id, Connectivity::is_electable).await;
-    (!connectivity.is_electable()).then(|| electorate.describe(&[(member, connectivity)]))
+    let connectivity = electorate.check(id, is_good).await;
+    (!is_good(&connectivity)).then(|| electorate.describe(&[(member, connectivity)]))
 }
 
 /// Returns the addresses among which a transfer may choose the successor. An empty list, like `to == None`, means any.

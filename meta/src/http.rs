@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
+use axum::http::Uri;
 use axum::response::{Redirect, Response};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -24,7 +25,7 @@ use stela_types::wire;
 
 use crate::console::{self, HealthMonitor};
 use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
-use crate::readiness;
+use crate::readiness::{self, ALL_LINKS_QUERY, RequiredLinks};
 use crate::service::NameserverService;
 
 /// Returns the nameserver's HTTP routes.
@@ -67,8 +68,12 @@ async fn metrics(
 }
 
 /// Serves the readiness check for load balancers and supervisors.
-async fn is_ready(State(service): State<Arc<NameserverService>>) -> Response {
-    let outcome = readiness::check(service.group()).await;
+async fn is_ready(State(service): State<Arc<NameserverService>>, uri: Uri) -> Response {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    let requires_all = parameters.any(|parameter| parameter == ALL_LINKS_QUERY);
+    let links = if requires_all { RequiredLinks::All } else { RequiredLinks::Quorum };
+
+    let outcome = readiness::check(service.group(), links).await;
     http::readiness(outcome.as_ref().copied().map_err(String::as_str))
 }
 

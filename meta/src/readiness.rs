@@ -3,8 +3,11 @@
 //! **Invariant**: once all nameservers are ready, the group keeps its quorum if any one of them stops.
 
 use crate::connectivity;
+pub use crate::connectivity::RequiredLinks;
 use crate::group::Group;
 
+/// The query string with which `/readyz` requires [`RequiredLinks::All`].
+pub const ALL_LINKS_QUERY: &str = "links=all";
 /// The start of the reason why a follower with broken links is not ready. Their list follows.
 pub const BROKEN_LINKS: &str =
     "the quorum cannot rely on it, because these links are down or too slow: ";
@@ -13,7 +16,7 @@ pub const BROKEN_LINKS: &str =
 ///
 /// # Errors
 /// Returns the reason why the nameserver is not ready.
-pub async fn check(group: &Group) -> Result<(), String> {
+pub async fn check(group: &Group, links: RequiredLinks) -> Result<(), String> {
     let has_leader = group.leadership().borrow().leader.is_some();
     if let Some(problem) = group.channels().credential_problems().current(has_leader) {
         return Err(problem);
@@ -30,7 +33,7 @@ pub async fn check(group: &Group) -> Result<(), String> {
     }
 
     let (replication, broken_links) =
-        tokio::join!(group.check_ready(), connectivity::own_broken_links(group));
+        tokio::join!(group.check_ready(), connectivity::own_broken_links(group, links));
     replication?;
     broken_links.map_or(Ok(()), |links| Err(format!("{BROKEN_LINKS}{links}")))
 }

@@ -11,7 +11,7 @@ use stela_common::code::Refusal;
 use stela_meta::console::standby_of;
 use stela_meta::diagnosis::PASSIVE_SCRAPE_QUERY;
 use stela_meta::raft::health::{DISK_HANGS, LAGS};
-use stela_meta::readiness::BROKEN_LINKS;
+use stela_meta::readiness::{ALL_LINKS_QUERY, BROKEN_LINKS};
 use stela_proto::nameserver as pb;
 use tokio::sync::Notify;
 
@@ -29,6 +29,8 @@ const MIN_STALL_SECS: f64 = 2.0;
 const NO_QUORUM_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// The timeout for the metrics of an offline tablet. It is short, because a lost machine never answers.
 const OFFLINE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The probes of a nameserver's broken links take at most this many times its `stela_raft_deadline_seconds`.
+const LINK_PROBE_DEADLINES: f64 = 12.0;
 
 /// The metrics of the servers that answered, by address.
 pub(super) type Samples = BTreeMap<String, ServerMetrics>;
@@ -74,15 +76,19 @@ async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> 
     replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
 }
 
-/// Returns the members that answer the leader's heartbeats, but on which the quorum cannot rely, each with the reason.
+/// Returns the members that answer the leader's heartbeats, but lag or have a broken link or disk, each with the reason.
 async fn find_unready_members(facts: &Facts, timeout: Duration) -> BTreeMap<String, String> {
     let security = Security::process_default();
-    let is_running = |member: &&pb::MemberRow| {
-        member.answers && facts.servers.get(&member.endpoint).is_some_and(Result::is_ok)
-    };
-    let checks = facts.members.iter().filter(is_running).map(|member| async {
+    let path = format!("/readyz?{ALL_LINKS_QUERY}");
+    let answering = facts.members.iter().filter(|member| member.answers);
+    let checks = answering.map(|member| async {
+        let metrics = facts.servers.get(&member.endpoint)?.as_ref().ok()?;
+        let deadline_secs = metrics.get("stela_raft_deadline_seconds").unwrap_or(0.0);
+        let probing = Duration::try_from_secs_f64(LINK_PROBE_DEADLINES * deadline_secs);
+        let timeout = timeout.max(probing.unwrap_or_default());
+
         let started_at = Instant::now();
-        let error = security.get_within(&member.endpoint, "/readyz", timeout).await.err()?;
+        let error = security.get_within(&member.endpoint, &path, timeout).await.err()?;
 
         // A check that times out is still waiting for an entry. The other reasons have findings of their own.
         let start = [LAGS, DISK_HANGS, BROKEN_LINKS].iter().find_map(|reason| error.find(reason));
@@ -119,7 +125,7 @@ pub(super) struct Facts {
     pub(super) level_waits: String,
     /// The voting nameservers or, if they are unknown, those from the command line.
     pub(super) nameservers: Vec<String>,
-    /// The members that answer the leader but are not ready, each with the reason.
+    /// The members that answer the leader but are not ready, or have a broken link, each with the reason.
     pub(super) unready: BTreeMap<String, String>,
     /// Metrics of the same servers from a few seconds earlier.
     pub(super) earlier: Samples,

@@ -1,7 +1,7 @@
 //! Breaks the links of one follower so that the group still commits. Only the probes of the links can then reveal that
 //! the group cannot rely on this follower.
 
-use stela_meta::readiness::BROKEN_LINKS;
+use stela_meta::readiness::{BROKEN_LINKS, RequiredLinks};
 use stela_proto::nameserver::change_members_request::Change;
 use stela_types::code::Refusal;
 
@@ -32,10 +32,11 @@ pub fn check(cluster: &mut Cluster) {
     let victim = other_followers.swap_remove(cluster.random.index(other_followers.len()));
     let roles = Roles { leader, victim, other_followers, spare: Host(cluster.founders) };
 
-    match cluster.random.below(4) {
+    match cluster.random.below(5) {
         0 => cut_from_followers(cluster, &roles),
         1 => drop_large_packets_of_leader(cluster, &roles),
         2 => drop_large_packets_to_leader(cluster, &roles),
+        3 if cluster.founders == 5 => drop_large_packets_to_one_follower(cluster, &roles),
         _ => cut_from_spare(cluster, &roles),
     }
 }
@@ -51,7 +52,7 @@ fn cut_from_followers(cluster: &mut Cluster, roles: &Roles) {
         break_link(victim, *other, link);
     }
 
-    expect_unready(cluster, victim);
+    expect_unready(cluster, victim, RequiredLinks::Quorum);
     expect_refusal(cluster, leader, (Change::Lead, Some(victim), None));
     expect_refusal(cluster, leader, (Change::Remove, Some(leader), None));
     expect_refusal(cluster, leader, (Change::Promote, Some(spare), None));
@@ -68,7 +69,7 @@ fn drop_large_packets_of_leader(cluster: &mut Cluster, roles: &Roles) {
     let Roles { leader, victim, .. } = *roles;
     break_link(leader, victim, small_packets_only(cluster));
 
-    expect_unready(cluster, victim);
+    expect_unready(cluster, victim, RequiredLinks::Quorum);
     if let [other] = roles.other_followers[..] {
         expect_refusal(cluster, leader, (Change::Remove, Some(other), None));
     }
@@ -80,9 +81,21 @@ fn drop_large_packets_to_leader(cluster: &mut Cluster, roles: &Roles) {
     let Roles { leader, victim, .. } = *roles;
     break_link(victim, leader, small_packets_only(cluster));
 
-    expect_unready(cluster, victim);
+    expect_unready(cluster, victim, RequiredLinks::Quorum);
     expect_refusal(cluster, leader, (Change::Lead, Some(victim), None));
     expect_success(cluster, roles, (Change::Lead, None, None));
+}
+
+/// Among five voters, no quorum needs this link.
+fn drop_large_packets_to_one_follower(cluster: &mut Cluster, roles: &Roles) {
+    let Roles { leader, victim, .. } = *roles;
+    break_link(victim, roles.other_followers[0], small_packets_only(cluster));
+
+    if let Err(reason) = cluster.readiness(victim, RequiredLinks::Quorum) {
+        report(Violation::Truth, &format!("{victim} is not ready: {reason}"));
+    }
+    expect_unready(cluster, victim, RequiredLinks::All);
+    expect_refusal(cluster, leader, (Change::Lead, Some(victim), None));
 }
 
 /// The leader must keep its role, because its successor could not complete the change either.
@@ -105,8 +118,8 @@ fn break_link(from: Host, to: Host, link: Link) {
     *network().link(from, to) = link;
 }
 
-fn expect_unready(cluster: &mut Cluster, host: Host) {
-    let readiness = cluster.readiness(host);
+fn expect_unready(cluster: &mut Cluster, host: Host, links: RequiredLinks) {
+    let readiness = cluster.readiness(host, links);
     if !readiness.as_ref().is_err_and(|reason| reason.starts_with(BROKEN_LINKS)) {
         report(Violation::Truth, &format!("the readiness of {host} is {readiness:?}"));
     }

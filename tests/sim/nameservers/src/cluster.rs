@@ -5,7 +5,8 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use stela_meta::host::{self, Mistake};
-use stela_meta::{Group, StartError, readiness};
+use stela_meta::readiness::{self, RequiredLinks};
+use stela_meta::{Group, StartError};
 use stela_sim::random::Random;
 use stela_sim::replication::external::{TABLETS, Tablets};
 use tokio::task::JoinHandle;
@@ -117,12 +118,12 @@ impl Cluster {
     }
 
     /// Runs the readiness check of a nameserver, and returns the reason if it is not ready.
-    pub fn readiness(&mut self, host: Host) -> Result<(), String> {
+    pub fn readiness(&mut self, host: Host, links: RequiredLinks) -> Result<(), String> {
         let nameserver = &self.nameservers[host.0];
         let (Some(process), Some(group)) = (nameserver.process(), nameserver.group()) else {
             return Err("it is not running".into());
         };
-        let check = process.spawn(async move { readiness::check(&group).await });
+        let check = process.spawn(async move { readiness::check(&group, links).await });
         while !check.is_finished() {
             self.step();
         }
@@ -133,7 +134,7 @@ impl Cluster {
     pub fn await_readiness(&mut self, limit_ms: u64) {
         let deadline = system::now() + limit_ms;
         for host in self.hosts() {
-            while let Err(reason) = self.readiness(host) {
+            while let Err(reason) = self.readiness(host, RequiredLinks::All) {
                 if system::now() >= deadline {
                     report(Violation::Truth, &format!("{host} does not become ready: {reason}"));
                 }

@@ -69,11 +69,15 @@ impl<'a> Links<'a> {
         self.pairs().filter_map(|(first, second)| first.broken_link_with(second)).collect()
     }
 
-    /// Describes the links that are down in both directions. After a restart, one direction briefly appears to be down.
-    pub(super) fn severed(&self) -> Vec<String> {
+    /// Describes the links that are down in both directions, or from a member that `is_unready`. After a restart, the
+    /// links to that member briefly appear to be down.
+    pub(super) fn severed(&self, is_unready: impl Fn(&str) -> bool) -> Vec<String> {
+        let is_severed = |from: Voter<'_>, to: Voter<'_>| {
+            !from.reaches(to) && (is_unready(from.endpoint) || !to.reaches(from))
+        };
         let severed = self
             .pairs()
-            .filter(|(first, second)| !first.reaches(*second) && !second.reaches(*first));
+            .filter(|(first, second)| is_severed(*first, *second) || is_severed(*second, *first));
         severed.filter_map(|(first, second)| first.broken_link_with(second)).collect()
     }
 

@@ -102,7 +102,8 @@ pub(super) fn check_running_voters(facts: &Facts, findings: &mut Findings) {
 /// Describes the broken links. The metrics name those that drop everything, and the readiness checks also reveal those
 /// that drop only large packets, or have just failed.
 fn broken_links(facts: &Facts) -> Vec<String> {
-    let severed = Links::of_answering_members(facts).severed();
+    let is_unready = |endpoint: &str| facts.unready.contains_key(endpoint);
+    let severed = Links::of_answering_members(facts).severed(is_unready);
     if !severed.is_empty() {
         return severed;
     }

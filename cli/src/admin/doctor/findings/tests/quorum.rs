@@ -113,6 +113,21 @@ fn a_link_that_only_the_readiness_check_reveals_is_reported() {
 }
 
 #[test]
+fn a_link_that_is_down_in_one_direction_is_reported_if_its_source_is_not_ready() {
+    let mut facts = three_voters();
+    let cut_off = format!("{FOLLOWS}stela_raft_peer_up{{peer=\"n1:1\"}} 0\n");
+    facts.servers.insert("n1:1".into(), Ok(ServerMetrics::parse(FOLLOWS.into(), 0.0)));
+    facts.servers.insert("n2:1".into(), Ok(ServerMetrics::parse(cut_off, 0.0)));
+    let names_link = |facts: &Facts| {
+        findings(facts).iter().any(|finding| finding.title.ends_with("down: n2:1 to n1:1"))
+    };
+    assert!(!names_link(&facts));
+
+    facts.unready.insert("n2:1".into(), LAGS.into());
+    assert!(names_link(&facts));
+}
+
+#[test]
 fn an_idle_group_has_no_quorum_if_most_disks_hang() {
     let mut facts = three_voters();
     for endpoint in ["n2:1", "n3:1"] {
