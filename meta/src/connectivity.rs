@@ -92,7 +92,7 @@ impl<'a> Electorate<'a> {
         self.members.iter().filter(|member| self.voters.contains(&member.id) && !member.leader)
     }
 
-    /// Probes the followers from the leader, and then the running voters from the member `id`.
+    /// Probes the followers from the leader, and then the leader and the running followers from the member `id`.
     async fn probe(&self, id: u64) -> Option<Connectivity> {
         let leader = self.leader().filter(|leader| leader.id != id)?;
         let followers: Vec<u64> = self.followers().map(|member| member.id).chain([id]).collect();
@@ -101,12 +101,10 @@ impl<'a> Electorate<'a> {
             return Some(Connectivity::CutFromLeader);
         }
 
-        // The link to a leader that is being removed does not matter.
         running.retain(|other| *other != id);
-        let voting_leader = Some(leader.id).filter(|id| self.voters.contains(id));
-        let targets: Vec<u64> = running.iter().copied().chain(voting_leader).collect();
+        let targets: Vec<u64> = running.iter().copied().chain([leader.id]).collect();
         let mut reached = self.group.reached_by(id, &targets).await?;
-        if voting_leader.is_some_and(|leader| !reached.contains(&leader)) {
+        if !reached.contains(&leader.id) {
             return Some(Connectivity::CutToLeader);
         }
 
@@ -215,7 +213,7 @@ pub(crate) async fn successors(group: &Group, to: Option<&str>) -> Result<Vec<St
     Ok(best.map(|(member, _)| member.endpoint.clone()).collect())
 }
 
-/// Checks the links between the voters that would result from a change.
+/// Checks the links between the leader and the voters that would result from a change.
 ///
 /// # Errors
 /// Fails if the change is invalid, or one of these links is broken. The removal of a follower may be the remedy for that,

@@ -83,6 +83,7 @@ fn drop_large_packets_to_leader(cluster: &mut Cluster, roles: &Roles) {
 
     expect_unready(cluster, victim, RequiredLinks::Quorum);
     expect_refusal(cluster, leader, (Change::Lead, Some(victim), None));
+    expect_refusal(cluster, leader, (Change::Remove, Some(leader), None));
     expect_success(cluster, roles, (Change::Lead, None, None));
 }
 
