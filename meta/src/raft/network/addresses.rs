@@ -189,7 +189,7 @@ impl RaftNode {
         self.record_member_replies(&answers, &members);
 
         // The leader may have joined while this nameserver was down, and only its reply can reveal a removal.
-        if self.leadership().borrow().leader.is_none() {
+        if !self.has_majority() {
             let replies =
                 answers.values().flatten().filter(|reply| reply.cluster == self.cluster());
             replies.for_each(|reply| self.addresses().hint(&reply.leader));
@@ -207,7 +207,7 @@ impl RaftNode {
         if let Some(endpoint) = replaced_at(&answers, self.dir_uuid()) {
             self.set_replaced(endpoint);
         }
-        if self.leadership().borrow().leader.is_none() && self.is_removed(&answers) {
+        if !self.has_majority() && self.is_removed(&answers) {
             self.set_removed();
         }
 

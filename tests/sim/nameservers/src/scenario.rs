@@ -62,6 +62,8 @@ enum Profile {
     StaleMajority,
     /// A majority of the founders is replaced, and then returns from disk snapshots (O20).
     ReplacedMajority,
+    /// An isolated leader is replaced, and must exit when it returns.
+    ReplacedLeader,
     /// Some links of a follower break, and the operator requests changes.
     BrokenLinks,
     /// All nameservers restart, and the one with the longest log cannot store a vote (O20).
@@ -75,6 +77,7 @@ impl Profile {
         match (seed % 40, seed % 10) {
             (4, _) => Self::LongerLog,
             (24, _) => Self::StalledLeader,
+            (18, _) => Self::ReplacedLeader,
             (19, _) => Self::BrokenLinks,
             (39, _) => Self::ReplacedMajority,
             (_, 0..=4) => Self::Mixed,
@@ -110,7 +113,7 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
     let profile = Profile::of_seed(seed);
     let founders = if random.chance(400) { 5 } else { 3 };
     let spares = match profile {
-        Profile::Membership | Profile::BrokenLinks => 1,
+        Profile::Membership | Profile::BrokenLinks | Profile::ReplacedLeader => 1,
         Profile::ReplacedMajority => founders / 2 + 1,
         _ => 0,
     };
@@ -126,6 +129,7 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
         Profile::Minority => execution.check_stability(),
         Profile::StaleMajority => execution.form_stale_majority(),
         Profile::ReplacedMajority => execution.revive_replaced_majority(),
+        Profile::ReplacedLeader => execution.replace_isolated_leader(leader),
         Profile::BrokenLinks => execution.break_links_of_follower(),
         Profile::LongerLog => execution.restart_with_longer_log(leader),
         Profile::StalledLeader => {}
@@ -354,6 +358,14 @@ impl Execution {
         for host in replaced {
             self.cluster.nameservers[host.0].restore(Image::default());
         }
+    }
+
+    /// The group rejects the calls of a removed member, so this one never learns of a higher term.
+    fn replace_isolated_leader(&mut self, leader: Host) {
+        self.cluster.await_readiness(FORMATION_LIMIT_MS);
+        self.faults.inject(&mut self.cluster, Fault::Isolate, leader, LASTING);
+        self.run_for(SETTLE_MS);
+        self.replace_voter(leader, Host(self.cluster.founders));
     }
 
     fn break_links_of_follower(&mut self) {
