@@ -92,10 +92,8 @@ impl RaftNode {
     /// Returns whether this member is a voter in its local membership.
     #[must_use]
     pub fn is_voter(&self) -> bool {
-        self.member().is_some_and(|member| {
-            self.with_membership(|membership| membership.voter_ids().any(|id| id == member.id))
-                .unwrap_or(false)
-        })
+        let Some(member) = self.member() else { return false };
+        member.membership().voter_ids().any(|id| id == member.id)
     }
 
     /// Reads the active membership, whether or not it is committed.

@@ -216,7 +216,7 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
         let Some(_change) = node.membership_changes.begin() else { continue };
         let Some(voters) = voters else { continue };
 
-        match node.set_voters(voters.clone()).await {
+        match node.change(ChangeMembers::ReplaceAllVoters(voters.clone())).await {
             Ok(()) => tracing::info!(?voters, "the voting nameservers have changed"),
             Err(refusal) => tracing::warn!(%refusal, "failed to change the voters; will retry"),
         }
@@ -346,22 +346,15 @@ impl RaftNode {
                 "another change of the nameservers is in progress: try again".into(),
             ));
         };
-        self.set_voters(voters).await?;
+        self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
 
         // Replacing the voters does not remove a member that was only a learner.
-        let learners = self.with_membership(|membership| {
-            membership.non_write_voter_ids().collect::<BTreeSet<u64>>()
-        });
-        let removed_learners: BTreeSet<u64> =
-            removed.intersection(&learners.unwrap_or_default()).copied().collect();
+        let learners = members.iter().filter(|member| !member.voter).map(|member| member.id);
+        let removed_learners: BTreeSet<u64> = learners.filter(|id| removed.contains(id)).collect();
         if removed_learners.is_empty() {
             return Ok(());
         }
         self.change(ChangeMembers::RemoveNodes(removed_learners)).await
-    }
-
-    async fn set_voters(&self, voters: BTreeSet<u64>) -> Result<(), Refusal> {
-        self.change(ChangeMembers::ReplaceAllVoters(voters)).await
     }
 
     async fn change(&self, change: ChangeMembers<u64, Peer>) -> Result<(), Refusal> {
