@@ -40,10 +40,8 @@ impl RaftNode {
         tablets: &BTreeSet<TabletId>,
     ) -> Vec<(String, BTreeSet<TabletId>)> {
         let replies: Vec<_> = self.ask_peers(tablets, true).collect().await;
-        let reached = replies.into_iter().flatten();
-        reached
-            .map(|(endpoint, reply)| (endpoint, reply.tablets.into_iter().map(TabletId).collect()))
-            .collect()
+        let reached = |reply: pb::ReachReply| reply.tablets.into_iter().map(TabletId).collect();
+        replies.into_iter().flatten().map(|(endpoint, reply)| (endpoint, reached(reply))).collect()
     }
 
     /// Sends a `Reach` request to each other nameserver. Yields the address and the reply of those that respond.
