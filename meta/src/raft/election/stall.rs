@@ -12,6 +12,7 @@
 //!   grant openraft's lease, so nothing may use lease reads.
 //! * A follower that waits for its own disk resets its timer. It could not store a vote, and may be the cause of the stall.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -83,6 +84,14 @@ impl RaftNode {
     /// abstention is short, because this may be the only electable member.
     pub(super) fn leave_election_to_others(&self) {
         self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
+    }
+
+    /// Abstains once more if this nameserver has stalled before. Two faulty members could otherwise take turns for ever.
+    pub(in crate::raft) fn record_stalled_leader(&self) {
+        if self.has_stalled.swap(false, Ordering::Relaxed) {
+            // The others wait one election timeout longer, because they have seen the longer log of a faulty member.
+            self.abstain_for(ms(4 * self.config().raft.longest_election_timeout_ms()));
+        }
     }
 
     pub(super) fn abstains(&self) -> bool {

@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -226,6 +227,7 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
             if node.leadership().borrow().here {
                 node.witnesses().evidence.lock().leader_seen = true;
                 if node.log().commit_progress().is_stalled(node.channels()) {
+                    node.has_stalled.store(true, Ordering::Relaxed);
                     node.leave_election_to_others();
                 }
             }

@@ -68,7 +68,7 @@ enum Profile {
     BrokenLinks,
     /// All nameservers restart, and the one with the longest log cannot store a vote (O20).
     LongerLog,
-    /// The entries of a distant leader are lost, while its votes and heartbeats arrive (O23).
+    /// The entries of a minority with the leader are lost, while its votes and heartbeats are the first to arrive (O23).
     StalledLeader,
 }
 
@@ -138,7 +138,10 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
     let lasting_faults = match profile {
         Profile::Mixed | Profile::Minority => execution.pick_lasting_faults(),
         Profile::LongerLog => vec![(leader, Fault::HungDisk)],
-        Profile::StalledLeader => vec![(leader, Fault::DropLargePackets)],
+        Profile::StalledLeader => {
+            let minority = (0..founders / 2).map(|offset| Host((leader.0 + offset) % founders));
+            minority.map(|host| (host, Fault::DropLargePackets)).collect()
+        }
         _ => Vec::new(),
     };
     execution.check_liveness(&lasting_faults);
