@@ -86,9 +86,9 @@ impl RaftNode {
         self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
     }
 
-    /// Abstains once more if this nameserver has stalled before. Two faulty members could otherwise take turns for ever.
+    /// Abstains once more if this nameserver has failed as the leader. Two faulty members could otherwise take turns.
     pub(in crate::raft) fn record_stalled_leader(&self) {
-        if self.has_stalled.swap(false, Ordering::Relaxed) {
+        if self.has_failed_as_leader.swap(false, Ordering::Relaxed) {
             // The others wait one election timeout longer, because they have seen the longer log of a faulty member.
             self.abstain_for(ms(4 * self.config().raft.longest_election_timeout_ms()));
         }

@@ -227,7 +227,7 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
             if node.leadership().borrow().here {
                 node.witnesses().evidence.lock().leader_seen = true;
                 if node.log().commit_progress().is_stalled(node.channels()) {
-                    node.has_stalled.store(true, Ordering::Relaxed);
+                    node.has_failed_as_leader.store(true, Ordering::Relaxed);
                     node.leave_election_to_others();
                 }
             }
