@@ -3,7 +3,7 @@
 //! and whether an operator's change is safe.
 //!
 //! **Invariants**
-//! * A voter that the leader does not reach either is down, and does not count against another member's links.
+//! * A voter that the leader does not reach counts as down, so the other members need not reach it.
 //! * A check that gets no answer finds nothing, because versions before level 6 cannot answer it. Other checks report a
 //!   member that is silent.
 
@@ -19,7 +19,7 @@ use crate::raft::membership::voters::{MemberStatus, MembershipChange, voters_aft
 /// A link counts as broken only after this many probes, because a member may start, stop or pause during one.
 const ATTEMPTS: usize = 3;
 
-/// What the probes have found out about the links of one follower.
+/// The state of one follower's links, according to the probes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Connectivity {
     Complete,
@@ -172,9 +172,9 @@ impl<'a> Electorate<'a> {
 /// The links that must work for a nameserver to be ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequiredLinks {
-    /// Those with the leader, and those that it needs to replace the leader.
+    /// The links to and from the leader, and the links that the nameserver needs to be elected without the leader.
     Quorum,
-    /// Those to all running voters.
+    /// The link from the leader, and the links to all running voters.
     All,
 }
 

@@ -99,7 +99,7 @@ pub struct RaftNode {
     witnesses: Witnesses,
     /// This nameserver does not stand for election before this time.
     pub(super) abstains_until: Mutex<Instant>,
-    /// Whether this nameserver has stalled or missed tablets as the leader, and has not seen another leader stall since.
+    /// Whether this nameserver has stalled as the leader or reached too few tablets. The next stalled leader resets it.
     pub(crate) has_failed_as_leader: AtomicBool,
     /// Set once this nameserver is a member and openraft has started.
     member: SetOnce<RunningMember>,

@@ -9,7 +9,7 @@
 //!   that the candidate lacks.
 //! * Until it hears from a leader, a restarted nameserver waits for the other nameservers and for one tablet. It waits
 //!   at most [`PEER_WAIT_TIMEOUT`], or [`TABLET_WAIT_TIMEOUT`] if some nameserver does not respond. Until
-//!   the latter, only the longest log can be elected.
+//!   [`TABLET_WAIT_TIMEOUT`], only the longest log can be elected.
 //! * Reports from tablets count only until a leader is heard. After that the leader reports what is committed, so a
 //!   tablet from an earlier cluster cannot block an election.
 //! * Until it hears from a leader, a restarted voter takes part in no election before it has seeded its term (O21). It
