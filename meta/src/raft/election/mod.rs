@@ -3,11 +3,11 @@
 //! * [`witnesses`]: which nameservers may be elected.
 //! * [`transfer`]: transferring the leadership.
 //! * [`stall`]: replacing a leader that cannot commit.
-//! * [`vote_sync`]: elections with slow disks.
+//! * [`last_sync`]: elections with slow disks.
 
+pub(super) mod last_sync;
 pub(super) mod stall;
 mod transfer;
-pub(super) mod vote_sync;
 pub(super) mod witnesses;
 
 #[cfg(test)]

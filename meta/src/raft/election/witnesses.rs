@@ -309,7 +309,7 @@ impl RaftNode {
             switches.pre_vote(true);
         }
 
-        let must_wait = self.abstains() || self.awaits_election_result();
+        let must_wait = self.abstains() || self.defers_elections();
         let may_stand = may_stand && !must_wait && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);

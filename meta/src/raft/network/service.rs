@@ -109,7 +109,7 @@ impl Raft for Service {
         let (member, vote) = self.check_vote_request(request.get_ref())?;
         let reply = match self.node.vote_rejection(&vote) {
             Some(rejection) => rejection,
-            None if self.node.awaits_election_result() => {
+            None if self.node.defers_elections() => {
                 VoteResponse::new(member.metrics().vote, self.node.log().bounds().last, false)
             }
             None => {

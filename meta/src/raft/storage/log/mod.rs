@@ -42,8 +42,8 @@ use super::snapshot::Covered;
 use crate::error::StartError;
 use crate::host::{self, SegmentLog};
 use crate::raft::codec;
+use crate::raft::election::last_sync::LastSync;
 use crate::raft::election::stall::CommitProgress;
-use crate::raft::election::vote_sync::VoteSync;
 use crate::raft::types::{CodecError, Entry, LogId, Vote};
 use tail::Tail;
 
@@ -88,7 +88,7 @@ struct Inner {
     /// A purge that is waiting for the snapshot that covers it.
     pending_purge: Mutex<Option<LogId>>,
     commit_progress: CommitProgress,
-    vote_sync: VoteSync,
+    last_sync: LastSync,
     /// The directory lock, which is dropped after the log.
     _keep: Arc<dyn Any + Send + Sync>,
 }
@@ -174,7 +174,7 @@ impl LogStore {
                 covered,
                 pending_purge: Mutex::new(None),
                 commit_progress: CommitProgress::default(),
-                vote_sync: VoteSync::default(),
+                last_sync: LastSync::default(),
                 _keep: keep,
             }),
         };
@@ -191,8 +191,8 @@ impl LogStore {
     }
 
     /// Returns the record of how long the last vote took to sync.
-    pub(in crate::raft) fn vote_sync(&self) -> &VoteSync {
-        &self.inner.vote_sync
+    pub(in crate::raft) fn last_sync(&self) -> &LastSync {
+        &self.inner.last_sync
     }
 
     /// Marks the stored vote as uncommitted, so that a restarted process neither resumes its earlier leadership nor

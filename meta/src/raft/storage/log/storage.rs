@@ -67,7 +67,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.write(Kind::Vote, 0, vote.leader_id.term, &body)?;
         self.inner.log.set_checkpoint(checkpoint);
         self.commit_progress().reset();
-        self.vote_sync().measure(self.synced()).await
+        self.last_sync().measure(self.synced()).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -22,7 +22,7 @@ const AWAITED_SYNCS: u32 = 2;
 
 /// The sync of the last vote.
 #[derive(Default)]
-pub(in crate::raft) struct VoteSync(Mutex<Phase>);
+pub(in crate::raft) struct LastSync(Mutex<Phase>);
 
 #[derive(Default)]
 enum Phase {
@@ -35,7 +35,7 @@ enum Phase {
     },
 }
 
-impl VoteSync {
+impl LastSync {
     /// Awaits the sync of a vote.
     pub(in crate::raft) async fn measure<T>(&self, sync: impl Future<Output = T>) -> T {
         let started_at = Instant::now();
@@ -48,9 +48,9 @@ impl VoteSync {
 
 impl RaftNode {
     /// Returns whether this nameserver must neither start another election yet, nor grant a pre-vote for one.
-    pub(in crate::raft) fn awaits_election_result(&self) -> bool {
+    pub(in crate::raft) fn defers_elections(&self) -> bool {
         let election_timeout = ms(self.config().raft.longest_election_timeout_ms());
-        match *self.log().vote_sync().0.lock() {
+        match *self.log().last_sync().0.lock() {
             _ if host::makes(Mistake::NoVoteDelay) => false,
             Phase::NoVote => false,
             Phase::Running => true,
