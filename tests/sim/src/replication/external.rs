@@ -105,6 +105,8 @@ impl Tablets {
         let make_core = make_core::<replication::NoMutations>;
         let mut world = World::empty(seed, PROFILE, make_core, logic, traced);
 
+        // The network's jitter could keep a follower out of the in-sync set before the test has begun (R7c).
+        world.context.healed = true;
         world.external_events = Some(Vec::new());
         for (machine, endpoint) in world.machines.iter_mut().zip(endpoints) {
             machine.endpoint = endpoint;
@@ -128,6 +130,7 @@ impl Tablets {
         if !has_faults {
             self.world.context.profile.faults = &[];
         }
+        self.world.context.healed = false;
         self.world.start_clients_and_faults();
     }
 
