@@ -22,6 +22,8 @@ use crate::oracle::{Violation, report};
 
 /// The time after which a client of the workload tries another nameserver.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A nameserver has ended a transfer of the leadership by this time, including its probes of the links.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of a client that waits for the nameserver's own answer.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_PAUSE_MS: u64 = 400;
@@ -136,7 +138,8 @@ impl Client {
     pub async fn change_members(mut self, change: Change, member: Host, instead_of: Option<Host>) {
         let host = self.random_host();
         let request = self.change_members_at(host, change, Some(member), instead_of);
-        let _ = timeout(ATTEMPT_TIMEOUT, request).await; // the oracles hold whatever the outcome is
+        let limit = if change == Change::Lead { TRANSFER_TIMEOUT } else { ATTEMPT_TIMEOUT };
+        let _ = timeout(limit, request).await; // the oracles hold whatever the outcome is
     }
 
     /// Requests a change of the members at one nameserver, and waits for its answer.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use stela_proto::nameserver::change_members_request::Change;
 use stela_sim::replication::external::TABLETS;
+use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;
 use crate::disk::{Image, Speed};
@@ -109,6 +110,8 @@ pub struct Faults {
     repairs: Vec<(u64, Repair)>,
     images: BTreeMap<Host, Image>,
     damaged: Option<(Host, Damage)>,
+    /// The operator's requests to transfer the leadership.
+    transfers: Vec<JoinHandle<()>>,
     /// How often each fault has taken effect.
     pub counts: BTreeMap<Fault, u64>,
 }
@@ -122,6 +125,11 @@ impl Faults {
     /// Returns the time that an operation takes on the slowest healthy disk.
     pub fn longest_sync_ms(&self) -> u64 {
         self.base_sync_ms.values().copied().max().unwrap_or(0)
+    }
+
+    /// Returns whether the operator still waits for a transfer of the leadership.
+    pub fn has_pending_transfer(&self) -> bool {
+        !self.transfers.iter().all(JoinHandle::is_finished)
     }
 
     /// Ends the faults that are due.
@@ -211,8 +219,9 @@ impl Faults {
                 self.images.insert(victim, cluster.nameservers[victim.0].disk().image());
             }
             Fault::ExchangeAddresses => exchange_addresses(cluster, victim, end),
-            Fault::ChangeMembers | Fault::TransferLeadership => {
-                request_change(cluster, fault, victim);
+            Fault::ChangeMembers => drop(request_change(cluster, fault, victim)),
+            Fault::TransferLeadership => {
+                self.transfers.push(request_change(cluster, fault, victim))
             }
             _ => {
                 let routes = impair_routes(cluster, fault, victim);
@@ -317,7 +326,7 @@ fn exchange_addresses(cluster: &mut Cluster, victim: Host, restart_at: u64) {
 }
 
 /// Lets the operator request a change that concerns `member`. The operator keeps at least three voters.
-fn request_change(cluster: &mut Cluster, fault: Fault, member: Host) {
+fn request_change(cluster: &mut Cluster, fault: Fault, member: Host) -> JoinHandle<()> {
     let voters = cluster.most_advanced().map_or(0, |group| group.voters().len());
     let other = Host(cluster.random.index(cluster.nameservers.len()));
     let (change, instead_of) = match cluster.random.below(3) {
@@ -333,7 +342,7 @@ fn request_change(cluster: &mut Cluster, fault: Fault, member: Host) {
     let member = learner.filter(|_| is_promotion).unwrap_or(member);
 
     let client = cluster.new_client();
-    cluster.clients.spawn(client.change_members(change, member, instead_of));
+    cluster.clients.spawn(client.change_members(change, member, instead_of))
 }
 
 /// Returns whether all other nameservers have synced the last vote and the last entry of this one.

@@ -254,6 +254,11 @@ impl Execution {
         }
         self.inject_random_faults(&faults, &hosts);
 
+        // Healing does not end a transfer, which could depose the healed leader seconds later.
+        while self.faults.has_pending_transfer() {
+            self.run_for(STEP_MS);
+        }
+
         // Harmless trouble just before the last failure must not slow down the recovery from it.
         if self.cluster.random.chance(200) {
             self.faults.inject(&mut self.cluster, Fault::Overload, hosts[0], SETTLE_MS);
