@@ -47,7 +47,7 @@ pub enum Mistake {
     NoStallTimeout,
     /// A leader that has stalled or stepped down stands in the next election (O23).
     NoAbstention,
-    /// A member joins the next election immediately after the slow sync of its vote (O17).
+    /// A member joins the next election during or immediately after a slow sync (O17).
     NoVoteDelay,
     /// A reply counts only if it arrives within one heartbeat interval.
     ShortAppendDeadline,

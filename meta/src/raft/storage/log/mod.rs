@@ -190,7 +190,7 @@ impl LogStore {
         &self.inner.commit_progress
     }
 
-    /// Returns the record of how long the last vote took to sync.
+    /// Returns the record of how long the last sync took.
     pub(in crate::raft) fn last_sync(&self) -> &LastSync {
         &self.inner.last_sync
     }

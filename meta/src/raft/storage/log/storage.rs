@@ -97,7 +97,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
         // Heartbeats and replication continue during the sync.
         let synced = self.synced();
-        tokio::spawn(async move { callback.io_completed(synced.await) });
+        let log = self.clone();
+        tokio::spawn(async move { callback.io_completed(log.last_sync().measure(synced).await) });
         Ok(())
     }
 
