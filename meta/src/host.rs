@@ -45,8 +45,8 @@ pub enum Mistake {
     LeaderWithoutQuorum,
     /// A leader keeps its role while a quorum answers its heartbeats, although its entries do not commit (O23).
     NoStallTimeout,
-    /// A leader that has stalled or stepped down stands in the next election (O23).
-    NoAbstention,
+    /// A member whose large packets are lost is elected as easily as the others (O23).
+    NoVotePadding,
     /// A member joins the next election during or immediately after a slow sync (O17).
     NoVoteDelay,
     /// A reply counts only if it arrives within one heartbeat interval.

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -83,7 +82,6 @@ pub(super) async fn run(control: Arc<Control>) {
         );
         // The transfer must outlive this task, which ends with the controller role.
         let group = control.group.clone();
-        group.has_failed_as_leader.store(true, Ordering::Relaxed);
         let transfer = tokio::spawn(async move {
             let successors: Vec<&str> = successors.iter().map(String::as_str).collect();
             group.hand_over_because(&successors, "it reached fewer tablets").await

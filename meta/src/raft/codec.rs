@@ -243,6 +243,7 @@ pub fn vote_request(from: pb::Identity, request: &VoteRequest) -> pb::VoteReques
         vote: Some(vote(&request.vote)),
         last: request.last_log_id.as_ref().map(log_id),
         transfer_from: request.leadership_transfer_from.as_ref().map(vote),
+        padding: Bytes::new(),
     }
 }
 

@@ -99,8 +99,6 @@ pub struct RaftNode {
     witnesses: Witnesses,
     /// This nameserver does not stand for election before this time.
     pub(super) abstains_until: Mutex<Instant>,
-    /// Whether this nameserver has stalled as the leader or reached too few tablets. The next stalled leader resets it.
-    pub(crate) has_failed_as_leader: AtomicBool,
     /// Set once this nameserver is a member and openraft has started.
     member: SetOnce<RunningMember>,
     /// The leader of the group, as far as this nameserver knows.
@@ -194,7 +192,6 @@ impl RaftNode {
             diverged_leader: SetOnce::new(),
             witnesses: Witnesses::new(),
             abstains_until: Mutex::new(Instant::now()),
-            has_failed_as_leader: AtomicBool::new(false),
             member: SetOnce::new(),
             leadership: watch::Sender::default(),
             waiting: watch::Sender::default(),

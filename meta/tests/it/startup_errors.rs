@@ -144,7 +144,7 @@ fn peer_with_wrong_identity_or_malformed_request_is_rejected() {
     let term = nodes.node(0).leadership().term;
     let request_vote = |from: Option<pb::Identity>, node: u64| {
         let vote = Some(pb::Vote { term: term + 50, node, committed: false });
-        let request = pb::VoteRequest { transfer_from: None, from, vote, last: None };
+        let request = pb::VoteRequest { from, vote, ..Default::default() };
         nodes.node(0).run(async {
             let mut client = RaftClient::connect(format!("http://{endpoint}")).await.unwrap();
             client.vote(request).await.map(|reply| reply.into_inner().granted).map_err(|e| e.code())

@@ -12,7 +12,6 @@
 //!   grant openraft's lease, so nothing may use lease reads.
 //! * A follower that waits for its own disk resets its timer. It could not store a vote, and may be the cause of the stall.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -72,30 +71,6 @@ impl RaftNode {
         self.supports_pre_vote()
             && self.time_without_quorum().is_some_and(|time| time >= timeout)
             && !host::makes(Mistake::LeaderWithoutQuorum)
-    }
-
-    /// Keeps this nameserver from standing for election for at least `duration`.
-    pub(crate) fn abstain_for(&self, duration: Duration) {
-        let mut until = self.abstains_until.lock();
-        *until = (*until).max(Instant::now() + duration);
-    }
-
-    /// Lets others win the election after this leader has stalled or stepped down, although its log is the longest. The
-    /// abstention is short, because this may be the only electable member.
-    pub(super) fn leave_election_to_others(&self) {
-        self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
-    }
-
-    /// Abstains once more if this nameserver has failed as the leader. Two faulty members could otherwise take turns.
-    pub(in crate::raft) fn record_stalled_leader(&self) {
-        if self.has_failed_as_leader.swap(false, Ordering::Relaxed) {
-            // The others wait one election timeout longer, because they have seen the longer log of a faulty member.
-            self.abstain_for(ms(4 * self.config().raft.longest_election_timeout_ms()));
-        }
-    }
-
-    pub(super) fn abstains(&self) -> bool {
-        Instant::now() < *self.abstains_until.lock() && !host::makes(Mistake::NoAbstention)
     }
 
     /// Returns whether this follower can acknowledge a stalled heartbeat without passing it to openraft.

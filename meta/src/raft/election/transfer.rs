@@ -50,7 +50,7 @@ impl RaftNode {
         let catch_up_timeout = self.channels().scale_timeout(CATCH_UP_TIMEOUT);
         let stopped = timeout(catch_up_timeout, self.stop_leading(member, identity.to)).await;
         stopped.ok().flatten().ok_or_else(too_slow)?;
-        self.leave_election_to_others();
+        self.abstain_for(ms(2 * self.config().raft.longest_election_timeout_ms()));
 
         let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Control)?;
@@ -140,6 +140,12 @@ impl RaftNode {
         };
         member.raft.metrics().wait_until(has_entire_log).await.ok()?;
         member.raft.trigger().transfer_leader(successor).await.ok()
+    }
+
+    /// Keeps this nameserver from standing for election for at least `duration`.
+    pub(crate) fn abstain_for(&self, duration: Duration) {
+        let mut until = self.abstains_until.lock();
+        *until = (*until).max(Instant::now() + duration);
     }
 
     /// Returns the reason of the transfer that has just made this nameserver the leader, if there was one.

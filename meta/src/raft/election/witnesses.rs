@@ -17,7 +17,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -226,10 +225,6 @@ pub(in crate::raft) async fn run(node: Weak<RaftNode>) {
             }
             if node.leadership().borrow().here {
                 node.witnesses().evidence.lock().leader_seen = true;
-                if node.log().commit_progress().is_stalled(node.channels()) {
-                    node.has_failed_as_leader.store(true, Ordering::Relaxed);
-                    node.leave_election_to_others();
-                }
             }
 
             // A lagging voter seeds its term too, because doing so on a candidate's request would fail that election.
@@ -309,7 +304,8 @@ impl RaftNode {
             switches.pre_vote(true);
         }
 
-        let must_wait = self.abstains() || self.defers_elections();
+        let abstains = tokio::time::Instant::now() < *self.abstains_until.lock();
+        let must_wait = abstains || self.defers_elections();
         let may_stand = may_stand && !must_wait && !host::makes(Mistake::AdaptiveTimeout);
         if switches.is_elect_enabled() != may_stand {
             switches.elect(may_stand);

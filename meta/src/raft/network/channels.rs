@@ -11,6 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use stela_client::secure::{self, Channel};
 use stela_common::credential_problems::CredentialProblems;
@@ -23,6 +24,8 @@ use crate::config::RaftConfig;
 
 /// The maximum size of a message between nameservers.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
+/// Makes a request fail on a link that drops large packets. It exceeds a jumbo frame, as entries may.
+pub(super) const PADDING: Bytes = Bytes::from_static(&[0; 10_000]);
 /// The connect timeout on a local network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,7 +36,7 @@ const BULK_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
-    /// Entries, votes and control messages.
+    /// Entries, control messages and vote requests without padding.
     Control,
     /// The leader's heartbeats.
     Heartbeats,
@@ -41,7 +44,7 @@ pub enum Lane {
     Bulk,
     /// Client requests that are forwarded to the leader.
     Requests,
-    /// Probes of the links. A lost probe blocks its connection.
+    /// Probes and vote requests with [`PADDING`], which block their connection if they are lost.
     Probes,
 }
 

@@ -20,6 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::stream::{self, Stream, StreamExt as _};
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -35,7 +36,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Response, Status};
 
 use self::addresses::Addresses;
-use self::channels::{Channels, Lane};
+use self::channels::{Channels, Lane, PADDING};
 use super::codec;
 use super::error::ReadError;
 use super::membership::levels::{LevelReport, PeerLevels};
@@ -50,6 +51,8 @@ use crate::host::{self, Mistake};
 
 /// The timeout of every call other than a snapshot transfer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A vote request is repeated without padding after this time, which lets the members with working links win first.
+const PADDED_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before retrying an unreachable member.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 /// A snapshot transfer is aborted if the receiver accepts no data for this long.
@@ -136,9 +139,44 @@ impl PeerClient {
         self.network.sender.to(self.target, &self.peer.dir_uuid)
     }
 
-    fn client(&self) -> Result<RaftClient<Channel>, RpcError> {
+    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
         let endpoint = self.network.addresses.endpoint_of(&self.peer);
-        self.network.channels.client(&endpoint, self.lane).map_err(to_rpc_error)
+        self.network.channels.client(&endpoint, lane).map_err(to_rpc_error)
+    }
+
+    /// Requests a vote or a pre-vote with padding, because a leader whose large packets are lost cannot commit (O23).
+    async fn campaign(
+        &self,
+        rpc: VoteRequest,
+        is_pre_vote: bool,
+    ) -> Result<VoteResponse, RpcError> {
+        let supports_pre_vote = self.network.level() >= PRE_VOTE_LEVEL;
+        let send = |lane, padding| {
+            let mut message = codec::vote_request(self.identity(), &rpc);
+            message.transfer_from = message.transfer_from.filter(|_| supports_pre_vote);
+            message.padding = padding;
+            async move {
+                let mut client = self.client(lane)?;
+                if !is_pre_vote {
+                    return reply_to(client.vote(message)).await;
+                }
+
+                // openraft would pause for 1 s after it has seen a longer log, even that of a member that cannot win.
+                let reply = reply_to(client.pre_vote(message)).await?;
+                Ok(pb::VoteReply { last: None, ..reply })
+            }
+        };
+
+        let reply = if !supports_pre_vote || host::makes(Mistake::NoVotePadding) {
+            send(self.lane, Bytes::new()).await
+        } else {
+            let padding_timeout = sleep(self.network.channels.scale_timeout(PADDED_VOTE_TIMEOUT));
+            tokio::select! {
+                Ok(reply) = send(Lane::Probes, PADDING) => Ok(reply),
+                reply = padding_timeout.then(|()| send(self.lane, Bytes::new())) => reply,
+            }
+        };
+        codec::decode_vote_reply(&reply?).map_err(to_rpc_error)
     }
 }
 
@@ -175,26 +213,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         message.stalled = rpc.entries.is_empty()
             && self.network.node.upgrade().is_some_and(|node| node.is_stalled());
 
-        let reply = reply_to(self.client()?.append_entries(message)).await?;
+        let reply = reply_to(self.client(self.lane)?.append_entries(message)).await?;
         let report = LevelReport { known: Level::of_message(reply.level), holds: reply.holds };
         self.network.levels.record(self.target, report);
         codec::decode_append_reply(&reply, &rpc).map_err(to_rpc_error)
     }
 
     async fn vote(&mut self, rpc: VoteRequest, _: RPCOption) -> Result<VoteResponse, RpcError> {
-        let mut message = codec::vote_request(self.identity(), &rpc);
-        if self.network.level() < PRE_VOTE_LEVEL {
-            message.transfer_from = None;
-        }
-
-        let reply = reply_to(self.client()?.vote(message)).await?;
-        codec::decode_vote_reply(&reply).map_err(to_rpc_error)
+        self.campaign(rpc, false).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, _: RPCOption) -> Result<VoteResponse, RpcError> {
-        let message = codec::vote_request(self.identity(), &rpc);
-        let reply = reply_to(self.client()?.pre_vote(message)).await?;
-        codec::decode_vote_reply(&reply).map_err(to_rpc_error)
+        self.campaign(rpc, true).await
     }
 
     async fn full_snapshot(
@@ -204,7 +234,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut client = self.client()?;
+        let mut client = self.client(self.lane)?;
         let head = pb::SnapshotChunk {
             from: Some(self.identity()),
             vote: Some(codec::vote(&vote)),

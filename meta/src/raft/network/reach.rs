@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{self, FuturesUnordered, Stream};
@@ -13,7 +12,7 @@ use stela_common::clock::ms;
 use stela_proto::raft as pb;
 use stela_types::ids::{Incarnation, TabletId};
 
-use super::channels::Lane;
+use super::channels::{Lane, PADDING};
 use crate::probe::responder;
 use crate::raft::node::RaftNode;
 
@@ -23,8 +22,6 @@ const REACH_TIMEOUT: Duration = Duration::from_millis(1000);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// The maximum number of concurrent probes.
 const MAX_CONCURRENT_PROBES: usize = 256;
-/// The padding of a member's probe. It exceeds a jumbo frame, as entries may.
-static PADDING: [u8; 10_000] = [0; _];
 
 impl RaftNode {
     /// Returns whether the first other nameserver to respond can reach any of these tablets, or `None` if none responds
@@ -79,8 +76,7 @@ impl RaftNode {
 
         // A link that is slower than this cannot keep a leader's lease alive (O2).
         let timeout = ms(2 * self.config().raft.deadline_ms());
-        let probe =
-            pb::ReachRequest { padding: Bytes::from_static(&PADDING), ..Default::default() };
+        let probe = pb::ReachRequest { padding: PADDING, ..Default::default() };
         let send = |peer| self.send_reach(peer, Lane::Probes, probe.clone(), timeout);
         let replies = join_all(peers.iter().cloned().map(send)).await;
         peers.iter().zip(replies).filter_map(|((_, from), reply)| reply.map(|_| from.to)).collect()

@@ -68,7 +68,6 @@ impl Raft for Service {
         let append = codec::decode_append(request, sender)?;
         self.node.check_entries(&append)?;
         if is_stalled && self.node.can_acknowledge(&append) {
-            self.node.record_stalled_leader();
             let reply = codec::append_reply(&Ok(append.prev_log_id), self.node.level_report());
             return Ok(Response::new(reply));
         }

@@ -40,7 +40,7 @@ const MISTAKES: &[(&str, Mistake)] = &[
     ("no-pre-vote", Mistake::NoPreVote),
     ("leader-without-quorum", Mistake::LeaderWithoutQuorum),
     ("no-stall-timeout", Mistake::NoStallTimeout),
-    ("no-abstention", Mistake::NoAbstention),
+    ("no-vote-padding", Mistake::NoVotePadding),
     ("no-vote-delay", Mistake::NoVoteDelay),
     ("short-append-deadline", Mistake::ShortAppendDeadline),
     ("adaptive-timeout", Mistake::AdaptiveTimeout),

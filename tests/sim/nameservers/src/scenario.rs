@@ -91,7 +91,7 @@ impl Profile {
 /// Returns whether a seed is worth running in search of a mistake. Some mistakes hardly ever show in other profiles.
 pub fn may_detect(seed: u64, mistake: Mistake) -> bool {
     match mistake {
-        Mistake::NoAbstention => Profile::of_seed(seed) == Profile::StalledLeader,
+        Mistake::NoVotePadding => Profile::of_seed(seed) == Profile::StalledLeader,
         Mistake::NoLinkChecks => Profile::of_seed(seed) == Profile::BrokenLinks,
         _ => true,
     }
