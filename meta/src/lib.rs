@@ -6,7 +6,7 @@
 //! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`diagnosis`]: the
 //!    interface to `stela doctor`. [`config`]: settings. [`identity`]: the identity of the data directory. [`probe`]:
 //!    the handshake with a tablet's port. [`host`]: what a simulation replaces. `disk_probe`: the test write of a
-//!    readiness check.
+//!    readiness check. `padding`: the bytes that make a request large.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
 //!    openraft or sled. [`group`]: the interface of the Raft group for the layers above. `connectivity`: the probes
 //!    of the links. [`readiness`]: whether the group can rely on this member.
@@ -35,6 +35,7 @@ pub mod http;
 pub mod identity;
 pub mod initial_access;
 mod metrics;
+mod padding;
 mod preload;
 pub mod probe;
 pub mod raft;

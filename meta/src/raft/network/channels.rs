@@ -11,7 +11,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use stela_client::secure::{self, Channel};
 use stela_common::credential_problems::CredentialProblems;
@@ -24,8 +23,6 @@ use crate::config::RaftConfig;
 
 /// The maximum size of a message between nameservers.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// Makes a request fail on a link that drops large packets. It exceeds a jumbo frame, as entries may.
-pub(super) const PADDING: Bytes = Bytes::from_static(&[0; 10_000]);
 /// The connect timeout on a local network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,7 +41,7 @@ pub enum Lane {
     Bulk,
     /// Client requests that are forwarded to the leader.
     Requests,
-    /// Probes and vote requests with [`PADDING`], which block their connection if they are lost.
+    /// Probes and vote requests with padding, which block their connection if they are lost.
     Probes,
 }
 

@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Response, Status};
 
 use self::addresses::Addresses;
-use self::channels::{Channels, Lane, PADDING};
+use self::channels::{Channels, Lane};
 use super::codec;
 use super::error::ReadError;
 use super::membership::levels::{LevelReport, PeerLevels};
@@ -48,6 +48,7 @@ use super::types::{
 };
 use crate::config::RaftConfig;
 use crate::host::{self, Mistake};
+use crate::padding::padding;
 
 /// The timeout of every call other than a snapshot transfer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -172,7 +173,7 @@ impl PeerClient {
         } else {
             let padding_timeout = sleep(self.network.channels.scale_timeout(PADDED_VOTE_TIMEOUT));
             tokio::select! {
-                Ok(reply) = send(Lane::Probes, PADDING) => Ok(reply),
+                Ok(reply) = send(Lane::Probes, padding()) => Ok(reply),
                 reply = padding_timeout.then(|()| send(self.lane, Bytes::new())) => reply,
             }
         };

@@ -12,7 +12,8 @@ use stela_common::clock::ms;
 use stela_proto::raft as pb;
 use stela_types::ids::{Incarnation, TabletId};
 
-use super::channels::{Lane, PADDING};
+use super::channels::Lane;
+use crate::padding::padding;
 use crate::probe::responder;
 use crate::raft::node::RaftNode;
 
@@ -76,7 +77,7 @@ impl RaftNode {
 
         // A link that is slower than this cannot keep a leader's lease alive (O2).
         let timeout = ms(2 * self.config().raft.deadline_ms());
-        let probe = pb::ReachRequest { padding: PADDING, ..Default::default() };
+        let probe = pb::ReachRequest { padding: padding(), ..Default::default() };
         let send = |peer| self.send_reach(peer, Lane::Probes, probe.clone(), timeout);
         let replies = join_all(peers.iter().cloned().map(send)).await;
         peers.iter().zip(replies).filter_map(|((_, from), reply)| reply.map(|_| from.to)).collect()
