@@ -15,6 +15,8 @@ use stela_proto::tablet::{IdentityReply, IdentityRequest};
 use stela_types::ids::Incarnation;
 use tonic::transport::Endpoint;
 
+use crate::padding::padding;
+
 /// The timeout for connecting to a nearby tablet's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(150);
 const IDENTITY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -39,7 +41,7 @@ pub async fn probe(endpoint: &str, incarnation: Incarnation) -> ProbeResult {
 
 /// Like [`probe`], but also describes the problem with TLS if that has made the probe fail.
 pub async fn diagnose(endpoint: &str, incarnation: Incarnation) -> (ProbeResult, Option<String>) {
-    match identify(endpoint).await {
+    match identify(endpoint, IdentityRequest::default()).await {
         Ok(reply) if reply.incarnation == incarnation.0 => (ProbeResult::Alive, None),
         Ok(_) | Err(NoResponse::Refused) => (ProbeResult::Gone, None),
         Err(NoResponse::Other(problem)) => (ProbeResult::Inconclusive, problem),
@@ -53,7 +55,7 @@ enum NoResponse {
     Other(Option<String>),
 }
 
-async fn identify(endpoint: &str) -> Result<IdentityReply, NoResponse> {
+async fn identify(endpoint: &str, request: IdentityRequest) -> Result<IdentityReply, NoResponse> {
     match secure::timeout(endpoint, CONNECT_TIMEOUT, secure::check_port(endpoint)).await {
         Ok(Ok(())) => {}
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::ConnectionRefused => {
@@ -63,13 +65,19 @@ async fn identify(endpoint: &str) -> Result<IdentityReply, NoResponse> {
     }
 
     // The port is open, but another process may have taken it over.
-    let reply = secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_identity(endpoint)).await;
+    let reply =
+        secure::timeout(endpoint, IDENTITY_TIMEOUT, fetch_identity(endpoint, request)).await;
     reply.unwrap_or(Err(None)).map_err(NoResponse::Other)
 }
 
 /// Returns the identity of the tablet that responds at `endpoint`, if there is one.
 pub async fn responder(endpoint: &str) -> Option<IdentityReply> {
-    identify(endpoint).await.ok()
+    identify(endpoint, IdentityRequest::default()).await.ok()
+}
+
+/// Like [`responder`], but only if the tablet also receives large packets, which it needs for its metadata.
+pub(crate) async fn padded_responder(endpoint: &str) -> Option<IdentityReply> {
+    identify(endpoint, IdentityRequest { padding: padding() }).await.ok()
 }
 
 /// Deduplicates concurrent probes, because every partition of a lost tablet triggers one.
@@ -95,14 +103,15 @@ impl ProbeCache {
 }
 
 /// Asks a tablet for its identity. The error describes the problem with TLS, if that is the cause.
-async fn fetch_identity(endpoint: &str) -> Result<IdentityReply, Option<String>> {
+async fn fetch_identity(
+    endpoint: &str,
+    request: IdentityRequest,
+) -> Result<IdentityReply, Option<String>> {
     let address =
         Endpoint::from_shared(format!("http://{endpoint}")).map_err(|_| None::<String>)?;
     let channel = secure::connect(&address).await.map_err(|error| tls_problem(&error))?;
-    let reply = TabletClient::new(channel)
-        .identity(IdentityRequest {})
-        .await
-        .map_err(|error| tls_problem(&error))?;
+    let reply =
+        TabletClient::new(channel).identity(request).await.map_err(|error| tls_problem(&error))?;
     Ok(reply.into_inner())
 }
 

@@ -189,7 +189,7 @@ async fn connect_when_reachable(
     let mut tablet = connect(endpoint)?;
     let started = Instant::now();
 
-    while let Err(status) = tablet.identity(IdentityRequest {}).await
+    while let Err(status) = tablet.identity(IdentityRequest::default()).await
         && status.code() == tonic::Code::Unavailable
     {
         if started.elapsed() > timeout {

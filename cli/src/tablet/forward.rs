@@ -41,7 +41,7 @@ pub(super) async fn changerole(session: &Session, args: &[&str]) -> Answer {
 /// Connects to the nameservers of the tablet's cluster. Also returns the endpoint under which they know the tablet.
 async fn nameservers(session: &Session) -> Result<(Admin, String)> {
     let mut tablet = session.connect().await?;
-    let identity = tablet.identity(pb::IdentityRequest {}).await;
+    let identity = tablet.identity(pb::IdentityRequest::default()).await;
     let identity = identity.map_err(|e| anyhow!("{}", e.message()))?.into_inner();
 
     let options = Options {

@@ -93,7 +93,10 @@ async fn grpc_status(endpoint: &str) -> Option<u16> {
             .cluster(nameserver::ClusterRequest {})
             .await
             .map(drop),
-        TabletClient::new(channel.clone()).identity(tablet::IdentityRequest {}).await.map(drop),
+        TabletClient::new(channel.clone())
+            .identity(tablet::IdentityRequest::default())
+            .await
+            .map(drop),
         RaftClient::new(channel).introduce(raft::IntroduceRequest::default()).await.map(drop),
     ];
     let statuses = outcomes.map(|outcome| match outcome {

@@ -348,7 +348,7 @@ impl TabletConnection {
         // Send no call until the tablet has identified itself, because the process may hang or belong to another
         // cluster.
         let identity = self
-            .with_handshake_timeout("identity", client.identity(IdentityRequest {}))
+            .with_handshake_timeout("identity", client.identity(IdentityRequest::default()))
             .await?
             .into_inner();
         let reported = identity.cluster;

@@ -200,7 +200,7 @@ async fn check_peer(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckEr
         // The header asks the server to report as whom it has authenticated this request.
         let caller = MetadataValue::from_static("?");
         let answer = if is_tablet {
-            let mut request = tonic::Request::new(IdentityRequest {});
+            let mut request = tonic::Request::new(IdentityRequest::default());
             request.metadata_mut().insert(CALLER_HEADER, caller);
             TabletClient::new(channel).identity(request).await.map(|reply| reply.metadata().clone())
         } else {

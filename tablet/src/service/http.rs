@@ -70,7 +70,7 @@ async fn load_table(State(service): State<Service>, request: Request) -> Respons
 }
 
 async fn health(State(service): State<Service>) -> Response {
-    let identity = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
+    let identity = service.identity(tonic::Request::new(pb::IdentityRequest::default())).await;
     let identity = identity.map(tonic::Response::into_inner).unwrap_or_default();
 
     ok_response(Map::from_iter([
@@ -97,7 +97,7 @@ async fn readiness_probe(State(service): State<Service>, uri: Uri) -> Response {
         return http::readiness(Err(&problem));
     }
 
-    let identity = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
+    let identity = service.identity(tonic::Request::new(pb::IdentityRequest::default())).await;
     if !identity.is_ok_and(|identity| identity.into_inner().tablet != 0) {
         return http::readiness(Err("the nameservers do not know this tablet yet"));
     }

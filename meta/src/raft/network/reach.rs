@@ -14,7 +14,7 @@ use stela_types::ids::{Incarnation, TabletId};
 
 use super::channels::Lane;
 use crate::padding::padding;
-use crate::probe::responder;
+use crate::probe::padded_responder;
 use crate::raft::node::RaftNode;
 
 /// The timeout of a `Reach` request on a local network.
@@ -110,7 +110,8 @@ impl RaftNode {
 
         let timeout = self.channels().scale_timeout(PROBE_TIMEOUT);
         let probes = targets.into_iter().map(move |(id, endpoint, registered)| async move {
-            let responder = tokio::time::timeout(timeout, responder(&endpoint)).await.ok()??;
+            let responder =
+                tokio::time::timeout(timeout, padded_responder(&endpoint)).await.ok()??;
             Some((id, responder.incarnation == registered.0))
         });
         stream::iter(probes).buffer_unordered(MAX_CONCURRENT_PROBES).filter_map(std::future::ready)

@@ -98,7 +98,8 @@ async fn impersonate_tablet(
     for server in cluster.servers_with_role(Role::Tablet) {
         let endpoint = &cluster.servers[server].endpoint;
         let mut peer_client = TabletClient::new(channel(endpoint, peer).await?);
-        tablets.push((peer_client.identity(IdentityRequest {}).await?.into_inner(), endpoint));
+        tablets
+            .push((peer_client.identity(IdentityRequest::default()).await?.into_inner(), endpoint));
     }
 
     let (sender, _) = &tablets[0];
