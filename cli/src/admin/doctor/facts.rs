@@ -127,6 +127,8 @@ pub(super) struct Facts {
     pub(super) nameservers: Vec<String>,
     /// The members that answer the leader but are not ready, or have a broken link, each with the reason.
     pub(super) unready: BTreeMap<String, String>,
+    /// Whether the leader had uncommitted entries, and no leader has committed any during the readiness checks.
+    pub(super) has_stalled_entry: bool,
     /// Metrics of the same servers from a few seconds earlier.
     pub(super) earlier: Samples,
     /// The metrics of each server by address, or the error from fetching them.
@@ -187,8 +189,13 @@ impl Facts {
         }
 
         // The readiness checks may take seconds, so the metrics are rechecked after them.
+        let awaited_index = facts.uncommitted_index();
+        let started_at = Instant::now();
         facts.unready = find_unready_members(&facts, timeout).await;
+        let waited = started_at.elapsed();
         facts.servers.extend(fetch_metrics(facts.nameservers_to_recheck(), timeout).await);
+        facts.has_stalled_entry =
+            awaited_index.is_some_and(|index| facts.is_stalled_at(index, waited));
 
         match earlier {
             Some(earlier) => facts.earlier = earlier,
@@ -278,17 +285,41 @@ impl Facts {
 
     /// Returns the nameservers whose metrics must be fetched after the survey. Normally these are the members that only
     /// the leader knew. If no leader answered although one was reported, they are the voters that responded, which may
-    /// have noticed its loss since. A stalled leader may have recovered since.
+    /// have noticed its loss since. A stalled leader may have recovered since, and any voter may have applied the
+    /// leader's uncommitted entries.
     fn nameservers_to_recheck(&self) -> Vec<String> {
+        let has_answered =
+            |endpoint: &&String| self.servers.get(*endpoint).is_some_and(Result::is_ok);
+        let answering = self.nameservers.iter().filter(has_answered).cloned();
         if self.leader_error.is_some() && self.has_quorum_witness() {
-            let has_answered =
-                |endpoint: &&String| self.servers.get(*endpoint).is_some_and(Result::is_ok);
-            return self.nameservers.iter().filter(has_answered).cloned().collect();
+            return answering.collect();
         }
 
         let members = self.members.iter().map(|member| member.endpoint.clone());
         let unknown = members.filter(|endpoint| !self.servers.contains_key(endpoint));
-        unknown.chain(self.stalled_leader().cloned()).collect()
+        if self.stalled_leader().is_some() || self.uncommitted_index().is_some() {
+            return unknown.chain(answering).collect();
+        }
+        unknown.collect()
+    }
+
+    /// Returns the index of the leader's first entry that no nameserver has applied.
+    pub(super) fn uncommitted_index(&self) -> Option<f64> {
+        let leader = &self.members.iter().find(|member| member.leader)?.endpoint;
+        let last_index = self.servers.get(leader)?.as_ref().ok()?.get("stela_raft_last_index")?;
+        let applied_index = self.highest_applied_index()?;
+        (applied_index < last_index).then_some(applied_index + 1.0)
+    }
+
+    /// Returns whether no nameserver has applied the entry at `index`, although the doctor has `waited` long enough.
+    pub(super) fn is_stalled_at(&self, index: f64, waited: Duration) -> bool {
+        waited.as_secs_f64() >= MIN_STALL_SECS
+            && self.highest_applied_index().is_some_and(|applied| applied < index)
+    }
+
+    fn highest_applied_index(&self) -> Option<f64> {
+        let servers = self.servers.values().flatten();
+        servers.filter_map(|metrics| metrics.get("stela_raft_applied_index")).reduce(f64::max)
     }
 
     /// Returns a reply, or records that it is missing. A request that an older release lacks does not count as missing.
@@ -363,7 +394,8 @@ impl Facts {
     pub(super) fn stalled_leader(&self) -> Option<&String> {
         let leader = &self.members.iter().find(|member| member.leader)?.endpoint;
         let metrics = self.servers.get(leader)?.as_ref().ok()?;
-        (metrics.quorum_silence_secs()? >= MIN_STALL_SECS).then_some(leader)
+        let is_silent = metrics.quorum_silence_secs() >= Some(MIN_STALL_SECS);
+        (is_silent || self.has_stalled_entry).then_some(leader)
     }
 
     /// Returns whether a tablet is offline and does not answer the doctor either.

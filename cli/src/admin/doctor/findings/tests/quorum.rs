@@ -138,3 +138,25 @@ fn an_idle_group_has_no_quorum_if_most_disks_hang() {
         quorum_finding(&facts).title.starts_with("the nameservers have no quorum: the disks of")
     );
 }
+
+#[test]
+fn an_entry_that_does_not_commit_during_the_checks_is_a_lost_quorum() {
+    let mut facts = three_voters();
+    facts.members[0].leader = true;
+    let set_indexes = |facts: &mut Facts, endpoint: &str, last: u64, applied: u64| {
+        let indexes = format!("stela_raft_last_index {last}\nstela_raft_applied_index {applied}\n");
+        facts.servers.insert(endpoint.into(), Ok(ServerMetrics::parse(indexes, 0.0)));
+    };
+    set_indexes(&mut facts, "n1:1", 9, 7);
+    set_indexes(&mut facts, "n2:1", 7, 7);
+    assert_eq!(facts.uncommitted_index(), Some(8.0));
+
+    let seconds = std::time::Duration::from_secs;
+    assert!(!facts.is_stalled_at(8.0, seconds(1)));
+    facts.has_stalled_entry = facts.is_stalled_at(8.0, seconds(3));
+    assert!(quorum_finding(&facts).title.starts_with("the nameservers have no quorum"));
+
+    // Another leader has replaced the entries with its own.
+    set_indexes(&mut facts, "n2:1", 8, 8);
+    assert!(!facts.is_stalled_at(8.0, seconds(3)));
+}
