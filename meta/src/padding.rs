@@ -2,11 +2,11 @@
 //!
 //! The padding fills the largest packet that this host can send. More would only load a slow link.
 
-use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use stela_common::fs;
 
 use crate::host;
 
@@ -17,8 +17,9 @@ const MAX_MTU: usize = 9_216;
 
 /// Returns the padding for a request.
 pub(crate) fn padding() -> Bytes {
+    // Simulated hosts use jumbo frames, which are the harder case for slow links.
     static LENGTH: LazyLock<usize> = LazyLock::new(|| match host::simulation() {
-        Some(_) => DEFAULT_MTU,
+        Some(_) => MAX_MTU,
         None => largest_mtu(Path::new("/sys/class/net")),
     });
     vec![0; *LENGTH].into()
@@ -26,12 +27,11 @@ pub(crate) fn padding() -> Bytes {
 
 /// Returns the largest MTU of the interfaces in `dir`, other than the loopback interface.
 fn largest_mtu(dir: &Path) -> usize {
-    let interfaces = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mtus =
-        interfaces.filter(|interface| interface.file_name() != "lo").filter_map(|interface| {
-            let text = fs::read_to_string(interface.path().join("mtu")).ok()?;
-            text.trim().parse::<usize>().ok()
-        });
+    let mut interfaces = fs::read_dir(dir).unwrap_or_default();
+    interfaces.retain(|interface| !interface.ends_with("lo"));
+
+    let texts = interfaces.iter().flat_map(|interface| fs::read_to_string(interface.join("mtu")));
+    let mtus = texts.flat_map(|text| text.trim().parse::<usize>());
     mtus.fold(DEFAULT_MTU, usize::max).min(MAX_MTU)
 }
 
@@ -43,7 +43,7 @@ mod tests {
     fn the_padding_fills_the_largest_packet_that_can_leave_the_host() {
         let dir = tempfile::tempdir().unwrap();
         let with_interface = |name: &str, mtu: &str| {
-            fs::create_dir(dir.path().join(name)).unwrap();
+            fs::create_dir_all(&fs::Disk::real(), dir.path().join(name)).unwrap();
             fs::write(dir.path().join(name).join("mtu"), mtu).unwrap();
             largest_mtu(dir.path())
         };
