@@ -120,7 +120,8 @@ impl VolatileState {
     }
 
     /// Splits the tablets into those that have sent a heartbeat within half a lease, and those that have not. A
-    /// heartbeat counts even if it requests no lease. A new controller gives the tablets a whole lease to connect.
+    /// heartbeat counts even if it requests no lease. A new controller gives the tablets a whole lease to connect. A
+    /// tablet that is stuck counts as silent, because its link may lose the updates.
     pub(in crate::control) fn heard_and_silent(
         &self,
         state: &State,
@@ -132,7 +133,7 @@ impl VolatileState {
         tablets.partition(|id| {
             let last_heard =
                 self.last_heard.get(id).copied().unwrap_or(self.started_at.plus(max_silence));
-            now.since(last_heard) <= max_silence
+            now.since(last_heard) <= max_silence && !self.detector.is_stuck(*id, now)
         })
     }
 
@@ -252,4 +253,34 @@ fn may_change_decision(a: &Report, b: &Report) -> bool {
         || a.eligible_version != b.eligible_version
         || a.modulus != b.modulus
         || a.prepared_child != b.prepared_child
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_meta_state::state::Tablet;
+    use stela_types::ids::Incarnation;
+
+    use super::*;
+    use crate::control::failure_detector::{Timing, UPDATE_ACK_TIMEOUT};
+
+    #[test]
+    fn a_tablet_that_sends_heartbeats_but_acknowledges_no_update_is_silent() {
+        let tablet = TabletId(1);
+        let incarnation = Incarnation(1);
+        let mut state = State::default();
+        state.tablets.insert(tablet, Tablet { endpoint: "t:1".into(), ..Tablet::default() });
+
+        let start = Millis(1_000);
+        let mut volatile = VolatileState::new(Timing::new(2_000, 200), start);
+        volatile.detector.registered(tablet, incarnation, start);
+        volatile.detector.on_update_sent(tablet, incarnation, 7, start);
+
+        let mut is_silent_at = |now: Millis| {
+            volatile.record_links(&HeartbeatUp { tablet: tablet.0, ..Default::default() }, now);
+            let (_, silent) = volatile.heard_and_silent(&state, now);
+            silent.contains(&tablet)
+        };
+        assert!(!is_silent_at(start.plus(UPDATE_ACK_TIMEOUT / 2)));
+        assert!(is_silent_at(start.plus(UPDATE_ACK_TIMEOUT * 2)));
+    }
 }
