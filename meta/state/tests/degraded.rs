@@ -56,6 +56,15 @@ fn a_tablet_without_heartbeats_is_not_waited_for() {
 }
 
 #[test]
+fn tablets_that_reconnect_to_a_new_controller_start_in_sync() {
+    let (mut world, [_, second, third]) = cluster(5);
+    let tablets = [second, third].map(|tablet| (tablet, TabletLiveness::default()));
+    let observed = Observed { tablets: tablets.into(), awaits_reports: true, ..Default::default() };
+    world.done(plan_degraded_table(&world.state, &observed, &table("t", 4, 3)));
+    assert!(world.state.partitions.values().all(|partition| partition.in_sync.len() == 3));
+}
+
+#[test]
 fn a_tablet_may_fail_between_the_placement_and_the_commit() {
     let (mut world, [failing, ..]) = cluster(5);
     let command = creation(&world, &table("t", 4, 3));

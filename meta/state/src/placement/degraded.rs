@@ -19,13 +19,13 @@ pub fn plan_degraded_table(state: &State, observed: &Observed, table: &Table) ->
     let staying = state.tablets.iter().filter(|(_, tablet)| !tablet.leaving).map(|(id, _)| *id);
     let is_online = |id: &TabletId| state.is_healthy(*id) && !observed.gone.contains(id);
 
-    // A tablet without recent heartbeats would delay the first writes until it is declared offline. It is used only if
-    // the minimums need it, because all tablets look like that to a controller that has just taken over.
+    // A tablet without recent heartbeats would delay the first writes until it is declared offline. It is still used if
+    // the minimums need it, or if the controller has just taken over and the tablet may only be reconnecting.
     let (responsive, mut unresponsive): (BTreeSet<TabletId>, BTreeSet<TabletId>) = staying
         .clone()
         .filter(is_online)
         .partition(|id| observed.tablets.get(id).is_none_or(|liveness| liveness.alive));
-    if !state.meets_minimums_of(table, responsive.iter().copied()) {
+    if observed.awaits_reports || !state.meets_minimums_of(table, responsive.iter().copied()) {
         unresponsive.clear();
     }
 
