@@ -14,6 +14,7 @@ pub mod clock;
 pub mod credential_problems;
 mod descriptors;
 pub mod discovery;
+pub mod escape;
 pub mod failpoint;
 pub mod grpc_stream;
 pub mod guard;

@@ -19,13 +19,14 @@ use serde_json::{Map, Value, json};
 use stela_common::guard::Route;
 use stela_common::http::{self, ApiRouter, ok_response, rejected, status_fields};
 use stela_common::metrics::MetricsText;
+use stela_doctor::diagnosis::PASSIVE_SCRAPE_QUERY;
+use stela_doctor::readiness::ALL_LINKS_QUERY;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_types::wire;
 
 use crate::console::{self, HealthMonitor};
-use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
-use crate::readiness::{self, ALL_LINKS_QUERY, RequiredLinks};
+use crate::readiness::{self, RequiredLinks};
 use crate::service::NameserverService;
 
 /// Returns the nameserver's HTTP routes.

@@ -3,10 +3,10 @@
 //!
 //! The modules form layers. Each module imports only modules that are listed before it.
 //!
-//! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`diagnosis`]: the
-//!    interface to `stela doctor`. [`config`]: settings. [`identity`]: the identity of the data directory. [`probe`]:
-//!    the handshake with a tablet's port. [`host`]: what a simulation replaces. `disk_probe`: the test write of a
-//!    readiness check. `padding`: the bytes that make a request large.
+//! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`config`]:
+//!    settings. [`identity`]: the identity of the data directory. [`probe`]: the handshake with a tablet's port.
+//!    [`host`]: what a simulation replaces. `disk_probe`: the test write of a readiness check. `padding`: the bytes that
+//!    make a request large.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
 //!    openraft or sled. [`group`]: the interface of the Raft group for the layers above. `connectivity`: the probes
 //!    of the links. [`readiness`]: whether the group can rely on this member.
@@ -23,7 +23,6 @@ pub mod config;
 mod connectivity;
 pub mod console;
 pub mod control;
-pub mod diagnosis;
 mod disk_probe;
 pub mod error;
 #[cfg(any(test, feature = "fuzz"))]

@@ -2,15 +2,11 @@
 //!
 //! **Invariant**: once all nameservers are ready, the group keeps its quorum if any one of them stops.
 
+use stela_doctor::readiness::BROKEN_LINKS;
+
 use crate::connectivity;
 pub use crate::connectivity::RequiredLinks;
 use crate::group::Group;
-
-/// The query string with which `/readyz` requires [`RequiredLinks::All`].
-pub const ALL_LINKS_QUERY: &str = "links=all";
-/// The start of the reason why a follower with broken links is not ready. Their list follows.
-pub const BROKEN_LINKS: &str =
-    "the quorum cannot rely on it, because these links are down or too slow: ";
 
 /// Checks that the group can rely on this nameserver.
 ///

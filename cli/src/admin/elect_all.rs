@@ -9,9 +9,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use stela_client::Admin;
+use stela_doctor::names::table_name;
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
-use super::placement::table_name;
 use super::replication::repair;
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};

@@ -8,16 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use stela_client::Admin;
+use stela_doctor::names::{ALL_JOBS, describe_job};
 use stela_proto::nameserver::JobRow;
 
-use super::placement::table_name;
 use super::{Cluster, block_on, dry_run, with_prefix};
 use crate::print::{Answer, Cell, Table};
 
 /// The interval between progress requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The job ID that selects all jobs.
-pub(super) const ALL_JOBS: u64 = 0;
 
 /// The arguments of commands that start a job.
 #[derive(clap::Args, Clone, Debug)]
@@ -129,7 +127,7 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
 
         // Progress is printed only when it changes.
         let progress = if job.split.is_some() {
-            format!("split (job {id}): {}", describe(job))
+            format!("split (job {id}): {}", describe_job(job))
         } else {
             format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why)
         };
@@ -139,19 +137,6 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns the reason for a job's status. For a split, it is preceded by the table and the progress.
-pub(super) fn describe(job: &JobRow) -> String {
-    let Some(split) = &job.split else { return job.why.clone() };
-
-    let table = table_name(&split.db, &split.name);
-    let cause = if split.automatic { " (started by split_size_mb)" } else { "" };
-    let progress = format!(
-        "{table} has {} of {} partitions{cause}",
-        split.partitions, split.target_partitions
-    );
-    if job.why.is_empty() { progress } else { format!("{progress}; {}", job.why) }
 }
 
 fn table(jobs: &[JobRow]) -> Table {
@@ -180,7 +165,7 @@ fn table(jobs: &[JobRow]) -> Table {
             Cell::number(job.failed),
             timestamp(job.start_time),
             timestamp(job.end_time),
-            Cell::text(describe(job)),
+            Cell::text(describe_job(job)),
         ]);
     }
     table

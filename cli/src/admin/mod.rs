@@ -46,11 +46,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use stela_client::{Client, Options};
+use stela_doctor::quoting::quoted;
 use stela_proto::nameserver::SiteRow;
 use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 use stela_types::code::Refusal;
 
-use self::doctor::quoting::quoted;
 use crate::print::{Answer, Style, write};
 
 /// Parses seconds, and limits them so that computing a deadline cannot overflow.

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use stela_doctor::names::ALL_JOBS;
 
 use super::jobs::{self, JobArgs, ScaleArgs};
 use super::{Cluster, elect, elect_all};
@@ -127,7 +128,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::PostUpgrade { endpoints, start } => {
             jobs::start("post-upgrade", &[endpoints], false, &start)
         }
-        Command::List { cluster } => jobs::show(jobs::ALL_JOBS, false, &cluster),
+        Command::List { cluster } => jobs::show(ALL_JOBS, false, &cluster),
         Command::Show { job, wait, cluster } => jobs::show(job, wait, &cluster),
         Command::Cancel { job, cluster } => jobs::cancel(job, &cluster),
         Command::Elect { unclean: _, all: _, table, pid, endpoint, yes, cluster } => {

@@ -38,11 +38,6 @@ pub(super) fn titled_table(cluster: &Cluster, title: String, table: Table) -> Ve
     vec![AnswerPart::Line(title), AnswerPart::Plain(table)]
 }
 
-/// Returns the name of a table in the form that commands accept.
-pub(crate) fn table_name(db: &str, name: &str) -> String {
-    if db.is_empty() { name.to_owned() } else { format!("{db}/{name}") }
-}
-
 /// Returns the cell that names the largest failure domain that may be lost.
 pub(super) fn survival_cell(survival: impl Into<Survival>) -> Cell {
     Cell::text(match survival.into() {

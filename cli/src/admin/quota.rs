@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use stela_client::Admin;
+use stela_doctor::names::describe_database;
 use stela_proto::nameserver::QuotaRow;
 
 use super::{Cluster, block_on, size, with_prefix};
@@ -90,11 +91,6 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 
 async fn fetch(admin: &Admin) -> Result<Vec<QuotaRow>> {
     Ok(admin.show_quotas().await.map_err(with_prefix("cannot show the quotas"))?.quotas)
-}
-
-/// Names a database in a message.
-pub(super) fn describe_database(db: &str) -> String {
-    if db.is_empty() { "the default database".into() } else { format!("database '{db}'") }
 }
 
 fn cells(row: &QuotaRow) -> Vec<Cell> {

@@ -1,7 +1,8 @@
 //! Parses and formats sizes with units, such as `10GiB`.
 
 use anyhow::{Context as _, Result};
-use byte_unit::{Byte, UnitType};
+use byte_unit::Byte;
+pub(super) use stela_types::units::size as format;
 
 use crate::print::Cell;
 
@@ -9,11 +10,6 @@ use crate::print::Cell;
 pub(super) fn parse(text: &str) -> Result<u64> {
     let size = Byte::parse_str(text, true).ok().and_then(Byte::as_u64_checked);
     size.context("it must be a size below 16EiB, such as 1000, 500MB or 10GiB")
-}
-
-/// Formats a number of bytes with a binary unit, such as `1.5 GiB`.
-pub(super) fn format(bytes: u64) -> String {
-    format!("{:#.2}", Byte::from_u64(bytes).get_appropriate_unit(UnitType::Binary))
 }
 
 /// Returns a cell that shows the size with a unit, and holds the number of bytes in JSON.
@@ -35,6 +31,5 @@ mod tests {
         for text in ["", "GiB", "-1", "10 parsecs", "16EiB"] {
             assert!(parse(text).is_err(), "{text}");
         }
-        assert_eq!([0, 1536, 10 << 30].map(format), ["0 B", "1.5 KiB", "10 GiB"]);
     }
 }

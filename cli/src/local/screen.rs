@@ -7,6 +7,8 @@
 use std::io::{self, IsTerminal as _, Stdout, Write as _};
 use std::time::{Duration, Instant};
 
+pub(crate) use stela_types::units::count;
+
 /// The minimum interval between live lines if the output is not a terminal.
 const LIVE_LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// The terminal sequence that moves the cursor to the start of the line and erases the line.
@@ -128,19 +130,6 @@ impl Screen {
 
 fn stamp(elapsed: Duration) -> String {
     format!("{:>6.1} s", elapsed.as_secs_f64())
-}
-
-/// Formats a count with thousands separators: 1,234,567.
-pub(crate) fn count(n: u64) -> String {
-    let digits = n.to_string();
-    let mut text = String::new();
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 /// Formats integers with thousands separators, and other numbers with two decimals.

@@ -2,13 +2,14 @@
 //! `switchmode` and `synctable`. The ZooKeeper addresses and path of the other cluster are its nameservers and its
 //! name.
 
+use stela_doctor::standbys::first_problem;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::change_replication_request::Change;
 use stela_proto::nameserver::{AddStandby, ShowReplicationReply};
 use stela_types::code::{Code, Refusal};
 
 use super::Session;
-use crate::admin::replication::status::{first_problem, lag_cell};
+use crate::admin::replication::status::lag_cell;
 use crate::print::{Answer, Cell, Table};
 use crate::shell::{Confirm, unsigned};
 

@@ -105,7 +105,6 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
     config.locality = locality(flags)?;
     config.bootstrap = flags.boolean("bootstrap");
     config.preloads_tables = flags.boolean("preload_tables");
-    config.diagnose = Some(crate::admin::doctor::diagnose);
 
     config.heartbeat_ms = flags.number("tablet_heartbeat_interval");
     config.lease_ms = lease(flags);

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use stela_common::fs::Disk;
 use stela_common::guard::Guard;
+pub use stela_doctor::round_trip::LONGEST_ROUND_TRIP_MS;
+use stela_doctor::round_trip::required_deadline_ms;
 use stela_types::endpoint;
 use stela_types::locality::Locality;
 
 pub use self::initial_policy::InitialAccess;
-use crate::diagnosis::Diagnose;
 use crate::error::StartError;
 
 /// The settings of a nameserver process.
@@ -58,8 +59,6 @@ pub struct Config {
     pub preloads_tables: bool,
     /// The disk of the Raft log and its snapshots. Tests replace it with one that they can slow down.
     pub log_disk: Disk,
-    /// Produces the findings that the console shows. Without it, the console shows none.
-    pub diagnose: Option<Diagnose>,
 }
 
 /// Timing and sizes of the Raft group.
@@ -95,19 +94,13 @@ impl Default for RaftConfig {
     }
 }
 
-/// The maximum configurable round-trip time between nameservers, in ms. At this setting an election starts 3.4 to 4.5 s
-/// after the last heartbeat.
-pub const LONGEST_ROUND_TRIP_MS: u64 = 300;
-/// Recommended round-trip settings are rounded up to a multiple of this value.
-const ROUND_TRIP_STEP_MS: u64 = 10;
-
 impl RaftConfig {
     /// Scales the heartbeat and election timing for a round-trip time of `ms` between nameservers. Up to 66 ms, the
     /// default timing applies.
     #[must_use]
     pub fn with_round_trip(self, ms: u64) -> Self {
         let defaults = Self::default();
-        let heartbeat_ms = Self::required_deadline_ms(ms).max(defaults.heartbeat_ms);
+        let heartbeat_ms = required_deadline_ms(ms).max(defaults.heartbeat_ms);
         let scale = |time: u64| time * heartbeat_ms / defaults.heartbeat_ms;
         Self {
             heartbeat_ms,
@@ -142,26 +135,6 @@ impl RaftConfig {
         // The factor is the heartbeat interval relative to the default of 100 ms, and never shortens the timeout.
         let factor_tenths = u32::try_from(self.heartbeat_ms / 10).unwrap_or(u32::MAX).max(10);
         base * factor_tenths / 10
-    }
-
-    /// Returns the message deadline that a round-trip time requires, including a margin for jitter.
-    #[must_use]
-    pub fn required_deadline_ms(round_trip_ms: u64) -> u64 {
-        round_trip_ms * 3 / 2
-    }
-
-    /// Returns advice for an operator whose message deadline is too short for this round-trip time.
-    #[must_use]
-    pub fn round_trip_remedy(round_trip_ms: u64) -> String {
-        let rounded_ms = (round_trip_ms / ROUND_TRIP_STEP_MS + 1) * ROUND_TRIP_STEP_MS;
-        if rounded_ms <= LONGEST_ROUND_TRIP_MS + ROUND_TRIP_STEP_MS {
-            let setting_ms = rounded_ms.min(LONGEST_ROUND_TRIP_MS);
-            format!("start every nameserver with --nameserver_round_trip_ms={setting_ms}")
-        } else {
-            format!(
-                "move the nameservers closer together, because --nameserver_round_trip_ms allows at most {LONGEST_ROUND_TRIP_MS} ms"
-            )
-        }
     }
 }
 
@@ -206,7 +179,6 @@ impl Config {
             preloads_tables: false,
             log_disk: Disk::real(),
             guard: Arc::default(),
-            diagnose: None,
         }
     }
 

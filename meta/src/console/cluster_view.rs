@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use stela_common::version;
+use stela_doctor::diagnosis::Verdict;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_types::ids::TabletId;
@@ -20,7 +21,6 @@ use super::partitions::{self, HealthCounts, Mapper, PartitionMap};
 use super::placement::{DiskUsage, FailureDomains};
 use super::standbys::{self, StandbySummary};
 use crate::control::{backups, sites};
-use crate::diagnosis::Verdict;
 
 /// The maximum number of tablets in a response.
 const MAX_TABLETS: usize = 500;
@@ -182,7 +182,7 @@ pub(super) fn answer(
         running,
         failed,
         standbys: standbys::standbys(&live.replication),
-        standby_of: role.and_then(standbys::standby_of),
+        standby_of: role.and_then(stela_doctor::standbys::standby_of),
         backup_s: backups::newest_ms(state).map(|time| local.now.saturating_sub(time) / 1000),
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use stela_client::Options;
+use stela_doctor::diagnosis::Examination;
 
-use crate::diagnosis::Examination;
 use crate::group::Group;
 
 /// The timeout of each request in a small, local cluster. A frozen server delays a diagnosis by this long.

@@ -3,7 +3,7 @@
 //! * `page/`: static files that are compiled into the binary. `tests/console/` tests them in a browser.
 //! * [`cluster_view`]: the JSON that the page renders, built from [`partitions`], [`operations`] and [`standbys`].
 //! * [`live`] and [`placement`]: data that only the leading nameserver has. [`timeline`]: past events.
-//! * [`monitor`]: runs `stela doctor` through [`crate::diagnosis`], for the headline, the findings and the metric.
+//! * [`monitor`]: runs the [doctor](stela_doctor), for the headline, the findings and the metric.
 //!   [`examination`]: the request that the doctor receives.
 //! * [`cache`]: a response cache shared by all open consoles.
 //!
@@ -28,7 +28,6 @@ mod timeline;
 
 pub(crate) use self::monitor::HealthMonitor;
 pub(crate) use self::partitions::{DegradedWrites, PartitionHealth};
-pub use self::standbys::{is_backlog_known, standby_of};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +39,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use bytes::Bytes;
 use stela_common::clock::{Millis, wall_ms};
+use stela_doctor::embedded::EmbeddedDoctor;
 use stela_proto::nameserver as pb;
 
 use self::cache::ResponseCache;
@@ -87,8 +87,7 @@ const FILES: [(&str, &str, &str); 14] = [
 
 /// Starts the monitor of this nameserver's cluster.
 pub(crate) fn start_monitor(group: Group) -> HealthMonitor {
-    let doctor = group.config().diagnose.map(|create| create());
-    HealthMonitor::start(doctor, move || examination::describe(&group))
+    HealthMonitor::start(EmbeddedDoctor::default(), move || examination::describe(&group))
 }
 
 /// Returns the reason to distrust an earlier diagnosis if this nameserver has lost contact with the quorum.

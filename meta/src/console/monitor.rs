@@ -12,10 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stela_doctor::diagnosis::{Diagnosis, Doctor, Examination, HealthState, Verdict};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
-
-use crate::diagnosis::{Diagnosis, Doctor, Examination, HealthState, Verdict};
 
 /// How long consoles reuse the diagnosis of a small cluster.
 const CONSOLE_TTL: Duration = Duration::from_secs(2);
@@ -67,17 +66,15 @@ pub(crate) struct HealthMonitor {
 }
 
 impl HealthMonitor {
-    /// Starts the task. Without a doctor, the state stays unknown.
+    /// Starts the task.
     pub(super) fn start(
-        doctor: Option<Box<dyn Doctor>>,
+        doctor: impl Doctor + 'static,
         prepare: impl Fn() -> Examination + Send + 'static,
     ) -> Self {
         let (requests, pending) = mpsc::channel(1);
         let (results, latest) = watch::channel(None);
         let lease_end = Arc::new(Mutex::new(Instant::now()));
-        if let Some(doctor) = doctor {
-            tokio::spawn(examine_on_demand(doctor, prepare, pending, results, lease_end.clone()));
-        }
+        tokio::spawn(examine_on_demand(doctor, prepare, pending, results, lease_end.clone()));
         Self { requests, latest, lease_end }
     }
 
@@ -125,7 +122,7 @@ impl HealthMonitor {
 
 /// Examines the cluster on each request, and periodically until `lease_end`. Returns once `requests` is closed.
 async fn examine_on_demand(
-    mut doctor: Box<dyn Doctor>,
+    mut doctor: impl Doctor,
     prepare: impl Fn() -> Examination,
     mut requests: mpsc::Receiver<()>,
     results: watch::Sender<Option<Examined>>,
@@ -154,7 +151,6 @@ async fn examine_on_demand(
 #[cfg(test)]
 mod tests {
     use futures::future::BoxFuture;
-    use serde_json::Value;
     use stela_client::Options;
     use tokio::time::sleep;
 
@@ -168,15 +164,17 @@ mod tests {
         examinations: u32,
     }
 
-    impl Doctor for Arc<Mutex<Script>> {
+    struct ScriptedDoctor(Arc<Mutex<Script>>);
+
+    impl Doctor for ScriptedDoctor {
         fn examine(&mut self, _: Examination) -> BoxFuture<'_, Diagnosis> {
-            let mut script = self.lock();
+            let mut script = self.0.lock();
             script.examinations += 1;
             let verdict = Verdict { level: script.level, unknown: false, ..Verdict::unknown("") };
             let duration = script.duration;
             Box::pin(async move {
                 sleep(duration).await;
-                Diagnosis { verdict, findings: Value::Null, latencies: Value::Null }
+                Diagnosis { verdict, findings: Vec::new(), latencies: Default::default() }
             })
         }
     }
@@ -188,7 +186,7 @@ mod tests {
             waiting: None,
             size_allowance,
         };
-        (HealthMonitor::start(Some(Box::new(script.clone())), prepare), script)
+        (HealthMonitor::start(ScriptedDoctor(script.clone()), prepare), script)
     }
 
     #[tokio::test(start_paused = true)]

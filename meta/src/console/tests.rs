@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use stela_doctor::diagnosis::Verdict;
 use stela_meta_state::command::{Batch, Command, Proposal, Register};
 use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
@@ -12,7 +13,6 @@ use stela_types::schema::Table;
 
 use super::cluster_view::{LocalView, answer};
 use super::live::{LiveStatus, PartitionStats};
-use crate::diagnosis::Verdict;
 
 fn apply(state: &mut State, command: Command) -> Reply {
     let index = state.applied + 1;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use stela_client::secure::Security;
+use stela_doctor::diagnosis::PASSIVE_SCRAPE_QUERY;
 use tokio::time::{sleep, timeout};
 
-use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
 use crate::group::Group;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

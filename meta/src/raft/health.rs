@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use stela_doctor::readiness::{DISK_HANGS, LAGS};
 use tokio::time::timeout;
 
 use super::membership::quorum_silence;
@@ -17,11 +18,6 @@ const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of the read with which a readiness check proves that this nameserver has caught up. On a follower, it
 /// takes up to seven round trips.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The reason why a nameserver that lacks committed entries is not ready.
-pub const LAGS: &str = "it has not caught up with a quorum of the nameservers";
-/// The reason why a nameserver that cannot store entries is not ready.
-pub const DISK_HANGS: &str = "its disk does not complete writes";
 
 impl RaftNode {
     /// Checks that this nameserver has stored every committed entry, and can store more.

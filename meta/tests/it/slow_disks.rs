@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use stela_common::fs::{Disk, Handle, Hook, Op, Recorder, SyncReason, Synced};
-use stela_meta::raft::health::DISK_HANGS;
+use stela_doctor::readiness::DISK_HANGS;
 use stela_meta::raft::membership::voters::MembershipChange;
 use stela_meta::{ProposeError, RaftConfig};
 use stela_meta_state::command::{Command, RequestId};

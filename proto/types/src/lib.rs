@@ -32,5 +32,6 @@ pub mod survival;
 pub mod table;
 pub mod time_unit;
 mod ttl;
+pub mod units;
 pub mod varint;
 pub mod wire;

@@ -10,9 +10,9 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use stela_common::clock::wall_ms;
 use stela_common::fs;
-
-use super::facts::Facts;
-use super::health::Health;
+use stela_doctor::facts::Facts;
+use stela_doctor::health::Health;
+use stela_doctor::report;
 
 /// Writes the archive.
 pub(super) fn write(path: &Path, facts: &Facts, health: &Health) -> Result<()> {
@@ -25,7 +25,7 @@ pub(super) fn write(path: &Path, facts: &Facts, health: &Health) -> Result<()> {
         archive.append_data(&mut header, format!("stela/{name}"), text.as_bytes())
     };
 
-    add("findings.txt".into(), super::text(health, facts))?;
+    add("findings.txt".into(), report::text(health, facts))?;
     add("nameservers.txt".into(), format!("{:#?}\n", facts.members))?;
     add("tablets.txt".into(), format!("{:#?}\n", facts.tablets))?;
     add("tables.txt".into(), format!("{:#?}\n", facts.tables))?;

@@ -1,17 +1,8 @@
 //! `stela doctor`: diagnoses a cluster, and prints each problem with its impact and the command that fixes it.
 //!
-//! [`facts`] collects the state of all servers, including their [`metrics`]. [`health`] evaluates it without I/O, using
-//! the checks in [`findings`], and [`survival`] adds its statements. [`watch`] repeats these steps, [`bundle`] writes a
-//! support archive, and [`console`] runs the doctor inside a nameserver, for the web console and the health metric.
+//! The checks are in [`stela_doctor`]. [`watch`] repeats them, and [`bundle`] writes a support archive.
 
 mod bundle;
-mod console;
-mod facts;
-mod findings;
-mod health;
-mod metrics;
-pub(super) mod quoting;
-mod survival;
 mod watch;
 
 use std::path::PathBuf;
@@ -21,21 +12,16 @@ use anyhow::Result;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches as _};
 use stela_client::Client;
-use stela_meta::diagnosis::HealthState;
-use stela_types::plural::pluralize;
+use stela_doctor::diagnosis::HealthState;
+use stela_doctor::facts::{Facts, Samples};
+use stela_doctor::findings::{Finding, Level};
+use stela_doctor::health::{Health, assess};
+use stela_doctor::report;
+use stela_doctor::survival::statements;
 
-pub(crate) use self::console::diagnose;
-use self::facts::{Facts, Samples};
-use self::findings::{Finding, Level};
-use self::health::{Health, RootCause, assess};
-use self::survival::statements;
 use super::placement::survival_cell;
 use super::{Cluster, block_on};
-use crate::local::screen;
-use crate::print::{Answer, Cell, Table, escaped};
-
-/// The manual page that contains the table of findings.
-const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
+use crate::print::{Answer, Cell, Table};
 
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
@@ -113,7 +99,7 @@ fn show(cluster: &Cluster, health: &Health, facts: &Facts) -> Result<()> {
     if cluster.output == "json" {
         cluster.print_answer(&Answer::table(table(health, facts)))?;
     } else {
-        crate::print_stdout(&text(health, facts));
+        crate::print_stdout(&report::text(health, facts));
     }
     Ok(())
 }
@@ -170,62 +156,17 @@ fn table(health: &Health, facts: &Facts) -> Table {
     table
 }
 
-/// Formats the report as text.
-fn text(health: &Health, facts: &Facts) -> String {
-    let mut text = match health.problems().count() {
-        0 => format!("{}\n", healthy_summary(facts)),
-        1 => format!("1 finding at {}:\n", server_count(facts)),
-        more => format!("{more} findings at {}:\n", server_count(facts)),
-    };
-    if let Some(primary) = &facts.standby_of {
-        text += &format!("This cluster is a STANDBY of {}.\n", escaped(primary));
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    for cause in &health.causes {
-        text += &format!("\n{}", format_cause(cause));
-    }
-    match format_statements(facts).as_str() {
-        "" => text,
-        lines => format!("{text}\n{lines}"),
-    }
-}
-
-/// Formats the statements of survival, one per line.
-fn format_statements(facts: &Facts) -> String {
-    statements(facts).iter().map(|statement| escaped(&statement.text).into_owned() + "\n").collect()
-}
-
-fn healthy_summary(facts: &Facts) -> String {
-    // Released scripts match the plural for a single table too.
-    format!("All is well: {}, {} tables.", server_count(facts), facts.tables.len())
-}
-
-fn server_count(facts: &Facts) -> String {
-    pluralize(
-        screen::count((facts.servers.len() + facts.running_offline.len()) as u64),
-        "server",
-        "servers",
-    )
-}
-
-/// Formats a root cause as text, with its consequences beneath it. Each level is that of the finding's JSON row, so a
-/// consequence that is more severe than its cause states its own.
-fn format_cause(cause: &RootCause) -> String {
-    let Finding { row, level, title, impact, remedy, commands, .. } = &cause.finding;
-    // The escaped strings can contain user-chosen names and server messages.
-    let mut text = format!("{}: {}\n  {impact}\n", level.name(), escaped(title));
-    for (consequence, description) in cause.consequences.iter().zip(cause.describe_consequences()) {
-        let description = escaped(&description);
-        if consequence.level < *level {
-            text += &format!("  It causes:\n{}: {description}\n", consequence.level.name());
-        } else {
-            text += &format!("  * {description}\n");
+    #[test]
+    fn only_the_default_timeout_is_shortened() {
+        for (flag, seconds) in [("--watch", 5), ("--timeout=30", 30)] {
+            let command = <Args as clap::Args>::augment_args(clap::Command::new("doctor"));
+            let matches =
+                command.try_get_matches_from(["doctor", "--nameservers=n1:1", flag]).unwrap();
+            assert_eq!(Args::read(&matches).unwrap().cluster.timeout, seconds);
         }
     }
-
-    text += &format!("  -> {}\n", escaped(remedy));
-    for command in commands {
-        text += &format!("     {}\n", escaped(command));
-    }
-    text + &format!("     ({MANUAL_PAGE}#{row})\n")
 }

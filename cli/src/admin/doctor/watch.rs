@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use stela_client::Client;
-use stela_meta::diagnosis::HealthState;
+use stela_doctor::diagnosis::HealthState;
+use stela_doctor::facts::Facts;
+use stela_doctor::health::{RootCause, assess};
+use stela_doctor::report::{format_cause, format_statements, healthy_summary};
 
-use super::facts::Facts;
-use super::health::{RootCause, assess};
-use super::{format_cause, format_statements, gather, healthy_summary, show};
+use super::{gather, show};
 use crate::admin::Cluster;
 use crate::print::escaped;
 
@@ -124,7 +125,8 @@ fn is_unchanged(before: &RootCause, now: &RootCause) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::findings::{Finding, Level};
+    use stela_doctor::findings::{Finding, Level};
+
     use super::*;
 
     #[test]

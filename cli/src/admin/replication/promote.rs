@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use stela_client::Admin;
+use stela_doctor::names::table_name;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::ShowReplicationReply;
 use stela_proto::nameserver::change_replication_request::Change;
 
 use super::{fetch_status, retry_while_behind, status};
-use crate::admin::placement::table_name;
 use crate::admin::{Cluster, confirm, quoted, with_prefix};
 use crate::print::Answer;
 
@@ -99,7 +99,8 @@ pub(super) async fn fail_over(cluster: &Cluster, yes: bool) -> Result<ExitCode> 
 
 /// Names the clusters that have more than this standby, or that may have.
 fn failover_warnings(reply: &ShowReplicationReply) -> Vec<String> {
-    let is_following = reply.standbys().all(|own| status::first_problem(own).is_empty());
+    let is_following =
+        reply.standbys().all(|own| stela_doctor::standbys::first_problem(own).is_empty());
     let primary = reply.clusters.iter().find(|row| row.is_primary && row.connected);
     if is_following && let Some(primary) = primary {
         return vec![format!(

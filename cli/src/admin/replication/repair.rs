@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::{Admin, Client, Code};
+use stela_doctor::names::table_name;
+use stela_doctor::standbys::{best_standby, repair_arguments};
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::change_replication_request::Change;
 use stela_proto::nameserver::{
@@ -17,7 +19,6 @@ use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 
 use super::{fetch_status, retry_while_behind};
 use crate::admin::elect_all::longest;
-use crate::admin::placement::table_name;
 use crate::admin::{Cluster, confirm, quoted, with_prefix};
 use crate::print::Answer;
 
@@ -51,27 +52,6 @@ struct Election {
     endpoint: String,
     /// The version of the state from which the replica was chosen. The election fails if that state has changed.
     version: u64,
-}
-
-/// Returns the arguments of `stela` that repair a table from the cluster `from`.
-pub(crate) fn repair_arguments(db: &str, name: &str, from: &str) -> String {
-    format!("replication repair --table {} --from {}", quoted(&table_name(db, name)), quoted(from))
-}
-
-/// On a primary, returns the standby with the most entries of a partition, and their number.
-pub(crate) fn best_standby<'a>(
-    status: &'a ShowReplicationReply,
-    db: &str,
-    name: &str,
-    pid: u32,
-) -> Option<(&'a SiteRow, u64)> {
-    let copies = status.standbys().filter(|standby| !standby.is_self).filter_map(|standby| {
-        let table = standby.tables.iter().find(|table| table.db == db && table.name == name)?;
-        let entries = table.commits.get(pid as usize).copied().unwrap_or(0);
-        // An unreachable standby may have entries that this cluster has not heard of.
-        (entries > 0 || !standby.connected).then_some((standby, entries))
-    });
-    copies.max_by_key(|(standby, entries)| (*entries, standby.connected))
 }
 
 /// Returns the sentence with which an unclean election offers a repair instead, if a standby may have more than the

@@ -1,10 +1,10 @@
 //! Formats the state of replication between clusters.
 
-use stela_meta::console::is_backlog_known;
+use stela_doctor::names::table_name;
+use stela_doctor::standbys::{describe_skew, first_problem, is_backlog_known};
 use stela_proto::common::ReplicationMode;
-use stela_proto::nameserver::{RepairRow, ShowReplicationReply, SiteRow, SiteTableRow};
+use stela_proto::nameserver::{RepairRow, ShowReplicationReply, SiteRow};
 
-use crate::admin::placement::table_name;
 use crate::admin::size;
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
@@ -27,14 +27,6 @@ pub(super) fn answer(reply: &ShowReplicationReply, per_table: bool) -> Answer {
     );
     parts.push(AnswerPart::Plain(table));
     Answer { parts, ..Answer::default() }
-}
-
-/// Describes the skew of another cluster's clock, if there is one.
-pub(crate) fn describe_skew(row: &SiteRow) -> Option<String> {
-    let direction = if row.clock_skew_ms > 0 { "ahead of" } else { "behind" };
-    let amount = crate::print::age(row.clock_skew_ms.unsigned_abs());
-    (row.clock_skew_ms != 0)
-        .then(|| format!("the clock of {} is {amount} {direction} this cluster's", row.alias))
 }
 
 fn describe_repair(repair: &RepairRow) -> String {
@@ -120,19 +112,6 @@ pub(super) fn tables(reply: &ShowReplicationReply) -> Table {
     table
 }
 
-/// Returns the problem of a cluster, or else that of the first table that has one, or an empty string.
-pub(crate) fn first_problem(row: &SiteRow) -> String {
-    if !row.problem.is_empty() {
-        return row.problem.clone();
-    }
-
-    let describe = |table: &SiteTableRow| {
-        format!("table {}: {}", table_name(&table.db, &table.name), table.problem)
-    };
-    let mut tables = row.diverged_tables().chain(&row.tables);
-    tables.find(|table| !table.problem.is_empty()).map(describe).unwrap_or_default()
-}
-
 /// Returns the cell of a lag in milliseconds, which is unknown until the first copy is complete.
 pub(crate) fn lag_cell(lag_ms: Option<u64>) -> Cell {
     lag_ms.map_or_else(Cell::none, Cell::age)
@@ -162,6 +141,8 @@ fn time_cell(time_ms: u64) -> Cell {
 
 #[cfg(test)]
 mod tests {
+    use stela_proto::nameserver::SiteTableRow;
+
     use super::*;
 
     #[test]

@@ -70,7 +70,7 @@ impl Cell {
 
     /// A duration in milliseconds, as `3h`.
     pub fn age(ms: u64) -> Self {
-        Self { text: units::age(ms), json: ms.into() }
+        Self { text: super::age(ms), json: ms.into() }
     }
 
     /// A duration that is always displayed in seconds.

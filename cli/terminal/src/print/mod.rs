@@ -4,7 +4,6 @@
 //! Invariant: commands return values. Only this module turns tables into text, so each layout is defined in one place.
 
 mod cell;
-mod escape;
 mod json;
 mod output;
 mod plain;
@@ -13,9 +12,9 @@ mod screen;
 mod units;
 
 pub use cell::{Cell, Table};
-pub use escape::{MAX_QUOTED_CHARS, escaped, quoted};
 pub use output::{Answer, AnswerPart};
-pub use units::age;
+pub use stela_common::escape::{MAX_QUOTED_CHARS, escaped, quoted};
+pub use stela_types::units::age;
 
 use std::io::{self, IsTerminal as _, Write};
 

@@ -22,20 +22,6 @@ pub(super) fn size(count: u64) -> String {
     if count < 1024 { format!("{count} B") } else { bytes(count) }
 }
 
-/// Formats a duration in the largest unit that fits, rounded down: `600ms`, `6s`, `1m`, `6h`, `5d`.
-pub fn age(ms: u64) -> String {
-    let mut value = ms;
-    let mut unit = "ms";
-    for (size, larger) in [(1000, "s"), (60, "m"), (60, "h"), (24, "d")] {
-        if value / size == 0 {
-            break;
-        }
-        value /= size;
-        unit = larger;
-    }
-    format!("{value}{unit}")
-}
-
 /// Formats a Unix time in the local time zone.
 pub(super) fn local_timestamp(seconds: u64) -> String {
     let time =
@@ -61,16 +47,6 @@ mod tests {
         assert_eq!([0, 1023, 1024].map(size), ["0 B", "1023 B", "1.000 K"]);
         assert_eq!(bytes(5 << 30), "5.000 G");
         assert_eq!(bytes(u64::MAX), "16.000 E");
-        for (ms, text) in [
-            (0, "0ms"),
-            (600, "600ms"),
-            (6005, "6s"),
-            (60_000, "1m"),
-            (25_199_999, "6h"),
-            (5 * 86_400_000, "5d"),
-        ] {
-            assert_eq!(age(ms), text);
-        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stela_doctor::round_trip::{required_deadline_ms, round_trip_remedy};
 
 use crate::config::RaftConfig;
 
@@ -72,10 +73,10 @@ impl Links {
 /// Returns advice for the operator if the timeouts are too short for a round trip of `ms`.
 fn advice(ms: u64, raft: &RaftConfig) -> Option<String> {
     let limit = raft.deadline_ms();
-    if RaftConfig::required_deadline_ms(ms) <= limit {
+    if required_deadline_ms(ms) <= limit {
         return None;
     }
-    let remedy = RaftConfig::round_trip_remedy(ms);
+    let remedy = round_trip_remedy(ms);
     Some(format!(
         "a round trip to this nameserver takes {ms} ms, which is more than two thirds of the {limit} ms at which a leader loses its lease; {remedy}"
     ))

@@ -1,7 +1,8 @@
 //! Breaks the links of one follower so that the group still commits. Only the probes of the links can then reveal that
 //! the group cannot rely on this follower.
 
-use stela_meta::readiness::{BROKEN_LINKS, RequiredLinks};
+use stela_doctor::readiness::BROKEN_LINKS;
+use stela_meta::readiness::RequiredLinks;
 use stela_proto::nameserver::change_members_request::Change;
 use stela_types::code::Refusal;
 

@@ -1,11 +1,11 @@
 //! Tests of the overall state, of root causes, and of the remedies for each kind of deployment.
 
-use stela_meta::diagnosis::HealthState;
 use stela_proto::nameserver::SiteRow;
 
 use super::*;
-use crate::admin::doctor::health::assess;
-use crate::admin::doctor::{Args, text};
+use crate::diagnosis::HealthState;
+use crate::health::assess;
+use crate::report::text;
 
 /// Returns each root cause, followed by its consequences.
 fn outline(facts: &Facts) -> Vec<Vec<&'static str>> {
@@ -231,13 +231,4 @@ fn long_round_trips_do_not_hide_an_outage() {
 
     facts.leader_error = Some("timeout".into());
     assert_eq!(outline(&facts)[0], ["no-majority"]);
-}
-
-#[test]
-fn only_the_default_timeout_is_shortened() {
-    for (flag, seconds) in [("--watch", 5), ("--timeout=30", 30)] {
-        let command = <Args as clap::Args>::augment_args(clap::Command::new("doctor"));
-        let matches = command.try_get_matches_from(["doctor", "--nameservers=n1:1", flag]).unwrap();
-        assert_eq!(Args::read(&matches).unwrap().cluster.timeout, seconds);
-    }
 }

@@ -10,7 +10,8 @@ use stela_proto::nameserver::{
 };
 
 use super::*;
-use crate::admin::doctor::{assess, format_statements, text};
+use crate::health::assess;
+use crate::report::{format_statements, text};
 
 /// Returns a healthy cluster with a tablet and a nameserver at each `zone/host`.
 fn placed(localities: &str, survives: Survival) -> Facts {

@@ -1,7 +1,7 @@
 //! Explains a lost quorum by the links between the running nameservers, and finds the smallest remedy.
 
 use super::Facts;
-use crate::admin::doctor::metrics::ServerMetrics;
+use crate::metrics::ServerMetrics;
 
 /// A voting nameserver that has reported its metrics.
 #[derive(Clone, Copy)]

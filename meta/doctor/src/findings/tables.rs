@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use stela_meta::RaftConfig;
 use stela_proto::nameserver::{PartitionRow, ReplicaRow};
 use stela_types::plural::pluralize;
+use stela_types::units::count;
 
 use super::leaderless::Obstacle;
 use super::{Facts, Findings, Level, Suspects, list_names, quoted, summarize};
-use crate::admin::placement::table_name;
-use crate::local::screen;
+use crate::names::table_name;
+use crate::round_trip::{required_deadline_ms, round_trip_remedy};
 
 /// A replica that lags by more entries than this is reported.
 const MAX_LAG_ENTRIES: u64 = 10_000;
@@ -21,7 +21,7 @@ pub(super) fn check_round_trips(facts: &Facts, findings: &mut Findings) -> bool 
         let metrics = metrics.as_ref().ok()?;
         let ms = |name| metrics.get(name).map(|seconds| (seconds * 1000.0).round() as u64);
         let round_trip = ms("stela_raft_round_trip_seconds")?;
-        let required_ms = RaftConfig::required_deadline_ms(round_trip);
+        let required_ms = required_deadline_ms(round_trip);
         (required_ms > ms("stela_raft_deadline_seconds")?).then(|| (round_trip, endpoint.clone()))
     });
     let (times, endpoints): (Vec<u64>, Vec<String>) = far.unzip();
@@ -31,7 +31,7 @@ pub(super) fn check_round_trips(facts: &Facts, findings: &mut Findings) -> bool 
     let prevents_quorum =
         facts.leader_error.is_some() && !facts.has_quorum_witness() && !facts.is_majority_silent();
     let level = if prevents_quorum { Level::Bad } else { Level::Warning };
-    let setting = RaftConfig::round_trip_remedy(ms).replace('_', "-");
+    let setting = round_trip_remedy(ms).replace('_', "-");
     let finding = findings.add(
         "nameservers-apart",
         level,
@@ -94,7 +94,7 @@ pub(super) fn nameservers(facts: &Facts, findings: &mut Findings) {
                 Level::Warning,
                 format!(
                     "only {}",
-                    pluralize(screen::count(voters as u64), "nameserver votes", "nameservers vote")
+                    pluralize(count(voters as u64), "nameserver votes", "nameservers vote")
                 ),
                 "With fewer than three, the failure of one stops all changes and failovers.",
                 "start another one with an empty directory, and add it",

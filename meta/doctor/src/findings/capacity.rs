@@ -1,11 +1,11 @@
 //! Checks of the tablets' space and disks as the nameserver sees them, of running moves, and of quotas.
 
 use stela_proto::nameserver::{Move, TabletPlacement};
+use stela_types::units::size;
 
 use super::{Facts, Findings, Level, MAX_LISTED_NAMES, duration, summarize};
-use crate::admin::placement::table_name;
-use crate::admin::quota::describe_database;
-use crate::admin::size;
+use crate::names::describe_database;
+use crate::names::table_name;
 
 /// A tablet that is low on space lacks memory if its indexes use this fraction of the limit, and otherwise disk space.
 const LOW_MEMORY_FRACTION: f64 = 0.85;
@@ -60,13 +60,13 @@ fn report_low_space(facts: &Facts, tablet: &TabletPlacement, findings: &mut Find
     } else if limit > 0 && used as f64 >= limit as f64 * LOW_MEMORY_FRACTION {
         (
             &["memory-full"],
-            format!("memory: its indexes use {} of {}", size::format(used), size::format(limit)),
+            format!("memory: its indexes use {} of {}", size(used), size(limit)),
             "check for paused or failing snapshots, raise --max-memory-mb, add a tablet, or shorten a ttl",
         )
     } else {
         (
             &["disk-full", "disk-nearly-full"],
-            format!("disk space: {} are free", size::format(resources.disk_free)),
+            format!("disk space: {} are free", size(resources.disk_free)),
             "add space or a tablet, or shorten the ttl of tables",
         )
     };
@@ -109,7 +109,7 @@ pub(super) fn check_moves(facts: &Facts, moves: &[Move], findings: &mut Findings
 
     let describe = |step: &&Move| {
         let table = table_name(&step.db, &step.name);
-        let bytes = size::format(step.bytes);
+        let bytes = size(step.bytes);
         format!("{table} {} to {} ({bytes}, {})", step.pid, step.to, duration(age(step) as f64))
     };
     let names: Vec<String> = overdue.iter().map(describe).collect();
@@ -136,8 +136,8 @@ pub(super) fn check_quotas(facts: &Facts, findings: &mut Findings) {
             continue;
         }
 
-        let stored = size::format(row.stored_bytes);
-        let quota = size::format(limit);
+        let stored = size(row.stored_bytes);
+        let quota = size(limit);
         let usage = format!("{} ({stored} of {quota})", describe_database(&row.db));
         let group = if row.stored_bytes >= limit { &mut full } else { &mut nearly_full };
         group.push((&row.db, usage));

@@ -10,7 +10,7 @@ use stela_types::survival::Survival;
 
 use super::tables::out_of_sync_tablets;
 use super::{Facts, Findings, Level, MAX_LISTED_NAMES, quoted, summarize};
-use crate::admin::placement::table_name;
+use crate::names::table_name;
 
 /// A table with its definition and its placement.
 struct PlacedTable<'a> {

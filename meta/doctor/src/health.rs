@@ -6,10 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use stela_meta::diagnosis::HealthState;
-
-use super::facts::Facts;
-use super::findings::{Finding, Level, findings};
+use crate::diagnosis::HealthState;
+use crate::facts::Facts;
+use crate::findings::{Finding, Level, findings};
 
 /// The problems of a tablet that take its replicas out of service.
 const TABLET_FAILURES: &[&str] = &[
@@ -34,40 +33,42 @@ const LASTING_RISKS: [&str; 6] = [
 ];
 
 /// The health of a cluster.
-pub(super) struct Health {
-    pub(super) state: HealthState,
+pub struct Health {
+    /// The overall state.
+    pub state: HealthState,
     /// The root causes, the most severe first.
-    pub(super) causes: Vec<RootCause>,
+    pub causes: Vec<RootCause>,
 }
 
 /// A finding that no other finding explains.
 #[derive(Clone, Debug)]
-pub(super) struct RootCause {
-    pub(super) finding: Finding,
+pub struct RootCause {
+    /// The cause itself.
+    pub finding: Finding,
     /// The findings that follow from it, the most severe first.
-    pub(super) consequences: Vec<Finding>,
+    pub consequences: Vec<Finding>,
 }
 
 impl Health {
     /// Returns the root causes that are more than notes.
-    pub(super) fn problems(&self) -> impl Iterator<Item = &RootCause> {
+    pub fn problems(&self) -> impl Iterator<Item = &RootCause> {
         self.causes.iter().filter(|cause| cause.level() != Level::Note)
     }
 }
 
 impl RootCause {
     /// Returns the finding and its consequences.
-    pub(super) fn findings(&self) -> impl Iterator<Item = &Finding> {
+    pub fn findings(&self) -> impl Iterator<Item = &Finding> {
         std::iter::once(&self.finding).chain(&self.consequences)
     }
 
     /// Returns the most severe level of the finding and its consequences.
-    pub(super) fn level(&self) -> Level {
+    pub fn level(&self) -> Level {
         self.findings().map(|finding| finding.level).fold(Level::Note, Level::min)
     }
 
     /// Describes each consequence. One that stops requests names the way out if the cause cannot be removed.
-    pub(super) fn describe_consequences(&self) -> Vec<String> {
+    pub fn describe_consequences(&self) -> Vec<String> {
         let describe = |finding: &Finding| match finding.row {
             "partition-not-served" => format!("{}; {}", finding.title, finding.further_remedy),
             "writes-rejected" | "few-insync-zones" => {
@@ -80,7 +81,7 @@ impl RootCause {
 }
 
 /// Computes the health of a cluster.
-pub(super) fn assess(facts: &Facts) -> Health {
+pub fn assess(facts: &Facts) -> Health {
     let findings = findings(facts);
 
     // Each finding is filed under the end of its chain of causes.

@@ -16,7 +16,7 @@ mod leaderless;
 mod links;
 mod network;
 mod placement;
-pub(super) mod quorum;
+pub(crate) mod quorum;
 mod repairs;
 mod replication;
 mod servers;
@@ -29,14 +29,15 @@ mod writes;
 
 use std::collections::BTreeSet;
 
-use super::facts::Facts;
-use super::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
-use super::quoting::quoted;
-use crate::print::age;
+use stela_types::units::age;
+
+use crate::facts::Facts;
+use crate::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
+use crate::quoting::quoted;
 
 /// The severity of a finding. A more severe level compares as less, so it sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Level {
+pub enum Level {
     /// Rows cannot be read or written, or may be lost soon.
     Bad,
     /// Fault tolerance is lower than it should be.
@@ -46,7 +47,8 @@ pub(super) enum Level {
 }
 
 impl Level {
-    pub(super) const fn name(self) -> &'static str {
+    /// Returns the name that the report shows.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Bad => "BAD",
             Self::Warning => "WARNING",
@@ -56,29 +58,33 @@ impl Level {
 }
 
 /// The distinct lists of servers or clusters that may have caused a finding.
-type Suspects = BTreeSet<Vec<String>>;
+pub type Suspects = BTreeSet<Vec<String>>;
 
 /// A problem that was found in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Finding {
+pub struct Finding {
     /// The anchor of the finding's row in `docs/operate/troubleshooting.md`.
-    pub(super) row: &'static str,
+    pub row: &'static str,
     /// The affected server, or empty if the finding is not about a single server.
-    pub(super) server: String,
+    pub server: String,
     /// The affected server or the alias of the affected cluster, or empty.
-    pub(super) subject: String,
+    pub subject: String,
     /// The affected servers, if the finding covers several. It explains only their problems.
-    pub(super) group: Vec<String>,
+    pub group: Vec<String>,
     /// For each affected item, the subjects whose failure would explain it.
-    pub(super) suspects: Suspects,
-    pub(super) level: Level,
-    pub(super) title: String,
-    pub(super) impact: String,
-    pub(super) remedy: String,
+    pub suspects: Suspects,
+    /// The severity.
+    pub level: Level,
+    /// The problem.
+    pub title: String,
+    /// The effect of the problem.
+    pub impact: String,
+    /// What to do about the problem.
+    pub remedy: String,
     /// The part of the remedy that is still shown if the finding is the consequence of another one, or empty.
-    pub(super) further_remedy: String,
+    pub further_remedy: String,
     /// Commands that apply the remedy. Words in capitals are placeholders.
-    pub(super) commands: Vec<String>,
+    pub commands: Vec<String>,
 }
 
 impl Finding {
@@ -206,7 +212,7 @@ impl Findings {
 }
 
 /// Returns all findings, the most severe first.
-pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
+pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut findings = Findings::default();
     let are_far = tables::check_round_trips(facts, &mut findings);
     quorum::check(facts, are_far, &mut findings);
@@ -239,7 +245,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Formats how many items have a problem, followed by the first few names.
-pub(super) fn summarize(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
+pub(crate) fn summarize(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
     let subject = if names.len() == 1 { singular } else { plural };
     format!("{} {subject} {problem}: {}", names.len(), list_names(names))
 }

@@ -1,9 +1,8 @@
 //! A quorum that is lost although enough nameservers are running.
 
-use stela_meta::raft::health::{DISK_HANGS, LAGS};
-use stela_meta::readiness::BROKEN_LINKS;
-
 use super::*;
+use crate::readiness::BROKEN_LINKS;
+use crate::readiness::{DISK_HANGS, LAGS};
 
 const FOLLOWS: &str = "stela_raft_has_leader 1\n";
 const LEADS_NO_QUORUM: &str = "stela_raft_has_leader 1\nstela_raft_quorum_silent_seconds 4\n";

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_proto::nameserver::{RepairRow, SiteRow, SiteTableRow, TableRow};
 
 use super::{Facts, Findings, Level};
-use crate::admin::placement::table_name;
-use crate::admin::quoted;
-use crate::admin::replication::repair::{best_standby, repair_arguments};
+use crate::names::table_name;
+use crate::quoting::quoted;
+use crate::standbys::{best_standby, repair_arguments};
 
 /// Reports leaderless partitions that a standby has, diverged tables, and running repairs.
 pub(super) fn check(facts: &Facts, findings: &mut Findings) {

@@ -10,7 +10,7 @@ use stela_proto::common::Table;
 use stela_proto::nameserver::{MemberRow, OpRow, PartitionRow, ReplicaRow, TableRow, TabletRow};
 
 use super::*;
-use crate::admin::doctor::survival::{QUORUM_ROW, TABLE_ROW};
+use crate::survival::{QUORUM_ROW, TABLE_ROW};
 
 const HEALTHY: &str = "stela_info{role=\"tablet\",version=\"1\"} 1\nstela_clock_seconds 100\n\
     stela_tablet_disk_free_bytes 50\nstela_tablet_disk_bytes 100\nprocess_max_fds 1000000\n\
@@ -134,7 +134,7 @@ fn reports_each_problem_and_none_when_healthy() {
 
 #[test]
 fn every_finding_has_its_row_in_the_manual() {
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/troubleshooting.md");
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/troubleshooting.md");
     let manual = fs::read_to_string(manual).unwrap();
     let anchor = |line: &str| Some(line.split_once("<a id=\"")?.1.split_once('"')?.0.to_owned());
     let listed: BTreeSet<String> = manual.lines().filter_map(anchor).collect();

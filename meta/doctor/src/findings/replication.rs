@@ -1,14 +1,14 @@
 //! Checks of the replication between a primary cluster and its standbys.
 
-use stela_meta::console::is_backlog_known;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver::SiteRow;
+use stela_types::units::age;
+use stela_types::units::size;
 
 use super::{Facts, Findings, Level, Suspects};
-use crate::admin::placement::table_name;
-use crate::admin::replication::status::{describe_skew, first_problem};
-use crate::admin::size;
-use crate::print::age;
+use crate::names::table_name;
+use crate::standbys::is_backlog_known;
+use crate::standbys::{describe_skew, first_problem};
 
 /// A standby that lags at least this much is a warning. A smaller lag is a note.
 const LAG_WARNING_MS: u64 = stela_standby::LAG_WARNING.as_millis() as u64;
@@ -89,8 +89,7 @@ fn report_unreachable(facts: &Facts, row: &SiteRow, findings: &mut Findings) {
 
 fn report_lag(facts: &Facts, row: &SiteRow, findings: &mut Findings) {
     let is_known = is_backlog_known(&facts.replication, row);
-    let bytes =
-        if is_known { size::format(row.lag_bytes) } else { "an unknown amount of data".into() };
+    let bytes = if is_known { size(row.lag_bytes) } else { "an unknown amount of data".into() };
     let title = match row.lag_ms {
         Some(lag_ms) => format!("the standby {} lags by {} and {bytes}", row.alias, age(lag_ms)),
         None => {

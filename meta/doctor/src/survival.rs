@@ -7,26 +7,29 @@ use std::collections::BTreeMap;
 
 use stela_types::survival::Survival;
 
-use super::facts::Facts;
-use super::findings::quorum::has_impaired_voter;
-use super::findings::summarize;
-use crate::admin::placement::table_name;
+use crate::facts::Facts;
+use crate::findings::quorum::has_impaired_voter;
+use crate::findings::summarize;
+use crate::names::table_name;
 
 /// The anchors of the statements in `docs/operate/troubleshooting.md`.
-pub(super) const TABLE_ROW: &str = "table-survival";
-pub(super) const QUORUM_ROW: &str = "quorum-survival";
+pub(crate) const TABLE_ROW: &str = "table-survival";
+pub(crate) const QUORUM_ROW: &str = "quorum-survival";
 
 /// A statement about some tables or about the quorum.
-pub(super) struct Statement {
-    pub(super) row: &'static str,
+pub struct Statement {
+    /// The anchor of the statement's row in the manual.
+    pub row: &'static str,
     /// The largest failure that is survived, or `None` if it is unknown.
-    pub(super) survives: Option<Survival>,
-    pub(super) text: String,
-    pub(super) meaning: &'static str,
+    pub survives: Option<Survival>,
+    /// The statement.
+    pub text: String,
+    /// The definition of surviving.
+    pub meaning: &'static str,
 }
 
 /// Returns the statements, beginning with the most vulnerable tables. A nameserver of an older release yields none.
-pub(super) fn statements(facts: &Facts) -> Vec<Statement> {
+pub fn statements(facts: &Facts) -> Vec<Statement> {
     let of_tables = |survives, text| Statement {
         row: TABLE_ROW,
         survives,

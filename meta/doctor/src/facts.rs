@@ -8,16 +8,16 @@ use stela_client::secure::Security;
 use stela_client::{Client, Code};
 use stela_common::clock::wall_ms;
 use stela_common::code::Refusal;
-use stela_meta::console::standby_of;
-use stela_meta::diagnosis::PASSIVE_SCRAPE_QUERY;
-use stela_meta::raft::health::{DISK_HANGS, LAGS};
-use stela_meta::readiness::{ALL_LINKS_QUERY, BROKEN_LINKS};
 use stela_proto::nameserver as pb;
 use tokio::sync::Notify;
 
-use super::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
-use super::quoting::quoted;
-use crate::admin::jobs::ALL_JOBS;
+use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
+use crate::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
+use crate::names::ALL_JOBS;
+use crate::quoting::quoted;
+use crate::readiness::{ALL_LINKS_QUERY, BROKEN_LINKS};
+use crate::readiness::{DISK_HANGS, LAGS};
+use crate::standbys::standby_of;
 
 /// The delay before a server that seems slow is sampled again.
 const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const OFFLINE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const LINK_PROBE_DEADLINES: f64 = 12.0;
 
 /// The metrics of the servers that answered, by address.
-pub(super) type Samples = BTreeMap<String, ServerMetrics>;
+pub type Samples = BTreeMap<String, ServerMetrics>;
 
 /// Fetches the metrics of these servers.
 async fn fetch_metrics(
@@ -106,45 +106,51 @@ fn starts_with_http_status(error: &anyhow::Error) -> bool {
 
 /// A snapshot of the state of a cluster.
 #[derive(Default, Debug)]
-pub(super) struct Facts {
-    pub(super) members: Vec<pb::MemberRow>,
-    pub(super) tablets: Vec<pb::TabletRow>,
-    pub(super) tables: Vec<pb::TableRow>,
-    pub(super) ops: Vec<pb::OpRow>,
-    pub(super) jobs: Vec<pb::JobRow>,
+pub struct Facts {
+    /// The nameservers, as their leader sees them.
+    pub members: Vec<pb::MemberRow>,
+    /// The tablets.
+    pub tablets: Vec<pb::TabletRow>,
+    /// The visible tables.
+    pub tables: Vec<pb::TableRow>,
+    /// The recorded operations.
+    pub ops: Vec<pb::OpRow>,
+    /// The recorded jobs.
+    pub jobs: Vec<pb::JobRow>,
     /// The placement of servers and tables, unless the leading nameserver is too old to report it or did not respond.
-    pub(super) placement: Option<pb::ShowPlacementReply>,
+    pub placement: Option<pb::ShowPlacementReply>,
     /// The error of the request for `placement`, unless the nameserver is too old for it.
-    pub(super) placement_error: Option<String>,
-    pub(super) quotas: Vec<pb::QuotaRow>,
+    pub placement_error: Option<String>,
+    /// The databases that have a quota.
+    pub quotas: Vec<pb::QuotaRow>,
     /// The state of replication between clusters, which is empty if the nameserver did not report it.
-    pub(super) replication: pb::ShowReplicationReply,
+    pub replication: pb::ShowReplicationReply,
     /// The time of the snapshot, in seconds since 1970.
-    pub(super) now_secs: u64,
+    pub now_secs: u64,
     /// The reason why the format level cannot be raised, or empty.
-    pub(super) level_waits: String,
+    pub level_waits: String,
     /// The voting nameservers or, if they are unknown, those from the command line.
-    pub(super) nameservers: Vec<String>,
+    pub nameservers: Vec<String>,
     /// The members that answer the leader but are not ready, or have a broken link, each with the reason.
-    pub(super) unready: BTreeMap<String, String>,
+    pub unready: BTreeMap<String, String>,
     /// Whether the leader had uncommitted entries, and no leader has committed any during the readiness checks.
-    pub(super) has_stalled_entry: bool,
+    pub has_stalled_entry: bool,
     /// Metrics of the same servers from a few seconds earlier.
-    pub(super) earlier: Samples,
+    pub earlier: Samples,
     /// The metrics of each server by address, or the error from fetching them.
-    pub(super) servers: BTreeMap<String, anyhow::Result<ServerMetrics>>,
+    pub servers: BTreeMap<String, anyhow::Result<ServerMetrics>>,
     /// The metrics of the offline tablets that run. They are not in `servers`, because their view is outdated.
-    pub(super) running_offline: Samples,
+    pub running_offline: Samples,
     /// The requests to the leading nameserver that failed, each with its error.
-    pub(super) missing: Vec<String>,
+    pub missing: Vec<String>,
     /// The reason why no leading nameserver has confirmed the list of members.
-    pub(super) leader_error: Option<String>,
+    pub leader_error: Option<String>,
     /// The reason why a nameserver could not examine its cluster at all.
-    pub(super) connect_error: Option<String>,
+    pub connect_error: Option<String>,
     /// The reason why the examining nameserver is not yet a member of a Raft group.
-    pub(super) waiting: Option<String>,
+    pub waiting: Option<String>,
     /// The alias of the primary, if the cluster is a standby.
-    pub(super) standby_of: Option<String>,
+    pub standby_of: Option<String>,
 }
 
 impl Facts {
@@ -154,7 +160,7 @@ impl Facts {
     /// # Errors
     /// Fails if the user is not authorized to read the cluster state. This is not a finding, because it says nothing
     /// about the cluster's health.
-    pub(super) async fn gather(
+    pub async fn gather(
         client: &Client,
         seeds: &[String],
         timeout: Duration,
@@ -304,7 +310,7 @@ impl Facts {
     }
 
     /// Returns the index of the leader's first entry that no nameserver has applied.
-    pub(super) fn uncommitted_index(&self) -> Option<f64> {
+    pub(crate) fn uncommitted_index(&self) -> Option<f64> {
         let leader = &self.members.iter().find(|member| member.leader)?.endpoint;
         let last_index = self.servers.get(leader)?.as_ref().ok()?.get("stela_raft_last_index")?;
         let applied_index = self.highest_applied_index()?;
@@ -312,7 +318,7 @@ impl Facts {
     }
 
     /// Returns whether no nameserver has applied the entry at `index`, although the doctor has `waited` long enough.
-    pub(super) fn is_stalled_at(&self, index: f64, waited: Duration) -> bool {
+    pub(crate) fn is_stalled_at(&self, index: f64, waited: Duration) -> bool {
         waited.as_secs_f64() >= MIN_STALL_SECS
             && self.highest_applied_index().is_some_and(|applied| applied < index)
     }
@@ -345,21 +351,21 @@ impl Facts {
     }
 
     /// Returns the servers that have reported their metrics.
-    pub(super) fn answering_servers(&self) -> impl Iterator<Item = (&String, &ServerMetrics)> {
+    pub(crate) fn answering_servers(&self) -> impl Iterator<Item = (&String, &ServerMetrics)> {
         self.servers
             .iter()
             .filter_map(|(endpoint, metrics)| Some((endpoint, metrics.as_ref().ok()?)))
     }
 
     /// Returns the metrics with which the next snapshot is compared.
-    pub(super) fn samples(&self) -> Samples {
+    pub fn samples(&self) -> Samples {
         self.answering_servers()
             .map(|(endpoint, metrics)| (endpoint.clone(), metrics.clone()))
             .collect()
     }
 
     /// Returns the voting nameservers that sent no HTTP response, not even an error status.
-    pub(super) fn silent_voters(&self) -> Vec<String> {
+    pub(crate) fn silent_voters(&self) -> Vec<String> {
         let is_silent = |endpoint: &&String| match self.servers.get(*endpoint) {
             Some(Err(error)) => !starts_with_http_status(error),
             _ => false,
@@ -368,13 +374,13 @@ impl Facts {
     }
 
     /// Returns whether the voters that respond are too few for a quorum.
-    pub(super) fn is_majority_silent(&self) -> bool {
+    pub(crate) fn is_majority_silent(&self) -> bool {
         self.silent_voters().len() * 2 >= self.nameservers.len()
     }
 
     /// Returns whether a nameserver reports that it leads a quorum, or a quorum reports a leader that does not answer
     /// the doctor. A single follower proves nothing, because a leader without a quorum still sends it heartbeats.
-    pub(super) fn has_quorum_witness(&self) -> bool {
+    pub(crate) fn has_quorum_witness(&self) -> bool {
         let mut followers = 0;
         for (_, metrics) in self.answering_servers() {
             match metrics.quorum_silence_secs() {
@@ -391,7 +397,7 @@ impl Facts {
     }
 
     /// Returns the leader if it has answered the doctor's requests, although its entries do not commit.
-    pub(super) fn stalled_leader(&self) -> Option<&String> {
+    pub(crate) fn stalled_leader(&self) -> Option<&String> {
         let leader = &self.members.iter().find(|member| member.leader)?.endpoint;
         let metrics = self.servers.get(leader)?.as_ref().ok()?;
         let is_silent = metrics.quorum_silence_secs() >= Some(MIN_STALL_SECS);
@@ -399,25 +405,25 @@ impl Facts {
     }
 
     /// Returns whether a tablet is offline and does not answer the doctor either.
-    pub(super) fn is_tablet_down(&self, endpoint: &str) -> bool {
+    pub(crate) fn is_tablet_down(&self, endpoint: &str) -> bool {
         !self.running_offline.contains_key(endpoint)
             && self.tablets.iter().any(|tablet| tablet.endpoint == endpoint && !tablet.healthy)
     }
 
     /// Returns whether writes are waiting for a follower's disk.
-    pub(super) fn has_slow_follower(&self) -> bool {
+    pub(crate) fn has_slow_follower(&self) -> bool {
         let slow = "stela_tablet_slow_follower_seconds{";
         let mut metrics = self.servers.values().flatten();
         metrics.any(|metrics| metrics.values.keys().any(|name| name.starts_with(slow)))
     }
 
     /// Returns a complete `stela` command line for this cluster.
-    pub(super) fn command(&self, words: &str) -> String {
+    pub fn command(&self, words: &str) -> String {
         format!("stela {words} --nameservers {}", quoted(&self.nameservers.join(",")))
     }
 
     /// Returns a complete command line that runs an `ns_client` command on this cluster.
-    pub(super) fn ns_command(&self, words: &str) -> String {
+    pub(crate) fn ns_command(&self, words: &str) -> String {
         format!(
             "stela ns-client --nameservers={} --cmd='{words}'",
             quoted(&self.nameservers.join(","))

@@ -1,20 +1,17 @@
-//! The interface between a nameserver and `stela doctor`, which alone judges the health of a cluster.
+//! The interface between a nameserver and the doctor, which alone judges the health of a cluster.
 //!
-//! The doctor is a client of the cluster and lives in the `stela` binary, which passes it in as a [`Diagnose`]. It runs
-//! with the nameserver's own credentials. Viewers need the role that `stela doctor` needs, so they learn nothing more.
+//! The doctor runs with the nameserver's own credentials. Viewers need the role that `stela doctor` needs, so they learn
+//! nothing more.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde::Serialize;
-use serde_json::Value;
 use stela_client::Options;
 
 /// The query string with which the doctor reads `/metrics`. Such a request does not ask for another diagnosis.
 pub const PASSIVE_SCRAPE_QUERY: &str = "diagnose=false";
-
-/// Creates the doctor of a nameserver.
-pub type Diagnose = fn() -> Box<dyn Doctor>;
 
 /// Examines a cluster repeatedly.
 pub trait Doctor: Send {
@@ -38,9 +35,28 @@ pub struct Diagnosis {
     /// The overall state.
     pub verdict: Verdict,
     /// The root causes, each with its consequences.
-    pub findings: Value,
+    pub findings: Vec<DiagnosedCause>,
     /// The latency histograms of the tablets.
-    pub latencies: Value,
+    pub latencies: BTreeMap<String, Latencies>,
+}
+
+/// A root cause, as the console shows it.
+#[derive(Serialize, Debug)]
+pub struct DiagnosedCause {
+    pub(crate) row: &'static str,
+    pub(crate) level: &'static str,
+    pub(crate) title: String,
+    pub(crate) impact: String,
+    pub(crate) remedy: String,
+    pub(crate) commands: Vec<String>,
+    pub(crate) consequences: Vec<String>,
+}
+
+/// The latency histograms of a tablet, each as the upper bounds in seconds with their cumulative counts.
+#[derive(Serialize, Debug)]
+pub struct Latencies {
+    pub(crate) write: Vec<(f64, f64)>,
+    pub(crate) get: Vec<(f64, f64)>,
 }
 
 /// The overall state of a cluster. The discriminant is the value of the metric `stela_cluster_health`.
@@ -72,7 +88,8 @@ pub struct Verdict {
 
 impl Verdict {
     /// Returns the verdict that stands in for a missing or outdated diagnosis.
-    pub(crate) fn unknown(reason: &str) -> Self {
+    #[must_use]
+    pub fn unknown(reason: &str) -> Self {
         let text = format!("The state of the cluster is unknown: {reason}.");
         Self {
             level: HealthState::Warning,

@@ -1,29 +1,25 @@
 //! Runs the doctor inside a nameserver, and formats the health and the tablets' latencies for the console.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use serde_json::json;
 use stela_client::{Client, Options};
-use stela_meta::diagnosis::{Diagnosis, Doctor, Examination, Verdict};
 
-use super::facts::{Facts, Samples};
-use super::findings::{Finding, Level};
-use super::health::{Health, RootCause, assess};
-use super::metrics::ServerMetrics;
+use crate::diagnosis::{DiagnosedCause, Diagnosis, Doctor, Examination, Latencies, Verdict};
+use crate::facts::{Facts, Samples};
+use crate::findings::{Finding, Level};
+use crate::health::{Health, RootCause, assess};
+use crate::metrics::ServerMetrics;
 
 /// Older samples are not compared with new ones, because a problem between the two may be long over.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(30);
 /// The maximum number of problems that are listed beneath the headline.
 const MAX_FURTHER_PROBLEMS: usize = 10;
 
-/// Creates the doctor of a nameserver.
-pub(crate) fn diagnose() -> Box<dyn Doctor> {
-    Box::new(EmbeddedDoctor { previous: None })
-}
-
-struct EmbeddedDoctor {
+/// The doctor of a nameserver.
+#[derive(Default)]
+pub struct EmbeddedDoctor {
     /// The time and the samples of the previous examination.
     previous: Option<(Instant, Samples)>,
 }
@@ -61,22 +57,27 @@ fn describe(facts: &Facts) -> Diagnosis {
     let health = assess(facts);
     let findings = health.causes.iter().map(|cause| {
         let Finding { row, title, impact, remedy, commands, .. } = &cause.finding;
-        json!({
-            "row": row, "level": cause.level().name(), "title": title, "impact": impact, "remedy": remedy,
-            "commands": commands, "consequences": cause.describe_consequences(),
-        })
+        DiagnosedCause {
+            row,
+            level: cause.level().name(),
+            title: title.clone(),
+            impact: impact.clone(),
+            remedy: remedy.clone(),
+            commands: commands.clone(),
+            consequences: cause.describe_consequences(),
+        }
     });
 
     let latencies = facts.tablets.iter().filter_map(|tablet| {
         let metrics = facts.servers.get(&tablet.endpoint)?.as_ref().ok()?;
-        let kinds = json!({ "write": buckets(metrics, "write"), "get": buckets(metrics, "get") });
-        Some((&tablet.endpoint, kinds))
+        let kinds = Latencies { write: buckets(metrics, "write"), get: buckets(metrics, "get") };
+        Some((tablet.endpoint.clone(), kinds))
     });
 
     Diagnosis {
         verdict: verdict(&health, facts),
         findings: findings.collect(),
-        latencies: json!(latencies.collect::<BTreeMap<_, _>>()),
+        latencies: latencies.collect(),
     }
 }
 
@@ -142,6 +143,8 @@ fn buckets(metrics: &ServerMetrics, kind: &str) -> Vec<(f64, f64)> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

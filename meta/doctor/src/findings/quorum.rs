@@ -1,12 +1,11 @@
 //! Reports why the state of the cluster could not be read, above all the loss of the nameservers' quorum. Also reports
 //! running nameservers on which the quorum cannot rely.
 
-use stela_meta::raft::health::{DISK_HANGS, LAGS};
-use stela_meta::readiness::BROKEN_LINKS;
-
 use super::links::Links;
 use super::writes::STALL_THRESHOLD_SECS;
 use super::{Facts, Findings, Level, list_names};
+use crate::readiness::BROKEN_LINKS;
+use crate::readiness::{DISK_HANGS, LAGS};
 
 /// Reports missing facts. `are_far` means that the round-trip time between the nameservers explains a lost quorum.
 pub(super) fn check(facts: &Facts, are_far: bool, findings: &mut Findings) {
@@ -113,7 +112,7 @@ fn broken_links(facts: &Facts) -> Vec<String> {
 }
 
 /// Returns whether a running voter lags, or has a hung disk or a broken link. The placement knows nothing of these.
-pub(in crate::admin::doctor) fn has_impaired_voter(facts: &Facts) -> bool {
+pub(crate) fn has_impaired_voter(facts: &Facts) -> bool {
     !lagging_voters(facts).is_empty()
         || !hung_disks(facts).is_empty()
         || !broken_links(facts).is_empty()

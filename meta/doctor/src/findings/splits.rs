@@ -3,10 +3,11 @@
 use stela_proto::nameserver::{PartitionRow, ReplicaRow, TableRow};
 use stela_types::plural::pluralize;
 use stela_types::schema::{Table, limits};
+use stela_types::units::size;
 
 use super::{Facts, Findings, Level, MAX_LISTED_NAMES, duration, quoted, summarize};
-use crate::admin::placement::table_name;
-use crate::admin::{jobs, size};
+use crate::names::describe_job;
+use crate::names::table_name;
 
 /// Copying a larger replica takes over four minutes at the default of `--snapshot-transfer-mb-s`.
 const LARGE_PARTITION_BYTES: u64 = 16 << 30;
@@ -88,8 +89,7 @@ fn report_stalled_jobs(facts: &Facts, findings: &mut Findings) {
         }
 
         let idle_time = duration(idle_secs as f64);
-        let title =
-            format!("a split has made no progress for {idle_time}: {}", jobs::describe(job));
+        let title = format!("a split has made no progress for {idle_time}: {}", describe_job(job));
         let impact =
             "Until it ends, the table's replicas are not balanced, and it cannot get a new index.";
         let remedy = "remove the cause for which the job waits; it then continues automatically";
@@ -108,7 +108,7 @@ fn advise_splits(facts: &Facts, findings: &mut Findings) {
     let mut few = Vec::new();
     for table in facts.tables.iter().filter_map(|row| Candidate::new(facts, row)) {
         if table.largest_bytes > LARGE_PARTITION_BYTES {
-            let largest = size::format(table.largest_bytes);
+            let largest = size(table.largest_bytes);
             large.push((format!("{} (up to {largest})", table.name), table));
         } else if table.partitions < tablets && table.total_bytes >= MIN_SPREAD_TABLE_BYTES {
             let partitions = pluralize(table.partitions, "partition", "partitions");
