@@ -196,7 +196,8 @@ impl TableHandle {
     }
 
     /// Changes table options atomically. Each is a name and a value as for a [new table](crate::NewTable::option):
-    /// `set_options(&[("min_insync_zones", "2"), ("leader_zone", "west")])`.
+    /// `set_options(&[("min_insync_zones", "2"), ("leader_zone", "west")])`. The name `replicas` sets the number of
+    /// replicas, which the cluster then adds or removes in the background.
     ///
     /// # Errors
     /// Fails without changing anything if an option is unknown, invalid or fixed at creation, or needs a higher format

@@ -47,6 +47,8 @@
 //!
 //! The client does no disk I/O and holds no lock across an `await`.
 
+#[doc(hidden)]
+pub mod acting_user;
 mod admin;
 #[cfg(feature = "arrow")]
 pub mod arrow;

@@ -53,6 +53,7 @@ pub(super) fn unsupported_method_error(call: &str, status: &tonic::Status) -> Op
         "show_placement" => "placement reports",
         "set_table_defaults" => "defaults for tables",
         "plan_job" => "dry runs",
+        "check_stop" => "checks before a stop",
         "split_table" => "partition splits",
         "show_timeline" => "a timeline",
         "set_quota" | "show_quotas" => "quotas",

@@ -215,7 +215,12 @@ mod tests {
         };
         let reply = pb::ShowTableReply {
             status: wire::ok(),
-            tables: vec![pb::TableRow { table: Some(table), partitions, complete_until: None }],
+            tables: vec![pb::TableRow {
+                table: Some(table),
+                partitions,
+                complete_until: None,
+                replica_change: None,
+            }],
             index: 1,
             more: false,
             level: 3,

@@ -37,6 +37,8 @@ pub const PROGRESS_HEADER: &str = "stela-progress";
 /// A session with this header carries the large reads of a server's HTTP gateway. The tablet charges it to a share of
 /// its budget apart from that of the gateway's small requests.
 pub const LARGE_READS_HEADER: &str = "stela-large-reads";
+/// The header in which a server names the user whose request it passes on.
+pub const ACTING_USER_HEADER: &str = "stela-acting-user";
 /// The call ID that is reserved for progress reports about the whole session.
 pub const PROGRESS_ID: u64 = 0;
 

@@ -167,6 +167,7 @@ mod tests {
                 ..Default::default()
             }),
             partitions: vec![partition(0), partition(1)],
+            replica_change: None,
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use stela_proto::nameserver::ShowLevelReply;
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
-use stela_types::options::TableOption;
+use stela_types::options::{REPLICA_COUNT_LEVEL, TableOption};
 
 use crate::Admin;
 use crate::backoff::backoff;
@@ -56,6 +56,10 @@ impl Admin {
 
 /// Names the table options that need `level`, for an error message.
 fn describe_requirement(level: Level) -> String {
+    if level == REPLICA_COUNT_LEVEL {
+        return format!("replicas and min_insync=majority need format level {level}");
+    }
+
     let options = TableOption::ALL.iter().filter(|option| option.level == level);
     let names: Vec<_> = options.map(|option| option.name).collect();
     let verb = if names.len() == 1 { "needs" } else { "need" };

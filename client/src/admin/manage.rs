@@ -2,6 +2,7 @@
 
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::DEFAULT_REPLICAS;
 use stela_types::defaults::{self, TableDefaults, Unspecified};
 use stela_types::options::{OptionError, TableOption};
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, TimeUnit, Ttl};
@@ -10,8 +11,6 @@ use stela_types::wire::Malformed;
 use crate::{Ack, Client, ReadMode, SyncMode};
 
 const DEFAULT_PARTITIONS: u32 = 8;
-/// The default number of replicas, which is reduced if there are fewer tablets.
-const DEFAULT_REPLICAS: u32 = 3;
 
 /// The definition of a table to create: see [`Client::create_table`].
 ///
@@ -152,6 +151,7 @@ impl NewTable {
 
     /// Sets the number of in-sync replicas below which writes are rejected: from 1 to the number of replicas. The
     /// default is 1, or a majority if the cluster's setting `default_min_insync` says so.
+    /// `option("min_insync", "majority")` requests a majority.
     pub fn min_insync(self, replicas: u32) -> Self {
         self.option("min_insync", &replicas.to_string())
     }

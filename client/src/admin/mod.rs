@@ -163,6 +163,10 @@ impl Admin {
         /// older release causes [`LevelTooLow`](Code::LevelTooLow).
         plan_job(kind: &str, endpoints: &[String]) -> PlanJobReply
             = plan_job(pb::PlanJobRequest { kind: kind.into(), endpoints: endpoints.to_vec() });
+        /// Tells whether these servers can be stopped now without interrupting the cluster. A host stands for all of its
+        /// servers. A nameserver of an older release causes [`LevelTooLow`](Code::LevelTooLow).
+        check_stop(servers: &[String], allow_single_replica: bool) -> CheckStopReply
+            = check_stop(pb::CheckStopRequest { servers: servers.to_vec(), allow_single_replica });
         /// Returns the quotas and sizes of the databases that the user may read. A nameserver of an older release
         /// causes [`LevelTooLow`](Code::LevelTooLow).
         show_quotas() -> ShowQuotasReply = show_quotas(pb::ShowQuotasRequest {});
@@ -532,30 +536,45 @@ impl Admin {
         /// The command `addreplica`: adds a replica of each partition on the tablet `endpoint`.
         add_replica(table: pb::TableName, pids: Vec<u32>, endpoint: &str)
             = add_replica(|request| pb::ReplicasRequest {
-                table: Some(table), pids, endpoint: endpoint.into(), request,
+                table: Some(table), pids, endpoint: endpoint.into(), request, force: false,
             });
         /// The command `delreplica`: removes the replica of each partition from the tablet `endpoint`.
         del_replica(table: pb::TableName, pids: Vec<u32>, endpoint: &str)
             = del_replica(|request| pb::ReplicasRequest {
-                table: Some(table), pids, endpoint: endpoint.into(), request,
+                table: Some(table), pids, endpoint: endpoint.into(), request, force: false,
             });
         /// The command `migrate`: moves replicas from the tablet `from` to the tablet `to`.
         migrate(from: &str, table: pb::TableName, pids: Vec<u32>, to: &str)
             = migrate(|request| pb::MigrateRequest {
-                from: from.into(), table: Some(table), pids, to: to.into(), request,
+                from: from.into(), table: Some(table), pids, to: to.into(), request, force: false,
+            });
+        /// Like [`del_replica`](Self::del_replica), even if a partition then rejects writes.
+        force_del_replica(table: pb::TableName, pids: Vec<u32>, endpoint: &str)
+            = del_replica(|request| pb::ReplicasRequest {
+                table: Some(table), pids, endpoint: endpoint.into(), request, force: true,
+            });
+        /// Like [`migrate`](Self::migrate), even if a partition then rejects writes.
+        force_migrate(from: &str, table: pb::TableName, pids: Vec<u32>, to: &str)
+            = migrate(|request| pb::MigrateRequest {
+                from: from.into(), table: Some(table), pids, to: to.into(), request, force: true,
+            });
+        /// Like [`offline_endpoint`](Self::offline_endpoint), even if partitions then stop serving or reject writes.
+        force_offline_endpoint(endpoint: &str, concurrency: u32)
+            = offline_endpoint(|request| pb::EndpointRequest {
+                endpoint: endpoint.into(), need_restore: false, concurrency, request, force: true,
             });
         /// The command `offlineendpoint`: takes a tablet out of service and moves the leadership of its partitions to
         /// other replicas. `concurrency` (at most 8) has no effect, because all partitions change together.
         offline_endpoint(endpoint: &str, concurrency: u32)
             = offline_endpoint(|request| pb::EndpointRequest {
-                endpoint: endpoint.into(), need_restore: false, concurrency, request,
+                endpoint: endpoint.into(), need_restore: false, concurrency, request, force: false,
             });
         /// The command `recoverendpoint`: returns to service the replicas of a tablet that is online again. With
         /// `need_restore`, the tablet also regains the leadership of the partitions that it led before. `concurrency`
         /// (at most 8) limits the concurrent operations of each kind; 0 means no limit.
         recover_endpoint(endpoint: &str, need_restore: bool, concurrency: u32)
             = recover_endpoint(|request| pb::EndpointRequest {
-                endpoint: endpoint.into(), need_restore, concurrency, request,
+                endpoint: endpoint.into(), need_restore, concurrency, request, force: false,
             });
         /// The command `recovertable`: returns to service the replica of one partition on the tablet `endpoint`.
         recover_table(table: pb::TableName, pid: u32, endpoint: &str)
@@ -606,7 +625,12 @@ impl Admin {
         /// `post-upgrade`. The reply contains the job's id.
         start_job(kind: &str, endpoints: &[String], allow_single_replica: bool)
             = start_job(|request| pb::StartJobRequest {
-                kind: kind.into(), endpoints: endpoints.to_vec(), allow_single_replica, request,
+                kind: kind.into(), endpoints: endpoints.to_vec(), allow_single_replica, request, force: false,
+            });
+        /// Like [`start_job`](Self::start_job), even if partitions cannot do without the tablet of a `pre-upgrade`.
+        force_job(kind: &str, endpoints: &[String], allow_single_replica: bool)
+            = start_job(|request| pb::StartJobRequest {
+                kind: kind.into(), endpoints: endpoints.to_vec(), allow_single_replica, request, force: true,
             });
         /// Cancels a job. Completed steps are not rolled back.
         cancel_job(id: u64) = cancel_job(|request| pb::JobRequest { id, request });

@@ -46,6 +46,7 @@ reply!(
     ShowPlacementReply,
     ShowTimelineReply,
     PlanJobReply,
+    CheckStopReply,
     SplitTableReply,
     ShowQuotasReply,
     ChangeReplicationReply,

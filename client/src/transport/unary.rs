@@ -18,7 +18,10 @@ pub(crate) async fn call(channel: Channel, name: &str, request: Bytes) -> Result
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let ready = client.ready().await;
     ready.map_err(|e| Status::unknown(format!("Service was not ready: {e}")))?;
-    Ok(client.unary(Request::new(request), path, PassthroughCodec).await?.into_inner())
+
+    let mut request = Request::new(request);
+    crate::acting_user::pass_on(request.metadata_mut());
+    Ok(client.unary(request, path, PassthroughCodec).await?.into_inner())
 }
 
 /// Converts a Rust method name to its gRPC name, such as `ShowTablet` for `show_tablet`.

@@ -378,8 +378,11 @@ fn apply_overrides(table: &mut Table, options: &RestoreOptions) {
     if let Some(name) = &options.new_name {
         table.name.clone_from(name);
     }
-    table.replica_num = options.replicas.unwrap_or(table.replica_num);
-    table.options.min_insync = table.options.min_insync.min(table.replica_num);
+    if let Some(replicas) = options.replicas {
+        table.replica_num = replicas;
+        table.declared_replicas = replicas;
+    }
+    table.options = table.options.for_replicas(table.replica_num);
 }
 
 /// Fails if any of the tables already exists. Otherwise returns whether the cluster has no tables at all.

@@ -124,6 +124,7 @@ fn scratch_table(saved: &TableBackup, pid: usize) -> TableBackup {
         partition_num: 1,
         split: None,
         replica_num: 1,
+        declared_replicas: 1,
         options: Options::default(),
         ..saved.table.clone()
     };

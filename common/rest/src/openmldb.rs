@@ -164,6 +164,12 @@ fn describe_table(table: &Table) -> Value {
         let number = value.parse::<u64>().ok().filter(|_| option.is_numeric());
         description[option.name] = number.map_or_else(|| json!(value), Value::from);
     }
+
+    // Released clients expect a number.
+    if table.options.min_insync_majority {
+        description["min_insync"] = json!(table.options.min_insync);
+        description["min_insync_majority"] = json!(true);
+    }
     description
 }
 

@@ -15,6 +15,7 @@ use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use stela_client::acting_user;
 use stela_client::metering::metered;
 use stela_client::{Code, Refusal};
 use stela_common::budget::Account;
@@ -191,7 +192,7 @@ pub(crate) async fn run_on_request_threads(
         Ok(memory.charge_response(response))
     };
     let task = match gateway.threads.runtime(lane) {
-        Ok(runtime) => runtime.spawn(run),
+        Ok(runtime) => runtime.spawn(acting_user::scope(acting_user::current(), run)),
         Err(error) => return Failure::from(threads_error(&error)).into_response(),
     };
 

@@ -16,6 +16,7 @@ use super::passwords::token_hash;
 use super::{AccessPolicy, Guard, Origin};
 use crate::clock::wall_ms;
 use crate::code::{Code, Refusal};
+use axum::http::HeaderMap;
 use stela_types::access::{Access, Role, User};
 
 /// The credential with which a user authenticated.
@@ -75,6 +76,19 @@ impl Caller {
             Principal::Anonymous => ANONYMOUS,
             Principal::Peer(_) => PEER,
             Principal::User(name, _) => name,
+        }
+    }
+
+    /// Returns the user who has sent a request with these headers, or for whom a server has passed it on.
+    #[must_use]
+    pub fn acting_user(&self, headers: &HeaderMap) -> Option<String> {
+        match &self.principal {
+            Principal::Anonymous => None,
+            Principal::Peer(_) => {
+                let name = headers.get(stela_proto::ACTING_USER_HEADER)?;
+                Some(String::from_utf8_lossy(name.as_bytes()).into_owned())
+            }
+            Principal::User(name, _) => Some(name.to_string()),
         }
     }
 

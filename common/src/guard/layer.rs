@@ -125,6 +125,7 @@ async fn within_budget(
 ) -> Response {
     let (mut head, mut body) = request.into_parts();
     let caller = head.extensions.get::<Caller>();
+    let user = caller.and_then(|caller| caller.acting_user(&head.headers));
     let mut account = account(guard, info, caller, head.extensions.get());
     if info.grpc
         && head.headers.contains_key(stela_proto::LARGE_READS_HEADER)
@@ -159,7 +160,7 @@ async fn within_budget(
         head.extensions.remove::<Arc<Charge>>();
         Response::from_parts(head, body)
     };
-    bulk_threads::movable(served).await
+    bulk_threads::movable(stela_client::acting_user::scope(user, served)).await
 }
 
 /// Serves a health check, which needs no login. It has its own budget account, so that a greedy user cannot make it

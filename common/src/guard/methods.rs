@@ -104,7 +104,7 @@ fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
         "DropTable" | "SetTable" | "SetTableDefaults" | "SplitTable" => RequiredAccess::Database(Operator, "db"),
         "AlterTable" | "Undrop" => RequiredAccess::Database(Operator, "table.db"),
         "ShowTablet" | "ShowOpStatus" | "ConfGet" | "Candidates" | "ShowJobs" | "ShowLevel"
-        | "Members" | "ShowPlacement" | "PlanJob" | "ShowTimeline" => RequiredAccess::Cluster(Reader),
+        | "Members" | "ShowPlacement" | "PlanJob" | "CheckStop" | "ShowTimeline" => RequiredAccess::Cluster(Reader),
         "ConfSet" | "SetQuota" | "CreateDb" | "DropDb" | "ChangeLeader" | "Elect" | "AddReplica"
         | "DelReplica" | "Migrate" | "OfflineEndpoint" | "RecoverEndpoint" | "RecoverTable"
         | "UpdateTableAlive" | "SetTablePartition" | "MakeSnapshot" | "CancelOp" | "DeleteOp"

@@ -199,7 +199,7 @@ fn tablets(
     now: u64,
 ) -> (Vec<TabletId>, TruncatedList<TabletSummary>) {
     let mut replicas: BTreeMap<TabletId, (u32, u32)> = BTreeMap::new();
-    for partition in state.partitions.values() {
+    for (_, partition) in state.partitions.iter().filter(|(key, _)| !state.is_dropped(key.tid)) {
         for replica in &partition.replicas {
             let (leads, follows) = replicas.entry(replica.tablet).or_default();
             if partition.leader == replica.tablet && state.is_leader_running(partition) {

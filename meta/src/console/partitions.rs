@@ -89,7 +89,7 @@ impl DegradedWrites {
                 .iter()
                 .filter(|member| !member.untrusted)
                 .map(|member| member.tablet);
-            if !state.meets_minimums(key.tid, members.clone()) {
+            if !state.meets_minimums(*key, members.clone()) {
                 counts.rejected += 1;
             } else if members.count() == 1 && table.replica_num > 1 && partition.replicas.len() > 1
             {

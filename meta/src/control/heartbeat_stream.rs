@@ -197,7 +197,7 @@ impl VolatileState {
         let is_impaired = self.record_usage(heartbeat, now);
         let has_new_phase = self.record_phase(heartbeat);
         self.record_links(heartbeat, now);
-        self.op_timeouts.record_snapshots(heartbeat);
+        self.record_snapshots(heartbeat);
 
         Ok(self.logs.pending_command(state, now).is_some()
             || has_decisive_report
@@ -512,9 +512,11 @@ impl HeartbeatSession {
         let quotas = self.take_changed_quotas();
 
         let pending = |phase| self.control.volatile.lock().pending_partitions(self.tablet, phase);
+        let joining = pending(Phase::Joining);
         let lifecycle = pb::Lifecycle {
-            replicas_to_join: pending(Phase::Joining),
-            leaders_to_hand_over: pending(Phase::Stopping),
+            replicas_to_join: joining.map(|pending| pending.partitions),
+            leaders_to_hand_over: pending(Phase::Stopping).map(|pending| pending.partitions),
+            join_obstacle: joining.and_then(|pending| pending.obstacle).unwrap_or_default().into(),
         };
 
         self.role = self.current_role();

@@ -54,7 +54,7 @@ impl IsolationTimeouts {
 
             state.partitions.get(key).is_some_and(|partition| {
                 let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
-                !state.meets_minimums(key.tid, trusted.map(|member| member.tablet))
+                !state.meets_minimums(*key, trusted.map(|member| member.tablet))
             })
         });
 

@@ -1,18 +1,18 @@
-//! Detects operations that have timed out.
+//! Detects operations that have timed out, and replicas that make progress.
 //!
 //! An operation's timeout starts when this nameserver first sees it running, so it restarts with a new controller. The
-//! timeout of a copy or a recovery also restarts whenever the replica makes progress (R19c).
+//! timeout of a copy or a recovery also restarts whenever the replica makes progress (R19c). A job does not stall
+//! while a replica that it needs makes progress by the same measure.
 //!
 //! This module is pure: the time is an input.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_meta_state::observed::Observed;
 use stela_meta_state::op::{Op, OpKind};
 use stela_meta_state::state::State;
-use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{Offset, OpId, PartitionKey, TabletId};
 
 /// The timeout of a planned leader switch (R12).
@@ -27,8 +27,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7_200);
 pub(super) struct OpTimeouts {
     /// The furthest progress of each operation, and the time when it was reached.
     running: BTreeMap<OpId, (Progress, Millis)>,
-    /// For each tablet, the received bytes of the snapshots that it is fetching.
-    snapshots: BTreeMap<TabletId, BTreeMap<PartitionKey, u64>>,
+    /// The same for the replicas that are loading or catching up while a job is open.
+    replicas: BTreeMap<(PartitionKey, TabletId), (Progress, Millis)>,
 }
 
 /// How far a replica has caught up.
@@ -38,16 +38,34 @@ struct Progress {
     snapshot_bytes: u64,
 }
 
-impl OpTimeouts {
-    /// Records the snapshots that a tablet is receiving.
-    pub(super) fn record_snapshots(&mut self, heartbeat: &HeartbeatUp) {
-        let snapshots = heartbeat.snapshots.iter();
-        let snapshots = snapshots.map(|snapshot| {
-            (PartitionKey::new(snapshot.tid, snapshot.pid), snapshot.received_bytes)
-        });
-        self.snapshots.insert(TabletId(heartbeat.tablet), snapshots.collect());
+impl Progress {
+    fn of_replica(observed: &Observed, key: PartitionKey, tablet: TabletId) -> Self {
+        let report = observed.replicas.get(&(key, tablet));
+        Self {
+            offset: report.map_or(Offset(0), |report| report.offset),
+            snapshot_bytes: observed.snapshot_bytes(key, tablet).unwrap_or(0),
+        }
     }
 
+    fn of_op(observed: &Observed, op: &Op) -> Self {
+        let recovered = (op.kind == OpKind::ReAddReplica).then_some(op.tablet);
+        let tablet = op.copies_to().or(recovered);
+        tablet.map_or_else(Self::default, |tablet| Self::of_replica(observed, op.key, tablet))
+    }
+
+    /// Returns the furthest progress and its time, given the earlier ones. Only progress beyond the furthest point
+    /// counts, so a transfer that keeps starting over times out.
+    fn after(self, earlier: Option<(Self, Millis)>, now: Millis) -> (Self, Millis) {
+        let (previous, since) = earlier.unwrap_or((self, now));
+        let furthest = Self {
+            offset: previous.offset.max(self.offset),
+            snapshot_bytes: previous.snapshot_bytes.max(self.snapshot_bytes),
+        };
+        (furthest, if furthest == previous { since } else { now })
+    }
+}
+
+impl OpTimeouts {
     /// Marks the operations that have timed out, and returns the next deadline.
     pub(super) fn watch(
         &mut self,
@@ -61,14 +79,8 @@ impl OpTimeouts {
 
         for (id, op) in state.partitions.values().flat_map(|partition| state.running_ops(partition))
         {
-            // Only progress beyond the furthest point counts, so a transfer that keeps starting over times out.
-            let current = self.progress_of(op, observed);
-            let (previous, since) = previously_running.remove(&id).unwrap_or((current, now));
-            let furthest = Progress {
-                offset: previous.offset.max(current.offset),
-                snapshot_bytes: previous.snapshot_bytes.max(current.snapshot_bytes),
-            };
-            let since = if furthest == previous { since } else { now };
+            let current = Progress::of_op(observed, op);
+            let (furthest, since) = current.after(previously_running.remove(&id), now);
             self.running.insert(id, (furthest, since));
 
             let deadline = since.plus(timeout_of(op.kind));
@@ -81,15 +93,33 @@ impl OpTimeouts {
         deadlines.into_iter().min()
     }
 
-    fn progress_of(&self, op: &Op, observed: &Observed) -> Progress {
-        let recovered = (op.kind == OpKind::ReAddReplica).then_some(op.tablet);
-        let Some(tablet) = op.copies_to().or(recovered) else { return Progress::default() };
+    /// Marks the partitions with a replica that has advanced since the last call. A replica that is loading or fetching
+    /// a snapshot may show no progress for a long time, and counts for as long as a copy would.
+    pub(super) fn watch_replicas(&mut self, state: &State, observed: &mut Observed, now: Millis) {
+        let mut previous = std::mem::take(&mut self.replicas);
+        observed.catching_up.clear();
+        if state.jobs.values().all(|job| job.status.is_final()) {
+            return;
+        }
 
-        let report = observed.replicas.get(&(op.key, tablet));
-        let received = self.snapshots.get(&tablet).and_then(|snapshots| snapshots.get(&op.key));
-        Progress {
-            offset: report.map_or(Offset(0), |report| report.offset),
-            snapshot_bytes: received.copied().unwrap_or(0),
+        let loading = observed.replicas.iter().filter(|(_, report)| report.loading);
+        let loading: BTreeSet<(PartitionKey, TabletId)> =
+            loading.map(|(replica, _)| *replica).filter(|(_, id)| state.is_healthy(*id)).collect();
+        let recovering = state.partitions.iter().flat_map(|(key, partition)| {
+            state.recovering_replicas(partition).map(|tablet| (*key, tablet))
+        });
+
+        for (key, tablet) in recovering.chain(loading.iter().copied()).collect::<BTreeSet<_>>() {
+            let earlier = previous.remove(&(key, tablet));
+            let (furthest, since) = Progress::of_replica(observed, key, tablet).after(earlier, now);
+            self.replicas.insert((key, tablet), (furthest, since));
+
+            let has_advanced = earlier.is_some_and(|(progress, _)| progress != furthest);
+            let is_busy =
+                loading.contains(&(key, tablet)) || observed.snapshot_bytes(key, tablet).is_some();
+            if has_advanced || (is_busy && now < since.plus(CATCH_UP_TIMEOUT)) {
+                observed.catching_up.insert(key);
+            }
         }
     }
 }
@@ -106,7 +136,6 @@ fn timeout_of(kind: OpKind) -> Duration {
 mod tests {
     use stela_meta_state::command::{Batch, Command, Proposal};
     use stela_meta_state::order::{Order, TableRef};
-    use stela_proto::heartbeat::SnapshotProgress;
     use stela_types::schema::Table;
 
     use super::*;
@@ -134,15 +163,9 @@ mod tests {
         let state = copying();
         let mut timeouts = OpTimeouts::default();
         let mut is_overdue = |hours: u64, received_bytes: u64| {
-            let snapshots =
-                vec![SnapshotProgress { tid: KEY.tid.0, pid: KEY.pid.0, received_bytes }];
-            timeouts.record_snapshots(&HeartbeatUp {
-                tablet: 3,
-                snapshots,
-                ..HeartbeatUp::default()
-            });
-
             let mut observed = Observed::default();
+            observed.snapshots.insert(TabletId(3), BTreeMap::from([(KEY, received_bytes)]));
+
             timeouts.watch(&state, &mut observed, Millis(hours * 3_600_000));
             !observed.overdue.is_empty()
         };

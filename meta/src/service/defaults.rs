@@ -6,6 +6,7 @@ use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_types::code::Refusal;
 use stela_types::defaults::{MIN_INSYNC, TableDefaults, Unspecified};
+use stela_types::options::{MAJORITY, REPLICA_COUNT_LEVEL};
 use stela_types::schema::Table;
 
 use super::nameserver::{NameserverService, check_database};
@@ -41,13 +42,26 @@ pub(super) fn apply_defaults(
     has_min_insync: bool,
 ) {
     let defaults = state.table_defaults(&table.db);
+    // A client that is too old to say what it has left unspecified may have lowered the count itself.
+    let is_known = !unspecified.names().is_empty();
+    table.declared_replicas =
+        if is_known { defaults.declared_replicas(table, unspecified) } else { 0 };
     if !defaults.is_empty() {
         defaults.apply_to(table, unspecified, state.cluster_size());
     }
 
     // A `min_insync` of 1 gives way to the cluster's default, unless the caller or the database has chosen it.
-    let is_inherited = unspecified.contains(MIN_INSYNC) && defaults.number(MIN_INSYNC).is_some();
-    if table.options.min_insync == 1 && !has_min_insync && !is_inherited {
-        table.options.min_insync = state.min_insync_of_new_table(table.replica_num);
+    let is_inherited = unspecified.contains(MIN_INSYNC) && defaults.contains(MIN_INSYNC);
+    let is_chosen = has_min_insync || table.options.min_insync_majority;
+    let follows_cluster = table.options.min_insync == 1 && !is_chosen && !is_inherited;
+    table.options.min_insync_majority |= follows_cluster && state.default_min_insync() == MAJORITY;
+    table.resolve_majority();
+
+    // Lower levels can store only the number.
+    if follows_cluster && state.level < REPLICA_COUNT_LEVEL {
+        table.options.min_insync_majority = false;
+    }
+    if state.level < REPLICA_COUNT_LEVEL {
+        table.declared_replicas = 0;
     }
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use stela_client::acting_user;
 use stela_client::secure::Channel;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_types::code::{Code, Refusal};
@@ -95,6 +96,7 @@ impl Forwarder {
 
         let mut request = Request::new(request);
         request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
+        acting_user::pass_on(request.metadata_mut());
         request.set_timeout(FORWARD_TIMEOUT);
 
         let to_refusal = |status: Status| match status.code() {

@@ -27,6 +27,7 @@ mod replication;
 mod show;
 mod sites;
 mod split;
+mod stopping;
 mod table_changes;
 mod timeline;
 

@@ -43,11 +43,12 @@ use crate::group::Group;
 const INTERNAL_DATABASES: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
 /// Implements the RPCs that map directly to an operator command. Each line has the form `rpc(Request) = conversion;`.
-/// An order that may remove replicas goes to the active controller, and any other is proposed from here.
+/// An order that may take replicas away goes to the active controller, and any other is proposed from here. The
+/// optional `, unless FIELD` names the field with which an operator overrides the controller's refusal (R22c).
 ///
 /// The methods return boxed futures, because `async_trait` does not rewrite the output of a macro.
 macro_rules! orders {
-    ($($name:ident($request:ident) = $order:expr;)*) => {
+    ($($name:ident($request:ident) = $order:expr $(, unless $force:ident)?;)*) => {
         $(
             fn $name<'s, 'a>(
                 &'s self,
@@ -61,12 +62,13 @@ macro_rules! orders {
             {
                 Box::pin(async move {
                     let id = request.get_ref().request;
+                    let is_forced = false $(|| request.get_ref().$force)?;
                     let order: Result<Order, Refusal> = ($order)(request.get_ref().clone());
                     Ok(Response::new(match order {
-                        Ok(order) if plan::may_remove_replicas(&order) => {
+                        Ok(order) if plan::needs_safety_check(&order) => {
                             let ask = |mut peer: Peer, request| async move { peer.$name(request).await };
                             match self.route_to_controller(request, ask).await {
-                                Ok(Routed::Local(_)) => self.propose_replica_removal(order, id).await,
+                                Ok(Routed::Local(_)) => self.propose_replica_removal(order, is_forced, id).await,
                                 Ok(Routed::Forwarded(reply)) => reply,
                                 Err(refusal) => write_reply(Err(refusal)),
                             }
@@ -87,12 +89,14 @@ pub struct NameserverService {
     pub(super) forward: Forwarder,
     /// The minimum length of a new password, in characters.
     pub(super) min_password: usize,
+    /// Held from the check of an order that takes replicas away until it is applied, so that the next check sees it.
+    pub(super) removals: tokio::sync::Mutex<()>,
 }
 
 impl NameserverService {
     pub(crate) fn new(group: Group, control: Arc<Control>, min_password: usize) -> Self {
         let forward = Forwarder::new(&group);
-        Self { group, control, forward, min_password }
+        Self { group, control, forward, min_password, removals: tokio::sync::Mutex::default() }
     }
 
     /// Performs a linearizable read: the state reflects everything that was acknowledged before the call.
@@ -120,6 +124,8 @@ impl NameserverService {
             .map(|id| RequestId { client: id.client, seq: id.seq });
 
         let steps = failpoints::pass(&self.group, [&command], When::Before);
+        let level = self.group.store().read(|state| state.level);
+        let command = command.by_user(stela_client::acting_user::current(), level);
         let outcome = self.group.propose(command, request).await.map_err(Refusal::from);
         failpoints::pass_again(&steps, When::After);
 
@@ -418,9 +424,9 @@ impl Nameserver for NameserverService {
     orders! {
         change_leader(ChangeLeaderRequest) = IntoOrder::order;
         add_replica(ReplicasRequest) = orders::add_replica;
-        del_replica(ReplicasRequest) = orders::del_replica;
-        migrate(MigrateRequest) = IntoOrder::order;
-        offline_endpoint(EndpointRequest) = |request| Ok(orders::offline(request));
+        del_replica(ReplicasRequest) = orders::del_replica, unless force;
+        migrate(MigrateRequest) = IntoOrder::order, unless force;
+        offline_endpoint(EndpointRequest) = |request| Ok(orders::offline(request)), unless force;
         recover_endpoint(EndpointRequest) = |request| Ok(orders::recover(request));
         recover_table(ReplicaRequest) = IntoOrder::order;
         update_table_alive(AliveRequest) = IntoOrder::order;
@@ -431,7 +437,7 @@ impl Nameserver for NameserverService {
         set_sdk_endpoint(SetSdkEndpointRequest) = IntoOrder::order;
         forget_tablet(EndpointRequest) = |request: pb::EndpointRequest| Ok(Order::Forget { endpoint: request.endpoint });
         adopt_table(AdoptTableRequest) = IntoOrder::order;
-        start_job(StartJobRequest) = IntoOrder::order;
+        start_job(StartJobRequest) = IntoOrder::order, unless force;
         cancel_job(JobRequest) = IntoOrder::order;
     }
 
@@ -704,6 +710,19 @@ impl Nameserver for NameserverService {
             Err(refusal) => Err(refusal),
         };
         Ok(Response::new(manual::reply_or_error(changed)))
+    }
+
+    async fn check_stop(
+        &self,
+        request: Request<pb::CheckStopRequest>,
+    ) -> Result<Response<pb::CheckStopReply>, Status> {
+        let send_request = |mut peer: Peer, request| async move { peer.check_stop(request).await };
+        let verdict = match self.route_to_controller(request, send_request).await {
+            Ok(Routed::Local(request)) => self.judge_stop(request).await,
+            Ok(Routed::Forwarded(reply)) => Ok(reply),
+            Err(refusal) => Err(refusal),
+        };
+        Ok(read_response(verdict, |reply| &mut reply.status))
     }
 
     async fn candidates(

@@ -130,6 +130,7 @@ fn count(number: usize) -> u32 {
 
 /// Returns the resources and the load of each tablet, sorted by address.
 fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
+    let mut obstacles = plan::rebuild_obstacles(state, observed);
     let rows = state.tablets.iter().map(|(id, tablet)| {
         let row = pb::TabletPlacement {
             endpoint: tablet.endpoint.clone(),
@@ -146,6 +147,7 @@ fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
             low_on_space: observed.low_on_space.contains(id),
             slow_disk: observed.slow.contains(id),
             flapping: observed.flapping.contains(id),
+            rebuild_obstacles: obstacles.remove(id).unwrap_or_default(),
             ..Default::default()
         };
         (*id, row)
@@ -157,7 +159,8 @@ fn tablets(state: &State, observed: &Observed) -> Vec<pb::TabletPlacement> {
             let Some(row) = rows.get_mut(&replica.tablet) else { continue };
             let report = observed.replicas.get(&(*key, replica.tablet));
             row.replicas += 1;
-            row.leaders += u32::from(partition.leader == replica.tablet);
+            row.leaders +=
+                u32::from(partition.leader == replica.tablet && !state.is_dropped(key.tid));
             row.data_bytes = row.data_bytes.saturating_add(report.map_or(0, |report| report.disk));
         }
     }

@@ -7,6 +7,7 @@
 use prost::Message as _;
 use stela_common::clock::Millis;
 use stela_meta_state::op::{Op, OpStatus};
+use stela_meta_state::plan;
 use stela_meta_state::state::{Doubt, Partition, Replica, State};
 use stela_proto::nameserver as pb;
 use stela_types::ids::{OpId, PartitionId, PartitionKey};
@@ -111,8 +112,14 @@ fn table(volatile: &VolatileState, state: &State, table: &Table, now: Millis) ->
         let key = PartitionKey { tid: table.tid, pid };
         partition(volatile, state, key, metadata, now)
     });
+    let change = plan::replica_change(state, volatile.observed(), table.tid);
     pb::TableRow {
         complete_until: None,
+        replica_change: change.map(|change| pb::ReplicaChange {
+            partitions_left: u32::try_from(change.partitions_left).unwrap_or(u32::MAX),
+            detail: change.detail,
+            blocked: change.is_blocked,
+        }),
         table: Some(table.into()),
         partitions: partitions.collect(),
     }
@@ -141,6 +148,7 @@ fn partition(
         serving: leader.is_some_and(|report| report.serving && report.epoch == partition.epoch)
             && volatile.is_alive(state, partition.leader, now),
         waits: volatile.leaderless_reason(key).unwrap_or_default().into(),
+        min_insync: u32::try_from(state.min_insync(key)).unwrap_or(u32::MAX),
     }
 }
 

@@ -6,19 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stela_types::access::{Role, Token, User};
-use stela_types::defaults::DEFAULTS_LEVEL;
+use stela_types::defaults::{DEFAULTS_LEVEL, MIN_INSYNC};
 use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
 use stela_types::level::Level;
 use stela_types::locality::Locality;
+use stela_types::options::{MAJORITY, REPLICA_COUNT_LEVEL};
 use stela_types::position::Position;
 use stela_types::schema::{OptionChanges, Table};
 use stela_types::split::{SPLIT_LEVEL, SplitPoint};
 use stela_types::wire::Member;
 
-use crate::event::TIMELINE_LEVEL;
+use crate::event::{ATTRIBUTION_LEVEL, TIMELINE_LEVEL};
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
 use crate::replication::ReplicationChange;
@@ -356,6 +357,20 @@ pub enum Command {
     },
     /// Splits a partition whose leader has surrendered (S3).
     SplitPartition(SplitPartition),
+    /// Raises the replica count of a table towards the declared one, because more tablets have joined (R22d).
+    CompleteReplicas {
+        /// The table.
+        tid: TableId,
+        /// The new count.
+        replicas: u32,
+    },
+    /// Applies another command, and names the user who has given it in its events in the timeline.
+    ByUser {
+        /// The command, which must not name a user itself.
+        command: Box<Command>,
+        /// The user's name.
+        user: String,
+    },
 }
 
 impl Command {
@@ -365,6 +380,17 @@ impl Command {
         match cause {
             Some(cause) if active >= TIMELINE_LEVEL => {
                 Self::Explained { command: Box::new(self), cause }
+            }
+            _ => self,
+        }
+    }
+
+    /// Attaches the user for the timeline, if there is one and the `active` format level can store it.
+    #[must_use]
+    pub fn by_user(self, user: Option<String>, active: Level) -> Self {
+        match user {
+            Some(user) if active >= ATTRIBUTION_LEVEL => {
+                Self::ByUser { command: Box::new(self), user }
             }
             _ => self,
         }
@@ -397,10 +423,17 @@ impl Command {
             }
             Self::SetTable { changes, .. } => changes.level(),
             Self::SetLocality { .. } | Self::SetQuota { .. } => Level(4),
+            Self::SetTableDefaults { changes, .. }
+                if changes.get(MIN_INSYNC).is_some_and(|value| value == MAJORITY) =>
+            {
+                REPLICA_COUNT_LEVEL
+            }
             Self::SetTableDefaults { .. } => DEFAULTS_LEVEL,
             Self::Explained { command, .. } => TIMELINE_LEVEL.max(command.level()),
             Self::NoteNameservers { .. } | Self::NoteQuorumLoss { .. } => TIMELINE_LEVEL,
             Self::StartSplit { .. } | Self::SplitPartition(_) => SPLIT_LEVEL,
+            Self::CompleteReplicas { .. } => REPLICA_COUNT_LEVEL,
+            Self::ByUser { command, .. } => ATTRIBUTION_LEVEL.max(command.level()),
             Self::Replication(change) => change.level(),
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,

@@ -47,6 +47,9 @@ pub struct Durability {
     pub ack: Ack,
     /// The option `sync`.
     pub sync: Sync,
+    /// Whether `min_insync` is a majority. Set from level 6 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub min_insync_majority: bool,
 }
 
 impl Durability {
@@ -58,13 +61,16 @@ impl Durability {
             min_insync: table.options.min_insync,
             ack: table.options.ack,
             sync: table.options.sync,
+            min_insync_majority: table.options.min_insync_majority,
         }
     }
 
     /// Gives a table this durability, for the other clusters, which have their own zones.
     pub fn apply_to(self, table: &mut Table) {
         table.replica_num = table.replica_num.max(self.replica_num);
-        table.options.min_insync = self.min_insync.min(table.replica_num);
+        table.options.min_insync = self.min_insync;
+        table.options.min_insync_majority = self.min_insync_majority;
+        table.options = table.options.for_replicas(table.replica_num);
         table.options.ack = self.ack;
         table.options.sync = self.sync;
         table.options.min_insync_zones = 1;

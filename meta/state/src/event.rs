@@ -9,6 +9,8 @@ use stela_types::level::Level;
 
 /// The format level from which events are recorded.
 pub const TIMELINE_LEVEL: Level = Level(5);
+/// The format level from which events name the user who has given a command, and leave out dropped tables.
+pub const ATTRIBUTION_LEVEL: Level = Level(6);
 
 /// The maximum size of a text, a reason or an address.
 const MAX_TEXT_BYTES: usize = 400;
@@ -161,6 +163,11 @@ impl Event {
 
     pub(crate) fn warning_if(self, is_warning: bool) -> Self {
         Self { is_warning, ..self }
+    }
+
+    /// Names the user whose command has caused the event.
+    pub(crate) fn by_user(self, user: &str) -> Self {
+        Self { reason: truncated(format!("{} (user {user})", self.reason)), ..self }
     }
 
     /// Names the server that the event is about.

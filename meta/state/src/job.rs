@@ -7,8 +7,12 @@
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{PartitionKey, TableId, TabletId, Version};
+use stela_types::level::Level;
 
 use crate::op::OpStatus;
+
+/// The format level from which a tablet that restarts after a `pre-upgrade` rejoins although `auto_failover` is off.
+pub(crate) const PLANNED_RESTART_LEVEL: Level = Level(6);
 
 /// The purpose of a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

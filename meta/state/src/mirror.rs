@@ -5,6 +5,7 @@
 //!
 //! Like the planner, this is level-triggered: the plan is empty once the standby matches the catalog.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_standby::REPAIR_LEVEL;
@@ -13,7 +14,8 @@ use stela_standby::surplus::{Conflict, Disposal, Surplus, TableFacts};
 use stela_types::access::User;
 use stela_types::defaults::{DEFAULTS_LEVEL, TableDefaults};
 use stela_types::ids::{PartitionId, StreamId, TableId, TabletId};
-use stela_types::options::Scope;
+use stela_types::level::Level;
+use stela_types::options::{REPLICA_COUNT_LEVEL, Scope};
 use stela_types::schema::{Hidden, Index, Options, Table};
 use stela_types::split::SPLIT_LEVEL;
 
@@ -78,6 +80,22 @@ impl Catalog {
             repairing: state.divergence().repairs.into_keys().collect(),
         }
     }
+
+    /// Returns the catalog as a standby at this format level can store it: a majority becomes its number.
+    fn at_level(&self, level: Level) -> Cow<'_, Self> {
+        if level >= REPLICA_COUNT_LEVEL {
+            return Cow::Borrowed(self);
+        }
+
+        let mut catalog = self.clone();
+        for table in catalog.tables.values_mut() {
+            table.options.min_insync_majority = false;
+        }
+        for defaults in catalog.table_defaults.values_mut() {
+            *defaults = std::mem::take(defaults).at_level(level);
+        }
+        Cow::Owned(catalog)
+    }
 }
 
 /// What all partitions of a standby's table have reported.
@@ -117,6 +135,7 @@ pub fn plan(
 ) -> MirrorPlan {
     let mut plan = MirrorPlan::default();
     let Some(replication) = state.replication() else { return plan };
+    let catalog = &*catalog.at_level(state.level);
 
     // Databases are created before their tables, and dropped after them.
     if replication.membership != catalog.membership {
@@ -381,7 +400,9 @@ pub fn new_copy(state: &State, source: &Table, filled_version: u32) -> Table {
     let replica_num = source.replica_num.min(tablets);
 
     let options = Options::default();
-    let empty = Table { replica_num, options, indexes: Vec::new(), ..source.clone() };
+    let declared_replicas = if state.level >= REPLICA_COUNT_LEVEL { source.replica_num } else { 0 };
+    let empty =
+        Table { replica_num, declared_replicas, options, indexes: Vec::new(), ..source.clone() };
     mirrored(source, &empty, filled_version)
 }
 
@@ -450,7 +471,7 @@ fn mirrored(source: &Table, local: &Table, filled_version: u32) -> Table {
 
     let mut options =
         local.options.with_values_of(&source.options, |option| option.scope == Scope::Replicated);
-    options.min_insync = options.min_insync.min(local.replica_num);
+    options = options.for_replicas(local.replica_num);
     if options.min_insync_zones > 1 {
         options.ack = local.options.ack;
         options.sync = local.options.sync;

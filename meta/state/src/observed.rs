@@ -31,6 +31,11 @@ pub struct Observed {
     pub removed: BTreeSet<(PartitionKey, TabletId)>,
     /// The operations that have timed out, by the local clock.
     pub overdue: BTreeSet<OpId>,
+    /// For each tablet, the received bytes of the snapshots that it is fetching.
+    pub snapshots: BTreeMap<TabletId, BTreeMap<PartitionKey, u64>>,
+    /// The partitions with a replica that is loading or catching up, and makes progress. They are tracked only while a
+    /// job is open.
+    pub catching_up: BTreeSet<PartitionKey>,
     /// The jobs that have made no progress for some time, by the local clock.
     pub stalled_jobs: BTreeSet<JobId>,
     /// Tablets that have been offline for so long that their replicas must be rebuilt on others.
@@ -96,6 +101,12 @@ impl Observed {
         let reported =
             self.localities.get(&id).filter(|(incarnation, _)| *incarnation == tablet.incarnation);
         Some(reported.map_or(&tablet.locality, |(_, locality)| locality))
+    }
+
+    /// Returns the received bytes of the snapshot that a replica is fetching, or `None` if it fetches none.
+    #[must_use]
+    pub fn snapshot_bytes(&self, key: PartitionKey, tablet: TabletId) -> Option<u64> {
+        self.snapshots.get(&tablet)?.get(&key).copied()
     }
 
     /// Returns whether a tablet's registered incarnation is joining or stopping.
@@ -263,6 +274,12 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns whether the replica has led or caught up since its tablet started. The leader of an idle partition
+    /// reports neither, because its commit offset does not advance.
+    pub(crate) fn is_proven(&self) -> bool {
+        !self.unproven || self.serving
+    }
+
     /// Returns the size of the live rows. Unlike `disk`, it does not rise and fall with each snapshot. Tablets of
     /// earlier versions report only `disk`.
     #[must_use]

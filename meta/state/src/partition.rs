@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use stela_types::eligibility::Eligibility;
 use stela_types::ids::{Epoch, Incarnation, Offset, OpId, PartitionKey, TabletId, Version};
 use stela_types::level::Level;
+use stela_types::options::majority_of;
 use stela_types::split::SplitPoint;
 use stela_types::wire::{Member, View};
 
@@ -88,6 +89,9 @@ pub struct Partition {
     /// on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub inherited_uncleans: u64,
+    /// The number of replicas that the planner has yet to reach (R22d). Set from level 6 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target_replicas: Option<u32>,
 }
 
 /// A planned switch in progress (R12).
@@ -115,6 +119,10 @@ pub struct Replica {
     /// The reason why the replica is untrusted, if it is an untrusted member of the in-sync set.
     #[serde(default)]
     pub doubt: Option<Doubt>,
+    /// Whether the replica was added to its partition, and does not count towards a majority yet (R36c). Set from level
+    /// 6 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_new: bool,
 }
 
 /// The reason why a member cannot prove that it has every write it acknowledged (R14). Later variants are worse.
@@ -202,6 +210,44 @@ impl Partition {
                 replica.doubt = None;
             }
         }
+        self.count_new_replicas();
+    }
+
+    /// Returns the number of replicas of which `min_insync=majority` needs a majority.
+    #[must_use]
+    pub fn counted_replicas(&self) -> usize {
+        self.replicas.iter().filter(|replica| !replica.is_new).count()
+    }
+
+    /// Returns the tablets of the trusted members of the in-sync set.
+    pub fn trusted_members(&self) -> impl Iterator<Item = TabletId> + Clone {
+        self.in_sync.iter().filter(|member| !member.untrusted).map(|member| member.tablet)
+    }
+
+    /// Lets each new replica count once it is in sync, and the in-sync set is a majority of the higher count. A higher
+    /// majority therefore never stops writes (R36c).
+    fn count_new_replicas(&mut self) {
+        let members: Vec<TabletId> = self.trusted_members().collect();
+        let mut counted = self.counted_replicas();
+        for replica in self.replicas.iter_mut().filter(|replica| replica.is_new) {
+            if members.contains(&replica.tablet) && members.len() >= majority_of(counted + 1) {
+                replica.is_new = false;
+                counted += 1;
+            }
+        }
+    }
+
+    /// Forgets the target once the partition has that many replicas, and no open operation could change their number.
+    pub(crate) fn clear_reached_target(&mut self) {
+        let is_reached = |target: &mut u32| *target as usize == self.replicas.len();
+        if self.queue.is_empty() {
+            self.target_replicas.take_if(is_reached);
+        }
+    }
+
+    /// Returns whether the planner has yet to add replicas.
+    pub(crate) fn is_growing(&self) -> bool {
+        self.target_replicas.is_some_and(|target| target as usize > self.replicas.len())
     }
 
     /// Returns whether the replica on the given tablet is held (R22).
@@ -255,6 +301,7 @@ impl Partition {
             began_again: self.began_again,
             eligibility: self.eligibility.clone(),
             split_points: vec![point],
+            target_replicas: self.target_replicas,
             inherited_uncleans: self.inherited_uncleans + self.uncleans + self.resets,
             ..Self::default()
         }
@@ -283,6 +330,7 @@ impl Partition {
             zones: Vec::new(),
             eligibility: self.eligibility.clone(),
             split_points: self.split_points.clone(),
+            new_replicas: (self.replicas.len() - self.counted_replicas()) as u32,
         }
     }
 }

@@ -3,6 +3,8 @@
 //! Operations start in the order of their queue, one at a time. From level 5 on, recovery overtakes the others, because
 //! they may be waiting for the very leader or replica that it brings back (R22b).
 
+use std::collections::BTreeSet;
+
 use stela_types::ids::{OpId, TabletId};
 use stela_types::level::Level;
 
@@ -56,6 +58,19 @@ impl State {
         partition: &'a Partition,
     ) -> impl Iterator<Item = (OpId, &'a Op)> {
         self.open_ops(partition).filter(|(_, op)| op.status == OpStatus::Doing)
+    }
+
+    /// Returns the number of replicas that a partition will have if its open operations succeed.
+    pub(crate) fn replicas_after_queue(&self, partition: &Partition) -> usize {
+        let mut tablets: BTreeSet<TabletId> =
+            partition.replicas.iter().map(|replica| replica.tablet).collect();
+        for (_, op) in self.open_ops(partition) {
+            tablets.extend(op.copies_to());
+            if matches!(op.kind, OpKind::Migrate | OpKind::DelReplica) {
+                tablets.remove(&op.tablet);
+            }
+        }
+        tablets.len()
     }
 
     /// Returns whether it is the turn of a queued operation.

@@ -11,8 +11,9 @@ use stela_types::ids::{
 };
 use stela_types::level::Level;
 use stela_types::locality::{Locality, Zone};
+pub use stela_types::options::MAJORITY;
 use stela_types::position::Position;
-use stela_types::schema::Table;
+use stela_types::schema::{Hidden, Table};
 use stela_types::wire::View;
 
 use crate::event::Event;
@@ -129,6 +130,10 @@ pub struct Tablet {
     /// The failure domains that the tablet last reported. Set from level 4 on.
     #[serde(default, skip_serializing_if = "Locality::is_default")]
     pub locality: Locality,
+    /// Whether a `pre-upgrade` has announced the tablet's next start, which then does not hold its replicas
+    /// (R21). Set from level 6 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restart_is_planned: bool,
 }
 
 /// A removed replica whose deletion the tablet has not confirmed yet. Until it does, the tablet gets no new replica of
@@ -181,11 +186,9 @@ pub const CLUSTER_ID: &str = "cluster_id";
 pub const AUTO_BALANCE: &str = "auto_balance";
 /// The setting that keeps leaders together on few tablets. Available from level 3 on.
 pub const LEADERS_TOGETHER: &str = "leaders_together";
-/// The setting that determines `min_insync` for new tables that do not specify it. Available from level 5 on.
+/// The setting that determines `min_insync` for new tables that do not specify it: `1` or [`MAJORITY`].
+/// Available from level 5 on.
 pub const DEFAULT_MIN_INSYNC: &str = "default_min_insync";
-/// The value of [`DEFAULT_MIN_INSYNC`] that gives tables with three or more replicas a majority. The other value is
-/// `1`.
-pub const MAJORITY: &str = "majority";
 
 /// The setting that holds the backup schedule. An empty value means no schedule.
 pub const BACKUP_SCHEDULE: &str = "backup_schedule";
@@ -277,13 +280,6 @@ impl State {
         self.config.get(DEFAULT_MIN_INSYNC).map_or("1", |setting| &setting.value)
     }
 
-    /// Returns `min_insync` for a new table with this many replicas that does not specify it. A majority of two
-    /// replicas would be both of them, so that any failure would stop writes.
-    #[must_use]
-    pub fn min_insync_of_new_table(&self, replicas: u32) -> u32 {
-        if self.default_min_insync() == MAJORITY && replicas >= 3 { replicas / 2 + 1 } else { 1 }
-    }
-
     /// Returns whether the cluster may fail over automatically: `auto_failover` is on, or a `recoverdata` job is
     /// running (R21).
     #[must_use]
@@ -317,6 +313,12 @@ impl State {
     #[must_use]
     pub fn is_filling(&self, tid: TableId) -> bool {
         self.tables.get(&tid).is_some_and(|table| table.filling().is_some())
+    }
+
+    /// Returns whether the table is dropped, and is kept only so that it can be undropped.
+    #[must_use]
+    pub fn is_dropped(&self, tid: TableId) -> bool {
+        self.tables.get(&tid).is_some_and(|table| matches!(table.hidden, Some(Hidden::Dropped(_))))
     }
 
     /// Returns the visible table with the given name.
@@ -374,31 +376,52 @@ impl State {
             .is_some_and(|registered| registered.is_electable(partition, tablet))
     }
 
+    /// Returns the tablets whose replicas are out of sync although nothing keeps them from catching up.
+    pub fn recovering_replicas(&self, partition: &Partition) -> impl Iterator<Item = TabletId> {
+        let is_behind = |replica: &&Replica| {
+            !replica.held
+                && partition.member(replica.tablet).is_none_or(|member| member.untrusted)
+                && self.is_healthy(replica.tablet)
+        };
+        partition.replicas.iter().filter(is_behind).map(|replica| replica.tablet)
+    }
+
     /// Returns whether the tablet is known and healthy.
     #[must_use]
     pub fn is_healthy(&self, tablet: TabletId) -> bool {
         self.tablets.get(&tablet).is_some_and(|tablet| tablet.healthy)
     }
 
-    /// Returns whether replicas on these tablets are as many, and in as many zones, as the table requires for writes
+    /// Returns how many replicas of a partition must be in sync for writes (R36).
+    #[must_use]
+    pub fn min_insync(&self, key: PartitionKey) -> usize {
+        let counted = self.partitions.get(&key).map_or(0, Partition::counted_replicas);
+        self.tables.get(&key.tid).map_or(1, |table| table.options.min_insync_of(counted))
+    }
+
+    /// Returns whether replicas on these tablets are as many, and in as many zones, as the partition requires for writes
     /// (R36).
     #[must_use]
     pub fn meets_minimums(
         &self,
-        tid: TableId,
+        key: PartitionKey,
         tablets: impl Iterator<Item = TabletId> + Clone,
     ) -> bool {
-        self.tables.get(&tid).is_none_or(|table| self.meets_minimums_of(table, tablets))
+        let counted = self.partitions.get(&key).map_or(0, Partition::counted_replicas);
+        self.tables
+            .get(&key.tid)
+            .is_none_or(|table| self.meets_minimums_of(table, counted, tablets))
     }
 
-    /// Like [`meets_minimums`](Self::meets_minimums), for a table that need not exist yet.
+    /// Like [`meets_minimums`](Self::meets_minimums), for a partition that would have `counted` replicas.
     pub(crate) fn meets_minimums_of(
         &self,
         table: &Table,
+        counted: usize,
         tablets: impl Iterator<Item = TabletId> + Clone,
     ) -> bool {
         let options = &table.options;
-        tablets.clone().count() >= options.min_insync as usize
+        tablets.clone().count() >= options.min_insync_of(counted)
             && (options.min_insync_zones <= 1
                 || self.zone_count(tablets) >= options.min_insync_zones as usize)
     }

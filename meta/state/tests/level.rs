@@ -114,21 +114,18 @@ fn the_cluster_id_is_set_once_and_keeps_foreign_directories_out() {
 }
 
 #[test]
-fn the_default_min_insync_is_a_majority_of_three_or_more_replicas() {
+fn the_default_min_insync_is_one_or_a_majority() {
     let mut world = World::new();
-    let minimums = |world: &World| {
-        [1, 2, 3, 4, 5].map(|replicas| world.state.min_insync_of_new_table(replicas))
-    };
     world.done(Command::SetLevel { level: Level(4) });
     // Nameservers of level 4 store this rejection.
     world.refused(super::set("default_min_insync", "majority"), Code::InvalidParameter);
 
     world.done(Command::SetLevel { level: Level(5) });
     world.refused(super::set("default_min_insync", "2"), Code::InvalidParameter);
-    assert_eq!(minimums(&world), [1; 5]);
+    assert_eq!(world.state.default_min_insync(), "1");
 
     world.done(super::set("default_min_insync", "Majority"));
-    assert_eq!(minimums(&world), [1, 1, 2, 3, 3]);
+    assert_eq!(world.state.default_min_insync(), "majority");
     world.done(super::set("default_min_insync", "1"));
-    assert_eq!(minimums(&world), [1; 5]);
+    assert_eq!(world.state.default_min_insync(), "1");
 }

@@ -12,7 +12,7 @@ fn enter(world: &World, observed: &mut Observed, tablet: TabletId, phase: Phase)
 }
 
 fn pending(world: &World, observed: &Observed, tablet: TabletId) -> u32 {
-    pending_partitions(&world.state, observed)[&tablet].1
+    pending_partitions(&world.state, observed)[&tablet].partitions
 }
 
 /// Adds the report of a leader that serves, or that has surrendered.

@@ -167,6 +167,7 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
             pids: vec![0],
             endpoint: follower.clone(),
             request: Some(pb::RequestId { client: 77, seq: 1 }),
+            force: false,
         };
         nameserver_client.del_replica(request).await.unwrap().into_inner().status.unwrap()
     };

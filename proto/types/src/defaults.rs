@@ -11,7 +11,7 @@ use stela_proto::nameserver as pb;
 
 use crate::code::{Code, Refusal};
 use crate::level::Level;
-use crate::options::TableOption;
+use crate::options::{MAJORITY, REPLICA_COUNT_LEVEL, TableOption};
 use crate::schema::{Table, Ttl, limits};
 
 /// The format level from which databases have defaults.
@@ -27,6 +27,8 @@ pub const TTL: &str = "ttl";
 pub const PARTITIONS: &str = "partitions";
 /// The name of the default for the number of replicas.
 pub const REPLICAS: &str = "replicas";
+/// The number of replicas of a table for which neither its creator nor its database chooses one.
+pub const DEFAULT_REPLICAS: u32 = 3;
 /// The name of the default for the minimum number of in-sync replicas.
 pub const MIN_INSYNC: &str = "min_insync";
 const MIN_INSYNC_ZONES: &str = "min_insync_zones";
@@ -111,6 +113,12 @@ impl TableDefaults {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
+    /// Returns whether this default is set.
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
     /// Returns a default if it is set and numeric. The name of a zone is a string even if it consists of digits.
     #[must_use]
     pub fn number(&self, name: &str) -> Option<u32> {
@@ -147,6 +155,15 @@ impl TableDefaults {
         Ok(changed)
     }
 
+    /// Returns these defaults without the values that a cluster at this format level cannot store.
+    #[must_use]
+    pub fn at_level(mut self, level: Level) -> Self {
+        self.0.retain(|name, value| {
+            level >= REPLICA_COUNT_LEVEL || name != MIN_INSYNC || value != MAJORITY
+        });
+        self
+    }
+
     /// Gives a new table the defaults for its unspecified settings.
     pub fn apply_to(&self, table: &mut Table, unspecified: &Unspecified, cluster: ClusterSize) {
         if unspecified.contains(TTL) {
@@ -180,6 +197,19 @@ impl TableDefaults {
         for name in option_names().filter(|name| unspecified.contains(name)) {
             self.apply_option(table, name, cluster);
         }
+    }
+
+    /// Returns the number of replicas that a new table would get if the cluster had enough tablets.
+    #[must_use]
+    pub fn declared_replicas(&self, table: &Table, unspecified: &Unspecified) -> u32 {
+        if !unspecified.contains(REPLICAS) {
+            return table.replica_num;
+        }
+
+        let replica_num = table.replica_num.max(DEFAULT_REPLICAS);
+        let mut ideal = Table { replica_num, ..table.clone() };
+        self.apply_to(&mut ideal, unspecified, ClusterSize { tablets: u32::MAX, zones: 1 });
+        ideal.replica_num
     }
 
     /// Sets an option to its default, unless that contradicts the table's other options.

@@ -156,6 +156,12 @@ impl TryFrom<&pb::Locality> for Locality {
     }
 }
 
+/// Returns whether `endpoint` is the address `server`, or is on the host `server`.
+#[must_use]
+pub fn is_on_server(endpoint: &str, server: &str) -> bool {
+    endpoint == server || endpoint.rsplit_once(':').is_some_and(|(host, _)| host == server)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

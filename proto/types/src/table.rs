@@ -229,6 +229,7 @@ impl From<&Table> for schema::Table {
             hidden: None,
             created: 0,
             before: vec![],
+            declared_replicas: 0,
         }
     }
 }

@@ -140,9 +140,17 @@ pub struct View {
     pub eligibility: Eligibility,
     /// The split that has created this partition, if any, and then its own splits (S3).
     pub split_points: Vec<SplitPoint>,
+    /// The number of replicas that are being added, and do not count towards a majority yet (R36c).
+    pub new_replicas: u32,
 }
 
 impl View {
+    /// Returns the number of replicas of which `min_insync=majority` needs a majority.
+    #[must_use]
+    pub fn counted_replicas(&self) -> usize {
+        self.replicas.len().saturating_sub(self.new_replicas as usize)
+    }
+
     /// Returns the last entry that `child` shares with its parent. One of the two must be this partition.
     #[must_use]
     pub fn split_point(&self, child: PartitionId) -> Option<EntryId> {
@@ -200,6 +208,7 @@ impl From<&View> for pb::Partition {
             commit_limit: view.eligibility.commit_limit.map(Into::into),
             awaits_fencing: view.eligibility.awaits_fencing,
             split_points: view.split_points.iter().copied().map(Into::into).collect(),
+            new_replicas: view.new_replicas,
         }
     }
 }
@@ -234,6 +243,7 @@ impl TryFrom<&pb::Partition> for View {
                 awaits_fencing: partition.awaits_fencing,
             },
             split_points: partition.split_points.iter().copied().map(Into::into).collect(),
+            new_replicas: partition.new_replicas,
         })
     }
 }
@@ -361,6 +371,7 @@ impl From<&Table> for pb::Table {
             column_sources: encode_sources(&table.column_sources),
             initial_partition_num: table.split.map_or(0, |split| split.initial),
             target_partition_num: table.split.map_or(0, |split| split.target),
+            declared_replicas: table.declared_replicas,
             ..table.options.to_wire()
         }
     }
@@ -394,6 +405,7 @@ impl TryFrom<&pb::Table> for Table {
             stream: (table.stream != 0).then_some(StreamId(table.stream)),
             ttl_changed: table.ttl_changed,
             column_sources: decode_sources(&table.column_sources)?,
+            declared_replicas: table.declared_replicas,
             split: (table.initial_partition_num != 0).then_some(SplitCounts {
                 initial: table.initial_partition_num,
                 target: table.target_partition_num,

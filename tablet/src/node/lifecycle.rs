@@ -23,7 +23,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a registered tablet is not ready.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum NotReady {
     #[error("this tablet is waiting for the nameservers to report the state of its replicas")]
     Unknown,
@@ -33,6 +33,8 @@ pub(crate) enum NotReady {
     Unreachable(u32),
     #[error("{0} of this tablet's replicas are not in sync yet")]
     CatchingUp(u32),
+    #[error("{0} of this tablet's replicas are not in sync, and {1}")]
+    KeptOut(u32, String),
     #[error("this tablet is stopping")]
     Stopping,
 }
@@ -44,7 +46,7 @@ pub(crate) struct Lifecycle {
     pub(crate) credential_problems: CredentialProblems,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct State {
     has_joined: bool,
     is_stopping: bool,
@@ -66,12 +68,13 @@ impl Lifecycle {
         now: Instant,
     ) -> bool {
         // A nameserver that does not support the counts leaves nothing to wait for.
-        let to_join = pending.map_or(Some(0), |pending| pending.replicas_to_join);
+        let to_join = pending.as_ref().map_or(Some(0), |pending| pending.replicas_to_join);
+        let is_kept_out = pending.as_ref().is_some_and(|pending| !pending.join_obstacle.is_empty());
         self.state.send_modify(|state| {
             state.pending = pending;
             let waited = now.duration_since(*state.joining_since.get_or_insert(now));
             state.has_joined |= to_join == Some(0) || !has_replicas;
-            if !(state.has_joined || state.was_reached) && waited >= UNREACHABLE_TIMEOUT {
+            if !(state.has_joined || state.was_reached || is_kept_out) && waited >= UNREACHABLE_TIMEOUT {
                 tracing::warn!("no leader has connected to this tablet: reporting it as ready, although its replicas are not in sync");
                 state.has_joined = true;
             }
@@ -79,13 +82,14 @@ impl Lifecycle {
 
         let state = self.state.borrow();
         let awaits_join_count = !state.has_joined && to_join.is_none();
-        pending.is_some() && (state.is_stopping || awaits_join_count)
+        state.pending.is_some() && (state.is_stopping || awaits_join_count)
     }
 
     /// Forgets the counts. The next nameserver reports them again, for example after its predecessor has been stopped.
     pub(crate) fn on_stream_closed(&self) {
-        self.state
-            .send_modify(|state| state.pending = state.pending.map(|_| pb::Lifecycle::default()));
+        self.state.send_modify(|state| {
+            state.pending = state.pending.take().map(|_| pb::Lifecycle::default())
+        });
     }
 
     pub(crate) fn on_leader_connected(&self) {
@@ -108,7 +112,7 @@ impl Lifecycle {
 
     /// Checks whether the next tablet may be restarted.
     pub(crate) fn readiness(&self) -> Result<(), NotReady> {
-        let state = *self.state.borrow();
+        let state = self.state.borrow();
         if state.is_stopping {
             return Err(NotReady::Stopping);
         }
@@ -116,7 +120,11 @@ impl Lifecycle {
             return Ok(());
         }
 
-        match state.pending.and_then(|pending| pending.replicas_to_join) {
+        let Some(pending) = &state.pending else { return Err(NotReady::Unknown) };
+        match pending.replicas_to_join {
+            Some(replicas) if !pending.join_obstacle.is_empty() => {
+                Err(NotReady::KeptOut(replicas, pending.join_obstacle.clone()))
+            }
             Some(replicas) if state.was_reached => Err(NotReady::CatchingUp(replicas)),
             Some(replicas) => Err(NotReady::Unreachable(replicas)),
             None => Err(NotReady::Unknown),
@@ -130,8 +138,9 @@ impl Lifecycle {
         send_heartbeat();
 
         // The count is unknown until a nameserver responds, and again whenever its stream closes.
-        let remaining =
-            |state: &State| state.pending.map_or(Some(0), |pending| pending.leaders_to_hand_over);
+        let remaining = |state: &State| {
+            state.pending.as_ref().map_or(Some(0), |pending| pending.leaders_to_hand_over)
+        };
         let mut changes = self.state.subscribe();
         let finished = async {
             loop {
@@ -165,7 +174,11 @@ mod tests {
     use super::*;
 
     fn pending(to_join: Option<u32>, to_hand_over: Option<u32>) -> Option<pb::Lifecycle> {
-        Some(pb::Lifecycle { replicas_to_join: to_join, leaders_to_hand_over: to_hand_over })
+        Some(pb::Lifecycle {
+            replicas_to_join: to_join,
+            leaders_to_hand_over: to_hand_over,
+            join_obstacle: String::new(),
+        })
     }
 
     #[test]
@@ -194,8 +207,8 @@ mod tests {
             ("no leader connects", pending(Some(1), None), true, UNREACHABLE_TIMEOUT),
         ] {
             let tablet = Lifecycle::default();
-            tablet.on_message(message, has_replicas, now);
-            tablet.on_message(message, has_replicas, now + delay);
+            tablet.on_message(message.clone(), has_replicas, now);
+            tablet.on_message(message.clone(), has_replicas, now + delay);
             assert_eq!(tablet.readiness(), Ok(()), "{case}");
         }
     }

@@ -168,6 +168,7 @@ impl Running {
             zones: Vec::new(),
             eligibility: Default::default(),
             split_points: Vec::new(),
+            new_replicas: 0,
         };
 
         let update = NameserverUpdate {

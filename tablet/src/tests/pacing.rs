@@ -47,6 +47,7 @@ fn only_the_creation_of_large_tables_may_take_longer_than_a_second() {
             zones: Vec::new(),
             eligibility: Default::default(),
             split_points: Vec::new(),
+            new_replicas: 0,
         };
         (Arc::new(Table::new("t", partitions, 1)), view)
     };

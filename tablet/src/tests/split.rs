@@ -78,6 +78,7 @@ fn election(node: &Node, partitions: u32, epoch: u64) -> NameserverUpdate {
         zones: Vec::new(),
         eligibility: Default::default(),
         split_points: if partitions > 1 { vec![point] } else { Vec::new() },
+        new_replicas: 0,
     };
 
     let views = (0..partitions).map(|pid| (table(partitions), view(pid))).collect();

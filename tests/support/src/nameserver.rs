@@ -142,5 +142,10 @@ pub fn table_row(table: common::Table, leaders: &[&str], replicas: &[&str]) -> p
         serving: true,
         ..Default::default()
     });
-    pb::TableRow { complete_until: None, partitions: partitions.collect(), table: Some(table) }
+    pb::TableRow {
+        complete_until: None,
+        partitions: partitions.collect(),
+        table: Some(table),
+        replica_change: None,
+    }
 }

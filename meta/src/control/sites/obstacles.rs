@@ -1,7 +1,7 @@
 //! Finds what would stall a switchover, or make the new primary reject writes, before any write is paused.
 
 use stela_meta_state::state::State;
-use stela_types::ids::PartitionId;
+use stela_types::ids::{PartitionId, PartitionKey};
 use stela_types::schema::Table;
 
 use super::Control;
@@ -61,7 +61,8 @@ fn unwritable_partition_of(state: &State, table: &Table) -> Option<String> {
         if !state.is_leader_running(partition) {
             return describe(pid, "has no leader");
         }
-        if !state.meets_minimums(table.tid, partition.in_sync.iter().map(|member| member.tablet)) {
+        let key = PartitionKey { tid: table.tid, pid };
+        if !state.meets_minimums(key, partition.in_sync.iter().map(|member| member.tablet)) {
             return describe(pid, "has too few in-sync replicas");
         }
     }

@@ -23,8 +23,9 @@ use stela_meta_state::job::Job;
 use stela_meta_state::observed::{Observed, Phase};
 use stela_meta_state::order::Order;
 use stela_meta_state::placement;
-use stela_meta_state::plan::{self, Drain};
+use stela_meta_state::plan::{self, Drain, Pending};
 use stela_meta_state::state::State;
+use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{Incarnation, JobId, PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Table;
@@ -101,7 +102,7 @@ pub struct VolatileState {
     /// The replicas that must prepare for a split, as of the last plan (S2).
     pub(super) split_preparations: Vec<plan::SplitPreparation>,
     /// The number of partitions that each joining or stopping tablet waited for in the last pass.
-    pending_partitions: BTreeMap<TabletId, (Phase, u32)>,
+    pending_partitions: BTreeMap<TabletId, Pending>,
     /// The time of each tablet's last heartbeat.
     last_heard: BTreeMap<TabletId, Millis>,
     /// The time at which this nameserver became controller.
@@ -148,12 +149,9 @@ impl VolatileState {
         }
     }
 
-    /// Returns the number of partitions that a tablet in this phase waits for, once the planner has counted them.
-    pub(super) fn pending_partitions(&self, tablet: TabletId, phase: Phase) -> Option<u32> {
-        self.pending_partitions
-            .get(&tablet)
-            .filter(|(counted_phase, _)| *counted_phase == phase)
-            .map(|(_, count)| *count)
+    /// Returns what a tablet in this phase waits for, once the planner has counted it.
+    pub(super) fn pending_partitions(&self, tablet: TabletId, phase: Phase) -> Option<Pending> {
+        self.pending_partitions.get(&tablet).copied().filter(|pending| pending.phase == phase)
     }
 
     /// Returns the planner's view of the tablets.
@@ -180,6 +178,14 @@ impl VolatileState {
     #[must_use]
     pub fn removal_blocker(&self, state: &State, order: &Order) -> Option<String> {
         plan::removal_blocker(state, &self.observed, order)
+    }
+
+    /// Records the snapshots that a tablet is receiving.
+    pub(super) fn record_snapshots(&mut self, heartbeat: &HeartbeatUp) {
+        let snapshots = heartbeat.snapshots.iter().map(|snapshot| {
+            (PartitionKey::new(snapshot.tid, snapshot.pid), snapshot.received_bytes)
+        });
+        self.observed.snapshots.insert(TabletId(heartbeat.tablet), snapshots.collect());
     }
 
     /// Returns the partition and the old leader's endpoint for each election in `commands` that replaces a leader that
@@ -323,7 +329,13 @@ pub(crate) mod tests {
         let began = Leadership { epoch: 1.into(), leader: both[0], ..Default::default() };
         let partition = Partition {
             replicas: both
-                .map(|t| Replica { tablet: t, was_leader: false, held: false, doubt: None })
+                .map(|t| Replica {
+                    tablet: t,
+                    was_leader: false,
+                    held: false,
+                    doubt: None,
+                    is_new: false,
+                })
                 .to_vec(),
             epoch: 1.into(),
             leader: both[0],

@@ -152,6 +152,7 @@ impl VolatileState {
     /// Marks the stalled jobs, and returns the next time at which a job may stall.
     fn watch_jobs(&mut self, state: &State, now: Millis) -> Option<Millis> {
         self.observed.stalled_jobs.clear();
+        self.op_timeouts.watch_replicas(state, &mut self.observed, now);
         let running: BTreeMap<JobId, plan::JobProgress> = state
             .jobs
             .iter()
@@ -163,7 +164,7 @@ impl VolatileState {
         let mut next_deadline = None;
         for (id, progress) in running {
             let (last_progress, progressed_at) = self.jobs.entry(id).or_insert((progress, now));
-            if *last_progress != progress {
+            if *last_progress != progress || progress.awaits_replica {
                 *last_progress = progress;
                 *progressed_at = now;
             }

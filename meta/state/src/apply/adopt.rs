@@ -191,6 +191,7 @@ impl Step<'_> {
                         was_leader: false,
                         held: false,
                         doubt,
+                        is_new: false,
                     });
                     partition.in_sync.push(untrusted_member(tablet));
                 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
+use stela_types::options::REPLICA_COUNT_LEVEL;
 use stela_types::point::MERGE_LEVEL;
 use stela_types::schema::{Added, Hidden, Index, OptionChanges, Sync, Table, check_name, limits};
 use stela_types::wire::Member;
@@ -127,6 +128,9 @@ impl Step<'_> {
         table.before.clear();
         table.stream = None;
         table.ttl_changed = 0;
+        if self.state.level < REPLICA_COUNT_LEVEL {
+            table.declared_replicas = 0;
+        }
         let sources = std::mem::take(&mut table.column_sources);
         if self.state.level >= MERGE_LEVEL {
             table.record_sources(0, &sources);
@@ -142,6 +146,7 @@ impl Step<'_> {
             }
         }
         table.share_time_units();
+        table.resolve_majority();
 
         // A new table has no rows that an index could lack. A table that is being restored keeps the version at which
         // each index was added, because older rows are identified in that index by their content rather than their
@@ -248,7 +253,7 @@ impl Step<'_> {
         }
 
         let available = members.iter().map(|member| member.tablet);
-        if unavailable.is_some() && !self.state.meets_minimums_of(table, available) {
+        if unavailable.is_some() && !self.state.meets_minimums_of(table, row.len(), available) {
             return Err(too_few_available(table));
         }
         let leader = members.first().copied().ok_or(Code::InvalidParameter)?;
@@ -261,7 +266,13 @@ impl Step<'_> {
         let Some(table) = self.state.table(db, name) else {
             return Err(Refusal::new(Code::TableNotFound, "table does not exist!"));
         };
-        let table = Table { options: changes.apply(table.options), ..table.clone() };
+        let mut table = Table { options: changes.apply(table.options), ..table.clone() };
+        if let Some(replicas) = changes.replicas {
+            table.replica_num = replicas;
+            table.declared_replicas = replicas;
+        }
+        table.resolve_majority();
+        self.check_replica_count(&table, changes)?;
         table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
 
         let tid = table.tid;
@@ -276,9 +287,17 @@ impl Step<'_> {
             )?;
         }
 
+        let is_replicated = table.stream.is_some();
         self.note_sync_option(&table);
         self.state.tables.insert(tid, table);
         self.changed.insert(Key::Table(tid));
+
+        if changes.replicas.is_some() {
+            self.set_targets(tid);
+            if is_replicated {
+                self.revise_catalog();
+            }
+        }
         Ok(Reply::Done)
     }
 
@@ -388,7 +407,7 @@ fn too_few_available(table: &Table) -> Refusal {
 }
 
 pub(super) fn new_replica(tablet: TabletId) -> Replica {
-    Replica { tablet, was_leader: false, held: false, doubt: None }
+    Replica { tablet, was_leader: false, held: false, doubt: None, is_new: false }
 }
 
 /// Returns a partition in its first known epoch, with the given in-sync set.

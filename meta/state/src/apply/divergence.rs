@@ -10,12 +10,13 @@ use stela_standby::revisions::Revisions;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, StreamId};
 use stela_types::route::murmur64;
-use stela_types::schema::{Index, OptionChanges};
+use stela_types::schema::{Index, OptionChanges, Table};
 
 use super::Step;
 use super::replication::{invalid, not_replicating};
 use crate::divergence::{
-    CATALOG, CatalogRecord, DIVERGENCE, Divergence, PEERS, PeerRecord, Repair, RestoredTable,
+    CATALOG, CatalogRecord, DIVERGENCE, Divergence, Durability, PEERS, PeerRecord, Repair,
+    RestoredTable,
 };
 
 impl Step<'_> {
@@ -61,14 +62,31 @@ impl Step<'_> {
         });
     }
 
-    /// Records the options that a user has set on a table whose durability this cluster has adapted.
-    pub(super) fn declare_options(&mut self, db: &str, name: &str, changes: &OptionChanges) {
-        let Some(stream) = self.state.table(db, name).and_then(|table| table.stream) else {
+    /// Records the options that a user has set on a table whose durability this cluster has adapted. `previous` is the
+    /// table before the change.
+    pub(super) fn declare_options(&mut self, previous: Option<&Table>, changes: &OptionChanges) {
+        let Some((stream, previous)) = previous.and_then(|table| Some((table.stream?, table)))
+        else {
             return;
         };
+
+        // A standby keeps the replica count of the primary on record, to notice when that one changes.
+        if changes.replicas.is_some() && self.standby().is_ok() {
+            let replica_num = previous.replica_num.max(previous.declared_replicas);
+            let durability = Durability { replica_num, ..Durability::of(previous) };
+            self.update_catalog_record(|record| {
+                record.declared.entry(stream).or_insert(durability);
+            });
+            return;
+        }
+
         self.update_catalog_record(|record| {
             if let Some(declared) = record.declared.get_mut(&stream) {
-                declared.min_insync = changes.min_insync.unwrap_or(declared.min_insync);
+                declared.replica_num = changes.replicas.unwrap_or(declared.replica_num);
+                if let Some(min_insync) = changes.min_insync {
+                    declared.min_insync = min_insync;
+                    declared.min_insync_majority = changes.min_insync_majority;
+                }
                 declared.ack = changes.ack.unwrap_or(declared.ack);
                 declared.sync = changes.sync.unwrap_or(declared.sync);
             }

@@ -13,7 +13,7 @@ use stela_types::schema::Hidden;
 
 use super::{Outcome, Step};
 use crate::command::Work;
-use crate::job::{Job, JobKind, MovedLeader};
+use crate::job::{Job, JobKind, MovedLeader, PLANNED_RESTART_LEVEL};
 use crate::object::Key;
 use crate::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
@@ -42,6 +42,9 @@ impl Step<'_> {
         self.update_leaving_tablets(kind, &tablets);
         if kind == JobKind::RecoverData {
             self.release_all();
+        }
+        if kind == JobKind::PostUpgrade {
+            self.plan_restarts(&tablets, false);
         }
 
         let job = Job { tablets, allow_single_replica, moved, reason, ..self.new_job(kind) };
@@ -87,6 +90,18 @@ impl Step<'_> {
             };
             if tablet.leaving != leaving {
                 tablet.leaving = leaving;
+                self.changed.insert(Key::Tablet(*id));
+            }
+        }
+    }
+
+    /// Records whether the next start of each tablet is part of an upgrade.
+    fn plan_restarts(&mut self, tablets: &[TabletId], is_planned: bool) {
+        let is_planned = is_planned && self.state.level >= PLANNED_RESTART_LEVEL;
+        for id in tablets {
+            if let Some(tablet) = self.state.tablets.get_mut(id)
+                && std::mem::replace(&mut tablet.restart_is_planned, is_planned) != is_planned
+            {
                 self.changed.insert(Key::Tablet(*id));
             }
         }
@@ -157,7 +172,11 @@ impl Step<'_> {
                 let extra = work
                     .iter()
                     .find(|step| step.kind == OpKind::AddReplica && step.key == piece.key);
-                let moved = MovedLeader { key: piece.key, extra: extra.and_then(|step| step.to) };
+                // A partition that is to grow keeps the replica.
+                let keeps =
+                    self.state.partitions.get(&piece.key).is_some_and(Partition::is_growing);
+                let extra = extra.filter(|_| !keeps).and_then(|step| step.to);
+                let moved = MovedLeader { key: piece.key, extra };
                 if job.moved.iter().all(|other| other.key != moved.key) {
                     job.moved.push(moved);
                 }
@@ -215,6 +234,11 @@ impl Step<'_> {
         job.end = now_seconds.max(job.start);
         job.version = version;
         self.changed.insert(Key::Job(id));
+
+        if (job.kind, status) == (JobKind::PreUpgrade, OpStatus::Done) {
+            let tablets = job.tablets.clone();
+            self.plan_restarts(&tablets, true);
+        }
 
         // Only queued operations are canceled. Running ones continue to completion.
         let waiting: Vec<OpId> = self

@@ -31,6 +31,7 @@ mod order;
 mod quota;
 mod register;
 mod replica;
+mod replica_count;
 mod replication;
 mod session;
 mod split;
@@ -126,6 +127,13 @@ impl State {
 impl Step<'_> {
     /// Applies a command and, if it is accepted, records its events in the timeline.
     fn apply_and_record<R: Mutations>(&mut self, proposed: &Command) -> Outcome {
+        let (proposed, user) = match proposed {
+            Command::ByUser { command, user } => {
+                self.require_level(proposed.level())?;
+                (&**command, Some(user.as_str()))
+            }
+            command => (command, None),
+        };
         let (command, cause) = match proposed {
             Command::Explained { command, cause } => {
                 self.require_level(proposed.level())?;
@@ -143,7 +151,7 @@ impl Step<'_> {
             Step { state: self.state, changed: &mut changed, index: self.index, now: self.now };
         let outcome = step.command::<R>(command);
         if outcome.is_ok() {
-            recorder.commit(self.state, &mut changed);
+            recorder.commit(self.state, &mut changed, user);
         }
         self.changed.extend(changed);
         outcome
@@ -198,8 +206,9 @@ impl Step<'_> {
             Command::Switch { key, target } => self.switch(*key, *target),
             Command::EndSwitch { key, op, why: reason } => self.end_switch(*key, *op, reason),
             Command::SetTable { db, name, changes } => {
+                let previous = self.state.table(db, name).cloned();
                 let reply = self.set_table(db, name, changes)?;
-                self.declare_options(db, name, changes);
+                self.declare_options(previous.as_ref(), changes);
                 Ok(reply)
             }
             Command::ChangeInSync(change) => self.change_in_sync::<R>(change),
@@ -237,7 +246,8 @@ impl Step<'_> {
                 Ok(Reply::Done)
             }
             Command::NoteQuorumLoss { .. } => Ok(Reply::Done),
-            Command::Explained { .. } => {
+            Command::CompleteReplicas { tid, replicas } => self.complete_replicas(*tid, *replicas),
+            Command::Explained { .. } | Command::ByUser { .. } => {
                 Err(Refusal::new(Code::InvalidParameter, "a command must have at most one cause"))
             }
             Command::SetQuota { db, max_bytes, write_bytes_per_second } => {

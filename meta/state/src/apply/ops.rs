@@ -14,6 +14,7 @@ use stela_types::level::Level;
 use super::op_error::OpError;
 use super::{Outcome, Step};
 use crate::command::Work;
+use crate::event::ATTRIBUTION_LEVEL;
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus, Task};
 use crate::reply::Reply;
@@ -52,6 +53,11 @@ impl Step<'_> {
         auto: bool,
         reason: &str,
     ) {
+        // The elections of a dropped table would displace the records that operators look for.
+        if auto && self.state.level >= ATTRIBUTION_LEVEL && self.state.is_dropped(key.tid) {
+            return;
+        }
+
         let op = self.insert_op(kind, key, OpParams::tablet(tablet), auto);
         self.mark_started(op);
         self.finish(op, OpStatus::Done, reason);
@@ -345,6 +351,10 @@ impl Step<'_> {
             let _ = self.drop_replica(op.key, to);
         }
 
+        if let Some(partition) = self.state.partitions.get_mut(&op.key) {
+            partition.clear_reached_target();
+        }
+
         self.finish(id, status, reason);
         if op.kind == OpKind::AddIndex {
             self.finish_backfill(op.key.tid, status);
@@ -459,9 +469,14 @@ impl Step<'_> {
     }
 
     /// Queues maintenance operations on idle partitions, unless `auto_failover` has been turned off in the meantime
-    /// (R21).
+    /// (R21). The steps towards a declared replica count carry out an operator's order, and do not depend on it.
     pub(super) fn maintain(&mut self, work: &[Work]) -> Outcome {
-        if !self.state.auto_failover() {
+        let resizes = |piece: &Work| {
+            let partition = self.state.partitions.get(&piece.key);
+            matches!(piece.kind, OpKind::AddReplica | OpKind::DelReplica)
+                && partition.is_some_and(|partition| partition.target_replicas.is_some())
+        };
+        if !self.state.auto_failover() && (work.is_empty() || !work.iter().all(resizes)) {
             return Err(Refusal::new(Code::AutoFailoverEnabled, "auto_failover is disabled"));
         }
 

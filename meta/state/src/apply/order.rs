@@ -5,6 +5,7 @@
 //! messages and the sequence of checks match OpenMLDB's nameserver. Orders for work that the cluster does automatically
 //! are rejected while `auto_failover` is on (R21).
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use stela_types::code::{Code, Refusal};
@@ -112,6 +113,7 @@ impl Step<'_> {
         }
 
         for key in keys {
+            self.yield_target(key, Ordering::Greater);
             let params = OpParams { to: Some(to), ..OpParams::tablet(to) };
             self.enqueue(OpKind::AddReplica, key, params);
         }
@@ -144,6 +146,7 @@ impl Step<'_> {
         }
 
         for key in keys {
+            self.yield_target(key, Ordering::Less);
             self.enqueue(OpKind::DelReplica, key, OpParams::tablet(from));
         }
         Ok(Reply::Done)

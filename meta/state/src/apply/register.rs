@@ -187,13 +187,14 @@ impl Step<'_> {
             level: register.level,
             synced: register.log_end,
             locality: Locality::default(),
+            restart_is_planned: false,
         }
     }
 
     /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted and ends its
-    /// eligibility. With `auto_failover` off, its replicas are held until an operator recovers them (R21). Every
-    /// partition with a replica on the tablet gets a new version, because proposals about the old incarnation are
-    /// stale.
+    /// eligibility. With `auto_failover` off, its replicas are held until an operator recovers them, unless a
+    /// `pre-upgrade` has announced the restart (R21). Every partition with a replica on the tablet gets a new version,
+    /// because proposals about the old incarnation are stale.
     fn rebind<R: Mutations>(
         &mut self,
         id: TabletId,
@@ -201,7 +202,9 @@ impl Step<'_> {
         evidence: &DiskEvidence<'_>,
     ) {
         let version = self.version();
-        let hold = !self.state.allows_automatic_changes();
+        let is_planned =
+            self.state.tablets.get(&id).is_some_and(|tablet| tablet.restart_is_planned);
+        let hold = !self.state.allows_automatic_changes() && !is_planned;
         for (key, partition) in &mut self.state.partitions {
             let Some(replica) = partition.replicas.iter_mut().find(|replica| replica.tablet == id)
             else {

@@ -6,7 +6,9 @@
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::options::REPLICA_COUNT_LEVEL;
 
+use super::catalog::new_replica;
 use super::op_error::OpError;
 use super::{Outcome, Step};
 use crate::object::Key;
@@ -27,12 +29,8 @@ impl Step<'_> {
             return Err(OpError::ReplicaExists);
         }
 
-        partition.replicas.push(Replica {
-            tablet: to,
-            was_leader: false,
-            held: false,
-            doubt: None,
-        });
+        let is_new = self.state.level >= REPLICA_COUNT_LEVEL;
+        partition.replicas.push(Replica { is_new, ..new_replica(to) });
         partition.version = version;
         self.changed.insert(Key::Partition(key));
         Ok(())
@@ -60,9 +58,10 @@ impl Step<'_> {
         }
 
         // The remaining replicas must still be able to meet the table's minimums.
-        let min_insync =
-            self.state.tables.get(&key.tid).map_or(1, |table| table.options.min_insync as usize);
-        if partition.replicas.len() <= min_insync {
+        let remaining = partition.replicas.len() - 1;
+        let table = self.state.tables.get(&key.tid);
+        let min_insync = table.map_or(1, |table| table.options.min_insync_of(remaining));
+        if remaining < min_insync {
             return Err(OpError::BelowMinInSync { min_insync });
         }
         let zones = self

@@ -5,9 +5,11 @@
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, PartitionKey, StreamId, TabletId};
+use stela_types::options::REPLICA_COUNT_LEVEL;
 use stela_types::schema::Table;
 
 use super::{Step, stale};
+use crate::divergence::CatalogRecord;
 use crate::object::Key;
 use crate::op::OpKind;
 use crate::replication::{CatalogVersion, MirrorChange, REPLICATION, WATERMARKS};
@@ -47,6 +49,7 @@ impl Step<'_> {
             MirrorChange::Unlink(stream) => self.unlink(*stream)?,
             MirrorChange::Reconciled => replication.reconciled = version.generation.lineage,
             MirrorChange::Record(record) => {
+                self.follow_replica_counts(record);
                 self.update_catalog_record(|stored| stored.clone_from(record))
             }
         }
@@ -54,6 +57,27 @@ impl Step<'_> {
         replication.mirrored = Some(version);
         self.store_setting(REPLICATION, &replication);
         Ok(())
+    }
+
+    /// Changes the replica count of each table for which `record` shows a new count on the primary (R22d). A count that
+    /// an operator has set on the standby stays until then.
+    fn follow_replica_counts(&mut self, record: &CatalogRecord) {
+        if self.state.level < REPLICA_COUNT_LEVEL {
+            return;
+        }
+
+        let stored = self.state.catalog_record();
+        let changed = self.state.replicated_tables().filter_map(|(stream, table)| {
+            let own = table.replica_num.max(table.declared_replicas);
+            let previous = stored.declared.get(&stream).map_or(own, |known| known.replica_num);
+            // A table has no entry while it is just as on the primary.
+            let current =
+                record.declared.get(&stream).map_or(table.replica_num, |new| new.replica_num);
+            (current != previous && current != own).then_some((table.tid, current))
+        });
+        for (tid, replicas) in changed.collect::<Vec<_>>() {
+            self.follow_replica_count(tid, replicas);
+        }
     }
 
     fn replicated_table(&self, stream: Option<StreamId>) -> Result<&Table, Refusal> {
@@ -99,7 +123,14 @@ impl Step<'_> {
         }
         table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
 
-        let table = Table { before: local.before.clone(), ..table.clone() };
+        let mut table = Table { before: local.before.clone(), ..table.clone() };
+        // The replica count may have changed since the definition was planned.
+        if self.state.level >= REPLICA_COUNT_LEVEL {
+            table.replica_num = local.replica_num;
+            table.declared_replicas = local.declared_replicas;
+            table.options = table.options.for_replicas(table.replica_num);
+            table.options.min_insync_zones = table.options.min_insync_zones.min(table.replica_num);
+        }
         self.note_sync_option(&table);
         self.redefine(table);
         Ok(())

@@ -25,7 +25,9 @@ pub fn plan_degraded_table(state: &State, observed: &Observed, table: &Table) ->
         .clone()
         .filter(is_online)
         .partition(|id| observed.tablets.get(id).is_none_or(|liveness| liveness.alive));
-    if observed.awaits_reports || !state.meets_minimums_of(table, responsive.iter().copied()) {
+    let replicas = table.replica_num as usize;
+    let are_enough = state.meets_minimums_of(table, replicas, responsive.iter().copied());
+    if observed.awaits_reports || !are_enough {
         unresponsive.clear();
     }
 

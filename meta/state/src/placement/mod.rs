@@ -25,6 +25,7 @@ mod layout;
 mod leaders;
 mod load;
 mod replicas;
+mod resize;
 mod safety;
 mod spread;
 mod targets;

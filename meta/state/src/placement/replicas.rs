@@ -11,7 +11,7 @@ use super::capacity::{Footprint, Headroom};
 use super::conditions::Impairment;
 use super::layout::{Initiator, Layout, PartitionIndex, TabletIndex};
 use super::spread::NO_ZONE;
-use super::targets::{IdealConcentrations, Purpose};
+use super::targets::{Candidate, IdealConcentrations, Purpose};
 use crate::op::OpKind;
 
 /// A pass stops draining once this many replicas wait for a better target, because each search examines all tablets.
@@ -109,6 +109,36 @@ impl Layout<'_> {
             for index in tablet.replicas.iter().filter(|index| !self.table_of(**index).restoring) {
                 let tid = self.partitions[*index].key.tid;
                 *counts.entry((tid, self.drain_obstacle(*index, from))).or_default() += 1;
+            }
+        }
+        counts
+    }
+
+    /// Counts the replicas of an offline tablet that no other tablet could take now, by table and cause. Each replica
+    /// is judged on its own, because a forecast of all moves could take seconds. Hidden tables do not count.
+    pub(crate) fn rebuild_obstacles(
+        &self,
+        id: TabletId,
+    ) -> BTreeMap<(TableId, DrainObstacle), usize> {
+        let mut counts = BTreeMap::new();
+        let Some(from) = self.tablets.iter().position(|tablet| tablet.id == id) else {
+            return counts;
+        };
+        let shortlist = self.shortlist(Purpose::Removal);
+
+        for index in self.tablets[from].replicas.iter().copied() {
+            let partition = &self.partitions[index];
+            let table = self.table_of(index);
+            let fits = |to: &Candidate| self.is_acceptable(index, from, *to, Purpose::Removal);
+            let is_surplus = partition.replicas.len() > table.replication_factor;
+            let can_leave = self.can_release(index, from, Purpose::Removal)
+                && (is_surplus || shortlist.iter().any(fits));
+
+            let is_hidden = table.restoring || self.conditions.state.is_dropped(partition.key.tid);
+            if !can_leave && !is_hidden {
+                *counts
+                    .entry((partition.key.tid, self.drain_obstacle(index, from)))
+                    .or_default() += 1;
             }
         }
         counts

@@ -102,7 +102,9 @@ pub fn table_safety(state: &State, observed: &Observed) -> BTreeMap<TableId, Tab
                 members.filter_map(|member| by_id.get(&member.tablet).copied()).collect();
             let servers: Vec<&Locality> =
                 members.iter().map(|member| &localities[*member]).collect();
-            let writable = Survival::of(&servers, |survivors| accepts_writes(table, survivors));
+            let counted = partition.counted_replicas();
+            let writable =
+                Survival::of(&servers, |survivors| accepts_writes(table, counted, survivors));
             let zones = zone_count(members.iter().map(|member| layout.tablets[*member].domains));
             let suitability = layout.conditions.suitability(table.tid, partition.leader);
 
@@ -115,13 +117,13 @@ pub fn table_safety(state: &State, observed: &Observed) -> BTreeMap<TableId, Tab
     tables
 }
 
-fn accepts_writes(table: &Table, replicas: &[&Locality]) -> bool {
+fn accepts_writes(table: &Table, counted: usize, replicas: &[&Locality]) -> bool {
     let is_new_zone = |(earlier, replica): &(usize, &&Locality)| {
         !replica.zone.is_none()
             && replicas[..*earlier].iter().all(|other| other.zone != replica.zone)
     };
     let zones = replicas.iter().enumerate().filter(is_new_zone).count().max(1);
-    replicas.len() >= table.options.min_insync as usize
+    replicas.len() >= table.options.min_insync_of(counted)
         && zones >= table.options.min_insync_zones as usize
 }
 

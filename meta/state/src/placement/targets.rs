@@ -12,7 +12,7 @@ const SHORTLIST_TABLETS: usize = 24;
 /// The number of disk bytes that count as one byte of memory when free space is compared.
 const DISK_BYTES_PER_MEMORY_BYTE: u64 = 8;
 
-/// The reason for moving a replica, which determines the acceptable targets.
+/// The reason for a new replica, which determines the acceptable targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     /// The source tablet is lost or being removed. The replica goes to the best tablet on which it fits.
@@ -21,13 +21,15 @@ pub(super) enum Purpose {
     Relief,
     /// The move must spread the partition's replicas better.
     Repair,
+    /// The partition gets another replica, on the best tablet on which it fits.
+    Growth,
 }
 
 impl Purpose {
     fn headroom(self, at_rest: bool) -> Headroom {
         match self {
-            Self::Removal if at_rest => Headroom::MINIMAL_AT_REST,
-            Self::Removal => Headroom::MINIMAL,
+            Self::Removal | Self::Growth if at_rest => Headroom::MINIMAL_AT_REST,
+            Self::Removal | Self::Growth => Headroom::MINIMAL,
             Self::Relief | Self::Repair if at_rest => Headroom::AMPLE_AT_REST,
             Self::Relief | Self::Repair => Headroom::AMPLE,
         }
@@ -77,7 +79,8 @@ impl Layout<'_> {
     /// Returns the tablets that may receive a replica for this purpose, with their free space.
     pub(super) fn candidates(&self, purpose: Purpose) -> impl Iterator<Item = Candidate> {
         self.tablets.iter().enumerate().filter_map(move |(index, tablet)| {
-            let is_fit = purpose == Purpose::Removal || tablet.impairment == Impairment::None;
+            let is_fit = matches!(purpose, Purpose::Removal | Purpose::Growth)
+                || tablet.impairment == Impairment::None;
             if !tablet.is_eligible() || !is_fit {
                 return None;
             }
@@ -135,16 +138,18 @@ impl Layout<'_> {
         ranked.into_iter().take(SHORTLIST_TABLETS).map(|(_, candidate)| candidate).collect()
     }
 
-    /// Returns the concentration of the replicas that match `filter`, once the one on `from` has moved to `to`.
+    /// Returns the concentration of the replicas that match `filter`, once `to` has the one on `from`, or a new one.
     pub(super) fn concentration_after(
         &self,
         index: PartitionIndex,
-        from: TabletIndex,
+        from: impl Into<Option<TabletIndex>>,
         to: TabletIndex,
         filter: impl Fn(&ReplicaModel) -> bool + Clone,
     ) -> Concentration {
         let leader_zone = self.table_of(index).leader_zone;
-        let others = self.domains(index, move |replica| replica.tablet != from && filter(replica));
+        let from = from.into();
+        let others =
+            self.domains(index, move |replica| Some(replica.tablet) != from && filter(replica));
         Concentration::of(others.clone(), leader_zone).with(
             self.tablets[to].domains,
             others,
@@ -152,14 +157,8 @@ impl Layout<'_> {
         )
     }
 
-    /// Returns whether the replica on `from` fits on the candidate, and may move there for this purpose.
-    pub(super) fn is_acceptable(
-        &self,
-        index: PartitionIndex,
-        from: TabletIndex,
-        to: Candidate,
-        purpose: Purpose,
-    ) -> bool {
+    /// Returns whether the candidate can take a new replica of the partition.
+    fn fits(&self, index: PartitionIndex, to: Candidate) -> bool {
         let partition = &self.partitions[index];
         if partition.copy_size.memory > to.room.memory
             || partition.copy_size.disk > to.room.disk
@@ -171,7 +170,18 @@ impl Layout<'_> {
         // The cluster avoids a target to which the copy has failed, but an operator's job may try it again.
         let failed_copies = &self.conditions.observed.failed_copies;
         let has_failed = failed_copies.contains(&(partition.key, self.tablets[to.tablet].id));
-        if has_failed && self.initiator == Initiator::Cluster {
+        !has_failed || self.initiator == Initiator::Operator
+    }
+
+    /// Returns whether the replica on `from` fits on the candidate, and may move there for this purpose.
+    pub(super) fn is_acceptable(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        to: Candidate,
+        purpose: Purpose,
+    ) -> bool {
+        if !self.fits(index, to) {
             return false;
         }
 
@@ -180,7 +190,7 @@ impl Layout<'_> {
                 .cmp(&self.concentration(index))
         };
         match purpose {
-            Purpose::Removal => {
+            Purpose::Removal | Purpose::Growth => {
                 !self.tablets[from].healthy || self.keeps_min_zones(index, from, to.tablet)
             }
             Purpose::Relief => {
@@ -200,10 +210,12 @@ impl Layout<'_> {
         to: TabletIndex,
     ) -> bool {
         let required = self.table_of(index).min_zones;
-        let after =
-            self.domains(index, |replica| replica.tablet != from).chain([self.tablets[to].domains]);
-        required <= 1
-            || zone_count(after) >= required.min(zone_count(self.domains(index, |_| true)))
+        let keeps_zones = |counts: fn(&ReplicaModel) -> bool| {
+            let others = self.domains(index, |replica| replica.tablet != from && counts(replica));
+            let after = zone_count(others.chain([self.tablets[to].domains]));
+            after >= required.min(zone_count(self.domains(index, counts)))
+        };
+        required <= 1 || (keeps_zones(|_| true) && keeps_zones(|replica| replica.electable))
     }
 
     /// Returns whether a move does not concentrate the in-sync replicas, which alone protect the data right now.
@@ -237,12 +249,22 @@ impl Layout<'_> {
         purpose: Purpose,
         shortlist: &[Candidate],
     ) -> Option<TabletIndex> {
-        let is_acceptable = |to: &Candidate| self.is_acceptable(index, from, *to, purpose);
-        if !shortlist.iter().any(is_acceptable) {
-            return None;
-        }
-
         // The shortlist only shows that a target exists. The best one is chosen among all candidates.
+        let exists = shortlist.iter().any(|to| self.is_acceptable(index, from, *to, purpose));
+        exists.then(|| self.best_target(index, Some(from), purpose)).flatten()
+    }
+
+    /// Returns the best tablet for the replica on `from`, or for an additional one.
+    pub(super) fn best_target(
+        &self,
+        index: PartitionIndex,
+        from: Option<TabletIndex>,
+        purpose: Purpose,
+    ) -> Option<TabletIndex> {
+        let is_acceptable = |to: &Candidate| match from {
+            Some(from) => self.is_acceptable(index, from, *to, purpose),
+            None => self.fits(index, *to),
+        };
         let stays = |replica: &ReplicaModel| !self.tablets[replica.tablet].leaving;
         self.candidates(purpose).filter(is_acceptable).map(|to| to.tablet).min_by_key(|to| {
             // Spread comes first, above all among the replicas that stay. The cost is taken with half of the replica

@@ -77,7 +77,17 @@ impl Pass<'_> {
             Some("the target tablet is being drained")
         } else if is_optional && self.is_needed_by_job(partition) {
             Some("a job needs the partition")
-        } else if is_optional && !self.observed.switch_failed && self.needs_urgent_switch(partition)
+        } else if op.kind == OpKind::AddReplica
+            && partition.queue.len() == 1
+            && partition
+                .target_replicas
+                .is_some_and(|target| partition.replicas.len() > target as usize)
+        {
+            Some("the table's replica count was lowered")
+        } else if is_optional
+            && self.state.auto_failover()
+            && !self.observed.switch_failed
+            && self.needs_urgent_switch(partition)
         {
             Some("the leader must move first")
         } else {

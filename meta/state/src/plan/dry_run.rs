@@ -106,9 +106,17 @@ fn start_on_copy(state: &State, kind: JobKind, endpoints: &[String]) -> Result<S
 
     let order =
         Order::StartJob { kind, endpoints: endpoints.to_vec(), allow_single_replica: false };
-    let proposal = Proposal { request: None, now: 0, command: Command::Order(order) };
-    let replies = started.apply(state.applied + 1, &Batch { commands: vec![proposal] });
-    replies.iter().find_map(Reply::refusal).map_or(Ok(started), Err)
+    started.try_order(order)?;
+    Ok(started)
+}
+
+impl State {
+    /// Applies an order to a state that is only a copy.
+    pub(super) fn try_order(&mut self, order: Order) -> Result<(), Refusal> {
+        let proposal = Proposal { request: None, now: 0, command: Command::Order(order) };
+        let replies = self.apply(self.applied + 1, &Batch { commands: vec![proposal] });
+        replies.iter().find_map(Reply::refusal).map_or(Ok(()), Err)
+    }
 }
 
 /// Returns what the tablets will report once they have deleted the tables that the start of the job purged.

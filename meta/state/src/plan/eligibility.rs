@@ -69,7 +69,7 @@ impl Pass<'_> {
     fn is_leader_isolated(&self, key: PartitionKey, partition: &Partition) -> bool {
         // The leader reaches all trusted members. This check needs no reports, and nearly all partitions pass it.
         let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
-        if self.state.meets_minimums(key.tid, trusted.map(|member| member.tablet)) {
+        if self.state.meets_minimums(key, trusted.map(|member| member.tablet)) {
             return false;
         }
 
@@ -93,8 +93,8 @@ impl Pass<'_> {
             self.eligible_candidate::<NoMutations>(key, partition, *tablet).is_some()
         };
 
-        !self.state.meets_minimums(key.tid, reached)
-            && self.state.meets_minimums(key.tid, others)
+        !self.state.meets_minimums(key, reached)
+            && self.state.meets_minimums(key, others)
             && partition.eligibility.replicas.iter().any(can_lead)
     }
 

@@ -22,13 +22,15 @@ pub(super) const MAX_CONCURRENT_PARTITIONS: usize = 8;
 /// A job fails when its failed operations exceed both this number and its successful operations.
 const MAX_FAILED_OPS: u32 = 20;
 
-/// The progress of a job. A job is stalled if this value does not change.
+/// The progress of a job. A job is stalled if this value does not change, unless it awaits a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JobProgress {
     /// The steps that are left. It is 0 for jobs that advance only through operations.
     pub remaining_steps: usize,
     /// The operations that have succeeded or failed.
     pub finished_ops: u32,
+    /// Whether a replica that the job needs is loading or catching up, and makes progress.
+    pub awaits_replica: bool,
 }
 
 /// Returns the number of steps that a job has left.
@@ -49,13 +51,27 @@ pub fn progress(state: &State, observed: &Observed, job: &Job) -> JobProgress {
         | JobKind::PostUpgrade
         | JobKind::Split => 0,
     };
-    JobProgress { remaining_steps, finished_ops: job.done + job.failed }
+    let is_awaited = |key: &PartitionKey| {
+        state.partitions.get(key).is_some_and(|partition| concerns(job, partition))
+    };
+    let awaits_replica = observed.catching_up.iter().any(is_awaited);
+    JobProgress { remaining_steps, finished_ops: job.done + job.failed, awaits_replica }
+}
+
+/// Returns whether a job may have to wait for the replicas of this partition.
+fn concerns(job: &Job, partition: &Partition) -> bool {
+    job.tablets.is_empty() || job.tablets.iter().any(|id| partition.replica(*id).is_some())
 }
 
 /// Describes what an open job is waiting for.
 #[must_use]
 pub fn waits_for(state: &State, observed: &Observed, job: &Job) -> String {
-    Pass::new(state, observed).describe_remaining(job)
+    let pass = Pass::new(state, observed);
+    let remaining = pass.describe_remaining(job);
+    match pass.describe_copies(|_, partition| job.split.is_none() && concerns(job, partition)) {
+        Some(copies) => format!("{remaining}; {copies}"),
+        None => remaining,
+    }
 }
 
 fn work(kind: OpKind, key: PartitionKey, tablet: TabletId, to: Option<TabletId>) -> Work {
@@ -186,7 +202,9 @@ impl Pass<'_> {
                         job.tablets.iter().any(|home| self.needs_handback(partition, moved, *home))
                     })
                 };
-                job.moved.iter().filter(awaits_handback).count()
+                let handbacks = job.moved.iter().filter(awaits_handback).map(|moved| moved.key);
+                let recoveries = self.unrecovered_on(job).map(|(key, ..)| key);
+                handbacks.chain(recoveries).collect::<BTreeSet<_>>().len()
             }
         }
     }
@@ -209,6 +227,36 @@ impl Pass<'_> {
         };
         let is_missing = |tablet| !self.state.is_alive(partition, tablet) && !is_new(tablet);
         partition.replicas.iter().filter(|replica| is_missing(replica.tablet)).count()
+    }
+
+    /// Returns the replicas on a job's tablets that are not in sync, or whose partitions have no leader.
+    fn unrecovered_on(
+        &self,
+        job: &Job,
+    ) -> impl Iterator<Item = (PartitionKey, &Partition, TabletId)> {
+        let home = job.tablets.first().copied();
+        self.state.partitions.iter().filter_map(move |(key, partition)| {
+            let home = partition.replica(home?)?.tablet;
+            let is_recovered =
+                self.state.is_electable(partition, home) && self.has_leader(*key, partition);
+            (!is_recovered && self.is_visible(key.tid)).then_some((*key, partition, home))
+        })
+    }
+
+    /// Returns the operations that recover the replicas on a job's tablet, where the cluster does not do that itself.
+    fn recovery_work(
+        &self,
+        job: &Job,
+        busy: &BTreeSet<PartitionKey>,
+    ) -> impl Iterator<Item = Work> {
+        self.unrecovered_on(job).filter_map(|(key, partition, home)| {
+            let is_loaded = self.report(key, home).is_some_and(|report| !report.quarantined);
+            let must_lead = is_loaded
+                && self.state.is_electable(partition, home)
+                && !self.state.auto_failover();
+            let is_due = (partition.is_held(home) || must_lead) && self.is_alive(home);
+            (is_due && !busy.contains(&key)).then(|| work(OpKind::RecoverTable, key, home, None))
+        })
     }
 
     fn is_visible(&self, tid: TableId) -> bool {
@@ -251,6 +299,11 @@ impl Pass<'_> {
                 layout.into_work()
             }
             JobKind::PostUpgrade => {
+                let recoveries: Vec<Work> = self.recovery_work(job, busy).take(limit).collect();
+                if !recoveries.is_empty() {
+                    return recoveries;
+                }
+
                 let idle = job.moved.iter().filter(|moved| !busy.contains(&moved.key));
                 let handbacks = idle.filter_map(|moved| self.handback_work(job, moved));
                 handbacks.filter(|work| self.may_begin(work)).take(limit).flatten().collect()
@@ -262,7 +315,9 @@ impl Pass<'_> {
     fn handback_work(&self, job: &Job, moved: &MovedLeader) -> Option<Vec<Work>> {
         let partition = self.state.partitions.get(&moved.key)?;
         let home = *job.tablets.first()?;
-        if !self.needs_handback(partition, moved, home) {
+        // A switch would time out while the replica is still catching up.
+        if !self.needs_handback(partition, moved, home) || !self.state.is_electable(partition, home)
+        {
             return None;
         }
 
@@ -313,7 +368,7 @@ impl Pass<'_> {
                 "{count} partitions have no other replica that could lead: bring their replicas back (recoverdata), and try again"
             ),
             (count, JobKind::PostUpgrade) => format!(
-                "{count} partitions have not returned to their former leader: start the tablet, and try again"
+                "{count} partitions have not returned to their former leader, or are not in sync on it: start the tablet, and try again"
             ),
         }
     }

@@ -3,35 +3,56 @@
 //! **Invariants**
 //! * A tablet waits only for what other, running tablets can do. A cold start therefore cannot deadlock, and neither
 //!   can stopping all tablets concurrently.
-//! * With `auto_failover` off, no replica rejoins and no leader moves automatically (R21), so a tablet never waits.
+//! * With `auto_failover` off, no leader moves automatically (R21), so a stopping tablet does not wait.
 
 use std::collections::BTreeMap;
 
 use stela_types::ids::{PartitionKey, TabletId};
 
 use super::Pass;
+use crate::job::PLANNED_RESTART_LEVEL;
 use crate::mutations::NoMutations;
-use crate::observed::{Observed, Phase};
+use crate::observed::{Observed, Phase, Report};
 use crate::placement::Impairment;
 use crate::state::{Partition, State};
 
-/// Returns the phase of each joining or stopping tablet, with the number of partitions that it still waits for.
+/// What a joining or stopping tablet still waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pending {
+    /// The phase of the tablet.
+    pub phase: Phase,
+    /// The number of partitions.
+    pub partitions: u32,
+    /// The reason why one of a joining tablet's replicas will not catch up soon, with the remedy.
+    pub obstacle: Option<&'static str>,
+}
+
+/// Returns what each joining or stopping tablet waits for.
 #[must_use]
-pub fn pending_partitions(state: &State, observed: &Observed) -> BTreeMap<TabletId, (Phase, u32)> {
+pub fn pending_partitions(state: &State, observed: &Observed) -> BTreeMap<TabletId, Pending> {
     let phases = observed.phases.keys().filter_map(|id| Some((*id, observed.phase(state, *id)?)));
-    let mut pending: BTreeMap<_, _> = phases.map(|(id, phase)| (id, (phase, 0))).collect();
-    if pending.is_empty() || !state.auto_failover() {
+    let mut pending: BTreeMap<TabletId, Pending> =
+        phases.map(|(id, phase)| (id, Pending { phase, partitions: 0, obstacle: None })).collect();
+    if pending.is_empty() {
         return pending;
     }
 
     let pass = Pass::new(state, observed);
     for (key, partition) in &state.partitions {
-        for replica in &partition.replicas {
-            if let Some((phase, count)) = pending.get_mut(&replica.tablet) {
-                *count += u32::from(match phase {
-                    Phase::Joining => pass.is_about_to_join(*key, partition, replica.tablet),
-                    Phase::Stopping => pass.is_handing_over(*key, partition, replica.tablet),
-                });
+        for tablet in partition.replicas.iter().map(|replica| replica.tablet) {
+            let Some(waiting) = pending.get_mut(&tablet) else { continue };
+            match waiting.phase {
+                Phase::Joining if pass.has_yet_to_join(*key, partition, tablet) => {
+                    waiting.partitions += 1;
+                    waiting.obstacle =
+                        waiting.obstacle.or_else(|| pass.join_obstacle(*key, partition, tablet));
+                }
+                Phase::Joining => {}
+                Phase::Stopping => {
+                    let is_needed =
+                        state.auto_failover() && pass.is_handing_over(*key, partition, tablet);
+                    waiting.partitions += u32::from(is_needed);
+                }
             }
         }
     }
@@ -82,14 +103,12 @@ impl Pass<'_> {
 
     /// Returns whether a replica is not in sync yet, and another replica can bring it up to date. A member of the
     /// in-sync set counts only once a leader has reached it since its tablet started.
-    fn is_about_to_join(&self, key: PartitionKey, partition: &Partition, tablet: TabletId) -> bool {
+    fn has_yet_to_join(&self, key: PartitionKey, partition: &Partition, tablet: TabletId) -> bool {
         let report = self.report(key, tablet);
-        // A leader of an idle partition stays unproven, because its commit offset does not advance.
-        let has_joined = self.state.is_electable(partition, tablet)
-            && report.is_some_and(|report| !report.unproven || report.serving);
-        let is_kept_out = partition.is_held(tablet)
-            || report.is_some_and(|report| report.set_aside)
-            || self.conditions.impairment(tablet) >= Impairment::Slow;
+        let has_joined =
+            self.state.is_electable(partition, tablet) && report.is_some_and(Report::is_proven);
+        // Lower levels hold the replicas of a planned restart too, and `post-upgrade` follows the tablet's readiness.
+        let is_excused = partition.is_held(tablet) && self.state.level < PLANNED_RESTART_LEVEL;
 
         let has_source = || {
             let mut others =
@@ -104,6 +123,26 @@ impl Pass<'_> {
         let is_visible =
             || self.state.tables.get(&key.tid).is_some_and(|table| table.hidden.is_none());
 
-        !has_joined && !is_kept_out && has_source() && is_visible()
+        !has_joined && !is_excused && has_source() && is_visible()
+    }
+
+    /// Returns what keeps a replica that has yet to join out of the in-sync set, other than the entries that it lacks.
+    fn join_obstacle(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        tablet: TabletId,
+    ) -> Option<&'static str> {
+        if partition.is_held(tablet) {
+            Some(
+                "they are held because auto_failover is off: run recoverendpoint, or stela ops recoverdata",
+            )
+        } else if self.report(key, tablet).is_some_and(|report| report.set_aside) {
+            Some("a leader lacks entries that this tablet has: see stela doctor")
+        } else if self.conditions.impairment(tablet) >= Impairment::Slow {
+            Some("it is slow, or low on memory or disk space: see stela doctor")
+        } else {
+            None
+        }
     }
 }

@@ -2,7 +2,8 @@
 //! many at a time.
 //!
 //! **Invariants**
-//! * Maintenance runs only with `auto_failover` on, and skips partitions that have other operations.
+//! * Maintenance skips partitions that have other operations. With `auto_failover` off, it only brings tables to their
+//!   declared replica counts.
 //! * Leaders leave a slow or nearly full tablet immediately, and the replicas of a lost tablet are rebuilt. All other
 //!   moves need `auto_balance`.
 //! * Repair and balancing wait until the cluster has been stable for some time.
@@ -25,21 +26,24 @@ impl Pass<'_> {
     pub(super) fn maintain(&mut self) {
         let state = self.state;
         let observed = self.observed;
-        if state.level < Level(2) || !state.auto_failover() || !self.commands.is_empty() {
+        if state.level < Level(2) || !self.commands.is_empty() {
             return;
         }
 
         // A layout covers all partitions, so it is built only if there may be something to move.
         let job = state.jobs.values().find(|job| job.is_exclusive()).map(|job| job.kind);
         // Only the scaling jobs never move a leader to an impaired tablet.
-        let evacuates = matches!(job, None | Some(JobKind::ScaleOut | JobKind::ScaleIn))
+        let is_automatic = state.auto_failover();
+        let evacuates = is_automatic
+            && matches!(job, None | Some(JobKind::ScaleOut | JobKind::ScaleIn))
             && !observed.switch_failed
             && self.has_leaders_to_evacuate();
         let needs_copies =
             !observed.gone.is_empty() || (state.auto_balance() && !observed.exhausted.is_empty());
         // Level 2 has no `auto_balance` setting, and only spreads the leaders that a failover has concentrated.
         let balances = observed.settled && (state.auto_balance() || state.level < Level(3));
-        let has_other_moves = job.is_none() && (needs_copies || balances);
+        let has_other_moves = job.is_none()
+            && ((is_automatic && (needs_copies || balances)) || self.has_pending_targets());
         if !evacuates && !has_other_moves {
             return;
         }
@@ -77,10 +81,14 @@ impl Pass<'_> {
         let busy =
             self.state.partitions.values().filter(|partition| !partition.queue.is_empty()).count();
         let max_copies = MAX_CONCURRENT_PARTITIONS.saturating_sub(busy);
+        if !self.state.auto_failover() {
+            return self.resize(layout, max_copies);
+        }
         let moves_replicas = self.state.auto_balance();
 
-        // Replicas on lost or exhausted tablets come before any balancing.
+        // Missing replicas, and those on lost or exhausted tablets, come before any balancing.
         layout.drain(&self.observed.gone, max_copies, |key, tablet| self.may_remove(key, tablet));
+        self.resize(layout, max_copies);
         if moves_replicas {
             layout.evacuate_replicas(max_copies);
         }

@@ -11,15 +11,19 @@
 //! * With `auto_failover` off, no role changes automatically (R21). Tablets are still recorded as offline or online.
 
 mod abort;
+mod catch_up;
 mod dry_run;
 mod elect;
 mod eligibility;
+mod impact;
 mod jobs;
 mod lifecycle;
 mod longest_log;
 mod maintain;
 mod ops;
 mod purge;
+mod rebuild;
+mod replica_count;
 mod replica_safety;
 mod scaling;
 mod split;
@@ -34,12 +38,16 @@ use foldhash::HashMap;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
 
+pub use self::catch_up::recovery_progress;
 pub use self::dry_run::{DryRun, SurvivalChange, dry_run};
 pub use self::eligibility::isolated_partitions;
+pub use self::impact::{Harm, Impact, Loss, Voter, impact, quorum_loss};
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
-pub use self::lifecycle::pending_partitions;
+pub use self::lifecycle::{Pending, pending_partitions};
 pub use self::purge::expired;
-pub use self::replica_safety::{may_remove_replicas, removal_blocker};
+pub use self::rebuild::rebuild_obstacles;
+pub use self::replica_count::{ReplicaChange, replica_change};
+pub use self::replica_safety::{needs_safety_check, planned_harm, removal_blocker};
 pub use self::split::{SplitPreparation, split_preparations};
 pub use self::split_start::{SplitPlan, SplitSpace, plan_split};
 pub use self::switch::{Drain, drains};
@@ -80,6 +88,7 @@ pub fn plan_and_explain<R: Mutations>(
     pass.advance_ops();
     pass.advance_jobs();
     pass.start_split();
+    pass.complete_replica_counts();
     pass.maintain();
 
     pass.commands.extend(locality_updates(state, observed));

@@ -97,6 +97,15 @@ impl Pass<'_> {
             return Some(abort);
         }
 
+        // Other replicas may have failed while the deletion was queued.
+        if op.kind == OpKind::DelReplica
+            && !self.observed.awaits_reports
+            && self.reason_to_keep(key, partition, op.tablet).is_none()
+            && let Some(harm) = self.harm_of_removal(key, partition, op.tablet)
+        {
+            return Some(fail(id, &format!("the partition {}", harm.effect())));
+        }
+
         // A former replica on the target must be deleted first. If the target is gone, the operation starts and fails.
         let is_target_ready = op.copies_to().is_none_or(|to| {
             self.is_gone(to)
@@ -106,7 +115,8 @@ impl Pass<'_> {
         });
         // A replica is not deleted while it may be the only intact one.
         let is_safe = op.kind != OpKind::DelReplica
-            || self.reason_to_keep(key, partition, op.tablet).is_none();
+            || (self.reason_to_keep(key, partition, op.tablet).is_none()
+                && self.harm_of_removal(key, partition, op.tablet).is_none());
         let has_capacity = running.has_capacity(op) || self.is_urgent_recovery(key, partition, op);
         if !is_target_ready || !is_safe || !has_capacity {
             return None;
@@ -121,7 +131,7 @@ impl Pass<'_> {
     fn is_urgent_recovery(&self, key: PartitionKey, partition: &Partition, op: &Op) -> bool {
         let trusted = partition.in_sync.iter().filter(|member| !member.untrusted);
         let accepts_writes = self.has_leader(key, partition)
-            && self.state.meets_minimums(key.tid, trusted.map(|member| member.tablet));
+            && self.state.meets_minimums(key, trusted.map(|member| member.tablet));
 
         self.state.level >= RECOVERY_PRECEDENCE_LEVEL
             && op.kind == OpKind::RecoverTable
@@ -208,9 +218,29 @@ impl Pass<'_> {
         if is_ready && is_source_leader {
             Some(Command::Switch { key, target: None })
         } else if is_ready && self.reason_to_keep(key, partition, op.tablet).is_none() {
-            Some(Command::RemoveReplica { op: id })
+            self.finish_move(key, partition, (id, op), to)
         } else {
             self.await_catch_up(key, partition, (id, op), to, Task::SendSnapshot)
+        }
+    }
+
+    /// Removes the source of a move, unless the partition has come to depend on it. An operator's own move was checked
+    /// when it was ordered, and may have been forced.
+    fn finish_move(
+        &self,
+        key: PartitionKey,
+        partition: &Partition,
+        (id, op): (OpId, &Op),
+        to: TabletId,
+    ) -> Option<Command> {
+        let harm = self.harm_of_removal(key, partition, op.tablet);
+        let is_writable = self.state.meets_minimums(key, partition.trusted_members());
+        match harm.filter(|_| op.is_automatic_move() && is_writable) {
+            None => Some(Command::RemoveReplica { op: id }),
+            Some(harm) if self.is_live(key, partition, to) && !self.observed.awaits_reports => {
+                Some(fail(id, &format!("the partition {}", harm.effect())))
+            }
+            Some(_) => self.await_catch_up(key, partition, (id, op), to, Task::SendSnapshot),
         }
     }
 

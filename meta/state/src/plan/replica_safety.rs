@@ -10,23 +10,56 @@
 use stela_types::ids::{PartitionKey, TableId, TabletId};
 
 use super::Pass;
+use super::impact::{Harm, Loss, impact};
 use crate::command::Work;
+use crate::job::JobKind;
 use crate::observed::Observed;
 use crate::op::OpKind;
 use crate::order::{Order, TableRef};
 use crate::state::{Partition, State};
 
-/// Returns whether an order may remove or hold replicas. If so, the leading nameserver must first call
-/// [`removal_blocker`].
+/// Returns whether an order may take replicas away. If so, the leading nameserver must first call [`removal_blocker`]
+/// and, unless the operator forces the order, [`planned_harm`].
 #[must_use]
-pub fn may_remove_replicas(order: &Order) -> bool {
+pub fn needs_safety_check(order: &Order) -> bool {
     matches!(
         order,
         Order::DelReplica { .. }
+            | Order::Migrate { .. }
             | Order::OfflineEndpoint { .. }
             | Order::SetAlive { alive: false, .. }
             | Order::SetPartition { .. }
+            | Order::StartJob { kind: JobKind::PreUpgrade, .. }
     )
+}
+
+/// Describes how a planned order would interrupt the service of partitions, with the remedy (R22c). The orders that
+/// set roles by hand serve to repair a partition, and are not checked.
+#[must_use]
+pub fn planned_harm(state: &State, observed: &Observed, order: &Order) -> Option<String> {
+    let (loss, scope) = match order {
+        Order::DelReplica { .. } => (Loss::Removal, removal_scope(state, order)?),
+        Order::OfflineEndpoint { .. } => (Loss::Hold, removal_scope(state, order)?),
+        Order::Migrate { from, table, pids, to } => {
+            let tid = Some(resolve(state, table)?);
+            let scope = RemovalScope { tid, pids: Some(pids.clone()), endpoints: vec![from] };
+            (Loss::Move(state.tablet(to)?.0), scope)
+        }
+        Order::StartJob { kind: JobKind::PreUpgrade, endpoints, .. } => {
+            let endpoints = endpoints.iter().collect();
+            (Loss::Upgrade, RemovalScope { tid: None, pids: None, endpoints })
+        }
+        _ => return None,
+    };
+
+    let tablets = scope.endpoints.iter().filter_map(|endpoint| state.tablet(endpoint));
+    let tablets = tablets.map(|(id, _)| id).collect();
+    let impact = impact(state, observed, loss, &tablets, |key| scope.contains(key));
+    let harms = impact.describe(state, Harm::interrupts_service);
+
+    // An order that is invalid anyway gets the error that OpenMLDB's scripts expect.
+    let is_valid = || state.clone().try_order(order.clone()).is_ok();
+    (!harms.is_empty() && is_valid()).then(|| harms.join("; "))
 }
 
 /// Returns the reason and the remedy if the order would remove or hold a replica that is still needed.
@@ -66,23 +99,25 @@ impl RemovalScope<'_> {
     }
 }
 
-/// Returns the scope of an order, or `None` if the order removes nothing or has an unknown table name.
-fn removal_scope<'a>(state: &State, order: &'a Order) -> Option<RemovalScope<'a>> {
-    let resolve = |table: &TableRef| match table {
+fn resolve(state: &State, table: &TableRef) -> Option<TableId> {
+    match table {
         TableRef::Name { db, name } => state.table(db, name).map(|table| table.tid),
         TableRef::Id(tid) => Some(*tid),
-    };
+    }
+}
 
+/// Returns the scope of an order, or `None` if the order removes nothing immediately or has an unknown table name.
+fn removal_scope<'a>(state: &State, order: &'a Order) -> Option<RemovalScope<'a>> {
     let (tid, pids, endpoints) = match order {
         Order::DelReplica { table, pids, endpoint } => {
-            (Some(resolve(table)?), Some(pids.clone()), vec![endpoint])
+            (Some(resolve(state, table)?), Some(pids.clone()), vec![endpoint])
         }
         Order::SetAlive { table, pid, endpoint, alive: false } => {
-            (Some(resolve(table)?), pid.map(|pid| vec![pid]), vec![endpoint])
+            (Some(resolve(state, table)?), pid.map(|pid| vec![pid]), vec![endpoint])
         }
         Order::SetPartition { table, pid, rows } => {
             let endpoints = rows.iter().filter(|row| !row.alive).map(|row| &row.endpoint);
-            (Some(resolve(table)?), Some(vec![*pid]), endpoints.collect())
+            (Some(resolve(state, table)?), Some(vec![*pid]), endpoints.collect())
         }
         Order::OfflineEndpoint { endpoint, .. } => (None, None, vec![endpoint]),
         Order::SetAlive { alive: true, .. }
@@ -138,6 +173,7 @@ impl Pass<'_> {
         self.state.partitions.get(&key).is_none_or(|partition| {
             self.state.is_leader_running(partition)
                 && self.reason_to_keep(key, partition, tablet).is_none()
+                && self.harm_of_removal(key, partition, tablet).is_none()
         })
     }
 

@@ -240,7 +240,7 @@ impl<'a> Pass<'a> {
         }
 
         let tablets = self.seeding_tablets(parent);
-        if !self.state.meets_minimums(key.tid, tablets.iter().copied()) {
+        if !self.state.meets_minimums(key, tablets.iter().copied()) {
             return Err(Obstacle::BelowMinimums(key.pid));
         }
         match tablets.into_iter().find(|tablet| self.available_disk_bytes(*tablet) == Some(0)) {

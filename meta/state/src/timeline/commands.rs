@@ -5,7 +5,7 @@ use stela_types::wire::Member;
 
 use super::{REQUESTED, partitions, servers, settings, standbys};
 use crate::command::{ChangeInSync, Command, Elect, SplitPartition};
-use crate::event::{Event, EventKind, TIMELINE_LEVEL};
+use crate::event::{ATTRIBUTION_LEVEL, Event, EventKind, Partitions, TIMELINE_LEVEL};
 use crate::object::{Changed, Key};
 use crate::op::OpStatus;
 use crate::order::{Alter, Order, TableRef};
@@ -51,7 +51,7 @@ impl<'a> Recorder<'a> {
     }
 
     /// Records the events of an accepted command. `changed` must hold the keys that this command alone has changed.
-    pub(crate) fn commit(self, state: &mut State, changed: &mut Changed) {
+    pub(crate) fn commit(self, state: &mut State, changed: &mut Changed, user: Option<&str>) {
         let mut events = self.events;
         if let Some((key, former)) = &self.former_in_sync {
             let is_election = matches!(self.command, Command::Elect(_));
@@ -77,10 +77,22 @@ impl<'a> Recorder<'a> {
             }
         }
 
-        for event in events {
+        events.retain(|event| !is_about_dropped_table(state, event));
+        for mut event in events {
+            if let Some(user) = user {
+                event = event.by_user(user);
+            }
             state.record_event(event, self.now, changed);
         }
     }
+}
+
+/// Returns whether an event is routine in a partition that serves nobody, and would only puzzle an operator.
+fn is_about_dropped_table(state: &State, event: &Event) -> bool {
+    let Some(Partitions::One(key)) = event.partitions else { return false };
+    state.level >= ATTRIBUTION_LEVEL
+        && matches!(event.kind, EventKind::Election | EventKind::InSync)
+        && state.is_dropped(key.tid)
 }
 
 /// Returns the events that a command causes if it is accepted in this state.
@@ -135,6 +147,11 @@ fn command_events(state: &State, command: &Command, cause: Option<&str>, now: u6
             return restored.keys().map(|tid| event.clone().with_table_id(state, *tid)).collect();
         }
 
+        Command::CompleteReplicas { tid, replicas } => {
+            let text = format!("replicas raised to {replicas}");
+            let event = Event::new(EventKind::Setting, text, "more tablets have joined");
+            Some(event.with_table_id(state, *tid))
+        }
         Command::StartSplit { tid, target } => {
             let is_resumed = state.tables.get(tid).is_some_and(|table| table.is_splitting());
             let reason = if is_resumed {
@@ -179,7 +196,8 @@ fn command_events(state: &State, command: &Command, cause: Option<&str>, now: u6
         | Command::Purge { .. }
         | Command::NoteBackup { .. }
         | Command::NoteSynced { .. }
-        | Command::Explained { .. } => None,
+        | Command::Explained { .. }
+        | Command::ByUser { .. } => None,
     };
     event.into_iter().collect()
 }

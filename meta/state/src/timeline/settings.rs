@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use stela_types::defaults::REPLICAS;
 use stela_types::level::Level;
 use stela_types::options::TableOption;
 use stela_types::schema::OptionChanges;
@@ -51,11 +52,15 @@ pub(super) fn table_options(
     name: &str,
     changes: &OptionChanges,
 ) -> Option<Event> {
-    let before = state.table(db, name)?.options;
+    let table = state.table(db, name)?;
+    let before = table.options;
     let after = changes.apply(before);
     let differences: Vec<String> = TableOption::ALL
         .iter()
         .map(|option| (option.name, option.value(&before), option.value(&after)))
+        .chain(
+            changes.replicas.map(|new| (REPLICAS, table.replica_num.to_string(), new.to_string())),
+        )
         .filter(|(_, old, new)| old != new)
         .map(|(option, old, new)| format!("{option} changed from '{old}' to '{new}'"))
         .collect();

@@ -24,7 +24,7 @@ use stela_types::route::murmur64;
 use super::super::World;
 use super::super::random::{all_reported, outline, step, world_after};
 use super::{
-    access_changes, after_loss, commands, decode, encode, level_3, level_4, level_5,
+    access_changes, after_loss, commands, decode, encode, level_3, level_4, level_5, level_6,
     mirror_changes, objects, orders, replication_changes, standbys,
 };
 
@@ -167,6 +167,9 @@ fn record(level: u32) -> String {
     if level >= 5 {
         text += &from_snapshot(State::default(), &level_5::history().log);
         text += &from_snapshot(State::default(), &standbys::repair_history().log);
+    }
+    if level >= 6 {
+        text += &from_snapshot(State::default(), &level_6::history().log);
     }
     text
 }

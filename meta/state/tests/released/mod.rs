@@ -6,6 +6,7 @@ mod level_2;
 mod level_3;
 mod level_4;
 mod level_5;
+mod level_6;
 mod objects;
 mod orders;
 mod samples;
@@ -42,6 +43,7 @@ fn commands() -> Variants<Command> {
         4: SetLocality SetQuota Replication;
         5: ConfirmEligible ConfirmFenced SetTableDefaults CreateDegradedTable Explained NoteNameservers NoteQuorumLoss
            StartSplit SplitPartition;
+        6: CompleteReplicas ByUser;
     })
 }
 

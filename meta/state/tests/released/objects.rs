@@ -73,12 +73,14 @@ pub(super) fn table(level: u32) -> Table {
             min_insync_zones: if level >= 4 { 2 } else { 1 },
             leader_zone: if level >= 4 { locality().zone } else { Zone::NONE },
             split_size_mb: if level >= 5 { 4096 } else { 0 },
+            min_insync_majority: level >= 6,
         },
         created_index: 300,
         added_columns: 1,
         hidden: (level >= 2).then_some(Hidden::Dropped(1_700_000_000_000)),
         created: if level >= 3 { 1_600_000_000_000 } else { 0 },
         before: if level >= 3 { vec![before()] } else { Vec::new() },
+        declared_replicas: if level >= 6 { 5 } else { 0 },
     };
     if level >= 4 {
         table.columns.push(column("ticks", ColumnType::BigInt, false));
@@ -118,6 +120,7 @@ fn partition(all: bool, level: u32) -> Partition {
             was_leader: all,
             held: all,
             doubt: all.then_some(Doubt::Tail),
+            is_new: all && level >= 6,
         }],
         epoch: Epoch(4),
         leader: tablet(1),
@@ -153,6 +156,7 @@ fn partition(all: bool, level: u32) -> Partition {
             Vec::new()
         },
         inherited_uncleans: if all && level >= 5 { 2 } else { 0 },
+        target_replicas: (all && level >= 6).then_some(5),
     }
 }
 
@@ -176,6 +180,7 @@ fn a_tablet(all: bool, level: u32) -> Tablet {
         level: if all { Level(level) } else { Level::FIRST },
         synced: Position(if all && level >= 3 { 1 << 33 } else { 0 }),
         locality: if all && level >= 4 { locality() } else { Locality::default() },
+        restart_is_planned: all && level >= 6,
     }
 }
 

@@ -57,6 +57,8 @@ fn set_table(all: bool, level: u32) -> Command {
             min_insync_zones: (all && level >= 4).then_some(2),
             leader_zone: (all && level >= 4).then(|| objects::locality().zone),
             split_size_mb: (all && level >= 5).then_some(4096),
+            min_insync_majority: false,
+            replicas: None,
         },
     }
 }
@@ -186,6 +188,9 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
     ];
     if level >= 5 {
         commands.extend(level_5::commands());
+    }
+    if level >= 6 {
+        commands.extend(super::level_6::commands());
     }
     commands
 }

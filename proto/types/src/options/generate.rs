@@ -9,6 +9,7 @@
 /// | `level`, `scope`, `syntax`, `help`, `example`, `is_case_sensitive` | See [`TableOption`](super::TableOption). |
 /// | `parse`, `format` | Convert a value from and to text. An error describes the valid values. |
 /// | `encode`, `decode` | Convert a value to and from protobuf. `decode` returns `None` for an invalid value. |
+/// | `keyword` | Optional. A word that replaces a value, and the Boolean field that stores it in types and messages. |
 /// | `table_field` | The field of the message `Table`, in which zero or an empty string stands for the default. |
 /// | `change_field` | The field of `SetTableRequest`. Without this key, the option is fixed at table creation. |
 ///
@@ -27,6 +28,7 @@ macro_rules! table_options {
             format: $format:expr,
             encode: $encode:expr,
             decode: $decode:expr,
+            $(keyword: $keyword:expr => $flag:ident,)?
             table_field: $table_field:ident,
             $($(#[$change_attribute:meta])* change_field: $change_field:ident,)?
         }
@@ -35,11 +37,16 @@ macro_rules! table_options {
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
         pub struct Options {
             $($(#[$attribute])* pub $name: $type,)*
+            $($(
+                #[doc = concat!("Whether `", stringify!($name), "` is given by its keyword.")]
+                #[serde(default, skip_serializing_if = "is_default")]
+                pub $flag: bool,
+            )?)*
         }
 
         impl Default for Options {
             fn default() -> Self {
-                Self { $($name: $default,)* }
+                Self { $($name: $default, $($flag: false,)?)* }
             }
         }
 
@@ -53,6 +60,7 @@ macro_rules! table_options {
                     let encoded = encode(self.$name);
                     table.$table_field = encoded;
                 })*
+                $($(table.$flag = self.$flag;)?)*
                 table
             }
 
@@ -63,6 +71,7 @@ macro_rules! table_options {
                 $(if table.$table_field != omitted.$table_field {
                     options.$name = decode_field(stringify!($table_field), &table.$table_field, $decode)?;
                 })*
+                $($(options.$flag = table.$flag;)?)*
                 Ok(options)
             }
         }
@@ -78,18 +87,25 @@ macro_rules! table_options {
                 scope: $scope,
                 example: $example,
                 is_case_sensitive: $is_case_sensitive,
-                is_default: |options| options.$name == $default,
-                copy: |source, target| target.$name = source.$name,
+                is_default: |options| options.$name == $default $(&& !options.$flag)?,
+                copy: |source, target| {
+                    target.$name = source.$name;
+                    $(target.$flag = source.$flag;)?
+                },
                 format: |options| {
+                    $(if options.$flag {
+                        return $keyword.into();
+                    })?
                     let format: fn($type) -> String = $format;
                     format(options.$name)
                 },
-                parser: option_parser!($name, $parse $(, $change_field)?),
+                parser: option_parser!($name, $parse $(, $change_field)? $(; $keyword => $flag)?),
             },)*];
         }
 
         option_changes! {
-            $($($(#[$change_attribute])* $name: $type, $change_field, $encode, $decode;)?)*
+            options: $($($(#[$change_attribute])* $name: $type, $change_field, $encode, $decode;)?)*
+            => keywords: $($($name => $flag;)?)*
         }
     };
 }
@@ -103,8 +119,13 @@ macro_rules! option_parser {
             Ok(())
         })
     };
-    ($name:ident, $parse:expr, $change_field:ident) => {
+    ($name:ident, $parse:expr, $change_field:ident $(; $keyword:expr => $flag:ident)?) => {
         Parser::Mutable(|changes, text| {
+            $(if text == $keyword {
+                changes.$name = Some(Options::default().$name);
+                changes.$flag = true;
+                return Ok(());
+            })?
             let parse: fn(&str) -> Result<_, Expected> = $parse;
             changes.$name = Some(parse(text)?);
             Ok(())
@@ -114,7 +135,10 @@ macro_rules! option_parser {
 
 /// Generates `OptionChanges` and its protobuf conversions from the mutable options.
 macro_rules! option_changes {
-    ($($(#[$attribute:meta])* $name:ident: $type:ty, $field:ident, $encode:expr, $decode:expr;)*) => {
+    (
+        options: $($(#[$attribute:meta])* $name:ident: $type:ty, $field:ident, $encode:expr, $decode:expr;)*
+        => keywords: $($owner:ident => $flag:ident;)*
+    ) => {
         /// Changes to the options of a table. Options that are `None` keep their values.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
         pub struct OptionChanges {
@@ -123,13 +147,25 @@ macro_rules! option_changes {
                 $(#[$attribute])*
                 pub $name: Option<$type>,
             )*
+            $(
+                #[doc = concat!("See [`Options::", stringify!($flag), "`]. It applies only if the option changes.")]
+                #[serde(default, skip_serializing_if = "is_default")]
+                pub $flag: bool,
+            )*
+            /// The number of replicas of each partition. It is no option, but it is changed like one.
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            pub replicas: Option<u32>,
         }
 
         impl OptionChanges {
             /// Returns `options` with these changes applied.
             #[must_use]
             pub fn apply(&self, options: Options) -> Options {
-                Options { $($name: self.$name.unwrap_or(options.$name),)* ..options }
+                Options {
+                    $($name: self.$name.unwrap_or(options.$name),)*
+                    $($flag: if self.$owner.is_some() { self.$flag } else { options.$flag },)*
+                    ..options
+                }
             }
 
             /// Returns whether these changes assign a value to `option`.
@@ -144,11 +180,12 @@ macro_rules! option_changes {
         /// Encodes the changes as a request. The name of the table and the request ID are left empty.
         impl From<&OptionChanges> for SetTableRequest {
             fn from(changes: &OptionChanges) -> Self {
-                let mut request = Self::default();
+                let mut request = Self { replicas: changes.replicas, ..Self::default() };
                 $(if let Some(value) = changes.$name {
                     let encode: fn($type) -> _ = $encode;
                     request.$field = Some(encode(value));
                 })*
+                $(request.$flag = changes.$flag;)*
                 request
             }
         }
@@ -157,10 +194,11 @@ macro_rules! option_changes {
             type Error = Malformed;
 
             fn try_from(request: &SetTableRequest) -> Result<Self, Malformed> {
-                let mut changes = Self::default();
+                let mut changes = Self { replicas: request.replicas, ..Self::default() };
                 $(if let Some(encoded) = &request.$field {
                     changes.$name = Some(decode_field(stringify!($field), encoded, $decode)?);
                 })*
+                $(changes.$flag = request.$flag;)*
                 Ok(changes)
             }
         }

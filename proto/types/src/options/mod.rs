@@ -24,6 +24,18 @@ use crate::locality::Zone;
 /// The maximum interval of [`Sync::Interval`].
 pub(crate) const MAX_SYNC_INTERVAL_MS: u32 = 60_000;
 
+/// The value of `min_insync` that follows the number of replicas of each partition.
+pub const MAJORITY: &str = "majority";
+/// The format level from which tables store [`MAJORITY`] and a declared replica count.
+pub const REPLICA_COUNT_LEVEL: Level = Level(6);
+
+/// Returns the number that [`MAJORITY`] stands for. It is 1 for two replicas, because any failure would otherwise stop
+/// writes.
+#[must_use]
+pub fn majority_of(replicas: usize) -> usize {
+    if replicas >= 3 { replicas / 2 + 1 } else { 1 }
+}
+
 /// The point at which a replica counts a write as stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Sync {
@@ -167,18 +179,23 @@ table_options! {
         change_field: sync_interval_ms,
     }
 
-    /// The minimum number of in-sync replicas, at least 1. Writes are rejected while fewer are in sync.
+    /// The minimum number of in-sync replicas, at least 1. Writes are rejected while fewer are in sync. With
+    /// [`MAJORITY`], this is only the number for the table's replica count: see [`Options::min_insync_of`].
     min_insync: u32 = 1 => {
         level: Level(1),
         scope: Scope::Replicated,
         syntax: "N",
-        help: &[("N", "reject writes while fewer than N replicas are in sync")],
+        help: &[
+            ("N", "reject writes while fewer than N replicas are in sync"),
+            (MAJORITY, "reject writes without a majority of a partition's three or more replicas"),
+        ],
         example: "2",
         is_case_sensitive: false,
-        parse: |text| parse_positive(text).ok_or("min_insync=N with a number of replicas from 1"),
+        parse: |text| parse_positive(text).ok_or("min_insync=N with a number of replicas from 1, or min_insync=majority"),
         format: |replicas| replicas.to_string(),
         encode: |replicas| replicas,
         decode: |&replicas| Some(replicas),
+        keyword: MAJORITY => min_insync_majority,
         table_field: min_insync,
         change_field: min_insync,
     }
@@ -285,6 +302,22 @@ table_options! {
         table_field: split_size_mb,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         change_field: split_size_mb,
+    }
+}
+
+impl Options {
+    /// Returns how many replicas must be in sync in a partition of which this many replicas count (R36c).
+    #[must_use]
+    pub fn min_insync_of(&self, replicas: usize) -> usize {
+        if self.min_insync_majority { majority_of(replicas) } else { self.min_insync as usize }
+    }
+
+    /// Returns these options for a table with this many replicas: a majority gets its number, for readers that do not
+    /// know the keyword, and any other `min_insync` is lowered to the replica count.
+    #[must_use]
+    pub fn for_replicas(self, replicas: u32) -> Self {
+        let min_insync = u32::try_from(self.min_insync_of(replicas as usize)).unwrap_or(u32::MAX);
+        Self { min_insync: min_insync.min(replicas), ..self }
     }
 }
 

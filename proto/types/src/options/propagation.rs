@@ -1,6 +1,6 @@
 //! Derives from the declarations which format level options require, and which of them a standby follows.
 
-use super::{OptionChanges, Options, TableOption};
+use super::{OptionChanges, Options, REPLICA_COUNT_LEVEL, TableOption};
 use crate::level::Level;
 
 /// The clusters to which the value of an option applies.
@@ -21,6 +21,9 @@ impl Options {
     /// Returns the lowest format level that supports all options with non-default values.
     #[must_use]
     pub fn level(&self) -> Level {
+        if self.min_insync_majority {
+            return REPLICA_COUNT_LEVEL;
+        }
         highest_level(|option| !(option.is_default)(self))
     }
 
@@ -43,6 +46,9 @@ impl OptionChanges {
     /// Returns the lowest format level at which every nameserver understands these changes.
     #[must_use]
     pub fn level(&self) -> Level {
+        if self.min_insync_majority || self.replicas.is_some() {
+            return REPLICA_COUNT_LEVEL;
+        }
         highest_level(|option| self.assigns(option))
     }
 

@@ -65,3 +65,19 @@ fn unused_options_are_stored_and_sent_as_in_the_first_release() {
     assert_eq!(Options::default().to_wire(), pb::Table { min_insync: 1, ..pb::Table::default() });
     assert_eq!(Options::from_wire(&pb::Table::default()), Ok(Options::default()));
 }
+
+#[test]
+fn majority_is_a_value_of_min_insync_until_a_number_replaces_it() {
+    let options = Options::parse(&["min_insync=majority"]).unwrap();
+    assert_eq!(TableOption::named("min_insync").unwrap().value(&options), MAJORITY);
+    assert_eq!([1, 2, 3, 4, 5].map(|replicas| options.min_insync_of(replicas)), [1, 1, 2, 3, 3]);
+    assert_eq!(Options::from_wire(&options.to_wire()), Ok(options));
+
+    let changes = OptionChanges::parse(&["min_insync=majority"]).unwrap();
+    assert_eq!(OptionChanges::try_from(&SetTableRequest::from(&changes)), Ok(changes));
+    assert_eq!([options.level(), changes.level()], [REPLICA_COUNT_LEVEL; 2]);
+
+    let after = |assignment| OptionChanges::parse(&[assignment]).unwrap().apply(options);
+    assert_eq!(after("ack=leader").min_insync_of(5), 3);
+    assert_eq!(after("min_insync=1").min_insync_of(5), 1);
+}

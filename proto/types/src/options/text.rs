@@ -1,6 +1,7 @@
 //! Parses and formats table options by name, in the form `name=value`.
 
-use super::{OptionChanges, Options, Scope};
+use super::{OptionChanges, Options, Scope, parse_positive};
+use crate::defaults::REPLICAS;
 use crate::level::Level;
 
 /// A description of the valid values of an option, such as `ack=all or ack=leader`.
@@ -185,11 +186,31 @@ impl Options {
 }
 
 impl OptionChanges {
-    /// Parses changes to an existing table from strings of the form `name=value`.
+    /// Parses changes to an existing table from strings of the form `name=value`. The names are those of the options,
+    /// and `replicas`.
     ///
     /// # Errors
     /// A name is unknown or repeated, a value is invalid, or an option cannot be changed.
     pub fn parse(assignments: &[impl AsRef<str>]) -> Result<Self, OptionError> {
-        parse_all(assignments, |assignment, changes| assignment.apply_to_changes(changes))
+        let (counts, options): (Vec<&str>, Vec<&str>) = assignments
+            .iter()
+            .map(AsRef::as_ref)
+            .partition(|text| text.split('=').next() == Some(REPLICAS));
+        let changes =
+            parse_all(&options, |assignment, changes| assignment.apply_to_changes(changes))?;
+
+        match counts[..] {
+            [] => Ok(changes),
+            [text] => Ok(Self { replicas: Some(parse_replicas(text)?), ..changes }),
+            [_, repeated, ..] => Err(OptionError::Duplicate(repeated.into())),
+        }
     }
+}
+
+fn parse_replicas(assignment: &str) -> Result<u32, OptionError> {
+    let count = assignment.split_once('=').and_then(|(_, value)| parse_positive(value));
+    count.ok_or_else(|| OptionError::InvalidValue {
+        assignment: assignment.into(),
+        expected: "replicas=N with a number of replicas from 1",
+    })
 }

@@ -234,6 +234,10 @@ pub struct Table {
     /// The state of [splits](crate::split), or `None` until the first partition has split. Set from format level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split: Option<SplitCounts>,
+    /// The number of replicas that the table should have, or 0 if that is unknown. It exceeds `replica_num` while the
+    /// cluster has too few tablets (R22d). Set from format level 6.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub declared_replicas: u32,
 }
 
 /// The partition counts between which a table splits or has split.
@@ -255,9 +259,8 @@ impl SplitCounts {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+fn is_zero<T: From<u8> + PartialEq>(number: &T) -> bool {
+    *number == T::from(0)
 }
 
 /// The reason why a table is hidden from users. Times are wall-clock times in ms.
@@ -345,6 +348,7 @@ impl Table {
             ttl_changed: 0,
             split: None,
             column_sources: ColumnSources::new(),
+            declared_replicas: 0,
         }
     }
 
@@ -481,6 +485,13 @@ impl Table {
         let mut same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
         let declared = same_column.find_map(|(_, other)| other.time_unit);
         Index { time_unit: index.time_unit.or(declared), ..index }
+    }
+
+    /// Gives `min_insync=majority` the number for the table's replica count.
+    pub fn resolve_majority(&mut self) {
+        if self.options.min_insync_majority {
+            self.options = self.options.for_replicas(self.replica_num);
+        }
     }
 
     /// Gives every index the unit that any index declares for its time column.

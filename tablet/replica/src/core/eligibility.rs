@@ -141,7 +141,8 @@ impl Leader {
         }
 
         // If a successor needs all other replicas, it also needs the one from which the entries came.
-        let minimum = options.min_insync.max(options.min_insync_zones) as usize;
+        let min_insync = options.min_insync_of(view.counted_replicas());
+        let minimum = min_insync.max(options.min_insync_zones as usize);
         if base.has_received_tail && minimum + 1 >= view.replicas.len() {
             return false;
         }

@@ -30,11 +30,10 @@ impl Minimums {
         view: &View,
         options: &Options,
     ) -> Self {
-        let reaches = |count, minimum| count >= usize::try_from(minimum).unwrap_or(usize::MAX);
         Self {
-            has_replicas: reaches(tablets.clone().count(), options.min_insync),
+            has_replicas: tablets.clone().count() >= options.min_insync_of(view.counted_replicas()),
             has_zones: options.min_insync_zones <= 1
-                || reaches(view.zone_count(tablets), options.min_insync_zones),
+                || view.zone_count(tablets) >= options.min_insync_zones as usize,
         }
     }
 

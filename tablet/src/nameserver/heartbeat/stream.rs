@@ -123,7 +123,7 @@ fn on_applied(node: &Node, down: &pb::HeartbeatDown, initial_sync: &mut Option<I
     }
 
     let has_replicas = !node.control().tables.is_empty();
-    if node.cluster.lifecycle.on_message(down.lifecycle, has_replicas, Instant::now()) {
+    if node.cluster.lifecycle.on_message(down.lifecycle.clone(), has_replicas, Instant::now()) {
         node.signals.report.notify_one();
     }
 }

@@ -497,6 +497,7 @@ fn table(level: u32) -> Table {
         hidden: (level >= 2).then_some(Hidden::Dropped(NOW)),
         created: if level >= 3 { NOW - 1 } else { 0 },
         before: if level >= 3 { vec![before] } else { Vec::new() },
+        declared_replicas: 0,
     }
 }
 

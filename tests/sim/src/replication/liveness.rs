@@ -210,7 +210,7 @@ impl World {
             .map(|replica| replica.tablet)
             .filter(|tablet| node_of(*tablet) != victim);
 
-        state.meets_minimums(key.tid, others.clone())
+        state.meets_minimums(key, others.clone())
             && (self.is_like_raft(key, partition)
                 || others.map(node_of).any(|node| self.is_complete(key, partition, node)))
     }

@@ -261,5 +261,6 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
         hidden: None,
         created: 0,
         before: Vec::new(),
+        declared_replicas: 0,
     }
 }

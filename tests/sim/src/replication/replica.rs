@@ -92,9 +92,15 @@ impl SimReplica {
         self.core.view().map_or(0, |view| view.in_sync.len()) as u64
     }
 
+    /// Returns the number of members that a write needs in the decided view.
+    pub fn min_insync(&self) -> u64 {
+        let counted = self.core.view().map_or(0, |view| view.counted_replicas());
+        self.options.min_insync_of(counted) as u64
+    }
+
     /// Records which writes meet `min_insync`, before the view or the options change.
     pub fn record_min_insync(&mut self) {
-        if self.in_sync_count() >= u64::from(self.options.min_insync) {
+        if self.in_sync_count() >= self.min_insync() {
             self.min_insync_met_at = self.core.commit();
         }
     }

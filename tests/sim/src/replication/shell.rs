@@ -201,7 +201,7 @@ impl Host for ShardContext<'_> {
         let unclean_elections = replica.uncleans;
 
         // Writes that the core released before a change of the options or the view are exempt from the new minimums.
-        let min_insync = u64::from(replica.options.min_insync);
+        let min_insync = replica.min_insync();
         let members = replica.in_sync_count();
         let min_insync_met_at = replica.min_insync_met_at;
         let min_zones = replica.options.min_insync_zones;

@@ -222,7 +222,12 @@ impl Nameserver for Service {
             })
             .collect();
 
-        let row = ns::TableRow { complete_until: None, table: Some(table), partitions };
+        let row = ns::TableRow {
+            complete_until: None,
+            table: Some(table),
+            partitions,
+            replica_change: None,
+        };
         self.apply_write(error_unless(!exists, Code::TableExists), |model| model.tables.push(row))
     }
 

@@ -43,6 +43,7 @@ fn healthy() -> Facts {
             table: Some(table),
             partitions: vec![partition],
             complete_until: None,
+            replica_change: None,
         }],
         servers: [("t1:1".to_owned(), metrics(HEALTHY))].into(),
         ..Facts::default()

@@ -76,6 +76,7 @@ fn view(version: u64, epoch: u64, leader: u32, in_sync: &[u32]) -> View {
         zones: Vec::new(),
         eligibility: Eligibility::default(),
         split_points: Vec::new(),
+        new_replicas: 0,
     }
 }
 

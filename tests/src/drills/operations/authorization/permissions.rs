@@ -25,7 +25,7 @@ pub(super) enum Permission {
 }
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-pub(super) const CALLS: [(&str, Permission, &str); 109] = [
+pub(super) const CALLS: [(&str, Permission, &str); 110] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -49,6 +49,7 @@ pub(super) const CALLS: [(&str, Permission, &str); 109] = [
     ("nameserver.Nameserver/Members", Global(1), ""),
     ("nameserver.Nameserver/ShowPlacement", Global(1), ""),
     ("nameserver.Nameserver/PlanJob", Global(1), ""),
+    ("nameserver.Nameserver/CheckStop", Global(1), ""),
     ("nameserver.Nameserver/ConfSet", Global(3), ""),
     ("nameserver.Nameserver/SetQuota", Global(3), ""),
     ("nameserver.Nameserver/CreateDb", Global(3), ""),

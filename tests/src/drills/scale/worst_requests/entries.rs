@@ -14,7 +14,8 @@ use super::{Case, grpc, http};
 /// for their caller. Those that read rows for a backup, a merge or a backfill run in the background, within its limits.
 const METHODS_WITH_FIXED_WORK: &str = "
     Cluster ShowDb ShowQuotas ShowReplication ShowTable UseDb CreateTable DropTable SetTable AlterTable Undrop ShowTablet
-    ShowOpStatus ConfGet Candidates ShowJobs ShowLevel Members ShowPlacement PlanJob ConfSet SetQuota CreateDb DropDb
+    ShowOpStatus ConfGet Candidates ShowJobs ShowLevel Members ShowPlacement PlanJob
+    CheckStop ConfSet SetQuota CreateDb DropDb
     ChangeLeader Elect AddReplica DelReplica Migrate OfflineEndpoint RecoverEndpoint RecoverTable UpdateTableAlive
     SetTablePartition MakeSnapshot CancelOp DeleteOp SetSdkEndpoint StartJob CancelJob RaiseLevel HoldLevel
     ChangeReplication ChangeMembers ForgetTablet BeginRestore EndRestore AdoptTable SaveMetadata ShowAccess SetAccess

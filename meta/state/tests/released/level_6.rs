@@ -1,0 +1,46 @@
+//! The commands of level 6, and a history that applies them.
+
+use stela_meta_state::command::Command;
+use stela_meta_state::job::JobKind;
+use stela_meta_state::order::Order;
+use stela_meta_state::plan::plan;
+use stela_types::schema::Table;
+
+use super::super::random::all_reported;
+use super::super::{World, table};
+use super::history::world_at;
+use super::key;
+use crate::replica_count::set_table;
+
+fn by_user(command: Command) -> Command {
+    Command::ByUser { command: Box::new(command), user: "alice".into() }
+}
+
+pub(super) fn commands() -> Vec<(&'static str, Command)> {
+    vec![
+        ("replicas", set_table(&["replicas=5", "min_insync=majority"])),
+        ("", Command::CompleteReplicas { tid: key().tid, replicas: 3 }),
+        ("", by_user(Command::CreateDatabase { name: "db1".into() })),
+    ]
+}
+
+/// A cluster in which a table gets its declared replicas, is changed by a user, and has a planned restart.
+pub(super) fn history() -> World {
+    let mut world = world_at(6);
+    let [first, second, _] = ["a:1", "b:1", "c:1"].map(|endpoint| world.register(endpoint));
+    let tid = world.create_as(Table { declared_replicas: 3, ..table("t", 1, 1) }, &[&[first]]);
+
+    world.done(Command::CompleteReplicas { tid, replicas: 2 });
+    world.done(by_user(set_table(&["replicas=3", "min_insync=majority"])));
+
+    world.auto_failover("false");
+    let endpoints = vec!["b:1".to_owned()];
+    let kind = JobKind::PreUpgrade;
+    world.done(Command::Order(Order::StartJob { kind, endpoints, allow_single_replica: false }));
+    for _ in 0..3 {
+        let commands = plan(&world.state, &all_reported(&world));
+        world.propose(commands);
+    }
+    world.restart(second);
+    world
+}
