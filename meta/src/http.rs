@@ -62,9 +62,11 @@ async fn metrics(
     service.group().metrics(&mut text);
     service.placement_metrics(request.extensions().get(), &mut text);
 
-    let state = monitor.verdict(console::quorum_doubt(service.group())).level;
+    let verdict = monitor.verdict(console::quorum_doubt(service.group()));
     let help = "The state that stela doctor reports: 0 good, 1 warning or unknown, 2 bad.";
-    text.gauge("stela_cluster_health", help, f64::from(state as u8));
+    text.gauge("stela_cluster_health", help, f64::from(verdict.level as u8));
+    let help = "The warnings of stela doctor that are only advice, such as a missing backup.";
+    text.gauge("stela_cluster_advice", help, verdict.advice as f64);
     text.into_http_response()
 }
 

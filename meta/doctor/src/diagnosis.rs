@@ -45,6 +45,7 @@ pub struct Diagnosis {
 pub struct DiagnosedCause {
     pub(crate) row: &'static str,
     pub(crate) level: &'static str,
+    pub(crate) is_advice: bool,
     pub(crate) title: String,
     pub(crate) impact: String,
     pub(crate) remedy: String,
@@ -63,7 +64,7 @@ pub struct Latencies {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthState {
-    /// The cluster has no problem.
+    /// The cluster serves, with all its replicas.
     Good = 0,
     /// The cluster needs attention, or its state is not fully known.
     Warning = 1,
@@ -82,6 +83,8 @@ pub struct Verdict {
     pub more: Vec<String>,
     /// The identifiers of all problems, including consequences.
     pub rows: Vec<&'static str>,
+    /// The number of warnings that are only advice, and do not affect `level`.
+    pub advice: usize,
     /// Whether there is no current diagnosis.
     pub unknown: bool,
 }
@@ -96,6 +99,7 @@ impl Verdict {
             text,
             more: Vec::new(),
             rows: Vec::new(),
+            advice: 0,
             unknown: true,
         }
     }

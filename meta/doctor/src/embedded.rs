@@ -60,6 +60,7 @@ fn describe(facts: &Facts) -> Diagnosis {
         DiagnosedCause {
             row,
             level: cause.level().name(),
+            is_advice: cause.is_advice(),
             title: title.clone(),
             impact: impact.clone(),
             remedy: remedy.clone(),
@@ -88,12 +89,13 @@ fn verdict(health: &Health, facts: &Facts) -> Verdict {
         .filter(|finding| finding.level != Level::Note);
     let rows: BTreeSet<&str> = problems.map(|finding| finding.row).collect();
 
-    let mut headlines = health.problems().map(headline);
+    let mut headlines = health.incidents().map(headline);
     Verdict {
         level: health.state,
         text: headlines.next().unwrap_or_else(|| healthy_headline(facts)),
         more: headlines.take(MAX_FURTHER_PROBLEMS).collect(),
         rows: rows.into_iter().collect(),
+        advice: health.advice().count(),
         unknown: false,
     }
 }

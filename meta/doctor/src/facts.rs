@@ -125,6 +125,8 @@ pub struct Facts {
     pub quotas: Vec<pb::QuotaRow>,
     /// The state of replication between clusters, which is empty if the nameserver did not report it.
     pub replication: pb::ShowReplicationReply,
+    /// The value of `default_min_insync`, or empty if the nameserver did not report it.
+    pub default_min_insync: String,
     /// The time of the snapshot, in seconds since 1970.
     pub now_secs: u64,
     /// The reason why the format level cannot be raised, or empty.
@@ -246,7 +248,7 @@ impl Facts {
             Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
 
-        let (members, tablets, tables, ops, jobs, levels, placement, quotas, replication) = tokio::join!(
+        let (members, tablets, tables, ops, jobs, levels, placement, quotas, replication, minimum) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
             Box::pin(admin.show_table("", "", true)),
@@ -256,6 +258,7 @@ impl Facts {
             Box::pin(admin.show_placement()),
             Box::pin(admin.show_quotas()),
             Box::pin(admin.show_replication()),
+            Box::pin(admin.conf_get("default_min_insync")),
         );
 
         if let Err(error) = &tablets
@@ -279,6 +282,9 @@ impl Facts {
         facts.jobs = facts.accept("the jobs", jobs).unwrap_or_default().jobs;
         facts.quotas = facts.accept("the quotas", quotas).unwrap_or_default().quotas;
         facts.replication = facts.accept("the replication", replication).unwrap_or_default();
+        // A nameserver of an earlier release does not know this setting.
+        let minimum = minimum.ok().and_then(|reply| reply.rows.into_iter().next());
+        facts.default_min_insync = minimum.map(|row| row.value).unwrap_or_default();
         let placement_error =
             placement.as_ref().err().filter(|error| error.code != Code::LevelTooLow);
         facts.placement_error = placement_error.map(|error| error.text.clone());

@@ -5,7 +5,8 @@
 //! [`cluster`] checks other cluster-wide state. [`quorum`] explains missing facts, [`writes`] finds stalled servers,
 //! [`network`] finds tablets that are cut off, and [`repairs`] finds rows that only another cluster has. [`leaderless`]
 //! chooses the remedies for partitions that are not served, and [`start`] suggests how to start a server.
-//! [`splits`] finds tables that need more partitions, and stalled splits.
+//! [`splits`] finds tables that need more partitions, and stalled splits. [`replica_counts`] finds tables that are
+//! weaker than the defaults.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
 //! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
@@ -18,6 +19,7 @@ mod network;
 mod placement;
 pub(crate) mod quorum;
 mod repairs;
+mod replica_counts;
 mod replication;
 mod servers;
 mod splits;
@@ -109,7 +111,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 65] = [
+const ROWS: [&str; 67] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -127,6 +129,7 @@ const ROWS: [&str; 65] = [
     "few-insync-zones",
     "few-nameservers",
     "few-partitions",
+    "few-replicas",
     "large-partitions",
     "leader-zone-missing",
     "leaders-unreachable",
@@ -171,6 +174,7 @@ const ROWS: [&str; 65] = [
     "tablet-unreachable",
     "tablets-cut-off",
     "versions",
+    "weak-min-insync",
     "writes-less-safe",
     "writes-rejected",
     "writes-stalled",
@@ -236,6 +240,7 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
 
     capacity::check_quotas(facts, &mut findings);
     splits::check(facts, &mut findings);
+    replica_counts::check(facts, &mut findings);
     repairs::check(facts, &mut findings);
     replication::check(facts, &mut findings);
     cluster::cluster(facts, &mut findings);

@@ -1,6 +1,7 @@
 //! The health model: [`assess`] derives the findings and the overall state of a cluster from its facts, without I/O.
 //!
 //! The doctor's report and exit status, the console's headline and the metric `stela_cluster_health` show its result.
+//! *Health* is whether the cluster serves, with all its replicas. A warning that leaves this open is only *advice*.
 //!
 //! **Invariant**: every finding appears exactly once, as a root cause or as the consequence of one.
 
@@ -22,19 +23,43 @@ const TABLET_FAILURES: &[&str] = &[
     "tablet-flapping",
     "copy-damaged",
 ];
-/// The findings that describe a lasting risk. They are listed after the incidents of the same level.
-const LASTING_RISKS: [&str; 6] = [
-    "nameservers-apart",
-    "few-nameservers",
-    "few-files",
-    "disk-nearly-full",
-    "no-backup",
+/// The findings whose warnings are advice: they describe a risk, while everything is served with all its replicas.
+const ADVICE: &[&str] = &[
+    "auto-failover-off",
     "backup-here",
+    "backup-late",
+    "backup-unproven",
+    "certificate",
+    "clock",
+    "disk-nearly-full",
+    "failed-operations",
+    "few-domains",
+    "few-files",
+    "few-nameservers",
+    "few-partitions",
+    "large-partitions",
+    "leader-zone-missing",
+    "level-held",
+    "long-move",
+    "lost-found",
+    "low-on-space",
+    "misplaced-replicas",
+    "nameserver-without-vote",
+    "nameservers-apart",
+    "no-backup",
+    "no-login",
+    "quorum-less-safe",
+    "quota-nearly-full",
+    "split-stalled",
+    "tablet-drained",
+    "versions",
+    "writes-less-safe",
+    "zones-incomplete",
 ];
 
 /// The health of a cluster.
 pub struct Health {
-    /// The overall state.
+    /// The overall state, regardless of advice.
     pub state: HealthState,
     /// The root causes, the most severe first.
     pub causes: Vec<RootCause>,
@@ -54,6 +79,16 @@ impl Health {
     pub fn problems(&self) -> impl Iterator<Item = &RootCause> {
         self.causes.iter().filter(|cause| cause.level() != Level::Note)
     }
+
+    /// Returns the problems that determine the state.
+    pub fn incidents(&self) -> impl Iterator<Item = &RootCause> {
+        self.problems().filter(|cause| !cause.is_advice())
+    }
+
+    /// Returns the other problems.
+    pub fn advice(&self) -> impl Iterator<Item = &RootCause> {
+        self.problems().filter(|cause| cause.is_advice())
+    }
 }
 
 impl RootCause {
@@ -65,6 +100,12 @@ impl RootCause {
     /// Returns the most severe level of the finding and its consequences.
     pub fn level(&self) -> Level {
         self.findings().map(|finding| finding.level).fold(Level::Note, Level::min)
+    }
+
+    /// Returns whether this is a warning that does not affect the state of the cluster.
+    pub fn is_advice(&self) -> bool {
+        let mut warnings = self.findings().filter(|finding| finding.level != Level::Note);
+        self.level() == Level::Warning && warnings.all(|finding| ADVICE.contains(&finding.row))
     }
 
     /// Describes each consequence. One that stops requests names the way out if the cause cannot be removed.
@@ -101,8 +142,10 @@ pub fn assess(facts: &Facts) -> Health {
     }
 
     let mut causes: Vec<RootCause> = by_root.into_values().collect();
-    causes.sort_by_key(|cause| (cause.level(), LASTING_RISKS.contains(&cause.finding.row)));
-    let state = match causes.first().map(RootCause::level) {
+    causes.sort_by_key(|cause| {
+        (cause.level(), ADVICE.contains(&cause.finding.row), cause.is_advice())
+    });
+    let state = match causes.iter().find(|cause| !cause.is_advice()).map(RootCause::level) {
         Some(Level::Bad) => HealthState::Bad,
         Some(Level::Warning) => HealthState::Warning,
         Some(Level::Note) | None => HealthState::Good,

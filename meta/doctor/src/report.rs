@@ -11,6 +11,8 @@ use crate::survival::statements;
 
 /// The manual page that contains the table of findings.
 const MANUAL_PAGE: &str = "docs/operate/troubleshooting.md";
+/// The headline for a cluster whose only problems are advice.
+pub const HEALTHY_WITH_ADVICE: &str = "The cluster is healthy. Its warnings are only advice.";
 
 /// Formats the report as text.
 #[must_use]
@@ -20,11 +22,19 @@ pub fn text(health: &Health, facts: &Facts) -> String {
         1 => format!("1 finding at {}:\n", server_count(facts)),
         more => format!("{more} findings at {}:\n", server_count(facts)),
     };
+    if health.incidents().next().is_none() && health.advice().next().is_some() {
+        text.insert_str(0, &format!("{HEALTHY_WITH_ADVICE}\n"));
+    }
     if let Some(primary) = &facts.standby_of {
         text += &format!("This cluster is a STANDBY of {}.\n", escaped(primary));
     }
 
-    for cause in &health.causes {
+    // The causes are sorted, so the advice follows the incidents.
+    let incidents = health.incidents().count();
+    for (position, cause) in health.causes.iter().enumerate() {
+        if incidents > 0 && position == incidents && cause.is_advice() {
+            text += "\nThe following warnings are only advice.\n";
+        }
         text += &format!("\n{}", format_cause(cause));
     }
     match format_statements(facts).as_str() {

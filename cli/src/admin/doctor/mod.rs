@@ -27,7 +27,7 @@ use crate::print::{Answer, Cell, Table};
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
 The report also states which failures the tables and the quorum of the nameservers survive right now. \
-The exit status is 1 if any finding is BAD or a WARNING. Suggested commands can be run as printed, after \
+The exit status is 1 if any finding is BAD or a WARNING, but --wait ignores the warnings that are only advice. Suggested commands can be run as printed, after \
 you replace the words in capitals. Unless you give --timeout, each request waits only 5 s.
 
 Examples:
@@ -38,7 +38,7 @@ pub(crate) struct Args {
     /// Keep running and report findings as they appear and resolve, until Ctrl-C
     #[arg(long, conflicts_with_all = ["wait", "bundle"])]
     watch: bool,
-    /// Like --watch, but exit once the cluster is healthy or after S seconds
+    /// Like --watch, but exit once the cluster serves with all its replicas, or after S seconds
     #[arg(long, value_name = "S", conflicts_with = "bundle")]
     wait: Option<u64>,
     /// Also write all metrics to this .tar.gz support bundle; it contains no rows and no secrets
@@ -85,7 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             crate::eprint_status(&format!("wrote the support bundle to {}", path.display()));
         }
         show(&args.cluster, &health, &facts)?;
-        Ok(if health.state == HealthState::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if health.problems().next().is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     })
 }
 
@@ -109,7 +109,7 @@ fn show(cluster: &Cluster, health: &Health, facts: &Facts) -> Result<()> {
 fn table(health: &Health, facts: &Facts) -> Table {
     let names = [
         "level", "finding", "meaning", "cure", "commands", "server", "row", "survives", "cause",
-        "state",
+        "state", "advice",
     ];
     let mut table = Table::new(&names);
     let state = match health.state {
@@ -118,18 +118,25 @@ fn table(health: &Health, facts: &Facts) -> Table {
         HealthState::Bad => "bad",
     };
 
-    let mut rows: Vec<(&Finding, &str)> = Vec::new();
+    let mut rows: Vec<(&Finding, &str, bool)> = Vec::new();
     for cause in &health.causes {
-        rows.push((&cause.finding, ""));
+        let is_advice = cause.is_advice();
+        rows.push((&cause.finding, "", is_advice));
         rows.extend(
-            cause.consequences.iter().map(|finding| (finding, cause.finding.title.as_str())),
+            cause
+                .consequences
+                .iter()
+                .map(|finding| (finding, cause.finding.title.as_str(), is_advice)),
         );
     }
-    rows.sort_by_key(|(finding, _)| finding.level);
-    for (Finding { row, server, level, title, impact, remedy, commands, .. }, cause) in rows {
+    rows.sort_by_key(|(finding, ..)| finding.level);
+    for (Finding { row, server, level, title, impact, remedy, commands, .. }, cause, is_advice) in
+        rows
+    {
         let commands = commands.join("\n");
         let texts = [level.name(), title, impact, remedy, &commands, server, row, "", cause, state];
-        table.push(texts.into_iter().map(Cell::text).collect());
+        table
+            .push(texts.into_iter().map(Cell::text).chain([Cell::true_false(is_advice)]).collect());
     }
 
     let remedy = "see the placement for details";
@@ -149,7 +156,7 @@ fn table(health: &Health, facts: &Facts) -> Table {
             texts
                 .into_iter()
                 .map(Cell::text)
-                .chain([survives, Cell::none(), Cell::text(state)])
+                .chain([survives, Cell::none(), Cell::text(state), Cell::true_false(false)])
                 .collect(),
         );
     }

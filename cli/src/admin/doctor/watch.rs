@@ -10,7 +10,7 @@ use stela_client::Client;
 use stela_doctor::diagnosis::HealthState;
 use stela_doctor::facts::Facts;
 use stela_doctor::health::{RootCause, assess};
-use stela_doctor::report::{format_cause, format_statements, healthy_summary};
+use stela_doctor::report::{HEALTHY_WITH_ADVICE, format_cause, format_statements, healthy_summary};
 
 use super::{gather, show};
 use crate::admin::Cluster;
@@ -59,7 +59,9 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
                         crate::print_stdout(&format!("{time} {line}\n"));
                     }
                 }
-                if is_healthy {
+                if is_healthy && health.advice().next().is_some() {
+                    crate::print_stdout(&format!("{time} {HEALTHY_WITH_ADVICE}\n"));
+                } else if is_healthy {
                     crate::print_stdout(&format!("{time} {}\n", healthy_summary(&facts)));
                 }
             }

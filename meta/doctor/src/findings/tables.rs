@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use stela_proto::nameserver::{PartitionRow, ReplicaRow};
+use stela_proto::nameserver::{PartitionRow, ReplicaRow, TableRow};
 use stela_types::plural::pluralize;
 use stela_types::units::count;
 
 use super::leaderless::Obstacle;
-use super::{Facts, Findings, Level, Suspects, list_names, quoted, summarize};
+use super::replica_counts::set_command;
+use super::{Facts, Findings, Level, MAX_LISTED_NAMES, Suspects, list_names, quoted, summarize};
 use crate::names::table_name;
 use crate::round_trip::{required_deadline_ms, round_trip_remedy};
 
@@ -52,7 +53,7 @@ pub(super) fn nameservers(facts: &Facts, findings: &mut Findings) {
         if !member.answers {
             let is_down = !facts.servers.get(endpoint).is_some_and(Result::is_ok);
             let remedy = if is_down {
-                "start it; if its machine is gone: stela cluster replace OLD NEW"
+                "start it; if its machine is gone: stela cluster replace-machine OLD NEW"
             } else {
                 "it is running, so check its log, and the network and firewall between the nameservers"
             };
@@ -133,9 +134,9 @@ pub(super) fn tablets(facts: &Facts, findings: &mut Findings) {
         } else if !tablet.healthy {
             let is_down = facts.is_tablet_down(endpoint);
             let remedy = if is_down {
-                "start it; if its machine is gone, its replicas are rebuilt on others after --replace-after"
+                format!("start it; if its machine is gone, {}", describe_rebuild(facts, endpoint))
             } else {
-                "it is running, so check its log, its disk and its network"
+                "it is running, so check its log, its disk and its network".to_owned()
             };
             let noun = if tablet.replicas == 1 { "replica" } else { "replicas" };
             findings
@@ -149,6 +150,25 @@ pub(super) fn tablets(facts: &Facts, findings: &mut Findings) {
                 .for_server(endpoint)
                 .suggest_start(facts, "tablet", is_down.then_some(endpoint));
         }
+    }
+}
+
+/// Tells what becomes of the replicas of an offline tablet, according to the planner.
+fn describe_rebuild(facts: &Facts, endpoint: &str) -> String {
+    let mut tablets = facts.placement.iter().flat_map(|placement| &placement.tablets);
+    let obstacle =
+        tablets.find(|row| row.endpoint == endpoint).and_then(|row| row.rebuild_obstacles.first());
+
+    let mut servers = facts.servers.values().flatten();
+    let is_manual = servers.any(|metrics| metrics.get("stela_auto_failover") == Some(0.0));
+    match obstacle {
+        Some(obstacle) => format!(
+            "replace it with stela cluster replace-machine, because its replicas cannot be rebuilt now ({obstacle})"
+        ),
+        None if is_manual => format!(
+            "rebuild its replicas on others with stela ops scalein --endpoints {endpoint}, because auto_failover is off"
+        ),
+        None => "its replicas are rebuilt on others after --replace-after".to_owned(),
     }
 }
 
@@ -261,6 +281,11 @@ fn report_under_replicated(facts: &Facts, problems: &PartitionProblems, findings
         .iter()
         .flat_map(|placement| &placement.tablets)
         .any(|tablet| tablet.flapping);
+    let short_tables = tables_that_lack_replicas(facts);
+    let change = short_tables.iter().find_map(|row| row.replica_change.as_ref());
+    let growth = change.map(|change| {
+        format!("replicas are being added, as stela table show tells; {}", change.detail)
+    });
     let remedy = if is_offline && !facts.running_offline.is_empty() {
         "bring the offline tablets back: the replicas rejoin automatically"
     } else if is_offline {
@@ -269,6 +294,10 @@ fn report_under_replicated(facts: &Facts, problems: &PartitionProblems, findings
         "see the slow disk: the replicas come back when it is fast"
     } else if is_flapping {
         "see the tablet that keeps falling behind: its replicas come back when it keeps up"
+    } else if let Some(growth) = &growth {
+        growth.trim_end_matches("; ")
+    } else if !short_tables.is_empty() {
+        "replicas were removed with delreplica: add them again, or lower the table's replica count"
     } else {
         "wait if a tablet was started just now; if it stays so, bring them back"
     };
@@ -286,9 +315,27 @@ fn report_under_replicated(facts: &Facts, problems: &PartitionProblems, findings
         remedy,
     );
     finding.suspecting(problems.under_replicated_suspects.clone());
-    if !is_offline && !is_slow && !is_flapping {
+    if is_offline || is_slow || is_flapping {
+        return;
+    }
+
+    if short_tables.is_empty() {
         finding.suggest(facts.command("ops recoverdata --wait"));
     }
+    for table in short_tables.iter().filter_map(|row| row.table.as_ref()).take(MAX_LISTED_NAMES) {
+        let assignment = format!("replicas={} --wait", table.replica_num);
+        finding.suggest(set_command(facts, table, &assignment));
+    }
+}
+
+/// Returns the tables with a partition that has fewer replicas than the table, whether they are in sync or not.
+fn tables_that_lack_replicas(facts: &Facts) -> Vec<&TableRow> {
+    let lacks_replicas = |row: &&TableRow| {
+        let count = row.table.as_ref().map_or(0, |table| table.replica_num as usize);
+        row.replica_change.is_some()
+            || row.partitions.iter().any(|partition| partition.replicas.len() < count)
+    };
+    facts.tables.iter().filter(lacks_replicas).collect()
 }
 
 /// Reports the partitions in which a replica lags by more than [`MAX_LAG_ENTRIES`].
@@ -317,7 +364,10 @@ pub(super) fn degraded_writes(facts: &Facts, findings: &mut Findings) {
             let name = format!("{} {}", table_name(&table.db, &table.name), partition.pid);
             let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
             let is_replicated = table.replica_num > 1 && partition.replicas.len() > 1;
-            if in_sync < table.min_insync as usize {
+            // A nameserver of an earlier release reports only the table's number.
+            let min_insync =
+                if partition.min_insync == 0 { table.min_insync } else { partition.min_insync };
+            if in_sync < min_insync as usize {
                 rejecting.push(name);
                 rejecting_suspects.insert(out_of_sync_tablets(partition));
             } else if in_sync == 1 && is_replicated && table.min_insync_zones <= 1 {

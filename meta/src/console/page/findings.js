@@ -5,7 +5,12 @@ import { make, number, pluralize, show, state } from "./elements.js";
 const DIAGNOSIS_URL = new URL("diagnosis", import.meta.url);
 const POLL_INTERVAL_MS = 6_000;
 const REQUEST_TIMEOUT_MS = 30_000;
-const LEVELS = { BAD: ["bad", "Problem"], WARNING: ["warning", "Warning"], NOTE: ["note", "Note"] };
+const LEVELS = {
+  BAD: ["bad", "Problem"],
+  WARNING: ["warning", "Warning"],
+  ADVICE: ["note", "Advice"],
+  NOTE: ["note", "Note"],
+};
 
 const section = document.getElementById("findings");
 const problemList = section.querySelector("div");
@@ -59,9 +64,9 @@ function draw({ findings = [], error }) {
   show(notes, make("summary", {}, pluralize(remarks.length, "note")), remarks);
 }
 
-function finding({ level, title, impact, consequences = [], remedy, commands }) {
+function finding({ level, is_advice: isAdvice, title, impact, consequences = [], remedy, commands }) {
   return make("article", { class: "finding" },
-    make("h3", {}, state(...LEVELS[level]), " ", title),
+    make("h3", {}, state(...LEVELS[isAdvice ? "ADVICE" : level]), " ", title),
     make("p", {}, impact),
     consequences.length
       ? make("ul", { class: "consequences", "aria-label": "Consequences" },
