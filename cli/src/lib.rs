@@ -30,6 +30,7 @@ mod server;
 mod shell;
 mod spelling;
 mod sql;
+mod table_changes;
 mod tablet;
 
 use std::process::ExitCode;

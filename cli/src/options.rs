@@ -1,18 +1,30 @@
 //! Table options on the command line. [`TableOption::ALL`] defines their names, values and help.
 
-use stela_types::defaults::Unspecified;
-use stela_types::options::{OptionChanges, OptionError, Options, TableOption};
+use stela_types::defaults::{REPLICAS, TTL_MINUTES, TTL_ROWS, Unspecified};
+use stela_types::options::{OptionError, Options, TableOption};
 
 use crate::print::{Cell, Table};
 
+/// The settings that `stela table set` changes besides the options, with their descriptions.
+const OTHER_SETTINGS: [(&str, &str); 3] = [
+    (REPLICAS, "add or remove replicas until each partition has N"),
+    (TTL_MINUTES, "expire rows that are older than N minutes; 0 means never"),
+    (TTL_ROWS, "keep only the newest N rows of each key; 0 means all"),
+];
+
 /// Returns the description of the options for the help of `stela table set`.
 pub(crate) fn help() -> String {
+    let options = TableOption::ALL.iter().flat_map(|option| {
+        option
+            .help
+            .iter()
+            .map(|(value, description)| (format!("{}={value}", option.name), *description))
+    });
+    let others = OTHER_SETTINGS.map(|(name, description)| (format!("{name}=N"), description));
+
     let mut help = String::new();
-    for option in TableOption::ALL {
-        for (value, description) in option.help {
-            let assignment = format!("{}={value}", option.name);
-            help += &format!("{assignment:<18}  {description}\n");
-        }
+    for (assignment, description) in others.into_iter().chain(options) {
+        help += &format!("{assignment:<19}  {description}\n");
     }
     help + "\nExample: stela table set db1.orders sync=interval:100 min_insync=2 --nameservers 10.0.0.1:6527"
 }
@@ -45,11 +57,6 @@ pub(crate) fn parse_new(words: &[impl AsRef<str>]) -> Result<Options, OptionErro
     Options::parse(words)
 }
 
-/// Parses changes to the options of an existing table.
-pub(crate) fn parse_changes(words: &[impl AsRef<str>]) -> Result<OptionChanges, OptionError> {
-    OptionChanges::parse(words)
-}
-
 /// Returns the name and value of each option to display, in the syntax that the parser accepts.
 pub(crate) fn name_value_pairs(options: &Options) -> Vec<(&'static str, String)> {
     let is_displayed = |option: &&TableOption| {
@@ -76,13 +83,14 @@ pub(crate) fn options_table(options: &Options) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use stela_types::options::{Ack, Read, Replace, Sync};
+    use stela_types::options::{Ack, OptionChanges, Read, Replace, Sync};
 
     use super::*;
 
     #[test]
     fn only_named_options_change() {
-        let words = parse_changes(&["sync=interval:100", "min_insync=2", "read=confirm"]).unwrap();
+        let words =
+            OptionChanges::parse(&["sync=interval:100", "min_insync=2", "read=confirm"]).unwrap();
         let changed = words.apply(Options { ack: Ack::Leader, ..Options::default() });
         let sync = Sync::Interval(100);
         let wanted = Options {
@@ -93,7 +101,7 @@ mod tests {
             ..Options::default()
         };
         assert_eq!(changed, wanted);
-        assert_eq!(parse_changes(&[""; 0]).unwrap(), OptionChanges::default());
+        assert_eq!(OptionChanges::parse(&[""; 0]).unwrap(), OptionChanges::default());
     }
 
     #[test]
@@ -146,10 +154,10 @@ mod tests {
             ("ttl=4", "ack=all|leader"),
             ("x", "ack=all|leader"),
         ] {
-            let error = parse_changes(&[word]).unwrap_err().to_string();
+            let error = OptionChanges::parse(&[word]).unwrap_err().to_string();
             assert!(error.contains(text), "{word}: {error}");
         }
-        let twice = parse_changes(&["ack=all", "ack=leader"]).unwrap_err().to_string();
+        let twice = OptionChanges::parse(&["ack=all", "ack=leader"]).unwrap_err().to_string();
         assert!(twice.contains("gives an option twice"), "{twice}");
     }
 }

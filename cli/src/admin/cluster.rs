@@ -13,7 +13,10 @@ use stela_proto::nameserver::change_members_request::Change;
 use stela_proto::nameserver::{ShowLevelReply, WriteReply};
 use stela_types::code::{Code, Refusal};
 
-use super::{Cluster, block_on, members, metadata, placement, recover, timeline, with_prefix};
+use super::{
+    Cluster, block_on, members, metadata, placement, recover, replace_machine, timeline,
+    with_prefix,
+};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// The subcommands.
@@ -109,6 +112,13 @@ Example: stela cluster replace 10.0.0.3:6527 10.0.0.4:6527 --nameservers 10.0.0.
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Replace a machine: its nameserver's vote and its tablets' replicas move to a new machine
+    #[command(after_help = "\
+Start the servers of the new machine with empty directories first. The old machine may be running or lost, and the new \
+one may have its address. The command waits until all data is copied, and can be repeated.
+
+Example: stela cluster replace-machine 10.0.0.3 10.0.0.4 --nameservers 10.0.0.1:6527")]
+    ReplaceMachine(replace_machine::Args),
     /// Transfer leadership to another nameserver, for example before stopping the leader
     TransferLeader {
         /// The next leader (default: any)
@@ -207,6 +217,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             let wait_for_catch_up = true;
             members::change(Change::Replace, &new, &old, wait_for_catch_up, &cluster)
         }
+        Command::ReplaceMachine(args) => replace_machine::run(&args),
         Command::TransferLeader { endpoint, cluster } => {
             members::change(Change::Lead, &endpoint, "", false, &cluster)
         }

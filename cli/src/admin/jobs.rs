@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use stela_client::Admin;
 use stela_doctor::names::{ALL_JOBS, describe_job};
 use stela_proto::nameserver::JobRow;
@@ -16,6 +16,8 @@ use crate::print::{Answer, Cell, Table};
 
 /// The interval between progress requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The status of a job that has reached its goal.
+const DONE: &str = "kDone";
 
 /// The arguments of commands that start a job.
 #[derive(clap::Args, Clone, Debug)]
@@ -37,25 +39,36 @@ pub(crate) struct ScaleArgs {
     start: JobArgs,
 }
 
+/// The interruptions that an operator accepts for a `pre-upgrade`.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Overrides {
+    pub(crate) allow_single_replica: bool,
+    pub(crate) force: bool,
+}
+
 /// Starts a `scaleout` or `scalein` job, or shows its moves.
 pub(crate) fn scale(kind: &str, endpoints: &[String], args: &ScaleArgs) -> Result<ExitCode> {
     if args.dry_run {
         return dry_run::run(kind, endpoints, &args.start.cluster);
     }
-    start(kind, endpoints, false, &args.start)
+    start(kind, endpoints, Overrides::default(), &args.start)
 }
 
 /// Starts a job for these tablets.
 pub(crate) fn start(
     kind: &str,
     endpoints: &[String],
-    allow_single_replica: bool,
+    overrides: Overrides,
     start: &JobArgs,
 ) -> Result<ExitCode> {
     block_on(async {
         let client = start.cluster.connect().await?;
         let admin = client.admin();
-        let started = admin.start_job(kind, endpoints, allow_single_replica).await;
+        let started = if overrides.force {
+            admin.force_job(kind, endpoints, overrides.allow_single_replica).await
+        } else {
+            admin.start_job(kind, endpoints, overrides.allow_single_replica).await
+        };
         let id = started.map_err(with_prefix(&format!("{kind} was not started")))?.job;
         report_start(&admin, kind, id, start).await
     })
@@ -105,24 +118,48 @@ pub(crate) fn cancel(id: u64, cluster: &Cluster) -> Result<ExitCode> {
     })
 }
 
+/// Starts a job, or joins the same one if it is open, and shows its progress until it has succeeded.
+pub(super) async fn complete(admin: &Admin, kind: &str, endpoints: &[String]) -> Result<()> {
+    let jobs = admin.show_jobs(ALL_JOBS).await.map_err(with_prefix("jobs"))?.jobs;
+    let is_same =
+        |job: &&JobRow| job.end_time == 0 && job.kind == kind && job.endpoints == endpoints;
+    let id = match jobs.iter().find(is_same) {
+        Some(job) => job.id,
+        None => {
+            let started = admin.start_job(kind, endpoints, false).await;
+            started.map_err(with_prefix(&format!("{kind} was not started")))?.job
+        }
+    };
+
+    let job = follow(admin, id).await?;
+    ensure!(job.status == DONE, "{}", describe_failure(&job));
+    Ok(())
+}
+
 async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
+    let job = follow(admin, id).await?;
+    let mut answer = Answer::table(table(std::slice::from_ref(&job)));
+    if job.status != DONE {
+        crate::eprint_error(&describe_failure(&job));
+        answer = Answer { failed: true, ..answer }.because(describe_failure(&job));
+    }
+    cluster.print_answer(&answer)
+}
+
+fn describe_failure(job: &JobRow) -> String {
+    format!("{} {}: {}", job.kind, job.status, job.why)
+}
+
+/// Shows the progress of a job, and returns it once it has ended.
+async fn follow(admin: &Admin, id: u64) -> Result<JobRow> {
     let mut last_progress = String::new();
     loop {
         let jobs = admin.show_jobs(id).await.map_err(with_prefix(&format!("job {id}")))?.jobs;
         let Some(job) = jobs.first() else {
             bail!("there is no job {id}; stela ops list shows those that are remembered");
         };
-
         if job.end_time != 0 {
-            let mut answer =
-                Answer { failed: job.status != "kDone", ..Answer::table(table(&jobs)) };
-            if answer.failed {
-                answer = answer.because(format!("{} {}: {}", job.kind, job.status, job.why));
-            }
-            for cause in &answer.causes {
-                crate::eprint_error(cause);
-            }
-            return cluster.print_answer(&answer);
+            return Ok(job.clone());
         }
 
         // Progress is printed only when it changes.

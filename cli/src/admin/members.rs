@@ -67,29 +67,39 @@ pub(crate) fn change(
             request.instead_of = leader.map(|leader| leader.endpoint).unwrap_or_default();
         }
 
-        let deadline = Instant::now() + Duration::from_secs(cluster.timeout);
-        let mut last_error = String::new();
-        while let Err(refusal) = admin.change_members(request.clone()).await {
-            let is_retryable = wait && refusal.code == Code::InvalidParameter;
-            if !is_retryable || Instant::now() >= deadline {
-                // After a timeout or the loss of the quorum, the change may still take effect.
-                let outcome = match refusal.code {
-                    Code::SetFailed | Code::UnknownOutcome | Code::NotLeader | Code::RpcFailed => {
-                        "the outcome of the change is unknown"
-                    }
-                    _ => "the nameservers are not changed",
-                };
-                bail!("{outcome}: {}", refusal.text);
-            }
-            if last_error != refusal.text {
-                crate::eprint_status(&format!("waits: {}", refusal.text));
-                last_error = refusal.text;
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-
-        cluster.print_answer(&Answer::done(describe(&admin, change, endpoint).await))
+        cluster.print_answer(&Answer::done(apply(&admin, request, wait, cluster).await?))
     })
+}
+
+/// Sends a membership change, and describes the result. With `wait`, retries as [`change`] does.
+pub(super) async fn apply(
+    admin: &Admin,
+    request: ChangeMembersRequest,
+    wait: bool,
+    cluster: &Cluster,
+) -> Result<String> {
+    let deadline = Instant::now() + Duration::from_secs(cluster.timeout);
+    let mut last_error = String::new();
+    while let Err(refusal) = admin.change_members(request.clone()).await {
+        let is_retryable = wait && refusal.code == Code::InvalidParameter;
+        if !is_retryable || Instant::now() >= deadline {
+            // After a timeout or the loss of the quorum, the change may still take effect.
+            let outcome = match refusal.code {
+                Code::SetFailed | Code::UnknownOutcome | Code::NotLeader | Code::RpcFailed => {
+                    "the outcome of the change is unknown"
+                }
+                _ => "the nameservers are not changed",
+            };
+            bail!("{outcome}: {}", refusal.text);
+        }
+        if last_error != refusal.text {
+            crate::eprint_status(&format!("waits: {}", refusal.text));
+            last_error = refusal.text;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+
+    Ok(describe(admin, request.change(), &request.endpoint).await)
 }
 
 /// Describes the membership after a change.

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use stela_doctor::names::ALL_JOBS;
 
-use super::jobs::{self, JobArgs, ScaleArgs};
-use super::{Cluster, elect, elect_all};
+use super::jobs::{self, JobArgs, Overrides, ScaleArgs};
+use super::{Cluster, elect, elect_all, ok_to_stop};
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -33,6 +33,13 @@ Example: stela ops scalein --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0
         #[command(flatten)]
         args: ScaleArgs,
     },
+    /// Check whether servers can be stopped now without interrupting the cluster
+    #[command(after_help = "\
+The exit status is 0 if every partition would keep serving reads and writes, and the nameservers would keep their \
+quorum. Only replicas that are running and in sync count.
+
+Example: stela ops ok-to-stop 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
+    OkToStop(ok_to_stop::Args),
     /// Move leadership away from a tablet before it is stopped
     #[command(after_help = "\
 Example: stela ops pre-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
@@ -44,6 +51,9 @@ Example: stela ops pre-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 10
         /// temporary second replica
         #[arg(long)]
         allow_single_replica: bool,
+        /// Start even if partitions would stop serving or reject writes without the tablet
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         start: JobArgs,
     },
@@ -119,14 +129,20 @@ Examples:
 /// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Recoverdata(start) => jobs::start("recoverdata", &[], false, &start),
+        Command::Recoverdata(start) => {
+            jobs::start("recoverdata", &[], Overrides::default(), &start)
+        }
+        Command::OkToStop(args) => ok_to_stop::run(&args),
         Command::Scaleout(args) => jobs::scale("scaleout", &[], &args),
         Command::Scalein { endpoints, args } => jobs::scale("scalein", &endpoints, &args),
-        Command::PreUpgrade { endpoints, allow_single_replica, start } => {
-            jobs::start("pre-upgrade", &[endpoints], allow_single_replica, &start)
-        }
+        Command::PreUpgrade { endpoints, allow_single_replica, force, start } => jobs::start(
+            "pre-upgrade",
+            &[endpoints],
+            Overrides { allow_single_replica, force },
+            &start,
+        ),
         Command::PostUpgrade { endpoints, start } => {
-            jobs::start("post-upgrade", &[endpoints], false, &start)
+            jobs::start("post-upgrade", &[endpoints], Overrides::default(), &start)
         }
         Command::List { cluster } => jobs::show(ALL_JOBS, false, &cluster),
         Command::Show { job, wait, cluster } => jobs::show(job, wait, &cluster),

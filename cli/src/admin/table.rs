@@ -1,16 +1,14 @@
-//! `stela table`: its subcommands, and the options of a table.
+//! `stela table`: its subcommands.
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use stela_client::Client;
 use stela_terminal::table_name::{QualifiedName, Scope, TableName};
-use stela_types::schema::Options;
 
-use super::{Cluster, block_on, catalog, check_indexes, merge, split, with_prefix};
+use super::{Cluster, block_on, catalog, check_indexes, definition, merge, split};
 use crate::environment::EXPLICIT_DB;
 use crate::options;
-use crate::print::Answer;
 
 /// The arguments that name an existing table, whatever `STELA_DB` says.
 #[derive(clap::Args, Clone, Debug)]
@@ -53,18 +51,10 @@ Example:
         after_help = "The command undrop of stela ns-client restores the table for as long as --drop-keep allows."
     )]
     Drop(catalog::DropArgs),
-    /// Change the options of a table
+    /// Change the options, the replica count or the TTL of a table
     #[command(after_help = options::help())]
-    Set {
-        #[command(flatten)]
-        target: ExplicitTarget,
-        /// The options to change; the others keep their values
-        #[arg(required = true, value_name = "OPTION=VALUE")]
-        options: Vec<String>,
-        #[command(flatten)]
-        cluster: Cluster,
-    },
-    /// Show a table's options
+    Set(definition::SetArgs),
+    /// Show a table's options, partitions, replicas, columns, indexes and TTLs
     Show {
         #[command(flatten)]
         target: ExplicitTarget,
@@ -111,46 +101,13 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::List { db, cluster } => catalog::list_tables(db.as_deref(), &cluster).await,
             Command::Create(args) => catalog::create_table(&args).await,
             Command::Drop(args) => catalog::drop_table(&args).await,
-            Command::Set { target, options, cluster } => {
-                let changes = options::parse_changes(&options)?;
-                let client = cluster.connect().await?;
-                let (db, name) = target.resolve(&client).await?;
-                let table = &target.table;
-                client
-                    .admin()
-                    .change_options(db, name, &changes)
-                    .await
-                    .map_err(with_prefix(&format!("cannot change the options of {table}")))?;
-
-                show_options(&client, &target, &cluster).await
-            }
+            Command::Set(args) => definition::set(&args).await,
             Command::Merge { target, partition, cluster } => {
                 merge::run(&target, partition, &cluster).await
             }
             Command::Split(args) => split::run(&args).await,
             Command::CheckIndexes(args) => check_indexes::run(&args).await,
-            Command::Show { target, cluster } => {
-                let client = cluster.connect().await?;
-                show_options(&client, &target, &cluster).await
-            }
+            Command::Show { target, cluster } => definition::show(&target, &cluster).await,
         }
     })
-}
-
-async fn show_options(
-    client: &Client,
-    target: &ExplicitTarget,
-    cluster: &Cluster,
-) -> Result<ExitCode> {
-    let table_options = fetch_options(client, target).await?;
-    cluster.print_answer(&Answer::table(options::options_table(&table_options)))
-}
-
-async fn fetch_options(client: &Client, target: &ExplicitTarget) -> Result<Options> {
-    let (db, name) = target.resolve(client).await?;
-    let table = &target.table;
-    match client.table(db, name).await {
-        Ok(table) => Ok(table.schema().options),
-        Err(refusal) => bail!("{table}: {}; ns_client's showtable lists the tables", refusal.text),
-    }
 }

@@ -1,4 +1,4 @@
-//! Commands that change a table's definition: `setttl`, `addtablefield`, `addindex`, `deleteindex`.
+//! Commands that change a table's definition: `settable`, `setttl`, `addtablefield`, `addindex`, `deleteindex`.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,28 @@ use stela_types::wire;
 use super::{Session, view};
 use crate::print::Answer;
 use crate::shell::unsigned;
+use crate::table_changes::TableChanges;
 
 const TTL_USAGE: &str = "bad setttl format, eg settl t1 absolute 10 [index0]";
 const INVALID_TTL: &str = "Invalid args ttl which should be uint64_t";
 /// How long `addindex` waits for the backfill of the new index.
 const BACKFILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) async fn settable(session: &Session, args: &[&str]) -> Answer {
+    let [table, _, ..] = args else {
+        return Answer::failed("Bad format. eg, settable t1 replicas=3");
+    };
+    let changes = match TableChanges::parse(&args[1..], None) {
+        Ok(changes) => changes,
+        Err(error) => return Answer::error(&error),
+    };
+
+    match changes.apply(&session.client, &session.db(), table).await {
+        Ok(()) => Answer::done("Set table ok"),
+        Err(e) => Answer::refused("Set table failed! ", &e),
+    }
+}
 
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
     let TtlArgs { table, ttl, index } = match parse_ttl_args(args) {

@@ -146,7 +146,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
     Command::new(
         "delreplica",
         "delete replica from leader",
-        &["delreplica name pid_group endpoint"],
+        &["delreplica name pid_group endpoint", "delreplica name pid_group endpoint force"],
         &["delreplica name 0 127.0.0.1:9527"],
         &[Table, Free, Endpoint],
         |session, args, _| Box::pin(manual::delreplica(session, args)),
@@ -219,7 +219,10 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
     Command::new(
         "migrate",
         "migrate partition form one endpoint to another",
-        &["migrate src_endpoint table_name pid_group des_endpoint"],
+        &[
+            "migrate src_endpoint table_name pid_group des_endpoint",
+            "migrate src_endpoint table_name pid_group des_endpoint force",
+        ],
         &["migrate 127.0.0.1:9991 table1 1-10 127.0.0.1:9992"],
         &[Endpoint, Table, Free, Endpoint],
         |session, args, _| Box::pin(manual::migrate(session, args)),
@@ -235,7 +238,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
     Command::new(
         "offlineendpoint",
         "select leader and delete replica when endpoint offline",
-        &["offlineendpoint endpoint [concurrency]"],
+        &["offlineendpoint endpoint [concurrency]", "offlineendpoint endpoint [concurrency] force"],
         &["offlineendpoint 127.0.0.1:9527"],
         &[Endpoint],
         |session, args, _| Box::pin(manual::offlineendpoint(session, args)),
@@ -348,6 +351,14 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["settablepartition table1 ./partition_file.txt"],
         &[Table],
         |session, args, _| Box::pin(partition::settablepartition(session, args)),
+    ),
+    Command::new(
+        "settable",
+        "set the replica count or the options of a table",
+        &["settable table_name [replicas=n] [ttl_minutes=n] [ttl_rows=n] [option=value]..."],
+        &["settable t1 replicas=3", "settable t1 min_insync=majority"],
+        &[Table, ArgKind::TableOptions],
+        |session, args, _| Box::pin(alter::settable(session, args)),
     ),
     Command::new(
         "setttl",

@@ -41,6 +41,15 @@ fn answer_with_code(result: WriteResult, ok: &str, failed: &str) -> Answer {
     }
 }
 
+/// Removes the word `force` from the end of a command that has all of its `required` arguments without it. Returns
+/// whether it was there.
+fn strip_force<'a, 'b>(args: &'a [&'b str], required: usize) -> (&'a [&'b str], bool) {
+    match args {
+        [others @ .., "force"] if others.len() >= required => (others, true),
+        _ => (args, false),
+    }
+}
+
 fn bad_format() -> Answer {
     Answer::failed("Bad format")
 }
@@ -53,6 +62,7 @@ impl Session {
 }
 
 pub(super) async fn offlineendpoint(session: &Session, args: &[&str]) -> Answer {
+    let (args, is_forced) = strip_force(args, 1);
     let Some(endpoint) = args.first() else { return bad_format() };
     let concurrency = match args.get(1).map(|text| text.parse::<i32>()) {
         None => 0,
@@ -63,7 +73,12 @@ pub(super) async fn offlineendpoint(session: &Session, args: &[&str]) -> Answer 
         Some(Err(_)) => return Answer::failed("Invalid args. concurrency should be uint32_t"),
     };
 
-    let result = session.client.admin().offline_endpoint(endpoint, concurrency).await;
+    let admin = session.client.admin();
+    let result = if is_forced {
+        admin.force_offline_endpoint(endpoint, concurrency).await
+    } else {
+        admin.offline_endpoint(endpoint, concurrency).await
+    };
     answer_quietly(result, "offline endpoint ok", "failed to offline endpoint. error msg: ")
 }
 
@@ -105,6 +120,7 @@ pub(super) async fn changeleader(session: &Session, args: &[&str]) -> Answer {
 }
 
 pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
+    let (args, is_forced) = strip_force(args, 4);
     let [from, table, pids, to, ..] = args else {
         return Answer::failed("Bad format. eg, migrate 127.0.0.1:9991 table1 1-10 127.0.0.1:9992");
     };
@@ -116,7 +132,12 @@ pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
         Err(error) => return Answer::error(&error),
     };
 
-    let result = session.client.admin().migrate(from, session.table(table), pids, to).await;
+    let admin = session.client.admin();
+    let result = if is_forced {
+        admin.force_migrate(from, session.table(table), pids, to).await
+    } else {
+        admin.migrate(from, session.table(table), pids, to).await
+    };
     answer_with_cause(result, "partition migrate ok", "failed to migrate partition. error msg: ")
 }
 
@@ -130,11 +151,18 @@ pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
 }
 
 pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
+    let (args, is_forced) = strip_force(args, 3);
     let ReplicaArgs { table, pids, endpoint } = match replica_args(args) {
         Ok(parsed) => parsed,
         Err(answer) => return answer,
     };
-    let result = session.client.admin().del_replica(session.table(table), pids, endpoint).await;
+
+    let admin = session.client.admin();
+    let result = if is_forced {
+        admin.force_del_replica(session.table(table), pids, endpoint).await
+    } else {
+        admin.del_replica(session.table(table), pids, endpoint).await
+    };
     answer_with_cause(result, "DelReplica ok", "Fail to delreplica. error msg:")
 }
 

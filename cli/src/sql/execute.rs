@@ -2,6 +2,7 @@
 
 use stela_common::clock::wall_ms;
 use stela_types::code::{Code, Refusal};
+use stela_types::defaults::DEFAULT_REPLICAS;
 use stela_types::schema::Table as Definition;
 use stela_types::wire::Malformed;
 
@@ -12,7 +13,6 @@ use super::{Session, result_set};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 use crate::shell::Confirm;
 
-const DEFAULT_REPLICAS: usize = 3;
 const JOB_COLUMNS: [&str; 14] = [
     "job_id",
     "job_type",
@@ -91,6 +91,9 @@ impl Session {
             Statement::CreateTable { name, table, if_not_exists } => {
                 self.create_table(&name, *table, if_not_exists).await
             }
+            Statement::AlterTable(name, changes) => {
+                ddl_answer(changes.apply(&self.client, self.db_of(&name), &name.name).await, None)
+            }
             Statement::DropTable { name, if_exists } => {
                 if self.confirms_drops
                     && !prompt.confirm(&format!("Drop table {}? yes/no", name.name))
@@ -117,8 +120,8 @@ impl Session {
 
         // A small cluster cannot hold the default number of replicas.
         if table.replica_num == 0 {
-            let tablets = admin.cluster().await?.tablets as usize;
-            table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS) as u32;
+            let tablets = admin.cluster().await?.tablets;
+            table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS);
         }
 
         let result = admin.create_with(&table, &unspecified).await;

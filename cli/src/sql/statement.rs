@@ -1,9 +1,12 @@
 //! Parses a statement, or names Stela's counterpart of one that is not supported.
 
 use anyhow::Result;
+use stela_types::defaults::REPLICAS;
+use stela_types::options::TableOption;
 
 use super::create::{self, NewTable};
 use super::tokens::{Cursor, Token};
+use crate::table_changes::TableChanges;
 
 /// A table, with its database if the statement names one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +45,7 @@ pub(super) enum Statement {
         name: TableName,
         if_exists: bool,
     },
+    AlterTable(TableName, TableChanges),
 }
 
 /// The error for a statement that this shell does not implement.
@@ -52,7 +56,8 @@ pub(super) struct UnsupportedStatement {
 }
 
 /// The syntax and the description of each supported statement, for `--help`.
-pub(crate) const STATEMENTS: [(&str, &str); 13] = [
+pub(crate) const STATEMENTS: [(&str, &str); 14] = [
+    ("ALTER TABLE table SET OPTIONS(...)", "change REPLICANUM, or an option of stela table set"),
     ("CREATE DATABASE [IF NOT EXISTS] database", "create a database"),
     (
         "CREATE TABLE [IF NOT EXISTS] table (column type, ..., INDEX(...), ...) [OPTIONS(...)]",
@@ -75,7 +80,7 @@ const QUERY_REMEDY: &str = "run queries with stela-sql (see docs/develop/sql.md)
     of --role=ns_client, and write files with stela export";
 
 /// The first keywords of statements that are not supported, and what to use instead.
-const COUNTERPARTS: [(&str, &str); 21] = [
+const COUNTERPARTS: [(&str, &str); 20] = [
     ("select", QUERY_REMEDY),
     ("with", QUERY_REMEDY),
     ("explain", QUERY_REMEDY),
@@ -85,7 +90,6 @@ const COUNTERPARTS: [(&str, &str); 21] = [
     ("truncate", "use DROP TABLE and CREATE TABLE; SHOW CREATE TABLE prints the definition"),
     ("create index", "use addindex of --role=ns_client"),
     ("drop index", "use deleteindex of --role=ns_client"),
-    ("alter table", "use addtablefield and setttl of --role=ns_client"),
     ("create user", "use stela user add"),
     ("alter user", "use stela user set"),
     ("drop user", "use stela user remove"),
@@ -145,6 +149,8 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
     } else if cursor.keywords("drop table") {
         let if_exists = cursor.keywords("if exists");
         Statement::DropTable { name: table_name(cursor)?, if_exists }
+    } else if cursor.keywords("alter table") {
+        alter_table(cursor)?
     } else {
         let entry = COUNTERPARTS.iter().find(|(keywords, _)| cursor.keywords(keywords));
         let general_remedy = "this shell has SHOW, USE, DESC, and CREATE and DROP of databases and tables; for other commands use --role=ns_client";
@@ -153,6 +159,26 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
     };
 
     if cursor.0.is_empty() { Ok(statement) } else { Err(cursor.error("the end of the statement")) }
+}
+
+fn alter_table(cursor: &mut Cursor<'_>) -> Result<Statement> {
+    let Some(name) = table_name(cursor).ok().filter(|_| cursor.keywords("set options")) else {
+        let remedy = "use addtablefield and setttl of --role=ns_client";
+        return Err(UnsupportedStatement { remedy }.into());
+    };
+
+    cursor.expect('(')?;
+    let assignments = cursor.list(')', |cursor| {
+        let option = cursor.text("an option")?.to_lowercase();
+        cursor.expect('=')?;
+        let value = cursor.text(&format!("the value of {option}"))?;
+
+        let keeps_case = TableOption::named(&option).is_some_and(|known| known.is_case_sensitive);
+        let value = if keeps_case { value } else { value.to_lowercase() };
+        let option = if option == "replicanum" { REPLICAS } else { &option };
+        Ok(format!("{option}={value}"))
+    })?;
+    Ok(Statement::AlterTable(name, TableChanges::parse(&assignments, None)?))
 }
 
 /// Parses an optional `LIKE` clause. Without one, the pattern matches everything.

@@ -13,13 +13,13 @@ use std::path::Path;
 use anyhow::{Result, anyhow, bail};
 use stela_common::fs;
 use stela_openmldb::text::{Message, Value};
+use stela_types::defaults::DEFAULT_REPLICAS;
 use stela_types::defaults::{self, Unspecified};
 use stela_types::options::TableOption;
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKind};
 
 /// OpenMLDB's defaults.
 const DEFAULT_PARTITIONS: u32 = 8;
-const DEFAULT_REPLICAS: u32 = 3;
 /// The height limit of OpenMLDB's skip lists. Stela has no skip lists, but rejects the same files.
 const MAX_SKIPLIST_HEIGHT: u64 = 12;
 

@@ -165,7 +165,8 @@ mod tests {
         let words = "ack=leader sync=interval:50 min_insync=2 read=confirm";
         let table = read(&format!("t 0 8 3 a:int:index {words}")).unwrap();
         let words: Vec<&str> = words.split(' ').collect();
-        let wanted = options::parse_changes(&words).unwrap().apply(Options::default());
+        let wanted =
+            stela_types::options::OptionChanges::parse(&words).unwrap().apply(Options::default());
         assert_eq!((table.options, table.columns.len()), (wanted, 1));
         let plain = read("t 0 8 3 sync=commit").unwrap();
         assert_eq!((plain.options, plain.has_schema()), (Options::default(), false));

@@ -89,7 +89,8 @@ mod table_option {
         replace,
         min_insync_zones,
         leader_zone,
-        split_size_mb
+        split_size_mb,
+        min_insync_majority
     );
 }
 

@@ -137,6 +137,27 @@ pub fn min_insync() {
     }
 }
 
+/// Tables with `min_insync=majority` that have grown from one replica to three reject writes with one replica left.
+pub fn min_insync_majority() {
+    let mut cluster = cluster_with("min_insync=majority", 1);
+    for index in [1, 2] {
+        let tablet = cluster.start_tablet(index, &[]);
+        cluster.tablets.push(tablet);
+    }
+    cluster.wait_for_online_tablets(3);
+    for table in ["created", "changed", CONTROL] {
+        cluster.stela(&["table", "set", table, "replicas=3", "--wait"]);
+    }
+
+    cluster.tablets[1].kill();
+    cluster.tablets[2].kill();
+    cluster.wait_for_online_tablets(1);
+    put(&cluster, CONTROL).expect_ok();
+    for table in CONFIGURED {
+        wait_for_rejection(&cluster, table);
+    }
+}
+
 /// Waits until a write is rejected because too few replicas are in sync, and fails if one is accepted.
 pub(super) fn wait_for_rejection(cluster: &Cluster, table: &str) {
     // The client retries this error until its timeout. On a busy machine it may time out before the first response.
