@@ -450,6 +450,21 @@ impl Table {
         run(py, blocking, seconds, object)
     }
 
+    fn set_options<'py>(
+        &self,
+        py: Python<'py>,
+        options: Vec<(String, String)>,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let table = self.checked_handle()?;
+        let set = async move {
+            let options: Vec<(&str, &str)> =
+                options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+            table.set_options(&options).await.map_err(request_error)
+        };
+        run(py, blocking, set, none)
+    }
+
     fn set_ttl<'py>(
         &self,
         py: Python<'py>,

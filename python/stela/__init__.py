@@ -533,6 +533,15 @@ class Table(BlockingExecution):
         """Drop an index. Its rows remain in the other indexes."""
         return self._table.drop_index(name, self._blocking)
 
+    def set_options(self, *, replicas: int | None = None, **options: str | int | None) -> None:
+        """Change the number of replicas, or options such as ``min_insync="majority"``, in one step.
+
+        The cluster adds or removes the replicas in the background. ``None`` keeps a value.
+        """
+        changes = {"replicas": replicas, **options}
+        assignments = [(name, str(value)) for name, value in changes.items() if value is not None]
+        return self._table.set_options(assignments, self._blocking)
+
     def set_ttl(self, *, minutes: int = 0, rows: int = 0, index: str | None = None) -> None:
         """Expire rows that are older than ``minutes``, or beyond the newest ``rows`` of their key. 0 means no limit."""
         return self._table.set_ttl((minutes, rows), index, self._blocking)

@@ -97,6 +97,7 @@ class Table(AsyncExecution):
     add_column = async_method(_BlockingTable.add_column)
     add_index = async_method(_BlockingTable.add_index)
     drop_index = async_method(_BlockingTable.drop_index)
+    set_options = async_method(_BlockingTable.set_options)
     set_ttl = async_method(_BlockingTable.set_ttl)
     staleness = async_method(_BlockingTable.staleness)
     to_arrow = async_method(_BlockingTable.to_arrow)

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Path, State};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use stela_client::Ttl;
+use stela_types::defaults::{MIN_INSYNC, REPLICAS};
 
 use super::body::RequestBody;
 use super::manage::{Column, Index, empty_success, without_stored};
@@ -28,6 +29,20 @@ struct Changes {
     /// The TTL of all indexes. If only one of the two limits is given, the other defaults to 0, which means unlimited.
     ttl_minutes: Option<u64>,
     ttl_rows: Option<u64>,
+    replicas: Option<u32>,
+    /// A number, or `majority`.
+    min_insync: Option<Value>,
+}
+
+impl Changes {
+    /// Returns the replica count and the options, which change in one step.
+    fn assignments(&self) -> Vec<(&'static str, String)> {
+        let replicas = self.replicas.map(|count| (REPLICAS, count.to_string()));
+        let min_insync = self.min_insync.as_ref().map(|value| {
+            (MIN_INSYNC, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+        });
+        replicas.into_iter().chain(min_insync).collect()
+    }
 }
 
 /// `PATCH /dbs/{db}/tables/{table}`
@@ -74,6 +89,12 @@ pub(super) async fn alter_table(
         if changes.ttl_minutes.is_some() || changes.ttl_rows.is_some() {
             let ttl = Ttl::either(changes.ttl_minutes.unwrap_or(0), changes.ttl_rows.unwrap_or(0));
             table.set_ttl(ttl, None).await?;
+        }
+
+        let assignments = changes.assignments();
+        if !assignments.is_empty() {
+            let options: Vec<(&str, &str)> = assignments.iter().map(|(name, value)| (*name, value.as_str())).collect();
+            table.set_options(&options).await?;
         }
 
         gateway.clear_table_cache();
