@@ -144,6 +144,8 @@ serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
+  # The label `cluster` of all series, by which the alerts tell clusters apart. The default is NAMESPACE/RELEASE.
+  clusterLabel: ""
   # A Secret with any user's token under the key `token`. It is needed if authentication is required.
   tokenSecretName: ""
 

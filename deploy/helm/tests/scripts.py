@@ -48,6 +48,7 @@ stela() {
         "ops list"* | "user list"*) echo '[]' ;;
         "ops scalein"*--dry-run | "access on") ;;
         "ops scalein"*) cp drained.json tablets.json ;;
+        "ops ok-to-stop"*) echo "$STOP_ANSWER" ;;
         "access show"*) echo "[{\"login\":\"$LOGIN\"}]" ;;
         "user add"*) echo "$USER_ADD_ERROR" >&2 && return 1 ;;
         *) fail "The command has no fake: stela $*" ;;
@@ -73,6 +74,7 @@ ENVIRONMENT = {
     "OUTAGE_SECONDS": 0,
     "RESPONDING": "peer:6527/livez peer:6527/readyz",
     "SCALE_SPEC": '{"replicas":2}',
+    "STOP_ANSWER": "ok to stop",
     "USER_ADD_ERROR": "this cluster is a standby and rejects writes",
 }
 
@@ -139,6 +141,20 @@ def sidecar_survives_sandbox_restart(pod: Pod) -> None:
     assert "wait for deletion" in pod.run("run/stela/leave.sh", SCALE_SPEC='{"replicas":3}')
 
 
+def deleted_pod_waits_while_it_is_needed(pod: Pod) -> None:
+    """Both kinds of server wait for `ok-to-stop`, unless the answer is yes or the whole cluster is stopping."""
+
+    def waits(script: str, size: int, answer: str) -> bool:
+        scale = json.dumps({"replicas": size}, separators=(",", ":"))
+        calls = pod.run(script, SCALE_SPEC=scale, STOP_ANSWER=answer, STELA_ENDPOINT="own:6527")
+        return any("ok-to-stop" in call and call.endswith("--wait") for call in calls)
+
+    for script in ("leave.sh", "stop-nameserver.sh"):
+        assert waits(script, 3, "not ok to stop"), script
+        assert not waits(script, 3, "ok to stop"), script
+    assert not waits("leave.sh", 0, "not ok to stop")
+
+
 def cut_off_nameserver_is_unready(pod: Pod) -> None:
     """Without a quorum, a nameserver stays ready only while it reaches a tablet."""
     probe = partial(pod.run, "ready.sh")
@@ -171,6 +187,7 @@ CASES = [
     sidecar_stops_after_uninstallation,
     sidecar_stops_if_api_never_answered,
     sidecar_survives_sandbox_restart,
+    deleted_pod_waits_while_it_is_needed,
     cut_off_nameserver_is_unready,
     configure_ends_on_standby,
     resume_keeps_tablets_with_replicas,

@@ -1,5 +1,6 @@
 """Checks the chart's values and scheduling rules, for which no server has to run."""
 
+import re
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -43,6 +44,8 @@ def check_rendering() -> None:
     monitored = render("serviceMonitor.enabled=true", "serviceMonitor.tokenSecretName=token", "tls.secretName=tls")
     for text in ["replacement: stela-nameserver", "replacement: stela-tablet", "scheme: https", "key: token"]:
         assert text in monitored, text
+    assert re.search(r'targetLabel: cluster, replacement: "[^"/]+/[^"/]+"', monitored)
+    assert 'replacement: "own"' in render("serviceMonitor.enabled=true", "serviceMonitor.clusterLabel=own")
 
 
 def check_scheduling(directory: Path) -> None:

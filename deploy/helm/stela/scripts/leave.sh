@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The sidecar of a tablet. If the pod is deleted because its StatefulSet has shrunk, the sidecar keeps the tablet
-# running until it is drained. This covers tools that do not wait for drain.sh, such as `kubectl apply`. The pod's grace
-# period limits all waiting.
+# running until it is drained. This covers tools that do not wait for drain.sh, such as `kubectl apply`. Any other
+# deletion waits until the cluster can do without the tablet. The pod's grace period limits all waiting.
 # shellcheck source=lib.sh
 source "$(dirname "$0")/lib.sh"
 ORDINAL=${POD_NAME##*-}
@@ -75,11 +75,14 @@ flock 9
 wait_for_deletion
 
 # The first tablet is never surplus.
-((ORDINAL > 0)) || exit 0
-
 TABLET_REPLICAS=0
-refresh_size
-is_surplus || exit 0
+((ORDINAL == 0)) || refresh_size
+if ! is_surplus; then
+    # If the whole cluster is stopping, no tablet waits for another.
+    endpoint=$(tablet_endpoint "$ORDINAL")
+    if is_needed "$endpoint" && size=$(statefulset_size) && ((size > 0)); then await_ok_to_stop "$endpoint"; fi
+    exit
+fi
 
 echo "The StatefulSet has shrunk to $TABLET_REPLICAS tablets, so this tablet keeps serving until it is drained."
 while is_surplus; do

@@ -85,6 +85,14 @@ has_no_running_job() {
     jobs=$(stela ops list --output json) && [[ $jobs != *'"kDoing"'* && $jobs != *'"kInited"'* ]]
 }
 
+# is_needed ENDPOINT: succeeds if the nameservers answer that the cluster cannot do without this server now.
+is_needed() {
+    has_ready_nameserver && [[ $(stela ops ok-to-stop "$1" --allow-single-replica --timeout 5) == "not ok to stop"* ]]
+}
+
+# Waits for as long as the cluster's recovery makes progress. Kubernetes cannot undo a deletion, so this never fails.
+await_ok_to_stop() { stela ops ok-to-stop "$1" --allow-single-replica --wait || true; }
+
 tablet_endpoint() { echo "$RELEASE_NAME-tablet-$1.$TABLET_DOMAIN:9527"; }
 
 # Prints the object of each tablet in `showtablet` on its own line.

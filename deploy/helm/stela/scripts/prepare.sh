@@ -24,7 +24,7 @@ data: {time: '$(date -u +%FT%TZ)'}" >/dev/null
 }
 
 # A rollback may remove these scripts from the ConfigMap while this pod still needs them.
-cp "$(dirname "$0")"/{leave,lib,ready,stop}.sh /run/stela
+cp "$(dirname "$0")"/{leave,lib,ready,stop,stop-nameserver}.sh /run/stela
 
 # The kubelet also runs the preStop hooks before it restarts a pod's sandbox, which keeps this directory.
 rm -f /run/stela/deleted

@@ -1,4 +1,5 @@
 {{- if .Values.serviceMonitor.enabled }}
+{{- $cluster := .Values.serviceMonitor.clusterLabel | default (printf "%s/%s" .Release.Namespace .Release.Name) }}
 {{- range $role := list "nameserver" "tablet" }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -16,7 +17,7 @@ spec:
       # The alert rules and the dashboard in deploy/monitoring rely on these labels.
       relabelings:
         - {action: replace, targetLabel: job, replacement: stela-{{ $role }}}
-        - {action: replace, targetLabel: cluster, replacement: {{ quote $.Values.clusterName }}}
+        - {action: replace, targetLabel: cluster, replacement: {{ quote $cluster }}}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
       {{- with $.Values.tls.secretName }}
       scheme: https

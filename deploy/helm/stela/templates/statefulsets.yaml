@@ -146,8 +146,7 @@ spec:
               {{- if $isTablet }}
               exec: {command: [bash, /run/stela/stop.sh]}
               {{- else }}
-              # Nodes route the Service's connections to a terminating pod until they learn of its deletion.
-              exec: {command: [sleep, "5"]}
+              exec: {command: [bash, /run/stela/stop-nameserver.sh]}
               {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/stela}
