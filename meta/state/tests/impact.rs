@@ -3,7 +3,7 @@
 use stela_meta_state::command::Command;
 use stela_meta_state::job::JobKind;
 use stela_meta_state::observed::{Observed, Phase, Report};
-use stela_meta_state::op::OpStatus;
+use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::{Order, TableRef};
 use stela_meta_state::plan::{
     Harm, Loss, Voter, impact, pending_partitions, planned_harm, quorum_loss, rebuild_obstacles,
@@ -110,7 +110,8 @@ fn a_queued_deletion_counts_as_done_and_fails_if_it_has_become_harmful() {
     world.done(Command::EndOp { op, status: OpStatus::Done, why: String::new() });
     settle(&mut world, key);
     assert_eq!(world.of(key).replicas.len(), 3);
-    assert_eq!(world.state.ops.values().last().unwrap().status, OpStatus::Failed);
+    let deletion = world.state.ops.values().find(|op| op.kind == OpKind::DelReplica);
+    assert_eq!(deletion.unwrap().status, OpStatus::Failed);
 }
 
 #[test]

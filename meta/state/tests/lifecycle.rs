@@ -105,20 +105,18 @@ fn a_joining_replica_must_be_in_sync_and_reached_by_its_leader() {
 }
 
 #[test]
-fn a_joining_tablet_does_not_wait_for_a_replica_that_cannot_join() {
-    type Obstacle = fn(&mut World, &mut Observed, [TabletId; 3]);
-    let obstacles: [Obstacle; 3] = [
-        |world, _, [a, _, c]| [a, c].into_iter().for_each(|tablet| world.offline(tablet)),
-        |world, _, _| world.auto_failover("false"),
-        |_, observed, [_, b, _]| observed.low_on_space.extend([b]),
-    ];
-    for (case, obstacle) in obstacles.into_iter().enumerate() {
-        let (mut world, key, tablets @ [_, b, _]) = three();
-        world.shrink(key, &[b]);
-        let mut observed = all_alive(&world);
-        enter(&world, &mut observed, b, Phase::Joining);
-        assert_eq!(pending(&world, &observed, b), 1);
-        obstacle(&mut world, &mut observed, tablets);
-        assert_eq!(pending(&world, &observed, b), 0, "case {case}");
-    }
+fn a_joining_tablet_names_its_obstacle_and_waits_only_if_a_replica_has_a_source() {
+    let (mut world, key, [a, b, c]) = three();
+    world.shrink(key, &[b]);
+    let mut observed = all_alive(&world);
+    enter(&world, &mut observed, b, Phase::Joining);
+    let obstacle = |observed: &Observed| pending_partitions(&world.state, observed)[&b].obstacle;
+    assert_eq!((pending(&world, &observed, b), obstacle(&observed)), (1, None));
+
+    observed.low_on_space.insert(b);
+    assert!(obstacle(&observed).unwrap().contains("low on memory or disk space"));
+
+    world.offline(a);
+    world.offline(c);
+    assert_eq!(pending(&world, &observed, b), 0);
 }

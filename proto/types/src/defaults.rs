@@ -11,6 +11,7 @@ use stela_proto::nameserver as pb;
 
 use crate::code::{Code, Refusal};
 use crate::level::Level;
+pub use crate::options::REPLICAS;
 use crate::options::{MAJORITY, REPLICA_COUNT_LEVEL, TableOption};
 use crate::schema::{Table, Ttl, limits};
 
@@ -25,8 +26,6 @@ pub const TTL_ROWS: &str = "ttl_rows";
 pub const TTL: &str = "ttl";
 /// The name of the default for the number of partitions.
 pub const PARTITIONS: &str = "partitions";
-/// The name of the default for the number of replicas.
-pub const REPLICAS: &str = "replicas";
 /// The number of replicas of a table for which neither its creator nor its database chooses one.
 pub const DEFAULT_REPLICAS: u32 = 3;
 /// The name of the default for the minimum number of in-sync replicas.

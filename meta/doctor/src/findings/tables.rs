@@ -319,7 +319,10 @@ fn report_under_replicated(facts: &Facts, problems: &PartitionProblems, findings
         return;
     }
 
-    if short_tables.is_empty() {
+    let settled = facts.tables.iter().filter(|row| row.replica_change.is_none());
+    let mut replicas =
+        settled.flat_map(|row| &row.partitions).flat_map(|partition| &partition.replicas);
+    if short_tables.is_empty() || replicas.any(|replica| !replica.in_sync) {
         finding.suggest(facts.command("ops recoverdata --wait"));
     }
     for table in short_tables.iter().filter_map(|row| row.table.as_ref()).take(MAX_LISTED_NAMES) {

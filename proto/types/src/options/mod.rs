@@ -24,6 +24,8 @@ use crate::locality::Zone;
 /// The maximum interval of [`Sync::Interval`].
 pub(crate) const MAX_SYNC_INTERVAL_MS: u32 = 60_000;
 
+/// The name of the number of replicas, among changes and defaults.
+pub const REPLICAS: &str = "replicas";
 /// The value of `min_insync` that follows the number of replicas of each partition.
 pub const MAJORITY: &str = "majority";
 /// The format level from which tables store [`MAJORITY`] and a declared replica count.

@@ -1,7 +1,6 @@
 //! Parses and formats table options by name, in the form `name=value`.
 
-use super::{OptionChanges, Options, Scope, parse_positive};
-use crate::defaults::REPLICAS;
+use super::{OptionChanges, Options, REPLICAS, Scope, parse_positive};
 use crate::level::Level;
 
 /// A description of the valid values of an option, such as `ack=all or ack=leader`.

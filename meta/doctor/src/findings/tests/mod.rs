@@ -176,8 +176,10 @@ fn commands_name_the_servers_and_the_cluster() {
     assert_eq!(commands(&facts), ["deploy/start-all.sh t1:1"; 2]);
 
     let mut facts = Facts { nameservers: facts.nameservers, ..healthy() };
-    facts.tables[0].partitions[0].replicas.pop();
+    facts.tables[0].partitions[0].replicas[1].in_sync = false;
     assert_eq!(commands(&facts), ["stela ops recoverdata --wait --nameservers n1:1,n2:1"]);
+    facts.tables[0].partitions[0].replicas.pop();
+    assert_eq!(commands(&facts), ["stela table set d/t replicas=2 --wait --nameservers n1:1,n2:1"]);
 }
 
 #[test]
@@ -210,4 +212,31 @@ fn names_are_shell_quoted() {
         commands[0].starts_with("stela ops elect --unclean 'd/t;reboot' 0 t1:1 "),
         "{commands:?}"
     );
+}
+
+#[test]
+fn a_table_from_before_declared_counts_gets_the_command_for_its_replicas() {
+    let mut facts = healthy();
+    facts.tablets.resize(3, facts.tablets[0].clone());
+    let [finding] = &findings(&facts)[..] else { panic!("{:?}", found(&facts)) };
+    assert_eq!((finding.row, finding.level), ("few-replicas", Level::Note));
+    assert!(finding.commands[0].contains("replicas=3 --wait"), "{finding:?}");
+
+    facts.tables[0].table.as_mut().unwrap().declared_replicas = 2;
+    assert_eq!(found(&facts), [""; 0]);
+}
+
+#[test]
+fn advice_is_a_problem_that_does_not_change_the_state() {
+    use crate::diagnosis::HealthState;
+
+    let mut facts = healthy();
+    let without_backup = HEALTHY.replace("newest_age_seconds 9", "other 9");
+    facts.servers.insert("t1:1".into(), Ok(ServerMetrics::parse(without_backup, 100.0)));
+    let health = crate::health::assess(&facts);
+    assert_eq!((health.state, health.problems().count()), (HealthState::Good, 1));
+
+    facts.tables[0].partitions[0].replicas[1].in_sync = false;
+    let health = crate::health::assess(&facts);
+    assert_eq!((health.state, health.advice().count()), (HealthState::Warning, 1));
 }

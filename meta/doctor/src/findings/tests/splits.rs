@@ -16,7 +16,7 @@ fn table_with(partitions: u32) -> schema::Table {
 fn cluster_with(table: &schema::Table, bytes: u64, tablets: usize) -> Facts {
     let mut facts = Facts { nameservers: vec!["n1:1".into()], now_secs: 10_000, ..healthy() };
     facts.tablets = vec![facts.tablets[0].clone(); tablets];
-    facts.tables[0].table = Some(table.into());
+    facts.tables[0].table = Some(Table { declared_replicas: table.replica_num, ..table.into() });
     for replica in &mut facts.tables[0].partitions[0].replicas {
         replica.disk = bytes;
         replica.key_cnt = 1000;
