@@ -127,6 +127,8 @@ named! {
         DropTable = "table dropped",
         /// The options of a table change.
         Options = "options changed",
+        /// The operator changes the replica count of a table (R22d).
+        ReplicaCount = "replica count changed",
         /// The metadata temporarily lacks the tablet's zone, which changes nothing else in the views of its partitions.
         ZoneUnset = "zone unset",
         /// The tablet's in-sync set proposal is delayed for a long time, or lost (R7).
@@ -170,6 +172,7 @@ impl Fault {
                 | Self::NewTable
                 | Self::DropTable
                 | Self::Options
+                | Self::ReplicaCount
         )
     }
 

@@ -177,6 +177,7 @@ impl World {
             Fault::NewTable => self.nameserver.create_table(&mut self.context),
             Fault::DropTable => self.nameserver.drop_table(&mut self.context),
             Fault::Options => self.nameserver.change_table(&mut self.context),
+            Fault::ReplicaCount => self.nameserver.change_replica_count(&mut self.context),
             Fault::ZoneUnset => {
                 self.nameserver.set_zone(node, "", &mut self.context);
                 self.schedule_end(10, 400, FaultEnd::ZoneUnset(node));

@@ -119,6 +119,12 @@ impl World {
                 ));
             }
 
+            if let Some(target) = partition.target_replicas {
+                return Some(format!("{key} has not reached {target} replicas"));
+            }
+            if partition.replicas.iter().any(|replica| replica.is_new) {
+                return Some(format!("a replica of {key} does not count yet (R36c)"));
+            }
             if partition.in_sync.len() != partition.replicas.len()
                 || partition.in_sync.iter().any(|member| member.untrusted)
             {

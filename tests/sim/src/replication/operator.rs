@@ -95,6 +95,17 @@ impl Nameserver {
         self.submit(Command::SetTable { db, name, changes }, context);
     }
 
+    /// Gives the permanent table a random number of replicas.
+    pub fn change_replica_count(&mut self, context: &mut Context) {
+        let Some(table) = self.state.tables.get(&TableId(1)) else { return };
+        let replicas = u32::try_from(1 + context.random.index(context.profile.tablets)).ok();
+        let changes = OptionChanges { replicas, ..Default::default() };
+        self.submit(
+            Command::SetTable { db: table.db.clone(), name: table.name.clone(), changes },
+            context,
+        );
+    }
+
     /// Records a tablet's zone in the metadata, or removes it if `zone` is empty. The command is applied immediately,
     /// because nothing would retry a lost proposal.
     pub fn set_zone(&mut self, node: usize, zone: &str, context: &mut Context) {
@@ -253,6 +264,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
             sync: if profile.sync_interval { Sync::Interval(100) } else { Sync::Commit },
             ack: if profile.ack_leader { Ack::Leader } else { Ack::All },
             min_insync: profile.min_insync,
+            min_insync_majority: profile.min_insync_majority,
             min_insync_zones: profile.min_insync_zones,
             ..Options::default()
         },

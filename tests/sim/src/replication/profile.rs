@@ -31,6 +31,8 @@ pub struct Profile {
     pub ack_leader: bool,
     /// The `min_insync` option of the tables.
     pub min_insync: u32,
+    /// Whether the tables have `min_insync=majority` instead.
+    pub min_insync_majority: bool,
     /// The `min_insync_zones` option of the tables.
     pub min_insync_zones: u32,
     /// The zone of each tablet, or an empty list if the tablets have no zones.
@@ -121,6 +123,7 @@ pub const MIXED: Profile = Profile {
     sync_interval: false,
     ack_leader: false,
     min_insync: 1,
+    min_insync_majority: false,
     min_insync_zones: 1,
     zones: &[],
     fault_interval_ms: 250,
@@ -592,6 +595,30 @@ pub const COMMANDS: Profile = Profile {
     ..MIXED
 };
 
+/// Five replicas with `min_insync=majority`, whose number keeps changing (R22d, R36c).
+pub const RESIZES: Profile = Profile {
+    name: "resizes",
+    tablets: 5,
+    replicas: 5,
+    min_insync_majority: true,
+    faults: &[
+        (Fault::ReplicaCount, 16),
+        (Fault::AddReplica, 3),
+        (Fault::DelReplica, 3),
+        (Fault::Kill, 10),
+        (Fault::PowerCut, 8),
+        (Fault::Cut, 5),
+        (Fault::Isolate, 3),
+        (Fault::Pause, 4),
+        (Fault::Break, 6),
+        (Fault::SlowDisk, 3),
+        (Fault::WrongSuspicion, 5),
+        (Fault::NameserverFailover, 3),
+        (Fault::Toggle, 2),
+    ],
+    ..MIXED
+};
+
 /// Commands that delete or hold replicas while the leaders' replicas turn out to be corrupt.
 pub const DAMAGES: Profile = Profile {
     name: "damages",
@@ -695,7 +722,7 @@ pub const LOST_SEEDS: Profile = Profile {
 pub const SPLIT_ONLY: [Profile; 2] = [SPLITS, LOST_SEEDS];
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 22] = [
+pub const ALL: [Profile; 23] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -718,6 +745,7 @@ pub const ALL: [Profile; 22] = [
     OUTAGES,
     IDLE,
     MANUAL,
+    RESIZES,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with

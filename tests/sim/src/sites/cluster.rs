@@ -17,6 +17,8 @@ use super::operator::FailoverPreview;
 use super::partition::Partition;
 
 pub(super) const GROUP: u64 = 7;
+/// The number of tablets in each cluster, which is the highest replica count.
+pub(super) const TABLETS: u32 = 5;
 
 #[derive(Clone)]
 pub(super) struct Cluster {
@@ -52,7 +54,7 @@ fn site(id: u64) -> Site {
 }
 
 impl Cluster {
-    /// Creates a cluster with one tablet, in a group of `count` clusters.
+    /// Creates a cluster with [`TABLETS`] tablets, in a group of `count` clusters.
     pub fn new(id: u64, count: u64, first: Generation) -> Self {
         let mut cluster = Self {
             state: State::default(),
@@ -71,7 +73,7 @@ impl Cluster {
             value: ClusterId(id).to_string().repeat(2),
             by: String::new(),
         });
-        commands.push(Command::Register(registration()));
+        commands.extend((1..=TABLETS).map(|number| Command::Register(registration(number))));
         commands.extend(group_changes(id, count, first).into_iter().map(Command::Replication));
 
         for command in commands {
@@ -95,11 +97,11 @@ impl Cluster {
     }
 }
 
-fn registration() -> Register {
+fn registration(number: u32) -> Register {
     Register {
-        endpoint: "tablet:1".into(),
+        endpoint: format!("tablet:{number}"),
         starts: vec![Incarnation(1000)],
-        dir_uuid: "directory".into(),
+        dir_uuid: format!("directory-{number}"),
         boot_id: "boot".into(),
         clean: false,
         corrupt: Vec::new(),

@@ -129,7 +129,7 @@ impl World {
         let target = if definition.is_some() { primary } else { standby };
         let restored = definition
             .filter(|_| is_held)
-            .map(|table| Box::new(RestoredTable { table, placement: placement() }));
+            .map(|table| Box::new(RestoredTable { placement: placement(&table), table }));
 
         let is_new = self.table(target, partition).is_none();
         let repair = Repair {

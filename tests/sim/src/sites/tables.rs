@@ -7,8 +7,9 @@ use stela_meta_state::replication::{MirrorChange, ReplicationChange};
 use stela_standby::revisions::Revisions;
 use stela_standby::role::Mode;
 use stela_types::ids::{PartitionId, StreamId, TableId, TabletId};
-use stela_types::schema::{Column, ColumnType, Index, Table};
+use stela_types::schema::{Column, ColumnType, Index, OptionChanges, Table};
 
+use super::cluster::TABLETS;
 use super::mistake::Mistake;
 use super::oracle::Verdict;
 use super::partition::Partition;
@@ -19,9 +20,9 @@ fn column(name: String) -> Column {
     Column { name, kind: ColumnType::Varchar, not_null: false }
 }
 
-/// Returns the placement of every table.
-pub(super) fn placement() -> Vec<Vec<TabletId>> {
-    vec![vec![TabletId(1)]]
+/// Returns the placement of a table.
+pub(super) fn placement(table: &Table) -> Vec<Vec<TabletId>> {
+    vec![(1..=table.replica_num).map(TabletId).collect()]
 }
 
 impl World {
@@ -47,7 +48,7 @@ impl World {
             ..Table::new(&name, 1, 1)
         };
         if !self.clusters[cluster]
-            .apply(Command::CreateTable { table, placement: placement() }, self.time_ms)
+            .apply(Command::CreateTable { placement: placement(&table), table }, self.time_ms)
         {
             return Ok(());
         }
@@ -69,7 +70,7 @@ impl World {
         Partition::new(self.clusters[cluster].role, self.new_nonce())
     }
 
-    /// Creates, alters, drops, undrops or purges a table, if the cluster is the primary.
+    /// Creates, alters, resizes, drops, undrops or purges a table, if the cluster is the primary.
     pub(super) fn change_table(&mut self, cluster: usize, partition: usize) -> Verdict {
         let choice = self.random.below(10);
         if choice >= 7 && self.streams.len() < MAX_TABLES {
@@ -86,6 +87,11 @@ impl World {
         let id = TableRef::Id(table.tid);
         let command = match (table.hidden, choice) {
             (None, 0) => Command::DropTable { db: String::new(), name: table.name.clone() },
+            (None, 1..=3) => {
+                let replicas = Some(1 + self.time_ms as u32 % TABLETS);
+                let changes = OptionChanges { replicas, ..Default::default() };
+                Command::SetTable { db: String::new(), name: table.name.clone(), changes }
+            }
             (None, _) => Command::Order(Order::Alter {
                 table: id,
                 change: Alter::AddColumn(column(format!("c{}", self.time_ms))),
@@ -160,8 +166,13 @@ impl World {
             }
         };
         let version = catalog.version;
-        let plan =
-            mirror::plan(&standby.state, catalog, readiness, |_| Some(placement()), self.time_ms);
+        let plan = mirror::plan(
+            &standby.state,
+            catalog,
+            readiness,
+            |table| Some(placement(table)),
+            self.time_ms,
+        );
 
         for stream in plan.abandoned {
             let partition = self.partition_of(stream);

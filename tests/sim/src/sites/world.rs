@@ -249,9 +249,9 @@ impl World {
     /// Returns whether the primary is writable, and all clusters have its tables and committed logs with its history.
     fn has_converged(&self) -> bool {
         let role = self.clusters[self.primary()].role;
-        let columns = |cluster, partition| {
+        let definition = |cluster, partition| {
             let table = self.table(cluster, partition).filter(|table| table.hidden.is_none());
-            table.map(|table| &table.columns)
+            table.map(|table| (&table.columns, table.replica_num))
         };
         let has_primarys_log = |cluster: usize, partition: usize| {
             let original = &self.clusters[self.primary()].partitions[partition].leader;
@@ -266,7 +266,7 @@ impl World {
         (0..self.clusters.len()).all(|cluster| {
             self.clusters[cluster].role.generation() == role.generation()
                 && (0..self.streams.len()).all(|partition| {
-                    columns(cluster, partition) == columns(self.primary(), partition)
+                    definition(cluster, partition) == definition(self.primary(), partition)
                 })
                 && self.visible_partitions().all(|partition| has_primarys_log(cluster, partition))
         })

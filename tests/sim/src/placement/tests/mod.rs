@@ -4,6 +4,7 @@ mod capacity;
 mod jobs;
 mod leaders;
 mod oracle;
+mod planned_commands;
 mod split;
 mod spread;
 
