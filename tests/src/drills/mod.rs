@@ -70,6 +70,10 @@ pub enum Drill {
     StandbyDisasters,
     /// nameservers are added, replaced and removed
     Membership,
+    /// the manual's commands for restarting, recovering and replacing servers
+    Procedures,
+    /// tables go from one replica to three, five and three, while servers are killed
+    ReplicaCount,
     /// a power loss at every step of a recorded run, without servers
     CrashConsistency,
     /// simultaneous power loss on all machines
@@ -368,6 +372,8 @@ impl Drill {
             Self::StandbyDisasters => operations::standby_disasters::run(plan).await?,
             Self::Standbys => operations::standbys::run(plan).await?,
             Self::Membership => operations::membership::run(plan).await?,
+            Self::Procedures => operations::procedures::run(plan).await?,
+            Self::ReplicaCount => operations::replica_count::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
             Self::MetadataLoss => operations::metadata_loss::run(plan).await?,
             Self::AddressChange => operations::address_change::run(plan).await?,

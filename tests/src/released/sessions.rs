@@ -56,11 +56,16 @@ fn parse_cases(text: &str) -> Vec<(&str, Vec<&str>)> {
     cases.split_off(1)
 }
 
-/// Returns whether a command's result matches that of the release. Help texts may have gained lines.
+/// Returns whether a command's result matches that of the release. Help texts may have gained lines, and
+/// `table show` rows after its options.
 fn result_matches(command: &str, released: &[&str], present: &[&str]) -> bool {
     if command.starts_with("> help") {
         let mut present = present.iter();
         return released.iter().all(|line| present.any(|found| found == line));
+    }
+    if command.starts_with("> table show") && released.last() == present.last() {
+        return zip(&released[..released.len().saturating_sub(1)], present)
+            .all(|(old, new)| new.starts_with(old.trim_end_matches(']')));
     }
     released.len() == present.len()
         && zip(released, present).all(|(old, new)| line_matches(old, new))

@@ -141,7 +141,7 @@ fn messages_and_alert_rules_cite_existing_pages() {
         }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
-    for expected in ["deploy/monitoring/alerts.yml", "cli/src/admin/doctor/mod.rs"] {
+    for expected in ["deploy/monitoring/alerts.yml", "meta/doctor/src/report.rs"] {
         assert!(citing.contains(&repository().join(expected)), "{expected} was not checked");
     }
 }

@@ -45,7 +45,9 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 45] = [
+const COVERED_ELSEWHERE: [(&str, &str); 47] = [
+    ("few-replicas", "cli, doctor/findings"),
+    ("weak-min-insync", "cli, replica_counts"),
     ("leaders-unreachable", "cli, doctor/findings"),
     ("tablets-cut-off", "cli, doctor/findings"),
     ("buffers-full", "cli, doctor/findings"),
