@@ -21,7 +21,10 @@ fn the_state_is_bad_only_while_puts_are_rejected() {
     cluster.stela(&["quota", "set", "--default-database", "--max-bytes=1"]);
     await_state(&cluster, "bad", 2.0);
 
-    // The single nameserver and the missing backup remain.
+    // The single nameserver and the missing backup remain, but they are only advice.
     cluster.stela(&["quota", "set", "--default-database", "--max-bytes=unlimited"]);
-    await_state(&cluster, "warning", 1.0);
+    await_state(&cluster, "good", 0.0);
+    assert!(cluster.nameserver_metric("stela_cluster_advice") >= Some(1.0));
+    assert_eq!(cluster.try_stela(&["doctor"]).status, 1);
+    cluster.stela(&["doctor", "--wait=30"]);
 }

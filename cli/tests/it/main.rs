@@ -27,6 +27,7 @@ mod proxy;
 mod quorum_loss;
 mod quota;
 mod reference;
+mod replica_counts;
 mod restarts;
 mod roles;
 mod secure_bootstrap;

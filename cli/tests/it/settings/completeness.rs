@@ -6,7 +6,7 @@ use std::path::Path;
 use stela_common::fs;
 
 use super::cluster::Cluster;
-use super::{confset, table_option};
+use super::{confset, table_option, table_setting};
 use crate::process::{pipe, run};
 
 /// The code that decides which keys `confset` accepts, and the client's list of commands.
@@ -84,5 +84,9 @@ fn every_table_option_has_an_effect_test() {
     let help = run(&["table", "set", "--help"]).out;
     let names = help.lines().filter_map(|line| Some(line.split_once('=')?.0));
     let names = names.filter(|name| is_identifier(name)).collect();
-    assert_all_tested(&names, table_option::NAMES, "table_option");
+
+    // The help names `min_insync_majority` as a value of `min_insync`.
+    let mut tested = [table_option::NAMES, table_setting::NAMES].concat();
+    tested.retain(|name| *name != "min_insync_majority");
+    assert_all_tested(&names, &tested, "table_option");
 }

@@ -49,3 +49,23 @@ pub fn absandlat() {
 pub fn absorlat() {
     check("absorlat:60:2", &["age", "count", "both"]);
 }
+
+/// Gives a table with an old and a new row this limit with `stela table set`, and waits until the old row has expired.
+fn check_table_set(limit: &str) {
+    let cluster = Cluster::start(1);
+    cluster.command("create t 0 1 1");
+    cluster.command("put t k 1 old");
+    cluster.http("POST", "/tables/t/rows", r#"{"key": "k", "value": "new"}"#);
+    assert_eq!(cluster.scan("t", "k").len(), 2);
+
+    assert!(cluster.stela(&["table", "set", "t", limit]).out.contains(limit));
+    wait_until("the old row has expired", || cluster.scan("t", "k") == ["new"]);
+}
+
+pub fn ttl_minutes() {
+    check_table_set("ttl_minutes=60");
+}
+
+pub fn ttl_rows() {
+    check_table_set("ttl_rows=1");
+}

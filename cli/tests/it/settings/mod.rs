@@ -94,6 +94,10 @@ mod table_option {
     );
 }
 
+mod table_setting {
+    effect_tests!(options::replicas, expiry::ttl_minutes, expiry::ttl_rows);
+}
+
 mod ttl {
     ttl_tests!(Absolute => absolute, Latest => latest, AbsAndLat => absandlat, AbsOrLat => absorlat);
 }

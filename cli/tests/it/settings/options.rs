@@ -137,13 +137,22 @@ pub fn min_insync() {
     }
 }
 
+/// A table that has been given a second replica survives the loss of its first tablet.
+pub fn replicas() {
+    let mut cluster = cluster_with("ack=all", 1);
+    cluster.add_tablet();
+    cluster.stela(&["table", "set", "changed", "replicas=2", "--wait"]);
+
+    cluster.tablets[LEADER].kill();
+    wait_until("the new replica leads", || cluster.led_by(FOLLOWER, "changed") == 1);
+    assert_eq!((cluster.scan("changed", "k").len(), cluster.led_by(FOLLOWER, CONTROL)), (1, 0));
+}
+
 /// Tables with `min_insync=majority` that have grown from one replica to three reject writes with one replica left.
 pub fn min_insync_majority() {
     let mut cluster = cluster_with("min_insync=majority", 1);
-    for index in [1, 2] {
-        let tablet = cluster.start_tablet(index, &[]);
-        cluster.tablets.push(tablet);
-    }
+    cluster.add_tablet();
+    cluster.add_tablet();
     cluster.wait_for_online_tablets(3);
     for table in ["created", "changed", CONTROL] {
         cluster.stela(&["table", "set", table, "replicas=3", "--wait"]);

@@ -1,0 +1,133 @@
+//! Tests changes of the replica count through each interface, and the checks before a stop or a removal.
+
+use serde_json::Value;
+
+use crate::settings::cluster::{Cluster, rows, wait_until};
+
+fn await_replicas(cluster: &Cluster, table: &str, count: usize) {
+    wait_until(&format!("{table} has {count} replicas"), || {
+        let shown = rows(&cluster.stela(&["table", "show", table, "--output=json"]));
+        let value =
+            |name: &str| shown.iter().find(|row| row["option"] == name).map(|row| &row["value"]);
+        value("replicas") == Some(&Value::from(count)) && value("replica_change").is_none()
+    });
+}
+
+#[test]
+fn every_interface_changes_the_count() {
+    let cluster = Cluster::start(3);
+    cluster.command("create t 0 1 1");
+    cluster.command("put t key 1 value");
+
+    cluster.stela(&["table", "set", "t", "replicas=3", "--wait"]);
+    assert_eq!(cluster.replicas("t").len(), 3);
+
+    cluster.command("settable t replicas=2");
+    await_replicas(&cluster, "t", 2);
+
+    cluster.http("PATCH", "/tables/t", r#"{"replicas": 3, "min_insync": "majority"}"#);
+    await_replicas(&cluster, "t", 3);
+    assert_eq!(cluster.http("GET", "/tables/t", "")["table"]["min_insync"], 2);
+
+    cluster.stela(&["sql-client", "--cmd=ALTER TABLE t SET OPTIONS(REPLICANUM=1);"]);
+    await_replicas(&cluster, "t", 1);
+    assert_eq!((cluster.replicas("t").len(), cluster.scan("t", "key").len()), (1, 1));
+
+    let refused = cluster.try_stela(&["table", "set", "t", "replicas=4"]);
+    assert!(refused.err.contains("the cluster has 3 tablets: add tablets first"), "{refused:?}");
+}
+
+#[test]
+fn only_a_table_without_a_count_grows_as_tablets_join() {
+    let mut cluster = Cluster::start(1);
+    cluster.stela(&["table", "create", "implicit", "--partitions=1"]);
+    cluster.stela(&["table", "create", "explicit", "--partitions=1", "--replicas=1"]);
+
+    cluster.add_tablet();
+    cluster.add_tablet();
+    await_replicas(&cluster, "implicit", 3);
+    assert_eq!(cluster.replicas("explicit").len(), 1);
+    assert_eq!(cluster.finding("few-replicas"), None);
+}
+
+#[test]
+fn a_standby_follows_the_count_unless_it_has_its_own() {
+    let mut east = Cluster::start(1);
+    east.command("createdb db");
+    east.command_in_db("create t 0 1 1");
+    east.command_in_db("put t key 1 value");
+    let mut west = east.start_standby();
+    wait_until("the standby has the table", || {
+        west.try_stela(&["table", "show", "db/t"]).status == 0
+    });
+    for cluster in [&mut east, &mut west] {
+        cluster.add_tablet();
+        cluster.add_tablet();
+    }
+
+    east.stela(&["table", "set", "db/t", "replicas=3", "min_insync=majority"]);
+    await_replicas(&west, "db/t", 3);
+
+    west.stela(&["table", "set", "db/t", "replicas=1", "--wait"]);
+    east.stela(&["table", "set", "db/t", "ttl_rows=5"]);
+    wait_until("the standby has the TTL", || {
+        west.stela(&["table", "show", "db/t"]).out.contains("ttl_rows=5")
+    });
+    await_replicas(&west, "db/t", 1);
+
+    east.stela(&["table", "set", "db/t", "replicas=2"]);
+    await_replicas(&west, "db/t", 2);
+    assert!(west.command_in_db("get t key 0").out.contains("value"));
+}
+
+#[test]
+fn planned_commands_refuse_to_stop_writes_until_they_are_forced() {
+    let mut cluster = Cluster::start(3);
+    cluster.confset("leaders_together", true);
+    cluster.command("create t 0 1 3 min_insync=2");
+    let follower = cluster.tablet_endpoint(1);
+    cluster.stela(&["ops", "ok-to-stop", &follower, "--wait"]);
+
+    cluster.tablets[2].kill();
+    cluster.wait_for_online_tablets(2);
+    cluster.stela(&["ops", "ok-to-stop", &cluster.tablet_endpoint(2)]);
+    cluster.confset("auto_failover", false);
+
+    let removal = format!("delreplica t 0 {follower}");
+    for refused in [
+        cluster.try_stela(&["ops", "ok-to-stop", &follower]),
+        cluster.try_stela(&["ops", "pre-upgrade", "--endpoints", &follower]),
+        cluster.run_command(&removal, &["--strict_exit"]),
+        cluster.run_command(&format!("offlineendpoint {follower}"), &["--strict_exit"]),
+    ] {
+        let text = format!("{}{}", refused.out, refused.err);
+        assert!(refused.status != 0 && text.contains("would reject writes"), "{refused:?}");
+    }
+
+    cluster.command(&format!("{removal} force"));
+    wait_until("the replica is removed", || cluster.replicas("t").len() == 2);
+}
+
+#[test]
+fn ok_to_stop_rejects_an_unknown_server_and_the_only_nameserver() {
+    let cluster = Cluster::start(1);
+    let nameserver = cluster.nameserver_endpoint();
+    let unknown = cluster.try_stela(&["ops", "ok-to-stop", "nowhere:1"]);
+    assert!(unknown.err.contains("no server is known at nowhere:1"), "{unknown:?}");
+
+    let refused = cluster.try_stela(&["ops", "ok-to-stop", &nameserver]);
+    assert!(refused.status == 1 && refused.out.contains("lose their quorum"), "{refused:?}");
+    cluster.stela(&["ops", "ok-to-stop", &nameserver, "--allow-single-replica"]);
+}
+
+#[test]
+fn the_doctor_names_a_table_that_is_weaker_than_the_default() {
+    let cluster = Cluster::start(3);
+    cluster.command("create t 0 1 3");
+    cluster.confset("default_min_insync", "majority");
+    let finding = cluster.finding("weak-min-insync").unwrap();
+    assert!(finding["commands"].as_str().unwrap().contains("table set t min_insync=majority"));
+
+    cluster.stela(&["table", "set", "t", "min_insync=majority"]);
+    assert_eq!(cluster.finding("weak-min-insync"), None);
+}
