@@ -45,8 +45,7 @@ impl NameserverService {
             let impact = plan::impact(state, observed, Loss::Stop, &tablets, |_| true);
 
             let is_obstacle = |harm: Harm| {
-                harm.interrupts_service()
-                    && !(request.allow_single_replica && harm == Harm::Unreplicated)
+                harm.is_unsafe() && !(request.allow_single_replica && harm == Harm::Unreplicated)
             };
             reply.obstacles.extend(impact.describe(state, is_obstacle));
             reply.warnings.extend(impact.describe(state, |harm| !is_obstacle(harm)));

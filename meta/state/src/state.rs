@@ -399,8 +399,8 @@ impl State {
         self.tables.get(&key.tid).map_or(1, |table| table.options.min_insync_of(counted))
     }
 
-    /// Returns whether replicas on these tablets are as many, and in as many zones, as the partition requires for writes
-    /// (R36).
+    /// Returns whether replicas on these tablets are as many, and in as many zones, as the partition requires for
+    /// writes (R36).
     #[must_use]
     pub fn meets_minimums(
         &self,

@@ -177,3 +177,42 @@ fn only_the_restart_after_a_pre_upgrade_is_not_held() {
     settle(&mut world, key);
     assert_eq!(status(&world), OpStatus::Done);
 }
+
+#[test]
+fn a_scalein_starts_no_copy_of_a_lost_single_replica() {
+    let (mut world, key, [a, ..]) = cluster(1);
+    world.offline(a);
+    world.done(Command::Order(job(JobKind::ScaleIn, "a:1")));
+
+    let mut observed = serving(&world);
+    observed.stalled_jobs.extend(world.state.jobs.keys());
+    apply_plan(&mut world, &observed);
+    let job = world.state.jobs.values().last().unwrap();
+    assert_eq!((job.status, world.of(key).replicas.len()), (OpStatus::Failed, 1));
+    assert!(job.reason.contains("table db/t: there is no leader"), "{}", job.reason);
+}
+
+#[test]
+fn a_deletion_must_not_lower_the_majority_to_what_is_left() {
+    let (mut world, key, [.., c, _, _]) = cluster(3);
+    world.done(set_table(&["min_insync=majority"]));
+    assert!(!is_refused(&world, &del_replica(key, "b:1")));
+
+    lose(&mut world, key, c);
+    assert!(is_refused(&world, &del_replica(key, "b:1")));
+    assert!(!is_refused(&world, &del_replica(key, "c:1")));
+}
+
+#[test]
+fn one_of_two_lost_tablets_is_replaced_by_the_only_spare_one() {
+    let (mut world, key, [a, b, c, d, e]) = cluster(3);
+    world.done(set_table(&["min_insync=majority"]));
+    lose(&mut world, key, b);
+    lose(&mut world, key, c);
+    world.offline(e);
+    assert_eq!(rebuild_obstacles(&world.state, &serving(&world)).len(), 2);
+
+    world.done(Command::Order(job(JobKind::ScaleIn, "c:1")));
+    settle(&mut world, key);
+    assert_eq!((world.in_sync(key), world.state.min_insync(key)), (vec![a, d], 2));
+}

@@ -221,3 +221,18 @@ fn a_dropped_table_gets_no_replicas() {
     world.done(Command::DropTable { db: "db".into(), name: "t".into() });
     assert_eq!(plan(&world.state, &serving(&world)), []);
 }
+
+#[test]
+fn a_copy_continues_after_its_target_restarts_with_auto_failover_off() {
+    let (mut world, key, _) = cluster(1);
+    world.auto_failover("false");
+    world.done(set_table(&["replicas=2"]));
+    while world.of(key).replicas.len() == 1 {
+        let observed = serving(&world);
+        assert_ne!(apply_plan(&mut world, &observed), []);
+    }
+
+    world.restart(world.of(key).replicas[1].tablet);
+    settle(&mut world, key);
+    assert_eq!((world.in_sync(key).len(), world.of(key).target_replicas), (2, None));
+}

@@ -270,6 +270,10 @@ impl Step<'_> {
         if let Some(replicas) = changes.replicas {
             table.replica_num = replicas;
             table.declared_replicas = replicas;
+            // A standby cannot set `min_insync`, and lowers the primary's value to its own count.
+            if table.stream.is_some() && self.standby().is_ok() {
+                table.options = table.options.for_replicas(replicas);
+            }
         }
         table.resolve_majority();
         self.check_replica_count(&table, changes)?;

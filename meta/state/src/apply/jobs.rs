@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{JobId, OpId, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
+use stela_types::options::REPLICA_COUNT_LEVEL;
 use stela_types::schema::Hidden;
 
 use super::{Outcome, Step};
@@ -18,7 +19,7 @@ use crate::object::Key;
 use crate::op::{CANCELED_BY_OPERATOR, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
 use crate::reply::Reply;
-use crate::state::{MAX_RETAINED_JOBS, Partition, State, Tablet};
+use crate::state::{MAX_RETAINED_JOBS, Partition, Replica, State, Tablet};
 
 impl Step<'_> {
     pub(super) fn start_job(
@@ -370,7 +371,14 @@ impl State {
             let replica_num = self.tables.get(&key.tid).map_or(0, |table| table.replica_num);
             // An offline replica beyond the table's replication factor is not replaced.
             let surplus = partition.replicas.len().saturating_sub(replica_num as usize);
-            leaving.count() > 0 && partition.replicas.len() - offline.min(surplus) > remaining
+            // A replica on another offline tablet needs no healthy one, because it stays where it is.
+            let stays_offline = |replica: &&Replica| {
+                !tablets.contains(&replica.tablet) && !self.is_healthy(replica.tablet)
+            };
+            let unmoved = partition.replicas.iter().filter(stays_offline).count();
+            let unmoved = if self.level >= REPLICA_COUNT_LEVEL { unmoved } else { 0 };
+            leaving.count() > 0
+                && partition.replicas.len() - offline.min(surplus) - unmoved > remaining
         });
 
         let mut tables = BTreeMap::new();

@@ -206,11 +206,13 @@ impl Step<'_> {
             self.state.tablets.get(&id).is_some_and(|tablet| tablet.restart_is_planned);
         let hold = !self.state.allows_automatic_changes() && !is_planned;
         for (key, partition) in &mut self.state.partitions {
+            let is_member = partition.member(id).is_some();
             let Some(replica) = partition.replicas.iter_mut().find(|replica| replica.tablet == id)
             else {
                 continue;
             };
-            replica.held |= hold;
+            // A copy that is under way continues, because an operator has ordered it.
+            replica.held |= hold && (is_member || !replica.is_new);
 
             if let Some(member) = partition.in_sync.iter_mut().find(|member| member.tablet == id) {
                 // If an untrusted member has no recorded doubt, assume the worst.

@@ -114,7 +114,7 @@ impl Layout<'_> {
         counts
     }
 
-    /// Counts the replicas of an offline tablet that no other tablet could take now, by table and cause. Each replica
+    /// Counts the replicas of an offline tablet that no other tablet could take now, by table and cause. Each partition
     /// is judged on its own, because a forecast of all moves could take seconds. Hidden tables do not count.
     pub(crate) fn rebuild_obstacles(
         &self,
@@ -127,21 +127,40 @@ impl Layout<'_> {
         let shortlist = self.shortlist(Purpose::Removal);
 
         for index in self.tablets[from].replicas.iter().copied() {
-            let partition = &self.partitions[index];
-            let table = self.table_of(index);
-            let fits = |to: &Candidate| self.is_acceptable(index, from, *to, Purpose::Removal);
-            let is_surplus = partition.replicas.len() > table.replication_factor;
-            let can_leave = self.can_release(index, from, Purpose::Removal)
-                && (is_surplus || shortlist.iter().any(fits));
-
-            let is_hidden = table.restoring || self.conditions.state.is_dropped(partition.key.tid);
-            if !can_leave && !is_hidden {
-                *counts
-                    .entry((partition.key.tid, self.drain_obstacle(index, from)))
-                    .or_default() += 1;
+            let tid = self.partitions[index].key.tid;
+            let is_hidden = self.table_of(index).restoring || self.conditions.state.is_dropped(tid);
+            if !is_hidden && let Some(obstacle) = self.rebuild_obstacle(index, from, &shortlist) {
+                *counts.entry((tid, obstacle)).or_default() += 1;
             }
         }
         counts
+    }
+
+    /// Returns why the offline replicas of a partition, of which one is on `from`, cannot all be rebuilt.
+    fn rebuild_obstacle(
+        &self,
+        index: PartitionIndex,
+        from: TabletIndex,
+        shortlist: &[Candidate],
+    ) -> Option<DrainObstacle> {
+        let partition = &self.partitions[index];
+        let offline =
+            partition.replicas.iter().filter(|replica| !self.tablets[replica.tablet].healthy);
+        let surplus =
+            partition.replicas.len().saturating_sub(self.table_of(index).replication_factor);
+        let needed = offline.count().saturating_sub(surplus);
+
+        let is_free =
+            |to: &TabletIndex| self.tablets[*to].is_eligible() && !partition.has_replica_on(*to);
+        let fitting =
+            shortlist.iter().filter(|to| self.is_acceptable(index, from, **to, Purpose::Removal));
+        if !self.can_release(index, from, Purpose::Removal) {
+            Some(self.drain_obstacle(index, from))
+        } else if (0..self.tablets.len()).filter(is_free).take(needed).count() < needed {
+            Some(DrainObstacle::TooFewTablets)
+        } else {
+            (fitting.take(needed).count() < needed).then_some(DrainObstacle::NoSpace)
+        }
     }
 
     /// Returns why a drain has left the replica on `from`. Lack of space is assumed if no other cause applies.
@@ -291,7 +310,8 @@ impl Layout<'_> {
             |tablet: TabletIndex| self.tablets[tablet].impairment == Impairment::LowOnSpace;
         let mut followers =
             partition.replicas.iter().filter(|replica| replica.tablet != partition.leader);
-        followers.all(|follower| self.tablets[partition.leader].healthy && is_full(follower.tablet))
+        // A copy needs a running leader.
+        self.tablets[partition.leader].healthy && followers.all(|follower| is_full(follower.tablet))
     }
 
     /// Plans the operations that move a replica. The new replica is always in sync before the old one is removed.

@@ -55,7 +55,8 @@ impl Pass<'_> {
         partition: &Partition,
         tablet: TabletId,
     ) -> Option<(u64, u64)> {
-        let leader = self.report(key, partition.leader).filter(|report| report.serving)?;
+        let leader =
+            self.report(key, partition.leader).filter(|_| self.has_leader(key, partition))?;
         let total = leader.disk.max(leader.data_bytes);
 
         // A replica that replays the log has about the share of the bytes that it has of the entries.

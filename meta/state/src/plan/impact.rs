@@ -39,6 +39,8 @@ pub enum Harm {
     NoReplica,
     /// The remaining replicas would not meet `min_insync` or `min_insync_zones`.
     RejectsWrites,
+    /// The remaining replicas would meet `min_insync=majority` only because a deletion lowers that majority.
+    LosesMajority,
     /// The leader would stop and not be replaced, because `auto_failover` is off.
     NoFailover,
     /// The partition has only this replica, so it cannot serve while its tablet is stopped.
@@ -48,10 +50,10 @@ pub enum Harm {
 }
 
 impl Harm {
-    /// Returns whether reads or writes would fail. The other harm only deserves a warning, because the table's
-    /// `min_insync` accepts it.
+    /// Returns whether reads, writes or a guarantee would fail. The other harm only deserves a warning, because the
+    /// table's `min_insync` accepts it.
     #[must_use]
-    pub fn interrupts_service(self) -> bool {
+    pub fn is_unsafe(self) -> bool {
         self != Self::SingleDisk
     }
 
@@ -60,6 +62,9 @@ impl Harm {
         match self {
             Self::NoReplica => "would have no live replica that is in sync",
             Self::RejectsWrites => "would reject writes for lack of in-sync replicas",
+            Self::LosesMajority => {
+                "would no longer have acknowledged writes on a majority of the replicas"
+            }
             Self::NoFailover => "would have no leader, because auto_failover is off",
             Self::Unreplicated => "would stop serving, for lack of a second replica",
             Self::SingleDisk => "would acknowledge writes from a single disk",
@@ -68,8 +73,8 @@ impl Harm {
 
     fn remedy(self) -> &'static str {
         match self {
-            Self::NoReplica | Self::RejectsWrites => {
-                "wait until the other replicas are in sync, or add replicas with stela table set"
+            Self::NoReplica | Self::RejectsWrites | Self::LosesMajority => {
+                "bring the other replicas back in sync (stela doctor says how), or add replicas with stela table set"
             }
             Self::NoFailover => "move the leaders first with stela ops pre-upgrade",
             Self::Unreplicated => {
@@ -183,24 +188,29 @@ impl Pass<'_> {
         let live = others.clone().filter(|replica| self.is_live(key, partition, replica.tablet));
         let mut remaining: Vec<TabletId> = live.map(|replica| replica.tablet).collect();
 
-        // A new replica that is stopped or held may have begun to count by then (R36c).
-        let mut counted = others.clone().filter(|replica| !replica.is_new).count();
-        match loss {
-            Loss::Stop | Loss::Upgrade | Loss::Hold => {
-                counted += partition.replicas.len() - others.count();
-            }
-            Loss::Removal => {}
+        // A new replica that is taken away may have begun to count by then (R36c).
+        let staying = others.clone().filter(|replica| !replica.is_new).count();
+        let before = staying + partition.replicas.len() - others.count();
+        let after = match loss {
+            Loss::Stop | Loss::Upgrade | Loss::Hold => before,
+            Loss::Removal => staying,
             Loss::Move(target) => {
-                counted += 1;
-                remaining.push(target);
+                let copy = partition.replica(target);
+                remaining.extend(copy.is_none().then_some(target));
+                staying + usize::from(copy.is_none_or(|copy| copy.is_new))
             }
-        }
+        };
 
+        let suffice_for = |counted: usize| {
+            self.state.meets_minimums_of(table, counted, remaining.iter().copied())
+        };
         let loses_leader = loss == Loss::Stop && tablets.contains(&partition.leader);
         if remaining.is_empty() {
             Some(Harm::NoReplica)
-        } else if !self.state.meets_minimums_of(table, counted, remaining.iter().copied()) {
+        } else if !suffice_for(after) {
             Some(Harm::RejectsWrites)
+        } else if loss == Loss::Removal && !suffice_for(before) {
+            Some(Harm::LosesMajority)
         } else if loses_leader && !self.state.auto_failover() {
             Some(Harm::NoFailover)
         } else {
@@ -208,15 +218,15 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns how deleting the replica on `tablet` would interrupt the partition's service, if it would.
-    pub(super) fn harm_of_removal(
+    /// Returns why deleting the replica on `tablet` would be unsafe, if it would.
+    pub(super) fn harm_of_deletion(
         &self,
         key: PartitionKey,
         partition: &Partition,
+        loss: Loss,
         tablet: TabletId,
     ) -> Option<Harm> {
-        let harm = self.harm(key, partition, Loss::Removal, &BTreeSet::from([tablet]));
-        harm.filter(|harm| harm.interrupts_service())
+        self.harm(key, partition, loss, &BTreeSet::from([tablet])).filter(|harm| harm.is_unsafe())
     }
 
     /// Returns whether the partition may depend on its replica on `tablet`. Only a stop takes something from a

@@ -368,7 +368,8 @@ impl Pass<'_> {
                 "{count} partitions have no other replica that could lead: bring their replicas back (recoverdata), and try again"
             ),
             (count, JobKind::PostUpgrade) => format!(
-                "{count} partitions have not returned to their former leader, or are not in sync on it: start the tablet, and try again"
+                "{count} partitions have not returned to their former leader, or are not in sync on it: \
+                 start the tablet, and try again"
             ),
         }
     }

@@ -10,6 +10,7 @@ use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::Pass;
 use super::elect::LeaderCounts;
+use super::impact::Loss;
 use crate::command::Command;
 use crate::mutations::NoMutations;
 use crate::op::{Op, OpKind, OpStatus, Task};
@@ -101,7 +102,7 @@ impl Pass<'_> {
         if op.kind == OpKind::DelReplica
             && !self.observed.awaits_reports
             && self.reason_to_keep(key, partition, op.tablet).is_none()
-            && let Some(harm) = self.harm_of_removal(key, partition, op.tablet)
+            && let Some(harm) = self.harm_of_deletion(key, partition, Loss::Removal, op.tablet)
         {
             return Some(fail(id, &format!("the partition {}", harm.effect())));
         }
@@ -116,7 +117,7 @@ impl Pass<'_> {
         // A replica is not deleted while it may be the only intact one.
         let is_safe = op.kind != OpKind::DelReplica
             || (self.reason_to_keep(key, partition, op.tablet).is_none()
-                && self.harm_of_removal(key, partition, op.tablet).is_none());
+                && self.harm_of_deletion(key, partition, Loss::Removal, op.tablet).is_none());
         let has_capacity = running.has_capacity(op) || self.is_urgent_recovery(key, partition, op);
         if !is_target_ready || !is_safe || !has_capacity {
             return None;
@@ -233,7 +234,7 @@ impl Pass<'_> {
         (id, op): (OpId, &Op),
         to: TabletId,
     ) -> Option<Command> {
-        let harm = self.harm_of_removal(key, partition, op.tablet);
+        let harm = self.harm_of_deletion(key, partition, Loss::Move(to), op.tablet);
         let is_writable = self.state.meets_minimums(key, partition.trusted_members());
         match harm.filter(|_| op.is_automatic_move() && is_writable) {
             None => Some(Command::RemoveReplica { op: id }),

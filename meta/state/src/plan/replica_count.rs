@@ -31,7 +31,10 @@ pub fn replica_change(state: &State, observed: &Observed, tid: TableId) -> Optio
     let first = *pending.first()?;
 
     let pass = Pass::new(state, observed);
-    let is_busy = |key: &PartitionKey| !state.partitions[key].queue.is_empty();
+    let is_busy = |key: &PartitionKey| {
+        let partition = &state.partitions[key];
+        !partition.queue.is_empty() && pass.has_leader(*key, partition)
+    };
     let is_running = pending.iter().any(is_busy);
     let obstacle = if is_running { None } else { pass.resize_obstacle(first) };
     let copies = || pass.describe_copies(|key, _| key.tid == tid).unwrap_or_default();

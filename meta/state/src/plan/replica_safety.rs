@@ -18,6 +18,9 @@ use crate::op::OpKind;
 use crate::order::{Order, TableRef};
 use crate::state::{Partition, State};
 
+const NO_LEADER: &str =
+    "it has no leader, so this replica may be needed: elect one first (changeleader)";
+
 /// Returns whether an order may take replicas away. If so, the leading nameserver must first call [`removal_blocker`]
 /// and, unless the operator forces the order, [`planned_harm`].
 #[must_use]
@@ -55,7 +58,7 @@ pub fn planned_harm(state: &State, observed: &Observed, order: &Order) -> Option
     let tablets = scope.endpoints.iter().filter_map(|endpoint| state.tablet(endpoint));
     let tablets = tablets.map(|(id, _)| id).collect();
     let impact = impact(state, observed, loss, &tablets, |key| scope.contains(key));
-    let harms = impact.describe(state, Harm::interrupts_service);
+    let harms = impact.describe(state, Harm::is_unsafe);
 
     // An order that is invalid anyway gets the error that OpenMLDB's scripts expect.
     let is_valid = || state.clone().try_order(order.clone()).is_ok();
@@ -66,8 +69,9 @@ pub fn planned_harm(state: &State, observed: &Observed, order: &Order) -> Option
 #[must_use]
 pub fn removal_blocker(state: &State, observed: &Observed, order: &Order) -> Option<String> {
     let pass = Pass::new(state, observed);
+    let is_deletion = matches!(order, Order::DelReplica { .. });
     // With `auto_failover` on, the state machine rejects orders that hold a replica anyway.
-    if state.auto_failover() && !matches!(order, Order::DelReplica { .. }) {
+    if state.auto_failover() && !is_deletion {
         return None;
     }
 
@@ -77,9 +81,15 @@ pub fn removal_blocker(state: &State, observed: &Observed, order: &Order) -> Opt
 
     let mut partitions = state.partitions.iter().filter(|(key, _)| scope.contains(**key));
     partitions.find_map(|(key, partition)| {
-        let reason =
-            tablets.iter().find_map(|tablet| pass.reason_to_keep(*key, partition, *tablet))?;
-        Some(format!("pid {}: {reason}", key.pid))
+        let obstacle = |tablet: &TabletId| {
+            // Without a leader, the state machine would accept a deletion, and only its operation would fail.
+            let is_follower = *tablet != partition.leader && partition.replica(*tablet).is_some();
+            if is_deletion && is_follower && !state.is_leader_running(partition) {
+                return Some(NO_LEADER.to_owned());
+            }
+            pass.reason_to_keep(*key, partition, *tablet)
+        };
+        Some(format!("pid {}: {}", key.pid, tablets.iter().find_map(obstacle)?))
     })
 }
 
@@ -173,7 +183,7 @@ impl Pass<'_> {
         self.state.partitions.get(&key).is_none_or(|partition| {
             self.state.is_leader_running(partition)
                 && self.reason_to_keep(key, partition, tablet).is_none()
-                && self.harm_of_removal(key, partition, tablet).is_none()
+                && self.harm_of_deletion(key, partition, Loss::Removal, tablet).is_none()
         })
     }
 

@@ -100,6 +100,11 @@ impl Evidence<'_> {
     }
 
     fn replica_move(&self, work: &Work) -> Option<String> {
+        let is_resizing = self.state.partitions.get(&work.key)?.target_replicas.is_some();
+        if is_resizing && matches!(work.kind, OpKind::AddReplica | OpKind::DelReplica) {
+            return Some("the table's replica count has changed".to_owned());
+        }
+
         if !matches!(work.kind, OpKind::Migrate | OpKind::DelReplica) {
             return None;
         }

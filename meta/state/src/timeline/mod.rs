@@ -10,8 +10,8 @@
 //! * No decision depends on the timeline.
 //! * Nothing is recorded below [`TIMELINE_LEVEL`](crate::event::TIMELINE_LEVEL), for a rejected command, or for a
 //!   retry.
-//! * Every reader of the cluster may see the events, so they contain no secrets, and name no user except the one who has
-//!   given a command.
+//! * Every reader of the cluster may see the events, so they contain no secrets, and name no user except the one who
+//!   has given a command.
 //! * Events are part of the state's checksum. After a release, their wording and grouping can change only with a new
 //!   format level. Attached reasons are exempt, because they are part of the command.
 

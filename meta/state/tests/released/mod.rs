@@ -1,4 +1,5 @@
-//! Checks that metadata is read, written and applied exactly as in released versions (`docs/internals/compatibility.md`).
+//! Checks that metadata is read, written and applied exactly as in released versions
+//! (`docs/internals/compatibility.md`).
 
 mod after_loss;
 mod history;

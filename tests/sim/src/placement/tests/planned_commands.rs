@@ -104,7 +104,7 @@ fn give_command(cluster: &mut Cluster, random: &mut Random, is_forced: bool) -> 
         }
         _ => {
             let harms = impact(&cluster.state, observed, Loss::Stop, &[tablet].into(), |_| true).0;
-            if is_forced || harms.into_keys().all(|harm| !harm.interrupts_service()) {
+            if is_forced || harms.into_keys().all(|harm| !harm.is_unsafe()) {
                 cluster.disconnect(tablet, NEVER);
             }
             return Ok(());
