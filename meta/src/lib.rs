@@ -5,8 +5,8 @@
 //!
 //! 1. **Foundations.** [`error`]: startup errors. [`hold`]: the operator's hold on the format level. [`config`]:
 //!    settings. [`identity`]: the identity of the data directory. [`probe`]: the handshake with a tablet's port.
-//!    [`host`]: what a simulation replaces. `disk_probe`: the test write of a readiness check. `padding`: the bytes that
-//!    make a request large.
+//!    [`host`]: what a simulation replaces. `disk_probe`: the test write of a readiness check. `padding`: the bytes
+//!    that make a request large.
 //! 2. **Consensus.** [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses
 //!    openraft or sled. [`group`]: the interface of the Raft group for the layers above. `connectivity`: the probes
 //!    of the links. [`readiness`]: whether the group can rely on this member.

@@ -1,7 +1,7 @@
 //! The interface between a nameserver and the doctor, which alone judges the health of a cluster.
 //!
-//! The doctor runs with the nameserver's own credentials. Viewers need the role that `stela doctor` needs, so they learn
-//! nothing more.
+//! The doctor runs with the nameserver's own credentials. Viewers need the role that `stela doctor` needs, so they
+//! learn nothing more.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -9,6 +9,7 @@ use stela_client::{Client, Code};
 use stela_common::clock::wall_ms;
 use stela_common::code::Refusal;
 use stela_proto::nameserver as pb;
+use stela_types::defaults::{MIN_INSYNC, TableDefaults};
 use tokio::sync::Notify;
 
 use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
@@ -76,7 +77,8 @@ async fn probe_offline_tablets(tablets: &[pb::TabletRow], timeout: Duration) -> 
     replies.into_iter().filter_map(|(endpoint, metrics)| Some((endpoint, metrics.ok()?))).collect()
 }
 
-/// Returns the members that answer the leader's heartbeats, but lag or have a broken link or disk, each with the reason.
+/// Returns the members that answer the leader's heartbeats, but lag or have a broken link or disk, each with the
+/// reason.
 async fn find_unready_members(facts: &Facts, timeout: Duration) -> BTreeMap<String, String> {
     let security = Security::process_default();
     let path = format!("/readyz?{ALL_LINKS_QUERY}");
@@ -127,6 +129,8 @@ pub struct Facts {
     pub replication: pb::ShowReplicationReply,
     /// The value of `default_min_insync`, or empty if the nameserver did not report it.
     pub default_min_insync: String,
+    /// The default for `min_insync` of each database that has one.
+    pub database_min_insync: BTreeMap<String, String>,
     /// The time of the snapshot, in seconds since 1970.
     pub now_secs: u64,
     /// The reason why the format level cannot be raised, or empty.
@@ -248,7 +252,19 @@ impl Facts {
             Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
 
-        let (members, tablets, tables, ops, jobs, levels, placement, quotas, replication, minimum) = tokio::join!(
+        let (
+            members,
+            tablets,
+            tables,
+            ops,
+            jobs,
+            levels,
+            placement,
+            quotas,
+            replication,
+            minimum,
+            databases,
+        ) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
             Box::pin(admin.show_table("", "", true)),
@@ -259,6 +275,7 @@ impl Facts {
             Box::pin(admin.show_quotas()),
             Box::pin(admin.show_replication()),
             Box::pin(admin.conf_get("default_min_insync")),
+            Box::pin(admin.show_db()),
         );
 
         if let Err(error) = &tablets
@@ -285,6 +302,14 @@ impl Facts {
         // A nameserver of an earlier release does not know this setting.
         let minimum = minimum.ok().and_then(|reply| reply.rows.into_iter().next());
         facts.default_min_insync = minimum.map(|row| row.value).unwrap_or_default();
+        for (db, defaults) in databases.unwrap_or_default().table_defaults {
+            let minimum = TableDefaults::from(defaults)
+                .iter()
+                .find(|(name, _)| *name == MIN_INSYNC)
+                .map(|(_, value)| value.to_owned());
+            facts.database_min_insync.extend(minimum.map(|value| (db, value)));
+        }
+
         let placement_error =
             placement.as_ref().err().filter(|error| error.code != Code::LevelTooLow);
         facts.placement_error = placement_error.map(|error| error.text.clone());

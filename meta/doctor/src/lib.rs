@@ -1,5 +1,5 @@
-//! The doctor, which diagnoses a cluster, and states each problem with its impact and the command that fixes it. It is a
-//! client of the cluster. Both `stela doctor` and the nameservers run it.
+//! The doctor, which diagnoses a cluster, and states each problem with its impact and the command that fixes it. It is
+//! a client of the cluster. Both `stela doctor` and the nameservers run it.
 //!
 //! [`facts`] collects the state of all servers, including their [`metrics`]. [`health`] evaluates it without I/O, using
 //! the checks in [`findings`], and [`survival`] adds its statements. [`report`] formats the result for a terminal, and

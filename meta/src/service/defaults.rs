@@ -6,7 +6,7 @@ use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_types::code::Refusal;
 use stela_types::defaults::{MIN_INSYNC, TableDefaults, Unspecified};
-use stela_types::options::{MAJORITY, REPLICA_COUNT_LEVEL};
+use stela_types::options::{MAJORITY, REPLICA_COUNT_LEVEL, majority_of};
 use stela_types::schema::Table;
 
 use super::nameserver::{NameserverService, check_database};
@@ -55,6 +55,14 @@ pub(super) fn apply_defaults(
     let is_chosen = has_min_insync || table.options.min_insync_majority;
     let follows_cluster = table.options.min_insync == 1 && !is_chosen && !is_inherited;
     table.options.min_insync_majority |= follows_cluster && state.default_min_insync() == MAJORITY;
+
+    // An inherited minimum that was lowered for lack of tablets must rise with the replicas, as a majority does.
+    let declared_majority = majority_of(table.declared_replicas as usize);
+    let inherited = defaults.number(MIN_INSYNC).filter(|_| is_inherited);
+    table.options.min_insync_majority |= state.level >= REPLICA_COUNT_LEVEL
+        && inherited.is_some_and(|minimum| {
+            minimum > table.options.min_insync && minimum as usize == declared_majority
+        });
     table.resolve_majority();
 
     // Lower levels can store only the number.

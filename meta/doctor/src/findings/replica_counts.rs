@@ -46,13 +46,33 @@ fn check_replicas(facts: &Facts, findings: &mut Findings) {
     }
 }
 
-/// Reports the tables that acknowledge writes without the majority that the cluster's default asks for.
+/// Returns the `min_insync` that a new table would get in the database of this one.
+fn default_min_insync<'a>(facts: &'a Facts, table: &Table) -> &'a str {
+    facts.database_min_insync.get(&table.db).unwrap_or(&facts.default_min_insync)
+}
+
+/// Reports the tables that acknowledge writes with fewer replicas than the default asks for.
 fn check_min_insync(facts: &Facts, findings: &mut Findings) {
     let tables = select(facts, |row, table| {
-        let is_weaker = |replicas: usize| (table.min_insync as usize) < majority_of(replicas);
-        facts.default_min_insync == MAJORITY
-            && !table.min_insync_majority
-            && row.partitions.iter().any(|partition| is_weaker(partition.replicas.len()))
+        let is_weaker = |replicas: usize| {
+            let own = if table.min_insync_majority {
+                majority_of(replicas)
+            } else {
+                table.min_insync as usize
+            };
+            match default_min_insync(facts, table) {
+                MAJORITY => own < majority_of(replicas),
+                number => number.parse().is_ok_and(|number| own < number && number <= replicas),
+            }
+        };
+
+        // A moving partition has an extra replica for a while.
+        let is_moving = |pid: u32| {
+            let mut moves = facts.placement.iter().flat_map(|placement| &placement.moves);
+            moves.any(|copy| (&copy.db, &copy.name, copy.pid) == (&table.db, &table.name, pid))
+        };
+        let mut settled = row.partitions.iter().filter(|partition| !is_moving(partition.pid));
+        row.replica_change.is_none() && settled.any(|partition| is_weaker(partition.replicas.len()))
     });
     if tables.is_empty() {
         return;
@@ -61,12 +81,13 @@ fn check_min_insync(facts: &Facts, findings: &mut Findings) {
     let finding = findings.add(
         "weak-min-insync",
         Level::Note,
-        summarize(&names(&tables), "table has", "tables have", "a min_insync below the cluster's default"),
-        "They acknowledge writes that only a minority of their replicas has, so the loss of fewer disks loses rows.",
-        "let min_insync follow the replica count, unless these tables must accept writes without a majority",
+        summarize(&names(&tables), "table has", "tables have", "a min_insync below the default"),
+        "They acknowledge writes with fewer replicas than a new table would, so the loss of fewer disks loses rows.",
+        "raise min_insync, unless these tables must accept writes with fewer replicas in sync",
     );
     for table in tables.iter().take(MAX_LISTED_NAMES) {
-        finding.suggest(set_command(facts, table, "min_insync=majority"));
+        let assignment = format!("min_insync={}", default_min_insync(facts, table));
+        finding.suggest(set_command(facts, table, &assignment));
     }
 }
 

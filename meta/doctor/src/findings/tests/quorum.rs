@@ -7,7 +7,8 @@ use crate::readiness::{DISK_HANGS, LAGS};
 const FOLLOWS: &str = "stela_raft_has_leader 1\n";
 const LEADS_NO_QUORUM: &str = "stela_raft_has_leader 1\nstela_raft_quorum_silent_seconds 4\n";
 
-/// Returns the facts about running nameservers, each given by its last index and further metrics. Only the `links` work.
+/// Returns the facts about running nameservers, each given by its last index and further metrics. Only the `links`
+/// work.
 fn group(members: &[(u64, &str)], links: &[(usize, usize)]) -> Facts {
     let mut facts = Facts { leader_error: Some("timeout".into()), ..Facts::default() };
     for (member, (last_index, more)) in members.iter().enumerate() {
