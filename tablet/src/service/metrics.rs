@@ -8,6 +8,7 @@ use stela_common::clock::Millis;
 use stela_common::fs;
 use stela_common::metrics::{Histogram, Labels, MetricsText};
 use stela_replica::message::Refusal;
+use stela_types::schema::Hidden;
 
 use super::read_latency::READ_KIND_NAMES;
 use crate::directory::lost_found;
@@ -41,7 +42,9 @@ struct ReplicaTotals {
 impl ReplicaTotals {
     fn collect_from(node: &Node) -> Self {
         let mut totals = Self::default();
-        for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
+        for state in
+            ["leading", "following", "loading", "damaged", "set_aside", "suspended", "dropped"]
+        {
             totals.replicas.insert(state, 0);
         }
         for (state, has_failed) in [("seeding", false), ("seed_failed", true)] {
@@ -110,6 +113,8 @@ fn state_label(replica: &LocalReplica) -> &'static str {
         "set_aside"
     } else if replica.health.is_suspended() {
         "suspended"
+    } else if matches!(replica.store.table().hidden, Some(Hidden::Dropped(_))) {
+        "dropped"
     } else if replica.core.leads() {
         "leading"
     } else {
