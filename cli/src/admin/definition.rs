@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use stela_client::Client;
 use stela_proto::nameserver::ReplicaChange;
 use stela_types::plural::pluralize;
@@ -46,8 +46,17 @@ pub(super) async fn set(args: &SetArgs) -> Result<ExitCode> {
         await_replicas(&client, target, cluster).await?;
     }
 
-    // Released scripts expect only the options, where they have changed only those.
     let (definition, change) = fetch(&client, target).await?;
+    if let Some(requested) = changes.options.replicas.filter(|_| args.wait) {
+        let count = definition.replica_num;
+        ensure!(
+            count == requested,
+            "another command has set replicas={count} for {} meanwhile",
+            target.table
+        );
+    }
+
+    // Released scripts expect only the options, where they have changed only those.
     let output = if changes.changes_ttl() || changes.options.replicas.is_some() {
         definition_table(&definition, change.as_ref())
     } else {

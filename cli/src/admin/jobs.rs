@@ -123,14 +123,16 @@ pub(super) async fn complete(admin: &Admin, kind: &str, endpoints: &[String]) ->
     let jobs = admin.show_jobs(ALL_JOBS).await.map_err(with_prefix("jobs"))?.jobs;
     let is_same =
         |job: &&JobRow| job.end_time == 0 && job.kind == kind && job.endpoints == endpoints;
-    let id = match jobs.iter().find(is_same) {
-        Some(job) => job.id,
-        None => {
-            let started = admin.start_job(kind, endpoints, false).await;
-            started.map_err(with_prefix(&format!("{kind} was not started")))?.job
-        }
-    };
 
+    // An earlier job may fail for a cause that the operator has since corrected.
+    if let Some(earlier) = jobs.iter().find(is_same)
+        && follow(admin, earlier.id).await?.status == DONE
+    {
+        return Ok(());
+    }
+
+    let started = admin.start_job(kind, endpoints, false).await;
+    let id = started.map_err(with_prefix(&format!("{kind} was not started")))?.job;
     let job = follow(admin, id).await?;
     ensure!(job.status == DONE, "{}", describe_failure(&job));
     Ok(())

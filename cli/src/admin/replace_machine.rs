@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail, ensure};
 use stela_client::Admin;
 use stela_proto::nameserver::change_members_request::Change;
-use stela_proto::nameserver::{ChangeMembersRequest, ShowPlacementReply};
+use stela_proto::nameserver::{ChangeMembersRequest, ShowPlacementReply, TabletPlacement};
 use stela_types::locality::is_on_server;
 
 use super::patience::Patience;
@@ -108,6 +108,15 @@ async fn await_new_servers(admin: &Admin, args: &Args) -> Result<(Machine, Machi
             args.old
         );
 
+        let is_drained =
+            |row: &&TabletPlacement| row.leaving && new.tablets.contains(&row.endpoint);
+        if let Some(TabletPlacement { endpoint, .. }) = placement.tablets.iter().find(is_drained) {
+            bail!(
+                "{endpoint} has been drained: stop it, run stela cluster forget {endpoint}, and \
+                 start it again with an empty directory"
+            );
+        }
+
         let Some(role) = old.missing_on(&new) else { return Ok((old, new)) };
         let reason = format!("no new {role} has joined at {}", args.new);
         if !patience.wait(format!("waits: {reason}"), false).await {
@@ -126,13 +135,26 @@ async fn replace_nameserver(
     new: &str,
     cluster: &Cluster,
 ) -> Result<String> {
-    let request = ChangeMembersRequest {
-        change: Change::Replace.into(),
-        endpoint: new.to_owned(),
-        instead_of: old.to_owned(),
+    let apply = async |change: Change, endpoint: &str, instead_of: &str| {
+        let request = ChangeMembersRequest {
+            change: change.into(),
+            endpoint: endpoint.to_owned(),
+            instead_of: instead_of.to_owned(),
+        };
+        let wait_for_catch_up = true;
+        members::apply(admin, request, wait_for_catch_up, cluster).await
     };
-    let wait_for_catch_up = true;
-    members::apply(admin, request, wait_for_catch_up, cluster).await
+
+    let nameservers = list_servers(admin).await?.nameservers;
+    let voters: Vec<&str> =
+        nameservers.iter().filter(|row| row.voter).map(|row| row.endpoint.as_str()).collect();
+    if voters == [old] {
+        // The only voter has nobody to hand over to, so the swap takes two steps.
+        apply(Change::Promote, new, "").await?;
+    } else if !voters.contains(&new) {
+        return apply(Change::Replace, new, old).await;
+    }
+    apply(Change::Remove, old, "").await
 }
 
 /// Forgets the drained tablets that have stopped, and returns what is left to do for the others.

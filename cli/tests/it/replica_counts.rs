@@ -6,7 +6,7 @@ use crate::settings::cluster::{Cluster, rows, wait_until};
 
 fn await_replicas(cluster: &Cluster, table: &str, count: usize) {
     wait_until(&format!("{table} has {count} replicas"), || {
-        let shown = rows(&cluster.stela(&["table", "show", table, "--output=json"]));
+        let shown = rows(&cluster.stela(&["table", "show", table]));
         let value =
             |name: &str| shown.iter().find(|row| row["option"] == name).map(|row| &row["value"]);
         value("replicas") == Some(&Value::from(count)) && value("replica_change").is_none()
@@ -42,10 +42,15 @@ fn only_a_table_without_a_count_grows_as_tablets_join() {
     let mut cluster = Cluster::start(1);
     cluster.stela(&["table", "create", "implicit", "--partitions=1"]);
     cluster.stela(&["table", "create", "explicit", "--partitions=1", "--replicas=1"]);
+    cluster.command("createdb db");
+    cluster.stela(&["defaults", "set", "db", "min_insync=2"]);
+    cluster.stela(&["table", "create", "db/inherited", "--partitions=1"]);
 
     cluster.add_tablet();
     cluster.add_tablet();
     await_replicas(&cluster, "implicit", 3);
+    await_replicas(&cluster, "db/inherited", 3);
+    assert_eq!(cluster.http("GET", "/dbs/db/tables/inherited", "")["table"]["min_insync"], 2);
     assert_eq!(cluster.replicas("explicit").len(), 1);
     assert_eq!(cluster.finding("few-replicas"), None);
 }
@@ -75,8 +80,9 @@ fn a_standby_follows_the_count_unless_it_has_its_own() {
     });
     await_replicas(&west, "db/t", 1);
 
-    east.stela(&["table", "set", "db/t", "replicas=2"]);
+    east.stela(&["table", "set", "db/t", "replicas=2", "min_insync=2", "--wait"]);
     await_replicas(&west, "db/t", 2);
+    west.stela(&["table", "set", "db/t", "replicas=1", "--wait"]);
     assert!(west.command_in_db("get t key 0").out.contains("value"));
 }
 
@@ -130,4 +136,15 @@ fn the_doctor_names_a_table_that_is_weaker_than_the_default() {
 
     cluster.stela(&["table", "set", "t", "min_insync=majority"]);
     assert_eq!(cluster.finding("weak-min-insync"), None);
+}
+
+#[test]
+fn a_dropped_table_has_no_leaders() {
+    let cluster = Cluster::start(1);
+    let leaders = || cluster.tablet_metric(0, r#"stela_tablet_replicas{state="leading"}"#);
+    cluster.command("create t 0 2 1");
+    wait_until("the tablet leads both partitions", || leaders() == 2.0);
+
+    cluster.stela(&["table", "drop", "t", "--yes"]);
+    wait_until("the tablet leads nothing", || leaders() == 0.0);
 }

@@ -27,7 +27,8 @@ use crate::print::{Answer, Cell, Table};
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
 The report also states which failures the tables and the quorum of the nameservers survive right now. \
-The exit status is 1 if any finding is BAD or a WARNING, but --wait ignores the warnings that are only advice. Suggested commands can be run as printed, after \
+The exit status is 1 if any finding is BAD or a WARNING, but --wait ignores the warnings that are only advice. \
+Suggested commands can be run as printed, after \
 you replace the words in capitals. Unless you give --timeout, each request waits only 5 s.
 
 Examples:
