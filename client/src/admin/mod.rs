@@ -163,8 +163,8 @@ impl Admin {
         /// older release causes [`LevelTooLow`](Code::LevelTooLow).
         plan_job(kind: &str, endpoints: &[String]) -> PlanJobReply
             = plan_job(pb::PlanJobRequest { kind: kind.into(), endpoints: endpoints.to_vec() });
-        /// Tells whether these servers can be stopped now without interrupting the cluster. A host stands for all of its
-        /// servers. A nameserver of an older release causes [`LevelTooLow`](Code::LevelTooLow).
+        /// Tells whether these servers can be stopped now without interrupting the cluster. A host stands for all of
+        /// its servers. A nameserver of an older release causes [`LevelTooLow`](Code::LevelTooLow).
         check_stop(servers: &[String], allow_single_replica: bool) -> CheckStopReply
             = check_stop(pb::CheckStopRequest { servers: servers.to_vec(), allow_single_replica });
         /// Returns the quotas and sizes of the databases that the user may read. A nameserver of an older release

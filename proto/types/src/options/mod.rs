@@ -193,7 +193,9 @@ table_options! {
         ],
         example: "2",
         is_case_sensitive: false,
-        parse: |text| parse_positive(text).ok_or("min_insync=N with a number of replicas from 1, or min_insync=majority"),
+        parse: |text| {
+            parse_positive(text).ok_or("min_insync=N with a number of replicas from 1, or min_insync=majority")
+        },
         format: |replicas| replicas.to_string(),
         encode: |replicas| replicas,
         decode: |&replicas| Some(replicas),
