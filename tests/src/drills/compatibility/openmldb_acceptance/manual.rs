@@ -31,7 +31,8 @@ pub async fn manual_commands_are_refused_while_the_switch_is_on(
     bench.set_auto_failover(false).await?;
     admin.change_leader_by_hand(DB, "t", 0, Some("")).await?;
     bench.await_operations().await?;
-    admin.offline_endpoint(&endpoint, 0).await?;
+    // The tablet is running, and may have the only replica of another item's table (R22c).
+    admin.force_offline_endpoint(&endpoint, 0).await?;
     bench.await_operations().await?;
     admin.recover_endpoint(&endpoint, false, 0).await?;
     bench.await_operations().await?;
