@@ -70,10 +70,10 @@ pub(crate) fn name_value_pairs(options: &Options) -> Vec<(&'static str, String)>
         .collect()
 }
 
-/// Returns the table that `stela table show` prints.
+/// Returns the options as `stela table show` prints them. Released scripts expect a number for `min_insync`.
 pub(crate) fn options_table(options: &Options) -> Table {
     let mut table = Table::new(&["option", "value"]);
-    for (name, value) in name_value_pairs(options) {
+    for (name, value) in name_value_pairs(&Options { min_insync_majority: false, ..*options }) {
         let takes_number = TableOption::named(name).is_some_and(TableOption::is_numeric);
         let number = value.parse::<u64>().ok().filter(|_| takes_number);
         table.push(vec![Cell::text(name), number.map_or_else(|| Cell::text(value), Cell::number)]);

@@ -59,5 +59,5 @@ def test_an_invalid_option_creates_no_table(client: stela.Client, name: str, val
 def test_replicas_and_options_change(cluster: Cluster, client: stela.Client) -> None:
     client.create_table("options_changed", partitions=1, replicas=1)
     client.table("options_changed").set_options(replicas=2, min_insync="majority", ack=None)
-    assert_options(cluster, "options_changed", {"replicas": 2, "min_insync": "majority", "ack": "all"})
+    assert_options(cluster, "options_changed", {"replicas": 2, "min_insync_majority": "true", "ack": "all"})
     client.drop_table("options_changed")

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use stela_client::Client;
 use stela_proto::nameserver::ReplicaChange;
+use stela_types::options::REPLICA_COUNT_LEVEL;
 use stela_types::plural::pluralize;
 use stela_types::schema::{ColumnType, Index, Table as Definition, Ttl, TtlKind};
 
@@ -57,7 +58,8 @@ pub(super) async fn set(args: &SetArgs) -> Result<ExitCode> {
     }
 
     // Released scripts expect only the options, where they have changed only those.
-    let output = if changes.changes_ttl() || changes.options.replicas.is_some() {
+    let is_newer_change = changes.changes_ttl() || changes.options.level() >= REPLICA_COUNT_LEVEL;
+    let output = if is_newer_change {
         definition_table(&definition, change.as_ref())
     } else {
         options::options_table(&definition.options)
@@ -114,6 +116,9 @@ fn definition_table(definition: &Definition, change: Option<&ReplicaChange>) -> 
     let mut output = options::options_table(&definition.options);
     let mut push = |name: &str, value: Cell| output.push(vec![Cell::text(name), value]);
 
+    if definition.options.min_insync_majority {
+        push("min_insync_majority", Cell::true_false(true));
+    }
     push("partitions", Cell::number(definition.partition_num));
     push("replicas", Cell::number(definition.replica_num));
     if definition.declared_replicas > definition.replica_num {
