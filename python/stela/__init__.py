@@ -533,7 +533,7 @@ class Table(BlockingExecution):
         """Drop an index. Its rows remain in the other indexes."""
         return self._table.drop_index(name, self._blocking)
 
-    def set_options(self, *, replicas: int | None = None, **options: str | int | None) -> None:
+    def set_options(self, /, *, replicas: int | None = None, **options: str | int | None) -> None:
         """Change the number of replicas, or options such as ``min_insync="majority"``, in one step.
 
         The cluster adds or removes the replicas in the background. ``None`` keeps a value.
