@@ -71,7 +71,7 @@ pub enum Drill {
     /// nameservers are added, replaced and removed
     Membership,
     /// the manual's commands for restarting, recovering and replacing servers
-    Procedures,
+    DocumentedCommands,
     /// tables go from one replica to three, five and three, while servers are killed
     ReplicaCount,
     /// a power loss at every step of a recorded run, without servers
@@ -372,7 +372,7 @@ impl Drill {
             Self::StandbyDisasters => operations::standby_disasters::run(plan).await?,
             Self::Standbys => operations::standbys::run(plan).await?,
             Self::Membership => operations::membership::run(plan).await?,
-            Self::Procedures => operations::procedures::run(plan).await?,
+            Self::DocumentedCommands => operations::documented_commands::run(plan).await?,
             Self::ReplicaCount => operations::replica_count::run(plan).await?,
             Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
             Self::MetadataLoss => operations::metadata_loss::run(plan).await?,

@@ -88,7 +88,7 @@ pub fn short_form(drill: Drill) -> ShortForm {
         LargerThanMemory => (Correctness, 50, "--longest 128"),
         ManualRecovery => (Correctness, 50, ""),
         Membership => (Correctness, 30, ""),
-        Procedures => (Correctness, 260, ""),
+        DocumentedCommands => (Correctness, 260, ""),
         ReplicaCount => (Correctness, 30, ""),
         MetadataLoss => (Correctness, 10, ""),
         OneReplica => (Correctness, 10, "--rounds 2"),
