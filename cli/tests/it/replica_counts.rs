@@ -127,6 +127,18 @@ fn ok_to_stop_rejects_an_unknown_server_and_the_only_nameserver() {
 }
 
 #[test]
+fn a_tablet_must_not_stop_together_with_the_only_nameserver() {
+    let cluster = Cluster::start(3);
+    cluster.command("create t 0 1 3");
+    let [nameserver, tablet] = [cluster.nameserver_endpoint(), cluster.tablet_endpoint(0)];
+    cluster.stela(&["ops", "ok-to-stop", &tablet, "--wait"]);
+
+    let refused =
+        cluster.try_stela(&["ops", "ok-to-stop", &nameserver, &tablet, "--allow-single-replica"]);
+    assert!(refused.status == 1 && refused.out.contains("nothing fails over"), "{refused:?}");
+}
+
+#[test]
 fn the_doctor_names_a_table_that_is_weaker_than_the_default() {
     let cluster = Cluster::start(3);
     cluster.command("create t 0 1 3");

@@ -34,6 +34,7 @@ impl NameserverService {
         let voters = assess_voters(&members, &is_stopping).await;
         let is_tolerated = request.allow_single_replica && voters.len() == 1;
         let quorum_loss = plan::quorum_loss(&voters);
+        let loss = if quorum_loss.is_some() { Loss::StopWithQuorum } else { Loss::Stop };
 
         let mut reply = pb::CheckStopReply { status: wire::ok(), ..Default::default() };
         if is_tolerated { &mut reply.warnings } else { &mut reply.obstacles }.extend(quorum_loss);
@@ -42,7 +43,7 @@ impl NameserverService {
             let observed = volatile.observed();
             let stopping = state.tablets.iter().filter(|(_, tablet)| is_stopping(&tablet.endpoint));
             let tablets: BTreeSet<_> = stopping.map(|(id, _)| *id).collect();
-            let impact = plan::impact(state, observed, Loss::Stop, &tablets, |_| true);
+            let impact = plan::impact(state, observed, loss, &tablets, |_| true);
 
             let is_obstacle = |harm: Harm| {
                 harm.is_unsafe() && !(request.allow_single_replica && harm == Harm::Unreplicated)

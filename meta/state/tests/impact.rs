@@ -2,7 +2,7 @@
 
 use stela_meta_state::command::Command;
 use stela_meta_state::job::JobKind;
-use stela_meta_state::observed::{Observed, Phase, Report};
+use stela_meta_state::observed::{Observed, Phase, Report, Resources};
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::{Order, TableRef};
 use stela_meta_state::plan::{
@@ -47,6 +47,20 @@ fn a_stop_is_judged_by_what_remains() {
     assert_eq!(harm(&world, &[b]), None);
 
     assert_eq!(harm(&cluster(1).0, &[a]), Some(Harm::Unreplicated));
+}
+
+#[test]
+fn a_leader_must_not_stop_if_every_successor_has_a_full_disk() {
+    let (world, _, [a, b, c, ..]) = cluster(3);
+    let full = Resources { disk_free: 1, disk_reserve: 2, ..Resources::default() };
+    let mut observed = serving(&world);
+
+    observed.resources.insert(b, full);
+    assert_eq!(harm_of_stop(&world, &observed, &[a]), None);
+
+    observed.resources.insert(c, full);
+    assert_eq!(harm_of_stop(&world, &observed, &[a]), Some(Harm::FullDisks));
+    assert_eq!(harm_of_stop(&world, &observed, &[b]), None);
 }
 
 #[test]

@@ -22,6 +22,8 @@ const MAX_NAMED_PARTITIONS: usize = 3;
 pub enum Loss {
     /// Their tablets stop.
     Stop,
+    /// Their tablets stop, and so does the nameservers' quorum.
+    StopWithQuorum,
     /// Their tablets stop after a `pre-upgrade`, which moves the leaders and copies single replicas.
     Upgrade,
     /// They are held, and other replicas take over as leaders.
@@ -43,6 +45,10 @@ pub enum Harm {
     LosesMajority,
     /// The leader would stop and not be replaced, because `auto_failover` is off.
     NoFailover,
+    /// The other replicas would wait for the stopped one, because no nameserver could remove it from the in-sync set.
+    NoQuorum,
+    /// The leader would stop, and each possible successor rejects puts for lack of disk space.
+    FullDisks,
     /// The partition has only this replica, so it cannot serve while its tablet is stopped.
     Unreplicated,
     /// The partition would serve, and acknowledge writes that only one disk holds.
@@ -66,6 +72,10 @@ impl Harm {
                 "would no longer have acknowledged writes on a majority of the replicas"
             }
             Self::NoFailover => "would have no leader, because auto_failover is off",
+            Self::NoQuorum => {
+                "would stop serving, because nothing fails over without the nameservers"
+            }
+            Self::FullDisks => "would reject writes, because the remaining disks are full",
             Self::Unreplicated => "would stop serving, for lack of a second replica",
             Self::SingleDisk => "would acknowledge writes from a single disk",
         }
@@ -77,6 +87,8 @@ impl Harm {
                 "bring the other replicas back in sync (stela doctor says how), or add replicas with stela table set"
             }
             Self::NoFailover => "move the leaders first with stela ops pre-upgrade",
+            Self::NoQuorum => "stop the tablets before the nameservers",
+            Self::FullDisks => "free disk space on the other tablets",
             Self::Unreplicated => {
                 "add replicas with stela table set, or a temporary one with stela ops pre-upgrade"
             }
@@ -181,7 +193,8 @@ impl Pass<'_> {
             return None;
         }
         if partition.replicas.len() == 1 {
-            return matches!(loss, Loss::Stop | Loss::Hold).then_some(Harm::Unreplicated);
+            return matches!(loss, Loss::Stop | Loss::StopWithQuorum | Loss::Hold)
+                .then_some(Harm::Unreplicated);
         }
 
         let others = partition.replicas.iter().filter(|replica| !tablets.contains(&replica.tablet));
@@ -192,7 +205,7 @@ impl Pass<'_> {
         let staying = others.clone().filter(|replica| !replica.is_new).count();
         let before = staying + partition.replicas.len() - others.count();
         let after = match loss {
-            Loss::Stop | Loss::Upgrade | Loss::Hold => before,
+            Loss::Stop | Loss::StopWithQuorum | Loss::Upgrade | Loss::Hold => before,
             Loss::Removal => staying,
             Loss::Move(target) => {
                 let copy = partition.replica(target);
@@ -213,9 +226,22 @@ impl Pass<'_> {
             Some(Harm::LosesMajority)
         } else if loses_leader && !self.state.auto_failover() {
             Some(Harm::NoFailover)
+        } else if loss == Loss::StopWithQuorum {
+            Some(Harm::NoQuorum)
+        } else if loses_leader
+            && !self.is_full(partition.leader)
+            && remaining.iter().all(|id| self.is_full(*id))
+        {
+            Some(Harm::FullDisks)
         } else {
             (remaining.len() == 1).then_some(Harm::SingleDisk)
         }
+    }
+
+    /// Returns whether a tablet would reject puts as a leader, because its free disk space is below its reserve.
+    fn is_full(&self, tablet: TabletId) -> bool {
+        let resources = self.observed.resources.get(&tablet);
+        resources.is_some_and(|resources| resources.disk_free < resources.disk_reserve)
     }
 
     /// Returns why deleting the replica on `tablet` would be unsafe, if it would.
@@ -244,7 +270,9 @@ impl Pass<'_> {
         let is_corrupt =
             self.report(key, tablet).is_some_and(|report| report.quarantined && !report.loading);
         let takes_part = match loss {
-            Loss::Stop | Loss::Upgrade => partition.replica(tablet).is_some_and(|own| !own.held),
+            Loss::Stop | Loss::StopWithQuorum | Loss::Upgrade => {
+                partition.replica(tablet).is_some_and(|own| !own.held)
+            }
             Loss::Hold | Loss::Removal | Loss::Move(_) => {
                 self.state.is_electable(partition, tablet)
             }
