@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use stela_client::Client;
-use stela_proto::nameserver::ReplicaChange;
+use stela_proto::nameserver::{PartitionRow, ReplicaChange, TableRow};
 use stela_types::options::REPLICA_COUNT_LEVEL;
 use stela_types::plural::pluralize;
 use stela_types::schema::{ColumnType, Index, Table as Definition, Ttl, TtlKind};
@@ -47,7 +47,7 @@ pub(super) async fn set(args: &SetArgs) -> Result<ExitCode> {
         await_replicas(&client, target, cluster).await?;
     }
 
-    let (definition, change) = fetch(&client, target).await?;
+    let (definition, row) = fetch(&client, target).await?;
     if let Some(requested) = changes.options.replicas.filter(|_| args.wait) {
         let count = definition.replica_num;
         ensure!(
@@ -55,12 +55,22 @@ pub(super) async fn set(args: &SetArgs) -> Result<ExitCode> {
             "another command has set replicas={count} for {} meanwhile",
             target.table
         );
+
+        let is_short = |partition: &&PartitionRow| partition.replicas.len() < requested as usize;
+        if let Some(partition) = row.partitions.iter().find(is_short) {
+            bail!(
+                "another command has left pid {} of {} with {}: repeat this command to add the others",
+                partition.pid,
+                target.table,
+                pluralize(partition.replicas.len(), "replica", "replicas")
+            );
+        }
     }
 
     // Released scripts expect only the options, where they have changed only those.
     let is_newer_change = changes.changes_ttl() || changes.options.level() >= REPLICA_COUNT_LEVEL;
     let output = if is_newer_change {
-        definition_table(&definition, change.as_ref())
+        definition_table(&definition, row.replica_change.as_ref())
     } else {
         options::options_table(&definition.options)
     };
@@ -70,13 +80,13 @@ pub(super) async fn set(args: &SetArgs) -> Result<ExitCode> {
 /// Prints the whole definition of a table.
 pub(super) async fn show(target: &ExplicitTarget, cluster: &Cluster) -> Result<ExitCode> {
     let client = cluster.connect().await?;
-    let (definition, change) = fetch(&client, target).await?;
-    cluster.print_answer(&Answer::table(definition_table(&definition, change.as_ref())))
+    let (definition, row) = fetch(&client, target).await?;
+    cluster.print_answer(&Answer::table(definition_table(&definition, row.replica_change.as_ref())))
 }
 
 async fn await_replicas(client: &Client, target: &ExplicitTarget, cluster: &Cluster) -> Result<()> {
     let mut patience = Patience::new(cluster.request_timeout());
-    while let (_, Some(change)) = fetch(client, target).await? {
+    while let Some(change) = fetch(client, target).await?.1.replica_change {
         let progress = describe_change(&change);
         if !patience.wait(format!("replicas: {progress}"), !change.blocked).await {
             bail!("the replica count of {} is set, but not reached yet: {progress}", target.table);
@@ -85,10 +95,8 @@ async fn await_replicas(client: &Client, target: &ExplicitTarget, cluster: &Clus
     Ok(())
 }
 
-async fn fetch(
-    client: &Client,
-    target: &ExplicitTarget,
-) -> Result<(Definition, Option<ReplicaChange>)> {
+/// Returns the definition of a table, with the lowest number for which `min_insync=majority` now stands, and its state.
+async fn fetch(client: &Client, target: &ExplicitTarget) -> Result<(Definition, TableRow)> {
     let (db, name) = target.resolve(client).await?;
     let missing =
         |cause: &str| anyhow!("{}: {cause}; ns_client's showtable lists the tables", target.table);
@@ -99,8 +107,13 @@ async fn fetch(
     let rows = reply.map_err(|refusal| missing(&refusal.text))?.tables;
     let row = rows.into_iter().next().ok_or_else(|| missing("it has just been dropped"))?;
 
-    let definition = Definition::try_from(&row.table.context("the reply has no definition")?)?;
-    Ok((definition, row.replica_change))
+    let table = row.table.as_ref().context("the reply has no definition")?;
+    let mut definition = Definition::try_from(table)?;
+    if definition.options.min_insync_majority {
+        let minimums = row.partitions.iter().map(|partition| partition.min_insync);
+        definition.options.min_insync = minimums.min().unwrap_or(definition.options.min_insync);
+    }
+    Ok((definition, row))
 }
 
 fn describe_change(change: &ReplicaChange) -> String {

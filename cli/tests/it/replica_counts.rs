@@ -115,6 +115,22 @@ fn planned_commands_refuse_to_stop_writes_until_they_are_forced() {
 }
 
 #[test]
+fn a_majority_that_falls_to_one_is_shown() {
+    let cluster = Cluster::start(3);
+    cluster.confset("leaders_together", true);
+    cluster.command("create t 0 1 3 min_insync=majority");
+    let follower = cluster.tablet_endpoint(1);
+    cluster.stela(&["ops", "ok-to-stop", &follower, "--wait"]);
+
+    let deleted = cluster.command(&format!("delreplica t 0 {follower}"));
+    assert!(deleted.err.contains("falls to 1 in 1 partition"), "{deleted:?}");
+    wait_until("table show has the lower minimum", || {
+        let shown = rows(&cluster.stela(&["table", "show", "t"]));
+        shown.iter().any(|row| row["option"] == "min_insync" && row["value"] == 1)
+    });
+}
+
+#[test]
 fn ok_to_stop_rejects_an_unknown_server_and_the_only_nameserver() {
     let cluster = Cluster::start(1);
     let nameserver = cluster.nameserver_endpoint();
