@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use stela_client::Admin;
+use stela_client::secure::Security;
 use stela_proto::nameserver::change_members_request::Change;
 use stela_proto::nameserver::{ChangeMembersRequest, ShowPlacementReply, TabletPlacement};
 use stela_types::locality::is_on_server;
@@ -112,17 +113,32 @@ async fn await_new_servers(admin: &Admin, args: &Args) -> Result<(Machine, Machi
             |row: &&TabletPlacement| row.leaving && new.tablets.contains(&row.endpoint);
         if let Some(TabletPlacement { endpoint, .. }) = placement.tablets.iter().find(is_drained) {
             bail!(
-                "{endpoint} has been drained: stop it, run stela cluster forget {endpoint}, and \
-                 start it again with an empty directory"
+                "{endpoint} is drained: end that with stela ops scaleout, and repeat this command"
             );
         }
 
-        let Some(role) = old.missing_on(&new) else { return Ok((old, new)) };
+        let missing = match old.missing_on(&new) {
+            None if !has_ready_successors(&old, &new).await => Some("nameserver"),
+            missing => missing,
+        };
+        let Some(role) = missing else { return Ok((old, new)) };
         let reason = format!("no new {role} has joined at {}", args.new);
         if !patience.wait(format!("waits: {reason}"), false).await {
             bail!("{reason}: start it with an empty directory, and repeat this command");
         }
     }
+}
+
+/// Returns whether each nameserver that keeps its address is ready. The leader still lists one that has just stopped as
+/// responsive, and no later step would notice that.
+async fn has_ready_successors(old: &Machine, new: &Machine) -> bool {
+    let security = Security::process_default();
+    for endpoint in new.nameservers.iter().filter(|endpoint| old.nameservers.contains(endpoint)) {
+        if security.get(endpoint, "/readyz").await.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 async fn list_servers(admin: &Admin) -> Result<ShowPlacementReply> {
