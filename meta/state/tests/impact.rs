@@ -224,7 +224,9 @@ fn one_of_two_lost_tablets_is_replaced_by_the_only_spare_one() {
     lose(&mut world, key, b);
     lose(&mut world, key, c);
     world.offline(e);
-    assert_eq!(rebuild_obstacles(&world.state, &serving(&world)).len(), 2);
+    let obstacles = rebuild_obstacles(&world.state, &serving(&world));
+    assert_eq!(obstacles.len(), 2);
+    assert!(obstacles[&c][0].contains("the spare tablets can take either"), "{obstacles:?}");
 
     world.done(Command::Order(job(JobKind::ScaleIn, "c:1")));
     settle(&mut world, key);

@@ -163,7 +163,7 @@ fn describe_rebuild(facts: &Facts, endpoint: &str) -> String {
     let is_manual = servers.any(|metrics| metrics.get("stela_auto_failover") == Some(0.0));
     match obstacle {
         Some(obstacle) => format!(
-            "replace it with stela cluster replace-machine, because its replicas cannot be rebuilt now ({obstacle})"
+            "replace it with stela cluster replace-machine, because not all lost replicas can be rebuilt now ({obstacle})"
         ),
         None if is_manual => format!(
             "rebuild its replicas on others with stela ops scalein --endpoints {endpoint}, because auto_failover is off"

@@ -26,6 +26,8 @@ pub(crate) enum DrainObstacle {
     NoSuccessor,
     /// Every eligible tablet already has a replica of the partition.
     TooFewTablets,
+    /// The partition has more offline replicas than there are eligible tablets without one.
+    TooFewSpares,
     /// Every target would leave the partition fewer zones than `min_insync_zones`.
     TooFewZones,
     /// No target has enough memory and disk space.
@@ -152,12 +154,17 @@ impl Layout<'_> {
 
         let is_free =
             |to: &TabletIndex| self.tablets[*to].is_eligible() && !partition.has_replica_on(*to);
+        let spares = (0..self.tablets.len()).filter(is_free).take(needed).count();
         let fitting =
             shortlist.iter().filter(|to| self.is_acceptable(index, from, **to, Purpose::Removal));
         if !self.can_release(index, from, Purpose::Removal) {
             Some(self.drain_obstacle(index, from))
-        } else if (0..self.tablets.len()).filter(is_free).take(needed).count() < needed {
-            Some(DrainObstacle::TooFewTablets)
+        } else if spares < needed {
+            Some(if spares == 0 {
+                DrainObstacle::TooFewTablets
+            } else {
+                DrainObstacle::TooFewSpares
+            })
         } else {
             (fitting.take(needed).count() < needed).then_some(DrainObstacle::NoSpace)
         }

@@ -178,6 +178,10 @@ impl Pass<'_> {
                     "no other tablet can take {replicas}: add a tablet, because the others are offline, are drained \
                      or hold the same partitions"
                 ),
+                DrainObstacle::TooFewSpares => format!(
+                    "the spare tablets can take either {replicas} of this tablet or those of another offline one: add \
+                     a tablet"
+                ),
                 DrainObstacle::TooFewZones => format!(
                     "no other tablet can take {replicas}: add a tablet in the same zone, or lower min_insync_zones"
                 ),
