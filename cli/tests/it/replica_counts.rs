@@ -167,6 +167,19 @@ fn the_doctor_names_a_table_that_is_weaker_than_the_default() {
 }
 
 #[test]
+fn a_dropped_table_is_not_under_replicated() {
+    let mut cluster = Cluster::start(2);
+    cluster.confset("leaders_together", true);
+    cluster.command("create t 0 1 2");
+    cluster.tablets[1].kill();
+    let count = || cluster.tablet_metric(0, "stela_tablet_under_replicated");
+    wait_until("the partition is under-replicated", || count() == 1.0);
+
+    cluster.stela(&["table", "drop", "t", "--yes"]);
+    wait_until("the partition no longer counts", || count() == 0.0);
+}
+
+#[test]
 fn a_dropped_table_has_no_leaders() {
     let cluster = Cluster::start(1);
     let leaders = || cluster.tablet_metric(0, r#"stela_tablet_replicas{state="leading"}"#);

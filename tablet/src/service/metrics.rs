@@ -91,7 +91,9 @@ impl ReplicaTotals {
 
     fn add_leader(&mut self, replica: &LocalReplica, now: Millis) {
         let in_sync = replica.core.view().map_or(0, |view| view.in_sync.len());
-        self.under_replicated += u64::from(in_sync < replica.store.table().replica_num as usize);
+        let table = replica.store.table();
+        self.under_replicated +=
+            u64::from(table.hidden.is_none() && in_sync < table.replica_num as usize);
         self.lag = self.lag.max(replica.last().0.saturating_sub(replica.core.commit().0));
 
         self.waiting += replica.waiting.len() as u64;
