@@ -17,7 +17,7 @@ use stela_types::ids::{Epoch, PartitionKey};
 
 /// The time that the first leader gets. A replica that it reaches rejoins in about a second.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The limit up to which the timeout doubles. A turn must end before the leader stops deferring its commit limit (R48).
+/// The limit up to which the timeout doubles.
 const MAX_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Tracks the partitions that have had an isolated leader since they last met their minimums.

@@ -111,6 +111,16 @@ pub trait Mutations {
         false
     }
 
+    /// B31: a majority keeps its eligible replicas until the next write (violates R47).
+    fn revoke_only_for_writes() -> bool {
+        false
+    }
+
+    /// B32: a new leader that stays alone commits its last entries after a timeout (violates R48).
+    fn commit_tail_alone() -> bool {
+        false
+    }
+
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     fn keep_joined() -> bool {
         false

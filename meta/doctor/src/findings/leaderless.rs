@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stela_proto::nameserver::PartitionRow;
 
-use super::{Facts, Finding};
+use super::{Facts, Finding, MAX_LISTED_NAMES};
 
 /// The reason why a partition is not served. The variants are in the order in which their remedies should be tried.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,6 +15,8 @@ pub(super) enum Obstacle {
     /// `auto_failover` is off, or an operator holds a replica back.
     ManualControl,
     PendingFailover,
+    /// The leader is below the table's minimums, and has entries that may not be committed (R48).
+    UnconfirmedEntries,
     StoppedTablets,
     NoCompleteReplica,
 }
@@ -28,6 +30,8 @@ impl Obstacle {
             Self::StaleMetadata
         } else if reason.contains("auto_failover") || reason.contains("updatetablealive") {
             Self::ManualControl
+        } else if reason.contains("min_insync") {
+            Self::UnconfirmedEntries
         } else if tablets().any(|tablet| facts.running_offline.contains_key(tablet)) {
             Self::CutOffTablets
         } else if reason.contains("is loading") || reason.contains("the lease of") {
@@ -51,6 +55,9 @@ impl Obstacle {
             Self::PendingFailover => {
                 "wait for the failover or for the replicas to load; if this persists, check the logs of their tablets"
             }
+            Self::UnconfirmedEntries => {
+                "to serve from a single replica, lower the minimums until the others are back"
+            }
             Self::StoppedTablets => "if the replicas are permanently lost: stela ops elect --help",
             Self::NoCompleteReplica => {
                 "where no replica is known to be complete: stela ops elect --help"
@@ -60,14 +67,25 @@ impl Obstacle {
 }
 
 impl Finding {
-    /// Sets the remedy for partitions that have these obstacles, and replicas on the `stopped` tablets.
+    /// Sets the remedy for partitions that have these obstacles, and replicas on the `stopped` tablets. `overrides`
+    /// are the commands that let lone leaders commit their entries.
     pub(super) fn suggest_recovery(
         &mut self,
         facts: &Facts,
         obstacles: &BTreeSet<Obstacle>,
         stopped: &BTreeSet<String>,
+        overrides: &BTreeSet<String>,
     ) {
-        let remedies: Vec<&str> = obstacles.iter().copied().map(Obstacle::remedy).collect();
+        // An override weakens a guarantee, so it is not among the commands that the doctor suggests running.
+        let overrides: Vec<&str> =
+            overrides.iter().take(MAX_LISTED_NAMES).map(String::as_str).collect();
+        let describe = |obstacle: &Obstacle| match obstacle {
+            Obstacle::UnconfirmedEntries => {
+                format!("{}: {}", obstacle.remedy(), overrides.join(", "))
+            }
+            _ => obstacle.remedy().to_owned(),
+        };
+        let remedies: Vec<String> = obstacles.iter().map(describe).collect();
         self.further_remedy = remedies.join("; ");
 
         let first_step = if stopped.is_empty() { "" } else { "start their tablets; " };

@@ -183,6 +183,8 @@ struct PartitionProblems {
     obstacles: BTreeSet<Obstacle>,
     /// The stopped tablets that host replicas of the leaderless partitions.
     stopped_tablets: BTreeSet<String>,
+    /// The commands that let leaders serve which are below their tables' minimums (R48).
+    overrides: BTreeSet<String>,
     /// The unreachable tablets that host replicas of the diverged partitions.
     unreachable_tablets: BTreeSet<String>,
     /// For each diverged partition, the `ops elect` arguments for its best candidate.
@@ -220,6 +222,16 @@ fn classify_partitions(facts: &Facts) -> PartitionProblems {
             let placed = if is_changing { 0 } else { partition.replicas.len() };
             let required_in_sync = placed.max(table.replica_num as usize);
             classify_partition(facts, &title, required_in_sync, partition, &mut problems);
+
+            if !partition.serving && Obstacle::of(facts, partition) == Obstacle::UnconfirmedEntries
+            {
+                let zones = if table.min_insync_zones > 1 { " min_insync_zones=1" } else { "" };
+                problems.overrides.insert(set_command(
+                    facts,
+                    &table,
+                    &format!("min_insync=1{zones}"),
+                ));
+            }
         }
     }
     problems
@@ -239,7 +251,12 @@ fn report_leaderless(facts: &Facts, problems: &PartitionProblems, findings: &mut
         "",
     );
     finding.suspecting(problems.leaderless_suspects.clone());
-    finding.suggest_recovery(facts, &problems.obstacles, &problems.stopped_tablets);
+    finding.suggest_recovery(
+        facts,
+        &problems.obstacles,
+        &problems.stopped_tablets,
+        &problems.overrides,
+    );
 }
 
 /// Reports the partitions with diverged replicas, and suggests the elections that resolve them.

@@ -45,6 +45,10 @@ impl Pass<'_> {
             return self.fencing_obstacle(partition);
         }
 
+        if has_leader && let Some(obstacle) = self.tail_obstacle(key, partition) {
+            return Some(obstacle);
+        }
+
         // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
         // (R20b).
         if has_leader && !self.is_stalled(key, partition) {
@@ -62,6 +66,30 @@ impl Pass<'_> {
         let former: Vec<String> = former.map(|tablet| self.endpoint(tablet)).collect();
         (!former.is_empty())
             .then(|| format!("waits for the lease of {} to expire", former.join(", ")))
+    }
+
+    /// Explains why a new leader that lacks the table's minimums does not even serve reads (R48).
+    fn tail_obstacle(&self, key: PartitionKey, partition: &Partition) -> Option<String> {
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        if partition.eligibility.replicas.is_empty() || self.state.meets_minimums(key, members) {
+            return None;
+        }
+
+        let report = self.report(key, partition.leader)?;
+        let has_tail = report.offset > report.commit;
+        if report.epoch != partition.epoch || !report.waits_for_others || !has_tail {
+            return None;
+        }
+
+        let replicas = partition.replicas.iter().map(|replica| replica.tablet);
+        let others = replicas.filter(|tablet| partition.member(*tablet).is_none());
+        let others: Vec<String> = others.map(|tablet| self.endpoint(tablet)).collect();
+        Some(format!(
+            "waits for {}, because {} cannot know whether its last entries were acknowledged, and min_insync forbids \
+             it to commit them alone",
+            others.join(" or "),
+            self.endpoint(partition.leader)
+        ))
     }
 
     /// Explains why a partition gets no leader. If several reasons apply, it names the first to resolve.

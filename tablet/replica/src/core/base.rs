@@ -54,8 +54,6 @@ pub(super) struct CommonState {
     pub(super) diverged_in: Option<Epoch>,
     /// Whether the replica has caught up with a leader's commit offset, or has been the leader, since it started.
     pub(super) caught_up: bool,
-    /// Whether the last entry is known to have come from another replica.
-    pub(super) has_received_tail: bool,
     nonce: u64,
 }
 
@@ -76,7 +74,6 @@ impl CommonState {
             corrupt: stored.corrupt,
             diverged_in: stored.diverged_in,
             caught_up: false,
-            has_received_tail: false,
             // A rebuilt core gets new connections, but its nonces must still differ from those of the previous core.
             nonce: now.0,
             log: Journal::new(stored),

@@ -8,8 +8,8 @@
 //! the view's commit limit (R47, R48). Only a view lifts that restriction, so the outcome of a pending proposal does
 //! not matter. A replica that a pending proposal would make eligible is still in the commit set.
 //!
-//! The leader revokes eligibility only for an entry that it is about to acknowledge, and for a replica that has lost
-//! entries.
+//! The leader revokes eligibility once the in-sync set is a majority that meets the table's minimums, so that writes do
+//! not depend on the meta group. A smaller set keeps its eligible replicas until it is about to acknowledge an entry.
 
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
@@ -22,8 +22,6 @@ use super::leader::Leader;
 use super::minimums::Minimums;
 use crate::mutations::Mutations;
 
-/// How long a new leader waits for enough replicas to confirm its last entries: 15 s at default settings.
-const TAIL_TIMEOUT_UNITS: u32 = 15;
 /// The highest offset that a leader may commit while no replica is eligible.
 const UNLIMITED_COMMIT: Offset = Offset(u64::MAX);
 
@@ -82,8 +80,7 @@ impl Leader {
             return EligibilityChange::default();
         }
 
-        // The next entry can only be acknowledged once no replica that may lack it is eligible (R47).
-        if self.can_acknowledge_more::<V>(in_sync, view, base) {
+        if self.can_do_without_eligible::<V>(in_sync, view, base) {
             return EligibilityChange { revoked: eligible, commit_limit: None };
         }
 
@@ -94,13 +91,15 @@ impl Leader {
         let revoked = eligible.into_iter().filter(has_lost_entries).collect();
         let commit_limit = self
             .missing_commit_limit(view, base)
-            .filter(|limit| *limit <= base.commit || !self.defers_tail(view, base, now))
+            .filter(|limit| *limit <= base.commit || self.may_commit_tail::<V>(view, base, now))
             .map(|offset| base.log.entry_at(offset));
         EligibilityChange { revoked, commit_limit }
     }
 
-    /// Returns whether `in_sync` meets the table's minimums, and all of its members have an uncommitted entry.
-    fn can_acknowledge_more<V: Mutations>(
+    /// Returns whether the set `in_sync` must serve without the eligible replicas (R47). A majority does so right away,
+    /// because the meta group may be unavailable when the next write arrives. A smaller set is more likely to need them
+    /// as leaders, and waits until all of its members have an uncommitted entry.
+    fn can_do_without_eligible<V: Mutations>(
         &self,
         in_sync: &[Member],
         view: &View,
@@ -108,10 +107,12 @@ impl Leader {
     ) -> bool {
         let own_offset = base.log.durable_offset::<V>(base.me.options.sync);
         let others = in_sync.iter().filter(|member| member.tablet != base.me.tablet);
+        let Some(replicated) = self.replicated_offset(own_offset, others) else { return false };
 
-        self.serving
-            && self.replicated_offset(own_offset, others).is_some_and(|offset| offset > base.commit)
-            && self.minimums_of(in_sync, view, base).are_met()
+        let is_majority = self.is_sufficient(in_sync, view, base) && !V::revoke_only_for_writes();
+        let has_next_entry =
+            replicated > base.commit && self.minimums_of(in_sync, view, base).are_met();
+        self.serving && (is_majority || has_next_entry)
     }
 
     /// Returns the commit limit that the leader must record, if any (R48). It proposes one only while eligible replicas
@@ -131,20 +132,14 @@ impl Leader {
         (is_useful || view.eligibility.commit_limit.is_some()).then_some(required_limit)
     }
 
-    /// Returns whether a new leader waits before it commits entries that too few replicas may have (R48). It could not
-    /// accept writes anyway, and committing them would keep the other replicas from replacing it.
-    fn defers_tail(&self, view: &View, base: &CommonState, now: Millis) -> bool {
+    /// Returns whether a new leader may commit the entries that it has inherited (R48). They must first be on as many
+    /// replicas as an acknowledged write, because every later leader needs them.
+    fn may_commit_tail<V: Mutations>(&self, view: &View, base: &CommonState, now: Millis) -> bool {
         let options = &base.me.options;
-        let timeout = base.me.timing.backoff_unit() * TAIL_TIMEOUT_UNITS;
-        if options.ack == Ack::Leader || now.since(self.elected_at) >= timeout {
-            return false;
-        }
-
-        // If a successor needs all other replicas, it also needs the one from which the entries came.
-        let min_insync = options.min_insync_of(view.counted_replicas());
-        let minimum = min_insync.max(options.min_insync_zones as usize);
-        if base.has_received_tail && minimum + 1 >= view.replicas.len() {
-            return false;
+        let has_given_up =
+            V::commit_tail_alone() && now.since(self.elected_at) >= 15 * base.me.timing.replica_lag;
+        if options.ack == Ack::Leader || has_given_up {
+            return true;
         }
 
         let confirmed = self
@@ -152,6 +147,6 @@ impl Leader {
             .iter()
             .filter(|follower| follower.acked().is_some_and(|acked| acked >= self.barrier_offset));
         let holders = confirmed.map(|follower| follower.tablet).chain([base.me.tablet]);
-        !Minimums::of_tablets(holders, view, options).are_met()
+        Minimums::of_tablets(holders, view, options).are_met()
     }
 }

@@ -401,7 +401,6 @@ impl Follower {
 
         if from < entries.len() {
             let write = base.log.append_all(entries[from..].iter().map(|(_, epoch)| *epoch));
-            base.has_received_tail = true;
             out.push(Output::Append { write, from, to: entries.len() });
         }
 

@@ -355,7 +355,12 @@ impl Leader {
 
     /// Returns whether `members` form a majority and meet the table's minimums, so that writes need not wait for a slow
     /// replica.
-    fn is_sufficient(&self, members: &[Member], view: &View, base: &CommonState) -> bool {
+    pub(super) fn is_sufficient(
+        &self,
+        members: &[Member],
+        view: &View,
+        base: &CommonState,
+    ) -> bool {
         2 * members.len() > view.replicas.len() && self.minimums_of(members, view, base).are_met()
     }
 

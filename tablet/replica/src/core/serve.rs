@@ -244,7 +244,6 @@ impl Leader {
 
         let epoch = base.log.epoch();
         let write = base.log.append(epoch);
-        base.has_received_tail = false;
         Ok(Accepted { offset: base.log.last(), epoch, commit: base.commit, write })
     }
 

@@ -5,10 +5,10 @@
 //! The others could serve a partition if they meet its minimums, and one of them is *complete*. The oracle decides that
 //! without the metadata's list of eligible replicas:
 //! * With `min_insync=2`, any two of three intact replicas include a complete one, as they would in Raft.
-//! * A former member stays complete until it loses data, or its leader announces a write without it.
+//! * A former member stays complete until it loses data, or its leader announces that it goes on without that replica,
+//!   by a revocation or by a commit limit that the replica lacks.
 //!
-//! Both cases have one exception. A leader that cannot know which of its entries were acknowledged serves all of them
-//! (R48), so a complete replica must also have those.
+//! If the nameservers fail after the tablet, every partition with a majority in sync must acknowledge a write.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,11 +41,14 @@ pub enum LastingFault {
     CutFromPeers,
     /// The tablet reaches no other server.
     Isolated,
+    /// The tablet stays down, and the nameservers become unreachable once they have reacted to that.
+    DownBeforeNameservers,
 }
 
 impl LastingFault {
     /// All lasting faults.
-    pub const ALL: &[Self] = &[Self::Down, Self::CutFromPeers, Self::Isolated];
+    pub const ALL: &[Self] =
+        &[Self::Down, Self::CutFromPeers, Self::Isolated, Self::DownBeforeNameservers];
 }
 
 impl fmt::Display for LastingFault {
@@ -54,6 +57,7 @@ impl fmt::Display for LastingFault {
             Self::Down => "down",
             Self::CutFromPeers => "cut off from its peers",
             Self::Isolated => "isolated",
+            Self::DownBeforeNameservers => "down before the nameservers",
         })
     }
 }
@@ -103,6 +107,10 @@ impl World {
         let profile = self.context.profile;
         let fault = *self.context.random.pick(profile.lasting_faults)?;
         let victim = self.pick_lasting_victim();
+        if fault == LastingFault::DownBeforeNameservers {
+            return self.check_writes_without_nameservers(victim);
+        }
+
         let procedure = self
             .context
             .random
@@ -132,6 +140,54 @@ impl World {
             "{key} is not writable with {victim} {fault}, despite {recovery}: {}",
             self.describe_obstacle(key, victim)
         ))
+    }
+
+    /// Returns the reason if a partition with a majority in sync needs the nameservers for its first write.
+    fn check_writes_without_nameservers(&mut self, victim: usize) -> Option<String> {
+        self.heal();
+        self.start_lasting_fault(LastingFault::Down, victim);
+        self.run_until(self.context.now + SETTLE_MS * MS);
+        let earlier = self.nameserver.state.partitions.clone();
+        self.run_until(self.context.now + ROUND_MS * MS);
+
+        // A partition whose in-sync set is still changing rightly needs the nameservers.
+        let is_settled = |key: &PartitionKey| {
+            let version = |partition: &Partition| partition.version;
+            earlier.get(key).map(version) == self.nameserver.state.partitions.get(key).map(version)
+        };
+        let keys = self.context.live_partitions.iter().copied();
+        let covered: Vec<PartitionKey> =
+            keys.filter(|key| is_settled(key) && self.has_majority_in_sync(*key, victim)).collect();
+        self.context.coverage.liveness_checks += covered.len() as u64;
+
+        trace!(self.context, "==== the nameservers stay unreachable");
+        let routes =
+            (0..self.machines.len()).flat_map(|node| [(node, NAMESERVER), (NAMESERVER, node)]);
+        self.context.lasting_blocks.extend(routes);
+
+        let unwritable = self.await_writes(&covered, victim, None);
+        let key = unwritable.filter(|_| self.context.oracle.violation().is_none())?;
+        let eligibility = &self.nameserver.state.partitions[&key].eligibility;
+        Some(format!(
+            "{key} is not writable without the nameservers, although a majority is in sync: {eligibility:?}"
+        ))
+    }
+
+    /// Returns whether the in-sync set has a leader and a follower, lacks `victim`, is a majority and meets the minimums.
+    fn has_majority_in_sync(&self, key: PartitionKey, victim: usize) -> bool {
+        let state = &self.nameserver.state;
+        let Some(partition) = state.partitions.get(&key) else { return false };
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        let count = partition.in_sync.len();
+
+        state.is_leader_running(partition)
+            && count > 1
+            && 2 * count > partition.replicas.len()
+            && partition
+                .in_sync
+                .iter()
+                .all(|member| !member.untrusted && node_of(member.tablet) != victim)
+            && state.meets_minimums(key, members)
     }
 
     /// Usually picks the leader of the smallest in-sync set, whose loss is the hardest to recover from.
@@ -211,23 +267,20 @@ impl World {
             .filter(|tablet| node_of(*tablet) != victim);
 
         state.meets_minimums(key, others.clone())
-            && (self.is_like_raft(key, partition)
+            && (self.is_like_raft(key)
                 || others.map(node_of).any(|node| self.is_complete(key, partition, node)))
     }
 
     /// Returns whether every committed entry is on two of the partition's three disks.
-    fn is_like_raft(&self, key: PartitionKey, partition: &Partition) -> bool {
+    fn is_like_raft(&self, key: PartitionKey) -> bool {
         let state = &self.nameserver.state;
         let is_unchanged =
             state.tables.get(&key.tid).is_some_and(|table| table.options.min_insync == 2)
                 && self.context.profile.min_insync == 2
                 && self.context.profile.faults.iter().all(|(fault, _)| *fault != Fault::Options)
                 && self.machines.len() == 3;
-        let acknowledged = self.context.oracle.last_acknowledged(key);
 
-        is_unchanged
-            && self.machines.iter().all(|machine| machine.losses == 0)
-            && partition.eligibility.commit_limit.is_none_or(|limit| limit.offset <= acknowledged)
+        is_unchanged && self.machines.iter().all(|machine| machine.losses == 0)
     }
 
     fn is_complete(&self, key: PartitionKey, partition: &Partition, node: usize) -> bool {

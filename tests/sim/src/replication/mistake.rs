@@ -20,14 +20,16 @@ pub(super) struct ActiveMutations;
 macro_rules! mistakes {
     (
         replication { $($b:ident: $switch:ident, $what:literal, $profile:expr;)* }
+        liveness { $($l:ident: $lswitch:ident, $lwhat:literal, $lprofile:expr;)* }
         metadata { $($r:ident: $rule:ident $(+ $with:ident)?, $rwhat:literal, $rprofile:expr;)* }
         splits { $($s:ident: $variant:ident, $swhat:literal;)* }
     ) => {
         #[derive(Clone, Copy, PartialEq, Eq)]
-        enum Id { $($b,)* $($r,)* $($s,)* }
+        enum Id { $($b,)* $($l,)* $($r,)* $($s,)* }
 
         impl replication::Mutations for ActiveMutations {
             $(fn $switch() -> bool { ACTIVE.get() == Some(Id::$b) })*
+            $(fn $lswitch() -> bool { ACTIVE.get() == Some(Id::$l) })*
             $($(fn $with() -> bool { ACTIVE.get() == Some(Id::$r) })?)*
         }
 
@@ -43,6 +45,15 @@ macro_rules! mistakes {
                 profile: $profile,
                 id: Id::$b,
                 is_in_metadata: false,
+                is_safe: false,
+            },)*
+            $(Mistake {
+                name: stringify!($l),
+                description: $lwhat,
+                profile: $lprofile,
+                id: Id::$l,
+                is_in_metadata: false,
+                is_safe: true,
             },)*
             $(Mistake {
                 name: stringify!($r),
@@ -50,6 +61,7 @@ macro_rules! mistakes {
                 profile: $rprofile,
                 id: Id::$r,
                 is_in_metadata: true,
+                is_safe: false,
             },)*
             $(Mistake {
                 name: stringify!($s),
@@ -57,6 +69,7 @@ macro_rules! mistakes {
                 profile: Profile { split_mistake: Some(SplitMistake::$variant), ..profile::SPLITS },
                 id: Id::$s,
                 is_in_metadata: false,
+                is_safe: false,
             },)*
         ];
     };
@@ -74,6 +87,8 @@ pub struct Mistake {
     id: Id,
     /// Whether the metadata group makes the mistake, which then breaks the invariants of its own state.
     pub(super) is_in_metadata: bool,
+    /// Whether the mistake only makes partitions unavailable, so that the liveness oracle must detect it.
+    pub(super) is_safe: bool,
 }
 
 impl Mistake {
@@ -106,6 +121,10 @@ mistakes! {
         B20: skip_fencing, "a leader from outside the in-sync set ignores its predecessor's lease", profile::IDLE;
         B21: read_without_lease, "a leader reads without a lease while another replica is eligible", profile::IDLE;
         B24: lead_without_split_point, "a replica of a child leads without the split point", profile::LOST_SEEDS;
+    }
+    liveness {
+        B31: revoke_only_for_writes, "a majority keeps its eligible replicas until the next write", profile::IDLE;
+        B32: commit_tail_alone, "a lone leader commits its last entries after a timeout", profile::LONE_LEADERS;
     }
     metadata {
         B2: elect_outside, "elects outside the in-sync set", profile::PROPOSALS;

@@ -379,11 +379,6 @@ impl Oracle {
         }
     }
 
-    /// Returns the offset of the last write that was acknowledged to a client.
-    pub fn last_acknowledged(&self, key: PartitionKey) -> Offset {
-        self.partitions.get(&key).map_or(Offset(0), |history| history.acknowledged)
-    }
-
     /// Returns whether `log` contains the entire agreed log.
     pub fn has_agreed_log(&self, key: PartitionKey, log: &Log) -> bool {
         self.partitions

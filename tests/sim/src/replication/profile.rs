@@ -393,6 +393,17 @@ pub const OUTAGES: Profile = Profile {
     ..MIXED
 };
 
+/// Power cuts of all tablets under `min_insync=2`, after which one of them may lead alone for a long time (R48).
+pub const LONE_LEADERS: Profile = Profile {
+    name: "lone leaders",
+    timeouts: Timeouts::FAST,
+    fault_interval_ms: 3000,
+    faults: &[(Fault::Blackout, 10), (Fault::PowerCut, 5)],
+    triggers: &[],
+    downtime_ms: 8000,
+    ..OUTAGES
+};
+
 /// Tables with default options that are rarely written, so that replicas stay eligible for a long time (R46, R50).
 pub const IDLE: Profile = Profile {
     name: "idle",
@@ -722,7 +733,7 @@ pub const LOST_SEEDS: Profile = Profile {
 pub const SPLIT_ONLY: [Profile; 2] = [SPLITS, LOST_SEEDS];
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 23] = [
+pub const ALL: [Profile; 24] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -746,6 +757,7 @@ pub const ALL: [Profile; 23] = [
     IDLE,
     MANUAL,
     RESIZES,
+    LONE_LEADERS,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with

@@ -61,11 +61,13 @@ pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool)
     })
 }
 
-/// Runs consecutive seeds until one detects the mistake as a safety violation, and returns that violation.
+/// Runs consecutive seeds until one detects the mistake, and returns that violation. An unsafe mistake must cause a
+/// safety violation.
 pub fn find_detecting_seed(mistake: &Mistake, from: u64, seeds: u64) -> Option<Violation> {
     (from..from.saturating_add(seeds)).find_map(|seed| {
         let result = run(seed, mistake.profile, Some(mistake), false);
-        let description = result.violation.filter(|_| result.is_safety_violation)?;
+        let description =
+            result.violation.filter(|_| result.is_safety_violation != mistake.is_safe)?;
         Some(Violation { seed, profile: mistake.profile.name, description })
     })
 }

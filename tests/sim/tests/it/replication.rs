@@ -146,4 +146,6 @@ noticed! {
     b28_ignore_definition: "B28", 3;
     b29_ignore_routed_count: "B29", 1;
     b30_reject_retries: "B30", 2;
+    b31_revoke_only_for_writes: "B31", 1;
+    b32_commit_tail_alone: "B32", 1;
 }

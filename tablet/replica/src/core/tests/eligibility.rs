@@ -58,20 +58,30 @@ fn new_limit(limit: EntryId) -> EligibilityChange {
 }
 
 #[test]
-fn a_member_stays_eligible_until_a_write_is_about_to_be_acknowledged() {
+fn a_majority_ends_eligibility_with_the_removal() {
     let mut harness = leader(Options::default());
-    assert_eq!(changes(&harness.disconnect(3)), [EligibilityChange::default()]);
-    // The limit lets the nameservers detect a stale disk, whatever they remember from heartbeats.
-    let outputs = harness.decide(view_with(6, &[1, 2], &[3], None));
-    assert_eq!(changes(&outputs), [new_limit(entry(1, 2))]);
-    assert_eq!(changes(&harness.decide(view_with(7, &[1, 2], &[3], Some(entry(1, 2))))), []);
+    assert_eq!(changes(&harness.disconnect(3)), [revocation(&[3])]);
+}
 
-    assert_eq!(changes(&harness.write()), [], "the other member lacks the write");
-    let outputs = harness.ack(2, 2, 1, 3);
+#[test]
+fn a_majority_ends_eligibility_that_an_election_has_left() {
+    let mut harness = leader(two_copies());
+    let outputs = harness.decide(view_with(6, &[1, 2], &[3], None));
     assert_eq!(changes(&outputs), [revocation(&[3])]);
+}
+
+#[test]
+fn a_minority_keeps_eligible_replicas_until_a_write_is_about_to_be_acknowledged() {
+    let mut harness = leader(Options::default());
+    // The limit lets the nameservers detect a stale disk, whatever they remember from heartbeats.
+    let outputs = harness.decide(view_with(6, &[1], &[3], None));
+    assert_eq!(changes(&outputs), [new_limit(entry(1, 2))]);
+    assert_eq!(changes(&harness.decide(view_with(7, &[1], &[3], Some(entry(1, 2))))), []);
+
+    assert_eq!(changes(&harness.write()), [revocation(&[3])]);
     assert_eq!(harness.replica.commit(), Offset(2));
 
-    assert_eq!(acknowledged(&harness.decide(view_with(8, &[1, 2], &[], None))), Some(3));
+    assert_eq!(acknowledged(&harness.decide(view_with(8, &[1], &[], None))), Some(3));
 }
 
 #[test]
@@ -135,9 +145,12 @@ fn a_lone_leader_commits_its_own_tail_once_another_replica_has_it() {
 }
 
 #[test]
-fn a_leader_that_stays_alone_commits_its_own_tail_in_order_to_serve_reads() {
-    let outputs = deferring_leader().elapse(5_100);
-    assert_eq!(changes(&outputs), [new_limit(entry(1, 3))]);
+fn a_leader_that_stays_alone_commits_its_own_tail_only_if_it_may_acknowledge_alone() {
+    let mut harness = deferring_leader();
+    assert_eq!(changes(&harness.elapse(600_000)), []);
+
+    harness.step(Input::Options(Options::default()));
+    assert_eq!(changes(&harness.elapse(25)), [new_limit(entry(1, 3))]);
 }
 
 #[test]
@@ -152,12 +165,11 @@ fn a_new_leader_serves_up_to_a_recorded_limit_and_commits_the_rest_with_enough_m
     harness.connect(2);
     harness.permit(2);
     harness.hello(2, 2, 1, &[1, 1]);
-    assert_eq!(changes(&harness.ack(2, 2, 1, 2)), [EligibilityChange::default()]);
-    harness.decide(view_with(6, &[1, 2], &[3], limit));
-    assert_eq!(harness.accept_write().map(drop), Err(Refusal::NotServing));
+    assert_eq!(changes(&harness.ack(2, 2, 1, 2)), [revocation(&[3])]);
+    harness.decide(view_with(6, &[1, 2], &[], None));
+    assert_eq!(harness.replica.commit(), Offset(2));
 
-    assert_eq!(changes(&harness.ack(2, 2, 1, 3)), [revocation(&[3])]);
-    harness.decide(view_with(7, &[1, 2], &[], None));
+    harness.ack(2, 2, 1, 3);
     assert_eq!(harness.replica.commit(), Offset(3));
     assert!(harness.accept_write().is_ok());
 }
@@ -201,7 +213,7 @@ fn a_leader_does_not_serve_before_its_predecessors_are_fenced() {
 #[test]
 fn an_eligible_replica_gets_a_snapshot_only_after_its_eligibility_is_revoked() {
     let mut harness = leader(Options::default());
-    harness.decide(view_with(6, &[1, 2], &[3], Some(entry(1, 2))));
+    harness.decide(view_with(6, &[1], &[3], Some(entry(1, 2))));
     let (history, last) = log(&[1, 1]);
     let hello = ToLeader::Hello { epoch: Epoch(2), nonce: 2, history, last, rebuild: true };
     let offers_snapshot = |outputs: &[Output]| {
@@ -214,14 +226,14 @@ fn an_eligible_replica_gets_a_snapshot_only_after_its_eligibility_is_revoked() {
     assert!(!offers_snapshot(&outputs));
     assert_eq!(changes(&outputs), [revocation(&[3])]);
 
-    harness.decide(view_with(7, &[1, 2], &[], None));
+    harness.decide(view_with(7, &[1], &[], None));
     assert!(offers_snapshot(&harness.receive_from_follower(3, hello)));
 }
 
 #[test]
 fn an_eligible_replica_that_has_lost_entries_is_revoked() {
     let mut harness = leader(Options::default());
-    harness.decide(view_with(6, &[1, 2], &[3], Some(entry(1, 2))));
+    harness.decide(view_with(6, &[1], &[3], Some(entry(1, 2))));
 
     assert_eq!(changes(&harness.hello(3, 2, 2, &[1, 1])), []);
     assert_eq!(changes(&harness.hello(3, 2, 3, &[1])), [revocation(&[3])]);
