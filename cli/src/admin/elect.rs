@@ -48,6 +48,7 @@ pub(crate) fn run(
             )));
         }
         parts.extend(describe_diverged(&candidates).map(AnswerPart::Line));
+        parts.extend(describe_unassigned(&candidates).map(AnswerPart::Line));
         parts.push(AnswerPart::Line(describe_losses(&candidates, chosen)));
 
         // Nameservers before version 0.4 have no standbys, and reject this request.
@@ -114,6 +115,18 @@ fn describe_diverged(candidates: &CandidatesReply) -> Option<String> {
             "Diverged replicas: {}. The leader, {}, lacks entries that they know to be committed. They are kept unchanged until another leader is elected.",
             diverged.join(", "),
             candidates.leader
+        )
+    })
+}
+
+/// Describes the copies that the metadata does not list, if there are any.
+fn describe_unassigned(candidates: &CandidatesReply) -> Option<String> {
+    let unassigned = candidates.rows.iter().filter(|row| row.unassigned);
+    let unassigned: Vec<&str> = unassigned.map(|row| row.endpoint.as_str()).collect();
+    (!unassigned.is_empty()).then(|| {
+        format!(
+            "Unassigned copies: {}. They remain from replicas that were moved or removed, and become replicas again if they are elected.",
+            unassigned.join(", ")
         )
     })
 }

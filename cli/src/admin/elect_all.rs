@@ -122,8 +122,8 @@ async fn elect(admin: &Admin, elections: &[ProposedElection]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the replica with the longest log. Returns `None` if any replica is unreachable, unreadable, or able to lead
-/// without data loss.
+/// Returns the replica or unassigned copy with the longest log. Returns `None` if any of them is unreachable,
+/// unreadable, or able to lead without data loss.
 pub(super) fn longest(candidates: &CandidatesReply) -> Option<&CandidateRow> {
     let is_complete = |replica: &CandidateRow| replica.in_sync && !replica.untrusted;
     let candidates = &candidates.rows;
@@ -132,7 +132,9 @@ pub(super) fn longest(candidates: &CandidatesReply) -> Option<&CandidateRow> {
     }) {
         return None;
     }
-    candidates.iter().max_by_key(|replica| (replica.last_epoch, replica.offset))
+    candidates
+        .iter()
+        .max_by_key(|replica| (replica.last_epoch, replica.offset, !replica.unassigned))
 }
 
 #[cfg(test)]

@@ -43,3 +43,4 @@ mod table_names;
 mod table_options;
 mod time_units;
 mod timeline;
+mod unassigned_copies;

@@ -27,6 +27,7 @@ mod start;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod unassigned;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -111,7 +112,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 67] = [
+const ROWS: [&str; 68] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -137,6 +138,7 @@ const ROWS: [&str; 67] = [
     "level-held",
     "log-failing",
     "long-move",
+    "longer-copy",
     "lost-found",
     "low-on-space",
     "memory-full",
@@ -229,6 +231,7 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
         tables::partitions(facts, &mut findings);
     }
     tables::degraded_writes(facts, &mut findings);
+    unassigned::check(facts, &mut findings);
     servers::servers(facts, &mut findings);
 
     // These checks consult or extend the findings above, so they must come later.

@@ -640,6 +640,7 @@ fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKe
     let is_serving_leader = replica.leading && replica.serving;
     let report = Report {
         incarnation,
+        created_index: replica.created_index,
         epoch: Epoch(replica.epoch),
         leading: replica.leading,
         serving: replica.serving,
@@ -671,6 +672,7 @@ fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKe
 pub fn inventory(incarnation: Incarnation, entry: &pb::Inventory) -> (PartitionKey, Report) {
     let report = Report {
         incarnation,
+        created_index: entry.created_index,
         last_epoch: Epoch(entry.last_epoch),
         offset: Offset(entry.last_offset),
         quarantined: entry.damaged || entry.loading,

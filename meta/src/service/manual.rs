@@ -14,6 +14,7 @@ use stela_meta_state::observed::Report;
 use stela_meta_state::order::Order;
 use stela_meta_state::order::TableRef;
 use stela_meta_state::state::{Doubt, Partition, State};
+use stela_meta_state::unassigned::UNASSIGNED_ELECTION_LEVEL;
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Incarnation, PartitionId, PartitionKey, TabletId, Version};
@@ -52,6 +53,23 @@ fn find_tablet(state: &State, endpoint: &str) -> Result<(TabletId, Incarnation),
         Refusal::new(Code::EndpointNotFound, format!("no tablet is known at {endpoint}"))
     })?;
     Ok((id, tablet.incarnation))
+}
+
+/// Describes an unassigned copy as a candidate of an unclean election.
+fn unassigned_row(state: &State, tablet: TabletId, copy: &Report) -> pb::CandidateRow {
+    pb::CandidateRow {
+        endpoint: state.endpoint(tablet),
+        healthy: state.is_healthy(tablet),
+        untrusted: true,
+        known: true,
+        quarantined: copy.quarantined,
+        last_epoch: copy.last_epoch.0,
+        offset: copy.offset.0,
+        commit: copy.commit.0,
+        doubt: "its replica has since been moved or removed".into(),
+        unassigned: true,
+        ..pb::CandidateRow::default()
+    }
 }
 
 impl NameserverService {
@@ -124,8 +142,12 @@ impl NameserverService {
                     commit: report.map_or(0, |report| report.commit.0),
                     doubt: partition.doubt(replica.tablet).map_or("", Doubt::text).into(),
                     set_aside: report.is_some_and(|report| report.set_aside),
+                    unassigned: false,
                 }
             });
+            let unassigned = volatile.observed().unassigned_copies(state, key);
+            let rows =
+                rows.chain(unassigned.map(|(tablet, copy)| unassigned_row(state, tablet, copy)));
 
             Ok(pb::CandidatesReply {
                 status: wire::ok(),
@@ -233,7 +255,10 @@ fn unclean_election_step(
 ) -> Result<ElectionStep, Refusal> {
     let (key, partition) = find_partition(state, &request.db, &request.name, request.pid)?;
     let (leader, incarnation) = find_tablet(state, &request.endpoint)?;
-    let report = volatile.report_of(state, key, leader).copied().unwrap_or_default();
+    let report = match partition.replica(leader) {
+        Some(_) => volatile.report_of(state, key, leader).copied().unwrap_or_default(),
+        None => electable_copy(volatile, state, key, leader)?,
+    };
 
     // Older tablets do not distinguish a corrupt replica from a diverged one.
     let reports_divergence =
@@ -283,6 +308,32 @@ fn unclean_election_step(
         surrendered,
         unclean: Some(volatile.logs(state, key)),
     }))
+}
+
+/// Returns the report of a tablet's unassigned copy, if it has one that can be elected.
+fn electable_copy(
+    volatile: &VolatileState,
+    state: &State,
+    key: PartitionKey,
+    tablet: TabletId,
+) -> Result<Report, Refusal> {
+    let mut copies = volatile.observed().unassigned_copies(state, key);
+    let (_, copy) = copies.find(|(id, _)| *id == tablet).ok_or(Code::PidNotFound)?;
+
+    let refused = |reason: String| {
+        let text =
+            format!("the copy on {} is no longer assigned, and {reason}", state.endpoint(tablet));
+        Err(Refusal::new(Code::InvalidParameter, text))
+    };
+    if state.partitions.get(&key).is_some_and(|partition| state.is_leader_running(partition)) {
+        return refused("the partition has a leader: stop the leader's tablet first".into());
+    }
+    if state.level < UNASSIGNED_ELECTION_LEVEL {
+        return refused(format!(
+            "its election needs format level {UNASSIGNED_ELECTION_LEVEL}: finish the upgrade first"
+        ));
+    }
+    Ok(*copy)
 }
 
 /// Returns whether a leader whose tablet is running has stopped serving in this epoch: it has surrendered, or its

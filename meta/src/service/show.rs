@@ -9,6 +9,7 @@ use stela_common::clock::Millis;
 use stela_meta_state::op::{Op, OpStatus};
 use stela_meta_state::plan;
 use stela_meta_state::state::{Doubt, Partition, Replica, State};
+use stela_meta_state::unassigned;
 use stela_proto::nameserver as pb;
 use stela_types::ids::{OpId, PartitionId, PartitionKey};
 use stela_types::schema::{Hidden, Table};
@@ -149,7 +150,25 @@ fn partition(
             && volatile.is_alive(state, partition.leader, now),
         waits: volatile.leaderless_reason(key).unwrap_or_default().into(),
         min_insync: u32::try_from(state.min_insync(key)).unwrap_or(u32::MAX),
+        longer_copies: longer_copies(volatile, state, key),
     }
+}
+
+fn longer_copies(
+    volatile: &VolatileState,
+    state: &State,
+    key: PartitionKey,
+) -> Vec<pb::ReplicaRow> {
+    let copies = unassigned::longer_copies(state, volatile.observed(), key).into_iter();
+    let rows = copies.map(|(tablet, copy)| pb::ReplicaRow {
+        endpoint: state.endpoint(tablet),
+        known: true,
+        offset: copy.offset.0,
+        commit: copy.commit.0,
+        last_epoch: copy.last_epoch.0,
+        ..pb::ReplicaRow::default()
+    });
+    rows.collect()
 }
 
 fn replica(

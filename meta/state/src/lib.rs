@@ -47,3 +47,4 @@ pub mod roster;
 mod split;
 pub mod state;
 pub mod timeline;
+pub mod unassigned;

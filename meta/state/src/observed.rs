@@ -20,6 +20,9 @@ pub struct Observed {
     pub tablets: BTreeMap<TabletId, TabletLiveness>,
     /// The reports of replicas.
     pub replicas: BTreeMap<(PartitionKey, TabletId), Report>,
+    /// The reports of intact or loading copies on tablets that have no replica of the partition, for example because a
+    /// disk was rolled back to before a move.
+    pub unassigned: BTreeMap<(PartitionKey, TabletId), Report>,
     /// The last entry of each partition that any replica has reported as committed, even if that replica has since
     /// gone.
     pub committed: BTreeMap<PartitionKey, (Epoch, Offset)>,
@@ -101,6 +104,20 @@ impl Observed {
         let reported =
             self.localities.get(&id).filter(|(incarnation, _)| *incarnation == tablet.incarnation);
         Some(reported.map_or(&tablet.locality, |(_, locality)| locality))
+    }
+
+    /// Returns the unassigned copies of a partition that registered incarnations have reported.
+    pub fn unassigned_copies<'a>(
+        &'a self,
+        state: &'a State,
+        key: PartitionKey,
+    ) -> impl Iterator<Item = (TabletId, &'a Report)> {
+        let reports = self.unassigned.range((key, TabletId(0))..=(key, TabletId(u32::MAX)));
+        reports.map(|((_, tablet), report)| (*tablet, report)).filter(move |(id, report)| {
+            let incarnation = state.tablets.get(id).map(|tablet| tablet.incarnation);
+            let replica = state.partitions.get(&key).and_then(|partition| partition.replica(*id));
+            incarnation == Some(report.incarnation) && replica.is_none()
+        })
     }
 
     /// Returns the received bytes of the snapshot that a replica is fetching, or `None` if it fetches none.
@@ -226,6 +243,8 @@ impl TabletLiveness {
 pub struct Report {
     /// The incarnation of the reporting tablet.
     pub incarnation: Incarnation,
+    /// The Raft index at which the replica's table was created, or 0 if the tablet does not report it.
+    pub created_index: u64,
     /// The epoch of the replica.
     pub epoch: Epoch,
     /// Whether the replica leads in that epoch.

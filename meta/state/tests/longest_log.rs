@@ -58,6 +58,21 @@ fn why(w: &World, o: &Observed) -> String {
     }
 }
 
+#[test]
+fn a_longer_unassigned_copy_leaves_the_election_to_an_operator() {
+    let (mut world, key, _, mut observed) = all_back([(1, 90), (1, 7), (1, 100)]);
+    let former = world.register("d:1");
+    let incarnation = world.incarnation(former);
+    let copy =
+        Report { incarnation, last_epoch: Epoch(1), offset: Offset(100), ..Report::default() };
+    observed.unassigned.insert((key, former), copy);
+    assert_eq!(elected(&plan(&world.state, &observed)).len(), 1);
+
+    observed.unassigned.insert((key, former), Report { offset: Offset(101), ..copy });
+    assert_eq!(elected(&plan(&world.state, &observed)), []);
+    assert!(why(&world, &observed).contains("d:1 has an unassigned copy"));
+}
+
 /// H17: without this rule the partition would have no leader.
 #[test]
 fn h17_longest_log_is_elected_uncleanly_when_all_tails_are_lost() {

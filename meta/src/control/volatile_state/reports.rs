@@ -7,7 +7,7 @@ use stela_common::clock::{Millis, ms};
 use stela_meta_state::observed::{Phase, Report, SplitRequest};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::HeartbeatUp;
-use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Version};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
 use stela_types::locality::Locality;
 
@@ -149,8 +149,8 @@ impl VolatileState {
         is_decisive
     }
 
-    /// Stores an incarnation's replica reports, ignoring unknown partitions and replicas. Returns whether the planner
-    /// may have work to do.
+    /// Stores an incarnation's replica reports, ignoring unknown partitions. Returns whether the planner may have work
+    /// to do.
     pub fn report(
         &mut self,
         state: &State,
@@ -161,6 +161,7 @@ impl VolatileState {
         for (key, report) in reports {
             let Some(partition) = state.partitions.get(&key) else { continue };
             if partition.replica(tablet).is_none() {
+                self.record_unassigned(state, key, tablet, report);
                 continue;
             }
 
@@ -176,6 +177,28 @@ impl VolatileState {
             self.revision += u64::from(is_decisive);
         }
         self.revision != revision
+    }
+
+    /// Stores the report of a copy that the metadata does not list, if an unclean election may need it (R16).
+    fn record_unassigned(
+        &mut self,
+        state: &State,
+        key: PartitionKey,
+        tablet: TabletId,
+        report: Report,
+    ) {
+        // A copy that is about to be deleted is suspended, which its tablet reports like corruption.
+        let is_corrupt = report.quarantined && !report.loading && !state.is_removing(key, tablet);
+        let created_index = state.tables.get(&key.tid).map(|table| table.created_index);
+        let is_useful =
+            created_index == Some(report.created_index) && report.offset > Offset(0) && !is_corrupt;
+
+        let current = is_useful.then_some(Report { quarantined: report.loading, ..report });
+        let previous = match current {
+            Some(report) => self.observed.unassigned.insert((key, tablet), report),
+            None => self.observed.unassigned.remove(&(key, tablet)),
+        };
+        self.revision += u64::from(previous != current);
     }
 
     /// Replaces the splits by which a standby follows its primary (S13). Returns whether they have changed.
@@ -221,6 +244,7 @@ impl VolatileState {
             removal.is_some_and(|removal| removal.version == *version)
         };
         for (key, _) in replicas.into_iter().filter(is_awaited) {
+            self.observed.unassigned.remove(&(key, tablet));
             self.revision += u64::from(self.observed.removed.insert((key, tablet)));
         }
     }
@@ -229,6 +253,11 @@ impl VolatileState {
     pub fn prune(&mut self, state: &State) {
         self.observed.replicas.retain(|(key, tablet), _| {
             state.partitions.get(key).is_some_and(|partition| partition.replica(*tablet).is_some())
+        });
+        self.observed.unassigned.retain(|(key, tablet), _| {
+            let partition = state.partitions.get(key);
+            state.tablets.contains_key(tablet)
+                && partition.is_some_and(|partition| partition.replica(*tablet).is_none())
         });
         self.observed.committed.retain(|key, _| state.partitions.contains_key(key));
         self.observed.removed.retain(|(key, tablet)| {

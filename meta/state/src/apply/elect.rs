@@ -8,7 +8,8 @@
 //!
 //! An unclean election is exempt from the conditions on the leader. It is recorded as unclean and leaves only the
 //! leader in the set. Either an operator orders it (R16), or it picks the longest log when every member may have lost
-//! its tail and nothing else (R15). The proposer determines which log is the longest.
+//! its tail and nothing else (R15). The proposer determines which log is the longest. An operator may also elect a
+//! copy that is no longer assigned to its tablet, whose existence the proposer verifies.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId, Version};
@@ -22,11 +23,16 @@ use crate::object::Key;
 use crate::op::{Op, OpKind};
 use crate::reply::Reply;
 use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, Partition};
+use crate::unassigned::UNASSIGNED_ELECTION_LEVEL;
 
 impl Step<'_> {
     /// Validates an election, starts the new epoch and records the change as operations.
     pub(super) fn elect<R: Mutations>(&mut self, elect: &Elect) -> Outcome {
         self.check_election::<R>(elect)?;
+
+        if self.partition(elect.key)?.replica(elect.leader).is_none() {
+            self.reassign_copy(elect.key, elect.leader);
+        }
 
         // These values describe the outgoing epoch, so they are read before the partition changes.
         let partition = self.partition(elect.key)?;
@@ -165,7 +171,9 @@ impl Step<'_> {
         if elect.surrendered.is_some_and(|tablet| tablet != partition.leader) {
             return Err(Refusal::new(Code::InvalidParameter, "who surrendered does not lead"));
         }
-        if partition.replica(elect.leader).is_none() {
+        let may_be_unassigned =
+            elect.unclean.is_some() && !elect.auto && self.state.level >= UNASSIGNED_ELECTION_LEVEL;
+        if partition.replica(elect.leader).is_none() && !may_be_unassigned {
             return Err(Code::PidNotFound.into());
         }
         let tablet = self.tablet_of(elect.leader)?;

@@ -2,7 +2,8 @@
 //!
 //! Invariants: a removed replica leaves the in-sync set in the same step, and is neither the leader nor the last
 //! replica. The removal stays on record until the tablet confirms that the data is deleted. Until then, the tablet gets
-//! no new replica of that partition. Holding a replica never changes the leader.
+//! no new replica of that partition, although an operator can still elect the old one.
+//! Holding a replica never changes the leader.
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
@@ -19,7 +20,7 @@ impl Step<'_> {
     /// Adds an empty replica. The leader adds it to the set when it has caught up (R8).
     pub(super) fn add_replica(&mut self, key: PartitionKey, to: TabletId) -> Result<(), OpError> {
         let version = self.version();
-        if self.state.removals.get(&key).is_some_and(|removals| removals.contains_key(&to)) {
+        if self.state.is_removing(key, to) {
             return Err(OpError::RemovalPending);
         }
         let Some(partition) = self.state.partitions.get_mut(&key) else {
@@ -34,6 +35,17 @@ impl Step<'_> {
         partition.version = version;
         self.changed.insert(Key::Partition(key));
         Ok(())
+    }
+
+    /// Makes a tablet's unassigned copy a replica again, and cancels its deletion. The planner then restores the
+    /// partition's replica count (R22d).
+    pub(super) fn reassign_copy(&mut self, key: PartitionKey, tablet: TabletId) {
+        self.forget_removal(key, tablet);
+
+        let Some(partition) = self.state.partitions.get_mut(&key) else { return };
+        let count = u32::try_from(partition.replicas.len()).unwrap_or(u32::MAX);
+        partition.target_replicas.get_or_insert(count);
+        partition.replicas.push(new_replica(tablet));
     }
 
     /// Removes a replica. The remaining members of the in-sync set have every acknowledged write.
@@ -97,6 +109,11 @@ impl Step<'_> {
 
     /// Records that a tablet has deleted a removed replica. An unexpected confirmation succeeds without a change.
     pub(super) fn confirm_removed(&mut self, key: PartitionKey, tablet: TabletId) -> Outcome {
+        self.forget_removal(key, tablet);
+        Ok(Reply::Done)
+    }
+
+    fn forget_removal(&mut self, key: PartitionKey, tablet: TabletId) {
         if let Some(removals) = self.state.removals.get_mut(&key)
             && removals.remove(&tablet).is_some()
         {
@@ -105,7 +122,6 @@ impl Step<'_> {
             }
             self.changed.insert(Key::Removal(key));
         }
-        Ok(Reply::Done)
     }
 
     /// Holds a replica, which leaves the in-sync set if another replica leads (R22).

@@ -2,9 +2,9 @@
 //! `sync=interval` had not synced (R15).
 //!
 //! Invariant: a leader is elected only after all members are back and have reported their logs, and only if each of
-//! them may lack its tail and nothing else. A corrupt or replaced disk needs an operator (R16), and a member or an
-//! eligible replica that may come back intact is waited for. After the nameservers were lost, the members are unknown
-//! until `stela cluster adopt` has run.
+//! them may lack its tail and nothing else. A corrupt or replaced disk needs an operator (R16), and so does a
+//! longer copy that is no longer assigned. A member or an eligible replica that may come back intact is waited for.
+//! After the nameservers were lost, the members are unknown until `stela cluster adopt` has run.
 //!
 //! A report counts only once its tablet knows the current version of the partition. Until then, the replica may still
 //! follow a leader of an earlier epoch and receive more entries.
@@ -68,7 +68,9 @@ impl Pass<'_> {
         }
 
         let max_end = logs.iter().map(|log| log.end).max()?;
-        if self.awaits_eligible_replica(key, partition, max_end) {
+        let mut unassigned = self.observed.unassigned_copies(self.state, key);
+        let has_longer_copy = unassigned.any(|(_, copy)| (copy.last_epoch, copy.offset) > max_end);
+        if has_longer_copy || self.awaits_eligible_replica(key, partition, max_end) {
             return None;
         }
 

@@ -9,7 +9,7 @@ use stela_types::wire::Member;
 use super::Pass;
 use super::elect::LeaderCounts;
 use crate::mutations::NoMutations;
-use crate::observed::Observed;
+use crate::observed::{Observed, Report};
 use crate::state::{Doubt, Partition, State};
 
 /// Returns the reason for each leaderless partition, except those for which the next pass elects a leader.
@@ -153,7 +153,10 @@ impl Pass<'_> {
             |id| doubt(id).map(|doubt| format!("{}: {}", self.endpoint(id), doubt.text()));
         let doubted: Vec<String> = members().filter_map(doubted).collect();
         if doubted.len() == partition.in_sync.len() {
-            let reason = doubted.join("; ");
+            let unassigned = self.observed.unassigned_copies(self.state, key);
+            let unassigned =
+                unassigned.map(|(id, _)| format!("{} has an unassigned copy", self.endpoint(id)));
+            let reason = [doubted, unassigned.collect()].concat().join("; ");
             return format!(
                 "no copy is known to be intact ({reason}): see stela ops elect --unclean"
             );
@@ -163,17 +166,22 @@ impl Pass<'_> {
         format!("{leader} does not come to serve, and no other replica can lead")
     }
 
-    /// Describes the known log end of each replica.
+    /// Describes the known log end of each replica and each unassigned copy.
     pub(super) fn logs(&self, key: PartitionKey, partition: &Partition) -> String {
-        let log = |tablet: TabletId| {
+        let log = |(tablet, report): (TabletId, Option<&Report>)| {
             let endpoint = self.endpoint(tablet);
-            match self.report(key, tablet) {
+            match report {
                 Some(report) => {
                     format!("{endpoint} {} of epoch {}", report.offset, report.last_epoch)
                 }
                 None => format!("{endpoint} unknown"),
             }
         };
-        partition.replicas.iter().map(|replica| log(replica.tablet)).collect::<Vec<_>>().join(", ")
+
+        let tablets = partition.replicas.iter().map(|replica| replica.tablet);
+        let replicas = tablets.map(|tablet| (tablet, self.report(key, tablet)));
+        let unassigned = self.observed.unassigned_copies(self.state, key);
+        let copies = replicas.chain(unassigned.map(|(tablet, copy)| (tablet, Some(copy))));
+        copies.map(log).collect::<Vec<_>>().join(", ")
     }
 }
