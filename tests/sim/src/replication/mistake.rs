@@ -119,7 +119,7 @@ mistakes! {
         B18: replicas_only_at_admission, "acknowledges after the in-sync set has shrunk below min_insync", profile::TWO_COPIES;
         B19: commit_without_eligible, "commits entries that an eligible replica lacks", profile::OUTAGES;
         B20: skip_fencing, "a leader from outside the in-sync set ignores its predecessor's lease", profile::IDLE;
-        B21: read_without_lease, "a leader reads without a lease while another replica is eligible", profile::IDLE;
+        B21: read_without_lease, "a leader reads without a lease while another replica is eligible", profile::IDLE_HALVES;
         B24: lead_without_split_point, "a replica of a child leads without the split point", profile::LOST_SEEDS;
     }
     liveness {

@@ -437,6 +437,23 @@ pub const IDLE: Profile = Profile {
     ..MIXED
 };
 
+/// Rarely written tables with four replicas, so that a leader can have both a follower and eligible replicas (R50).
+pub const IDLE_HALVES: Profile = Profile {
+    name: "idle halves",
+    tablets: 4,
+    replicas: 4,
+    faults: &[
+        (Fault::Split, 10),
+        (Fault::Cut, 10),
+        (Fault::Isolate, 6),
+        (Fault::Stop, 6),
+        (Fault::CutOff, 4),
+    ],
+    fault_interval_ms: 200,
+    max_writer_pause_ms: 1500,
+    ..IDLE
+};
+
 /// Outages during copies and jobs, from which an operator recovers with the documented procedures (R22b).
 pub const MANUAL: Profile = Profile {
     name: "manual",
@@ -733,7 +750,7 @@ pub const LOST_SEEDS: Profile = Profile {
 pub const SPLIT_ONLY: [Profile; 2] = [SPLITS, LOST_SEEDS];
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 24] = [
+pub const ALL: [Profile; 25] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -758,6 +775,7 @@ pub const ALL: [Profile; 24] = [
     MANUAL,
     RESIZES,
     LONE_LEADERS,
+    IDLE_HALVES,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with

@@ -136,7 +136,7 @@ noticed! {
     b18_replicas_only_at_admission: "B18", 551;
     b19_commit_without_eligible: "B19", 551;
     b20_skip_fencing: "B20", 680;
-    b21_read_without_lease: "B21", 719;
+    b21_read_without_lease: "B21", 632;
     b22_keep_eligibility: "B22", 593;
     b23_confirm_without_proof: "B23", 600;
     b24_lead_without_split_point: "B24", 8;

@@ -20,7 +20,7 @@ fn disconnected_member_is_proposed_for_removal_immediately() {
         epoch: Epoch(2),
         expected: Version(5),
         in_sync: members(&[1, 2]),
-        eligibility: EligibilityChange::default(),
+        eligibility: EligibilityChange { revoked: vec![TabletId(3)], commit_limit: None },
     };
     assert_eq!(b.disconnect(3), [propose]);
 }
