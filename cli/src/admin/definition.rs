@@ -45,6 +45,9 @@ pub(super) async fn set(args: &SetArgs) -> Result<ExitCode> {
 
     if args.wait {
         await_replicas(&client, target, cluster).await?;
+        if changes.options.replicas.is_some() {
+            check_no_deletion(&client, db, name).await?;
+        }
     }
 
     let (definition, row) = fetch(&client, target).await?;
@@ -91,6 +94,20 @@ async fn await_replicas(client: &Client, target: &ExplicitTarget, cluster: &Clus
         if !patience.wait(format!("replicas: {progress}"), !change.blocked).await {
             bail!("the replica count of {} is set, but not reached yet: {progress}", target.table);
         }
+    }
+    Ok(())
+}
+
+/// Fails if an operator has queued the deletion of a replica, which ends a change before it is complete.
+async fn check_no_deletion(client: &Client, db: &str, name: &str) -> Result<()> {
+    let reply = client.admin().show_op_status(db, name, None).await;
+    let ops = reply.map_err(with_prefix("cannot list the operations"))?.ops;
+
+    let deletion = ops.iter().find(|op| op.r#type == "kDelReplicaOP" && op.end_time == 0);
+    if let Some(pid) = deletion.and_then(|op| op.pid) {
+        bail!(
+            "another command deletes a replica of pid {pid}: repeat this command to add it again"
+        );
     }
     Ok(())
 }
