@@ -91,7 +91,9 @@ impl Leader {
         let revoked = eligible.into_iter().filter(has_lost_entries).collect();
         let commit_limit = self
             .missing_commit_limit(view, base)
-            .filter(|limit| *limit <= base.commit || self.may_commit_tail::<V>(view, base, now))
+            .filter(|limit| {
+                *limit <= base.commit || self.may_commit_tail::<V>(in_sync, view, base, now)
+            })
             .map(|offset| base.log.entry_at(offset));
         EligibilityChange { revoked, commit_limit }
     }
@@ -132,9 +134,16 @@ impl Leader {
         (is_useful || view.eligibility.commit_limit.is_some()).then_some(required_limit)
     }
 
-    /// Returns whether a new leader may commit the entries that it has inherited (R48). They must first be on as many
-    /// replicas as an acknowledged write, because every later leader needs them.
-    fn may_commit_tail<V: Mutations>(&self, view: &View, base: &CommonState, now: Millis) -> bool {
+    /// Returns whether a new leader may commit the entries that it has inherited (R48). Every later leader needs them,
+    /// so they must first be on as many members of `in_sync` as an acknowledged write. A replica outside that set does
+    /// not count, because it may be unable to lead.
+    fn may_commit_tail<V: Mutations>(
+        &self,
+        in_sync: &[Member],
+        view: &View,
+        base: &CommonState,
+        now: Millis,
+    ) -> bool {
         let options = &base.me.options;
         let has_given_up =
             V::commit_tail_alone() && now.since(self.elected_at) >= 15 * base.me.timing.replica_lag;
@@ -142,11 +151,13 @@ impl Leader {
             return true;
         }
 
-        let confirmed = self
-            .followers
-            .iter()
-            .filter(|follower| follower.acked().is_some_and(|acked| acked >= self.barrier_offset));
-        let holders = confirmed.map(|follower| follower.tablet).chain([base.me.tablet]);
+        let has_tail = |member: &&Member| {
+            let acked =
+                self.follower(member.tablet).and_then(|follower| follower.counted_offset(member));
+            member.tablet == base.me.tablet
+                || acked.is_some_and(|acked| acked >= self.barrier_offset)
+        };
+        let holders = in_sync.iter().filter(has_tail).map(|member| member.tablet);
         Minimums::of_tablets(holders, view, options).are_met()
     }
 }

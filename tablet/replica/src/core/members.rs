@@ -4,8 +4,9 @@
 //! proposal is rejected. Meanwhile the commit set includes every replica that may be in the in-sync set
 //! (see [`commit`](crate::commit)).
 //!
-//! A leader adds a follower only after its barrier, once the follower has acknowledged the commit offset in this epoch.
-//! The proposal names the incarnation that sent this acknowledgement.
+//! A leader adds a follower only after its barrier, once the follower has acknowledged the commit offset in this epoch,
+//! or the whole inherited log while that is not committed (R48). The proposal names the incarnation that sent this
+//! acknowledgement.
 //!
 //! A member that rejoins without entries that it had acknowledged is first marked as untrusted (R6), so that it cannot
 //! be elected even if its removal fails. A member is removed:
@@ -476,14 +477,18 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
-        if !self.serving && !V::add_before_barrier() {
+        let knows_commit = self.serving || V::add_before_barrier();
+        if !knows_commit && !self.is_established::<V>(base, ctx.now) {
             return None;
         }
 
-        let candidates = self
-            .followers
-            .iter()
-            .filter_map(|follower| self.addable_member(follower, view, base, ctx));
+        // Until the leader serves, any inherited entry may be committed, so a new member needs all of them.
+        let has_committed_entries = |follower: &&FollowerProgress| {
+            knows_commit || follower.acked().is_some_and(|acked| acked >= self.barrier_offset)
+        };
+        let followers = self.followers.iter().filter(has_committed_entries);
+        let candidates =
+            followers.filter_map(|follower| self.addable_member(follower, view, base, ctx));
         let mut proposals = candidates.map(|member| {
             let set = view.in_sync.iter().copied().chain([member]).collect();
             ProposedSet::Addition(set)

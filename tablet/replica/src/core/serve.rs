@@ -83,7 +83,7 @@ impl Leader {
         // A new leader first commits the inherited entries that a predecessor may have acknowledged (R10).
         if !self.serving {
             let skips_barrier = V::serve_log_end() || V::serve_old_commit();
-            if !skips_barrier && !self.has_passed_barrier::<V>(replicated, base, ctx.now) {
+            if !skips_barrier && !self.has_passed_barrier::<V>(base, ctx.now) {
                 return;
             }
 
@@ -110,18 +110,21 @@ impl Leader {
         self.try_surrender::<V>(base, ctx.now, out);
     }
 
-    /// Returns whether a new leader may start serving. `replicated` is the last offset that the commit set has.
-    fn has_passed_barrier<V: Mutations>(
-        &self,
-        replicated: Option<Offset>,
-        base: &CommonState,
-        now: Millis,
-    ) -> bool {
+    /// Returns whether a new leader may start serving.
+    fn has_passed_barrier<V: Mutations>(&self, base: &CommonState, now: Millis) -> bool {
+        self.is_established::<V>(base, now) && self.initial_commit(base) <= base.max_commit::<V>()
+    }
+
+    /// Returns whether the commit set has confirmed the inherited log, and no former leader can serve any more. The
+    /// leader may still need more members before it commits that log (R48).
+    pub(super) fn is_established<V: Mutations>(&self, base: &CommonState, now: Millis) -> bool {
+        let own_offset = base.log.durable_offset::<V>(base.me.options.sync);
+        let replicated = self.replicated_offset(own_offset, self.commit_set.others().iter());
         let is_confirmed = replicated.is_some_and(|offset| offset >= self.barrier_offset);
+
         let awaits_fencing = base.view.as_ref().is_some_and(|view| view.eligibility.awaits_fencing);
         let has_no_rival = now >= self.wait_until && (!awaits_fencing || V::skip_fencing());
-
-        is_confirmed && has_no_rival && self.initial_commit(base) <= base.max_commit::<V>()
+        is_confirmed && has_no_rival
     }
 
     /// Handles a renewal of the tablet's lease from the nameserver.

@@ -45,6 +45,14 @@ fn a_write_that_was_released_before_the_in_sync_set_shrank_is_no_violation() {
     assert!(report.violations.is_empty(), "{report}");
 }
 
+/// With these seeds, a lone leader's last entries reach a replica that is neither in sync nor eligible.
+#[test]
+fn a_replica_that_cannot_lead_does_not_confirm_the_last_entries() {
+    for (seed, profile) in [(1219, profile::OUTAGES), (3998, profile::LONE_LEADERS)] {
+        assert_eq!(run(seed, profile, None, false).violation, None);
+    }
+}
+
 #[test]
 fn same_seed_produces_same_run() {
     let first = run(7, profile::MIXED, None, false);

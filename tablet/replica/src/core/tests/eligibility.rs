@@ -135,13 +135,16 @@ fn deferring_leader() -> Harness {
 }
 
 #[test]
-fn a_lone_leader_commits_its_own_tail_once_another_replica_has_it() {
+fn a_lone_leader_commits_its_own_tail_together_with_the_addition_of_a_replica_that_has_it() {
     let mut harness = deferring_leader();
     harness.connect(2);
+    harness.permit(2);
     harness.hello(2, 2, 1, &[1, 1]);
-
     assert_eq!(changes(&harness.ack(2, 2, 1, 2)), []);
-    assert_eq!(changes(&harness.ack(2, 2, 1, 3)), [new_limit(entry(1, 3))]);
+
+    let outputs = harness.ack(2, 2, 1, 3);
+    assert_eq!(proposed(&outputs), [[1, 2]]);
+    assert_eq!(changes(&outputs), [new_limit(entry(1, 3))]);
 }
 
 #[test]
