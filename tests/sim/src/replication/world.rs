@@ -251,9 +251,12 @@ impl World {
                 if self.is_running(node, generation) && self.paused_until(node).is_none() {
                     self.machines[node].with_process(&mut self.context, |shard_context| {
                         shard_context.update_partition_count(&message);
-                        for (options, view) in &message.views {
-                            if shard_context.process.shard.partitions.contains_key(&view.key) {
-                                shard_context.apply_view(*options, view.clone());
+                        // A tablet rejects the whole message (R20). Only its views test the cores, which must ignore
+                        // them too, whereas options have no version by which a core could do that.
+                        for (_, view) in &message.views {
+                            let replica = shard_context.process.shard.partitions.get(&view.key);
+                            if let Some(options) = replica.map(|replica| replica.options) {
+                                shard_context.apply_view(options, view.clone());
                             }
                         }
                     });
