@@ -285,13 +285,17 @@ impl Pass<'_> {
         let is_intact = self
             .report(key, id)
             .is_some_and(|report| !report.quarantined && !report.set_aside && report.is_proven());
-        let is_taken_away = |op: &Op| op.tablet == id && takes_replica_away(op);
 
         self.state.is_electable(partition, id)
             && self.is_alive(id)
             && is_intact
             && self.observed.phase(self.state, id) != Some(Phase::Stopping)
-            && !self.state.open_ops(partition).any(|(_, op)| is_taken_away(op))
+            && !self.is_taken_away(partition, id)
+    }
+
+    /// Returns whether an open operation deletes or holds the replica.
+    pub(super) fn is_taken_away(&self, partition: &Partition, id: TabletId) -> bool {
+        self.state.open_ops(partition).any(|(_, op)| op.tablet == id && takes_replica_away(op))
     }
 }
 

@@ -236,9 +236,12 @@ impl Pass<'_> {
     ) -> Option<Command> {
         let harm = self.harm_of_deletion(key, partition, Loss::Move(to), op.tablet);
         let is_writable = self.state.meets_minimums(key, partition.trusted_members());
+
+        // An operation that takes the target away waits behind this one, so waiting for the target would never end.
+        let is_final = self.is_live(key, partition, to) || self.is_taken_away(partition, to);
         match harm.filter(|_| op.is_automatic_move() && is_writable) {
             None => Some(Command::RemoveReplica { op: id }),
-            Some(harm) if self.is_live(key, partition, to) && !self.observed.awaits_reports => {
+            Some(harm) if is_final && !self.observed.awaits_reports => {
                 Some(fail(id, &format!("the partition {}", harm.effect())))
             }
             Some(_) => self.await_catch_up(key, partition, (id, op), to, Task::SendSnapshot),

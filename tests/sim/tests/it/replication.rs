@@ -53,6 +53,13 @@ fn a_replica_that_cannot_lead_does_not_confirm_the_last_entries() {
     }
 }
 
+/// With this seed, the deletion of a move's target is queued behind the move.
+#[test]
+fn a_move_does_not_wait_for_a_target_that_is_taken_away() {
+    let profile = profile::with_splits(profile::COMMANDS, 1257);
+    assert_eq!(run(1257, profile, None, false).violation, None);
+}
+
 #[test]
 fn same_seed_produces_same_run() {
     let first = run(7, profile::MIXED, None, false);
