@@ -28,7 +28,8 @@ pub async fn until_ok<T>(
     }
 }
 
-/// Waits until the tablet has left every in-sync set, and every partition has a serving leader.
+/// Waits until the tablet has left every in-sync set, and every partition has a leader that serves, or that
+/// only waits for a second replica with its last entries (R48).
 ///
 /// # Errors
 /// Fails if that takes too long.
@@ -40,7 +41,8 @@ pub async fn await_out_of_sync(client: &Client, endpoint: &str) -> Result<()> {
                 .replicas
                 .iter()
                 .any(|replica| replica.in_sync && replica.endpoint == endpoint);
-            ensure!(partition.serving && !is_member, "{partition:?}");
+            let has_leader = partition.serving || partition.waits.contains("min_insync");
+            ensure!(has_leader && !is_member, "{partition:?}");
         }
         Ok(())
     })

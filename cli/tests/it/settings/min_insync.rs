@@ -80,3 +80,31 @@ fn a_held_leader_is_reported_until_it_is_released() {
         });
     }
 }
+
+#[test]
+fn the_doctor_gives_the_command_that_lets_a_lone_replica_serve() {
+    let mut cluster = Cluster::start(3);
+    cluster.confset("leaders_together", true);
+    cluster.command("create t 0 1 3 min_insync=majority");
+    cluster.command("put t key 1 acknowledged");
+
+    for follower in &cluster.tablets[1..] {
+        follower.pause();
+    }
+    let put =
+        cluster.run_command("put t key 2 unknown", &["--strict_exit", "--request_timeout_ms=500"]);
+    assert_ne!(put.status, 0, "{put:?}");
+    for tablet in &mut cluster.tablets {
+        tablet.kill();
+    }
+    cluster.wait_for_online_tablets(0);
+
+    cluster.tablets[0] = cluster.start_tablet(0, &[]);
+    wait_until("the doctor gives the reason and the command", || {
+        let finding = cluster.finding("partition-not-served").unwrap_or_default().to_string();
+        finding.contains("cannot know whether") && finding.contains("table set t min_insync=1")
+    });
+
+    cluster.stela(&["table", "set", "t", "min_insync=1"]);
+    assert_eq!(cluster.scan("t", "key").last().unwrap(), "acknowledged");
+}

@@ -71,7 +71,7 @@ pub fn plan_with<R: Mutations>(state: &State, observed: &Observed) -> Vec<Comman
     plan_and_explain::<R>(state, observed).0
 }
 
-/// Returns the next safe commands, and a reason for each partition in which no leader can be elected.
+/// Returns the next safe commands, and a reason for each partition that is not served and gets no new leader.
 #[must_use]
 pub fn plan_and_explain<R: Mutations>(
     state: &State,
@@ -97,7 +97,10 @@ pub fn plan_and_explain<R: Mutations>(
     pass.confirm_dropped();
     pass.confirm_removed();
 
-    let open = std::mem::take(&mut pass.open);
+    let mut open = std::mem::take(&mut pass.open);
+    open.extend(pass.awaiting_members());
+    open.sort_unstable();
+    open.dedup();
     (pass.commands, wait::obstacles_of(state, observed, &open))
 }
 

@@ -68,6 +68,12 @@ impl Pass<'_> {
             .then(|| format!("waits for the lease of {} to expire", former.join(", ")))
     }
 
+    /// Returns the partitions whose leader needs more members before it serves (R48).
+    pub(super) fn awaiting_members(&self) -> impl Iterator<Item = PartitionKey> {
+        let partitions = self.state.partitions.iter();
+        partitions.filter_map(|(key, partition)| self.tail_obstacle(*key, partition).map(|_| *key))
+    }
+
     /// Explains why a new leader that lacks the table's minimums does not even serve reads (R48).
     fn tail_obstacle(&self, key: PartitionKey, partition: &Partition) -> Option<String> {
         let members = partition.in_sync.iter().map(|member| member.tablet);
