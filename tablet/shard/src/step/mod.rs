@@ -45,7 +45,9 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
     let Some(replica) = partitions.get_mut(&key) else { return };
     let mut outputs = Vec::new();
     replica.core.step(now, &Env { permits, grants, paces, stragglers }, input, &mut outputs);
-    if !outputs.is_empty() {
+
+    // A leader without connections starts waiting without any output, and the nameserver must still learn of it (R23).
+    if !outputs.is_empty() || replica.core.waits_for_others() {
         host.changed(key);
     }
 
