@@ -45,7 +45,7 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 47] = [
+const COVERED_ELSEWHERE: [(&str, &str); 48] = [
     ("few-replicas", "cli, doctor/findings"),
     ("weak-min-insync", "cli, replica_counts"),
     ("leaders-unreachable", "cli, doctor/findings"),
@@ -65,6 +65,7 @@ const COVERED_ELSEWHERE: [(&str, &str); 47] = [
     ("repair-running", "cli, doctor/findings"),
     ("switchover-running", "cli, doctor/findings"),
     ("copies-set-aside", "drill stale-disk"),
+    ("longer-copy", "cli, unassigned_copies"),
     ("nameservers-apart", "drill nameserver-latency"),
     ("copy-damaged", "drill disk-corruption"),
     ("disk-nearly-full", "drill alerts"),
