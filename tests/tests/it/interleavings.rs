@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The expected number of rows for each name prefix.
-const ROW_COUNTS: [(&str, usize); 2] = [("H", 56), ("L", 14)];
+const ROW_COUNTS: [(&str, usize); 2] = [("H", 58), ("L", 14)];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
