@@ -2,8 +2,8 @@
 //!
 //! Invariants: a removed replica leaves the in-sync set in the same step, and is neither the leader nor the last
 //! replica. The removal stays on record until the tablet confirms that the data is deleted. Until then, the tablet gets
-//! no new replica of that partition, although an operator can still elect the old one.
-//! Holding a replica never changes the leader.
+//! no new replica of that partition, although an operator can still elect the old one. Holding a replica never changes
+//! the leader.
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};

@@ -22,7 +22,7 @@ const MAX_NAMED_PARTITIONS: usize = 3;
 pub enum Loss {
     /// Their tablets stop.
     Stop,
-    /// Their tablets stop, and so does the nameservers' quorum.
+    /// Their tablets stop together with so many nameservers that these lose their quorum.
     StopWithQuorum,
     /// Their tablets stop after a `pre-upgrade`, which moves the leaders and copies single replicas.
     Upgrade,
