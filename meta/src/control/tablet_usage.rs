@@ -19,10 +19,8 @@ const EVACUATION_DELAY: Duration = Duration::from_secs(20);
 const LOW_SPACE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Load reports are ignored for this long after leaders have moved, because they cover the preceding 10 s.
 const LOAD_MEASUREMENT_DELAY: Duration = Duration::from_secs(15);
-/// The interval at which a tablet that may be low on space or slow is assessed again.
+/// The interval at which a tablet that is low on space is assessed again.
 const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(1);
-/// A slow disk takes more than this many times as long to sync as the others.
-const SLOWDOWN_FACTOR: u64 = 3;
 /// The maximum number of busy partitions that is kept per tablet.
 const MAX_BUSIEST_PARTITIONS: usize = 16;
 
@@ -48,12 +46,9 @@ struct Usage {
     /// The size of the live rows of its replicas.
     data_bytes: u64,
     shortage: Option<Shortage>,
-    /// The average duration of its recent log syncs in microseconds, or 0 if there were none.
-    sync_us: u64,
-    slow_syncs: bool,
-    /// The followers whose slow disks delay its writes.
-    slow_followers: BTreeSet<TabletId>,
-    /// For each of its followers, whether that follower keeps falling behind the others (R7c).
+    /// The tablets whose slow disks delay its writes, possibly including itself.
+    slow_disks: BTreeSet<TabletId>,
+    /// For each of its followers, whether that follower keeps falling behind. It lists itself only if it does (R7b).
     is_flapping: BTreeMap<TabletId, bool>,
 }
 
@@ -96,19 +91,15 @@ impl TabletUsage {
         };
 
         let usage = self.tablets.entry(tablet).or_default();
-        let slow_followers = heartbeat.slow.iter().map(|id| TabletId(*id)).collect();
+        let slow_disks = heartbeat.slow.iter().map(|id| TabletId(*id)).collect();
         let steady = heartbeat.steady.iter().map(|id| (TabletId(*id), false));
         let is_flapping =
             steady.chain(heartbeat.flapping.iter().map(|id| (TabletId(*id), true))).collect();
-        let has_changed = usage.slow_syncs != heartbeat.slow_syncs
-            || usage.slow_followers != slow_followers
-            || usage.is_flapping != is_flapping;
+        let has_changed = usage.slow_disks != slow_disks || usage.is_flapping != is_flapping;
 
         usage.is_flapping = is_flapping;
-        usage.sync_us = heartbeat.sync_us;
-        usage.slow_syncs = heartbeat.slow_syncs;
         usage.near_limit = heartbeat.short;
-        usage.slow_followers = slow_followers;
+        usage.slow_disks = slow_disks;
 
         let had_shortage = usage.shortage.is_some();
         usage.update_shortage(resources, now);
@@ -155,42 +146,37 @@ impl TabletUsage {
         let exhausted = shortages().filter(|(_, since)| now.since(*since) >= EVACUATION_DELAY);
         observed.exhausted = exhausted.map(|(id, _)| id).collect();
 
-        let mut sync_times: Vec<u64> =
-            healthy().map(|(_, usage)| usage.sync_us).filter(|us| *us > 0).collect();
-        sync_times.sort_unstable();
-        // A slow tablet is compared with the lower median of the other tablets. It sorts after that median, so among
-        // `n` times the median of the other `n - 1` is at index `(n - 2) / 2`, whichever tablet is the slow one.
-        let typical = sync_times.len().checked_sub(2).map(|others| sync_times[others / 2]);
-        let is_slow = |usage: &Usage| {
-            usage.slow_syncs
-                && typical.is_some_and(|us| usage.sync_us > us.saturating_mul(SLOWDOWN_FACTOR))
-        };
-        observed.slow =
-            healthy().flat_map(|(_, usage)| usage.slow_followers.iter().copied()).collect();
-        observed.slow.extend(healthy().filter(|(_, usage)| is_slow(usage)).map(|(id, _)| *id));
+        observed.slow = healthy().flat_map(|(_, usage)| usage.slow_disks.iter().copied()).collect();
         observed.flapping = find_flapping(healthy().map(|(id, usage)| (*id, &usage.is_flapping)));
 
         // Once load reports count again, the tablets get one more interval to send theirs.
         observed.loads_are_stale = now < self.loads_from.plus(ASSESSMENT_INTERVAL);
-        let is_suspect = healthy().any(|(_, usage)| usage.slow_syncs || usage.shortage.is_some());
+        let is_suspect = healthy().any(|(_, usage)| usage.shortage.is_some());
         is_suspect.then(|| now.plus(ASSESSMENT_INTERVAL))
     }
 }
 
-/// Returns the tablets that most of their leaders find flapping. A lossy path looks the same from both ends, so a
-/// leader that finds most of its followers flapping counts against itself instead.
+/// Returns the tablets that most of the verdicts on them find flapping.
 fn find_flapping<'a>(
-    verdicts: impl Iterator<Item = (TabletId, &'a BTreeMap<TabletId, bool>)>,
+    verdicts: impl Iterator<Item = (TabletId, &'a BTreeMap<TabletId, bool>)> + Clone,
 ) -> BTreeSet<TabletId> {
+    // If most tablets find themselves flapping, they share the cause, and moving leaders would not help.
+    let self_reports = verdicts.clone().filter(|(tablet, verdicts)| verdicts.contains_key(tablet));
+    let is_overload = 2 * self_reports.count() > verdicts.clone().count();
+
     // A tablet's margin is the number of verdicts that it is flapping, minus the number that it is steady.
     let mut margins: BTreeMap<TabletId, i32> = BTreeMap::new();
-    for (leader, is_flapping) in verdicts {
-        let flapping = is_flapping.values().filter(|is_flapping| **is_flapping).count();
-        if flapping > 1 && 2 * flapping > is_flapping.len() {
+    for (leader, verdicts) in verdicts {
+        let followers = || verdicts.iter().filter(|(tablet, _)| **tablet != leader);
+        let flapping = followers().filter(|(_, is_flapping)| **is_flapping).count();
+
+        // A lossy path looks the same from both ends, so a leader that finds most of its followers flapping counts
+        // against itself instead.
+        let is_lossy = flapping > 1 && 2 * flapping > followers().count();
+        if is_lossy || (verdicts.contains_key(&leader) && !is_overload) {
             *margins.entry(leader).or_default() += 1;
-            continue;
         }
-        for (follower, is_flapping) in is_flapping {
+        for (follower, is_flapping) in followers().filter(|_| !is_lossy) {
             *margins.entry(*follower).or_default() += if *is_flapping { 1 } else { -1 };
         }
     }
@@ -250,23 +236,17 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_slow_only_compared_with_the_others() {
-        let slow = |sync_ms: [u64; 2]| {
-            let heartbeats = [1, 2].map(|tablet| {
-                let sync_ms = sync_ms[tablet as usize - 1];
-                pb::HeartbeatUp {
-                    tablet,
-                    sync_us: sync_ms * 1000,
-                    slow_syncs: sync_ms > 50,
-                    ..Default::default()
-                }
+    fn a_tablet_that_reports_itself_is_flapping_unless_most_tablets_do() {
+        let flapping = |stalling: &[u32]| {
+            let heartbeats = [1, 2].map(|tablet| pb::HeartbeatUp {
+                tablet,
+                flapping: stalling.iter().copied().filter(|id| *id == tablet).collect(),
+                ..Default::default()
             });
-            assess(&mut TabletUsage::default(), &heartbeats, Millis(0)).slow
+            assess(&mut TabletUsage::default(), &heartbeats, Millis(0)).flapping
         };
-        assert_eq!(slow([150, 2]), [TabletId(1)].into());
-        assert_eq!(slow([150, 100]), [].into());
-        assert_eq!(slow([40, 2]), [].into());
-        assert_eq!(slow([150, 0]), [].into());
+        assert_eq!(flapping(&[1]), [TabletId(1)].into());
+        assert_eq!(flapping(&[1, 2]), [].into());
     }
 
     #[test]

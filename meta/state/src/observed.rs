@@ -49,7 +49,7 @@ pub struct Observed {
     pub expired: BTreeSet<TableId>,
     /// The tablets whose slow disks delay writes.
     pub slow: BTreeSet<TabletId>,
-    /// The tablets that keep falling behind other followers, because they stall or lose packets (R7c).
+    /// The tablets that keep falling behind the others, because they stall or lose packets (R7b).
     pub flapping: BTreeSet<TabletId>,
     /// The failure domains that each tablet last reported, and the reporting incarnation.
     pub localities: BTreeMap<TabletId, (Incarnation, Locality)>,

@@ -21,14 +21,8 @@ use crate::message::{Conn, Timing};
 #[derive(Clone, Debug, Default)]
 pub struct Permits {
     requested: BTreeMap<Conn, Millis>,
-    /// The shortest round trip of a permit on each connection. It reflects the distance, and no stall affects it.
-    round_trips: BTreeMap<Conn, Duration>,
     /// When each follower last reported that a large message is still arriving.
     receiving: BTreeMap<Conn, Millis>,
-    /// The time of the last tick.
-    last_tick: Millis,
-    /// The time since which ticks have been regular.
-    regular_since: Millis,
 }
 
 impl Permits {
@@ -36,23 +30,6 @@ impl Permits {
     pub fn granted(&mut self, conn: Conn, requested_at: Millis) {
         let last_request = self.requested.entry(conn).or_default();
         *last_request = requested_at.max(*last_request);
-    }
-
-    /// Records the time between the request for a permit and its arrival.
-    pub fn record_round_trip(&mut self, conn: Conn, round_trip: Duration) {
-        let shortest = self.round_trips.entry(conn).or_insert(round_trip);
-        *shortest = round_trip.min(*shortest);
-    }
-
-    /// Returns whether permits keep arriving on `conn`. Those of a distant follower may have expired in transit.
-    #[must_use]
-    pub fn is_responsive(&self, conn: Conn, now: Millis, timing: &Timing) -> bool {
-        let round_trip = self.round_trips.get(&conn).copied().unwrap_or_default();
-        let expected_age = round_trip + 2 * timing.permit_interval();
-
-        // A follower whose permits are nearly old enough for its removal would join and leave in turns.
-        let max_age = expected_age.min(timing.replica_lag / 2).max(timing.read_lease);
-        self.holds(conn, now, max_age)
     }
 
     /// Records that the follower is receiving a large message, during which it cannot grant permits. This is not a
@@ -67,30 +44,19 @@ impl Permits {
         self.receiving.get(&conn).copied()
     }
 
-    /// Records a tick. A long gap between ticks means that this process was paused.
-    pub fn tick(&mut self, now: Millis, timing: &Timing) {
-        if now.since(self.last_tick) > timing.replica_lag / 2 {
-            self.regular_since = now;
-        }
-        self.last_tick = now;
-    }
-
-    /// Returns the time since which ticks have been regular. Before that, this process could not receive permits.
-    #[must_use]
-    pub fn running_since(&self) -> Millis {
-        self.regular_since
-    }
-
     /// Returns whether any of these connections lacks a recent permit, so that its follower may be unresponsive.
-    pub fn is_any_stale(&self, mut conns: impl Iterator<Item = Conn>, timing: &Timing) -> bool {
-        let is_stale = |requested_at| self.last_tick.since(requested_at) >= timing.replica_lag / 4;
-        conns.any(|conn| self.requested_at(conn).is_none_or(is_stale))
+    pub fn is_any_stale(
+        &self,
+        mut conns: impl Iterator<Item = Conn>,
+        now: Millis,
+        timing: &Timing,
+    ) -> bool {
+        conns.any(|conn| !self.holds(conn, now, timing.replica_lag / 4))
     }
 
     /// Forgets the permits of a closed connection.
     pub fn remove_connection(&mut self, conn: Conn) {
         self.requested.remove(&conn);
-        self.round_trips.remove(&conn);
         self.receiving.remove(&conn);
     }
 
@@ -191,20 +157,6 @@ mod tests {
         assert_eq!(given.last(None), Millis(50));
         assert_eq!(given.last(Some(TabletId(2))), Millis(40));
         assert_eq!(PastGrants::since(Millis(10)).last(Some(TabletId(2))), Millis(10));
-    }
-
-    #[test]
-    fn distance_extends_the_age_of_a_responsive_followers_permit_but_a_stall_does_not() {
-        for (round_trips, max_age) in [([1, 400], 300), ([250, 260], 450), ([900, 900], 500)] {
-            let mut permits = Permits::default();
-            permits.granted(Conn(1), Millis(1000));
-            for round_trip in round_trips {
-                permits.record_round_trip(Conn(1), ms(round_trip));
-            }
-
-            assert!(permits.is_responsive(Conn(1), Millis(999 + max_age), &Timing::REAL));
-            assert!(!permits.is_responsive(Conn(1), Millis(1000 + max_age), &Timing::REAL));
-        }
     }
 
     #[test]

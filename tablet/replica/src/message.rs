@@ -9,6 +9,11 @@ use stela_types::schema::Options;
 use stela_types::wire::{Member, View};
 
 use crate::epochs::Epochs;
+use crate::lag::Standing;
+
+/// The round trips until a follower's first acknowledgement: one each for TCP, TLS, the link upgrade and opening the
+/// stream, and up to two each for peer authentication and the partition's handshake.
+pub const JOIN_ROUND_TRIPS: u32 = 8;
 
 /// A connection ID. The driver assigns it and never reuses it within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -40,9 +45,9 @@ pub struct Timing {
     pub replica_lag: Duration,
     /// The interval at which an unanswered proposal is resent.
     pub propose_again: Duration,
-    /// The average write delay above which a follower counts as slow. 0 disables the check.
+    /// The average lag above which a server becomes slow. Twice this lag makes it late. 0 disables both checks (R7b).
     pub slow_follower: Duration,
-    /// How long a follower must be slow before it may be removed from the in-sync set.
+    /// How long a server's average lag must exceed `slow_follower` before the server is slow.
     pub slow_for: Duration,
 }
 
@@ -56,19 +61,6 @@ impl Timing {
         slow_follower: ms(50),
         slow_for: ms(5000),
     };
-
-    /// Returns how far a follower may fall behind another one before it is a straggler (R7c). 0 disables the check.
-    #[must_use]
-    pub fn straggler_lag(&self) -> Duration {
-        2 * self.slow_follower
-    }
-
-    /// Returns the unit of a straggler's backoff. It does not grow with `replica_lag` beyond the default, because
-    /// operators raise that timeout in order to keep followers in sync.
-    #[must_use]
-    pub fn backoff_unit(&self) -> Duration {
-        self.replica_lag.min(Self::REAL.replica_lag)
-    }
 
     /// Returns the interval at which a leader requests permits.
     #[must_use]
@@ -346,6 +338,8 @@ pub enum Output {
         /// The change to the eligible replicas (R47, R48).
         eligibility: EligibilityChange,
     },
+    /// A member with this standing has left the in-sync set, as this leader had proposed.
+    Removed(Standing),
     /// Apply the entries up to this offset, which are now committed.
     Committed(Offset),
     /// Acknowledge writes up to this one to their callers (leader only; follows `Committed`).

@@ -121,6 +121,26 @@ pub trait Mutations {
         false
     }
 
+    /// B33: only followers are judged, so a leader that stalls keeps its partitions (violates R7b).
+    fn leader_is_never_slow() -> bool {
+        false
+    }
+
+    /// B34: a leader removes followers that stall no more than it does itself (violates R7b).
+    fn ignore_own_stalls() -> bool {
+        false
+    }
+
+    /// B35: a server collects no penalty, however often it lags (violates R7b).
+    fn forget_offenses() -> bool {
+        false
+    }
+
+    /// B36: a follower stays out for a while after every removal (violates R7b).
+    fn delay_every_return() -> bool {
+        false
+    }
+
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     fn keep_joined() -> bool {
         false

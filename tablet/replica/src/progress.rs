@@ -5,8 +5,6 @@
 //! member has acknowledged in this epoch is kept separately, to detect data loss when it rejoins (R6). After the
 //! follower has sent `Left`, its handshake no longer counts (R11).
 
-use std::time::Duration;
-
 use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
 use stela_types::wire::Member;
@@ -136,11 +134,6 @@ impl FollowerProgress {
     /// Returns the time since which the follower has lagged.
     pub(crate) fn behind_since(&self) -> Option<Millis> {
         self.behind.map(|(_, since)| since)
-    }
-
-    /// Returns whether the follower's last removal from the in-sync set, if any, was at least `delay` ago.
-    pub(crate) fn has_settled(&self, now: Millis, delay: Duration) -> bool {
-        self.removed_at.is_none_or(|removed_at| now.since(removed_at) >= delay)
     }
 
     /// Clears the state that only applies to members of the commit set.

@@ -2,10 +2,9 @@
 //! cores of the simulation.
 
 use stela_replica::core::{Accepted, Env, Replica};
+use stela_replica::lag::{Lags, Server};
 use stela_replica::message::{Input, Output, Refusal};
 use stela_replica::mutations::Mutations;
-use stela_replica::slow_followers::FollowerLatencies;
-use stela_replica::stragglers::Stragglers;
 use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId, Version};
 use stela_types::schema::Ack;
@@ -50,9 +49,8 @@ core! {
         fn leader_ack_offset(now: Millis) -> Option<Offset>;
         fn may_wait(now: Millis) -> Result<(), Refusal>;
         fn may_acknowledge(now: Millis) -> Result<(), Refusal>;
-        fn time_followers(paces: &mut FollowerLatencies, now: Millis);
-        fn time_stragglers(stragglers: &mut Stragglers);
-        fn waits_for(tablet: TabletId, offset: Offset) -> bool;
+        fn report_progress(lags: &mut Lags, now: Millis);
+        fn is_timed(server: Server, lags: &Lags) -> bool;
         fn may_read(since: Millis, now: Millis, env: &Env<'_>) -> Result<(), Refusal>;
         fn leads() -> bool;
         fn lacks_split_point() -> bool;

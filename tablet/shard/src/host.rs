@@ -4,6 +4,7 @@
 //! far, which [`finish`](super::step::finish) executes at the end of the critical section.
 
 use stela_replica::message::{Conn, Output, Timing, Write};
+use stela_replica::mutations::Mutations;
 use stela_storage::log::{AppendError, Appended, Position};
 use stela_types::clock::Millis;
 use stela_types::ids::{Offset, PartitionKey};
@@ -36,6 +37,8 @@ pub enum WriteFailure<'a> {
 pub trait Host {
     /// The host's replica type.
     type Replica: Replica;
+    /// The deliberate bugs of the simulation, or none.
+    type Mutations: Mutations;
 
     /// Returns the shard's state.
     fn shard(&mut self) -> &mut Shard<Self::Replica>;

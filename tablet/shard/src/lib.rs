@@ -29,6 +29,7 @@ pub mod shard;
 pub mod split;
 pub mod step;
 pub mod streams;
+pub mod verdicts;
 pub mod waiting;
 pub mod wire;
 pub mod writes;

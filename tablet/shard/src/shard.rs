@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use stela_replica::core::Env;
+use stela_replica::lag::{Lags, Standing};
 use stela_replica::lease::{Grants, Permits};
 use stela_replica::message::{Conn, Write};
-use stela_replica::slow_followers::FollowerLatencies;
-use stela_replica::stragglers::Stragglers;
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
@@ -76,10 +75,10 @@ pub struct Shard<R: Replica> {
     pub permits: Permits,
     /// The read permits granted to leaders (R11).
     pub grants: Grants,
-    /// The write latencies of the followers (R7b).
-    pub paces: FollowerLatencies,
-    /// The followers that have fallen behind others (R7c).
-    pub stragglers: Stragglers,
+    /// The lag of this tablet and of its followers (R7b).
+    pub lags: Lags,
+    /// The number of members that the leaders here have removed from in-sync sets, by their standing.
+    pub removals: BTreeMap<Standing, u64>,
     /// Streams to followers.
     pub outgoing: BTreeMap<Conn, Outgoing<R::ToFollower>>,
     /// Streams from leaders.
@@ -110,8 +109,8 @@ impl<R: Replica> Shard<R> {
             partitions: BTreeMap::new(),
             permits: Permits::default(),
             grants: Grants::new(now),
-            paces: FollowerLatencies::default(),
-            stragglers: Stragglers::default(),
+            lags: Lags::default(),
+            removals: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             proposals: BTreeMap::new(),
@@ -128,12 +127,7 @@ impl<R: Replica> Shard<R> {
     /// Returns the state about other tablets that the cores share.
     #[must_use]
     pub fn env(&self) -> Env<'_> {
-        Env {
-            permits: &self.permits,
-            grants: &self.grants,
-            paces: &self.paces,
-            stragglers: &self.stragglers,
-        }
+        Env { permits: &self.permits, grants: &self.grants, lags: &self.lags }
     }
 
     /// Returns whether the replica exists and is suspended.

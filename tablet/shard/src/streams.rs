@@ -25,7 +25,7 @@ pub fn connected<H: Host>(
 ) {
     let Outgoing { peer, incarnation, .. } = stream;
     host.shard().outgoing.insert(conn, stream);
-    host.shard().stragglers.on_connected(peer, incarnation);
+    host.shard().lags.on_connected(peer, incarnation);
 
     step_all(
         host,
@@ -44,8 +44,7 @@ pub fn disconnected<H: Host>(
     let peer = outgoing.peer;
 
     shard.permits.remove_connection(conn);
-    shard.paces.remove_follower(peer);
-    shard.stragglers.on_disconnected(peer);
+    shard.lags.on_disconnected(peer);
 
     step_all(host, |replica| has_replica_on(replica, peer), || Input::Disconnected(conn));
     Some(outgoing)
@@ -113,9 +112,6 @@ pub fn handle_follower_messages<H: Host>(
     let Some(peer) = host.shard().outgoing.get(&conn).map(|outgoing| outgoing.peer) else { return };
 
     for (key, message) in messages {
-        if let ToLeader::Ack { offset, .. } = message {
-            host.shard().paces.acked(peer, (key, offset), now, &timing);
-        }
         step(host, key, Input::FromFollower { conn, message }, &[]);
     }
 
@@ -123,9 +119,8 @@ pub fn handle_follower_messages<H: Host>(
     if granted != 0 {
         let requested_at = Millis(granted);
         let shard = host.shard();
-        shard.paces.record_round_trip(peer, now.since(requested_at));
-        shard.permits.record_round_trip(conn, now.since(requested_at));
         shard.permits.granted(conn, requested_at);
-        shard.stragglers.on_granted(peer);
+        shard.lags.record_round_trip(peer, now.since(requested_at), &timing);
+        shard.lags.on_granted(peer, now);
     }
 }

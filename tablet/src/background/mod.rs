@@ -9,7 +9,7 @@
 //! * **Entire replicas**: [`load`] builds their stores after a start. [`install`] replaces one with a snapshot, after
 //!   [`lost_found`] has saved the data that only this replica has.
 //! * **Scans**: [`expiry`] removes expired rows, [`scrub`] finds corruption, and [`size_sampling`] corrects estimates.
-//! * **Monitoring**: [`tick`] drives the replication cores, and measures [`utilization`] and [`sync_latency`].
+//! * **Monitoring**: [`tick`] drives the replication cores, and measures [`utilization`].
 //!   [`resource_limits`] enforces the limits on memory and disk space.
 
 pub(crate) mod backlog;
@@ -33,7 +33,6 @@ pub(crate) mod size_sampling;
 pub(crate) mod snapshot;
 mod snapshot_policy;
 mod snapshot_priority;
-mod sync_latency;
 pub(crate) mod tick;
 mod utilization;
 

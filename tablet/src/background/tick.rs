@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use stela_common::clock::{Millis, process_time};
+use stela_replica::lag::Verdict;
 use stela_shard::restart::resume_expired;
 use stela_shard::step;
 use stela_types::ids::TabletId;
@@ -58,7 +59,7 @@ pub async fn tick(
 
     let mut last_purge = Millis::default();
     let mut last_check = Millis::default();
-    let mut slow_followers = BTreeMap::new();
+    let mut slow_servers = BTreeMap::new();
     let mut checked_end = node.log.end();
     let mut cpu = CpuMeter { cpu_time: process_time(), measured_at: Millis::now() };
     loop {
@@ -78,7 +79,6 @@ pub async fn tick(
         let check_replicas = now.since(last_check) >= REPLICA_CHECK_INTERVAL;
         if check_replicas {
             last_check = now;
-            utilization.sync_latency.lock().sample(node.log.sync_times(), now, &node.config.timing);
 
             // An idle tablet without backpressure need not measure its backlog.
             let end = node.log.end();
@@ -96,24 +96,24 @@ pub async fn tick(
             last_purge = now;
         }
 
-        let slow_now = tick_shards(node, now, check_replicas, retry_purges);
-        log_slow_followers(node, &mut slow_followers, slow_now);
+        let slow_now = tick_shards(node, check_replicas, retry_purges);
+        log_slow_servers(node, &mut slow_servers, slow_now);
         report_if_idle(node);
     }
 }
 
-/// Ticks the cores of every shard. Returns the followers that delay writes, each with its delay.
+/// Ticks the cores of every shard. Returns the servers that are slow.
 fn tick_shards(
     node: &Arc<Node>,
-    now: Millis,
     check_replicas: bool,
     retry_purges: bool,
-) -> BTreeMap<TabletId, Duration> {
-    let mut slow_followers = BTreeMap::new();
+) -> BTreeMap<TabletId, Verdict> {
+    let me = node.tablet();
+    let mut slow_servers = BTreeMap::new();
     node.with_each_shard(|context| {
-        slow_followers.extend(context.shard.paces.slow(now, &node.config.timing));
-        context.shard.stragglers.set_level(node.level());
         step::tick(context, TICK_INTERVAL);
+        let verdicts = context.shard.lags.verdicts(me);
+        slow_servers.extend(verdicts.filter(|(_, verdict)| *verdict != Verdict::Steady));
 
         if check_replicas {
             resume_expired(context);
@@ -124,7 +124,7 @@ fn tick_shards(
             write::clear_dropped_indexes(context);
         }
     });
-    slow_followers
+    slow_servers
 }
 
 /// Finds the leaders that have done the most work since the previous call.
@@ -141,17 +141,20 @@ fn measure_partition_load(node: &Node, utilization: &Utilization) {
     *utilization.busiest.lock() = partition_load::busiest(leaders);
 }
 
-/// Logs the followers that have started or stopped delaying writes.
-fn log_slow_followers(
+/// Logs the servers that have become slow or have recovered. This tablet may be one of them.
+fn log_slow_servers(
     node: &Node,
-    logged: &mut BTreeMap<TabletId, Duration>,
-    current: BTreeMap<TabletId, Duration>,
+    logged: &mut BTreeMap<TabletId, Verdict>,
+    current: BTreeMap<TabletId, Verdict>,
 ) {
     if logged.keys().eq(current.keys()) {
         return;
     }
 
-    let endpoint = |tablet| {
+    let endpoint = |tablet: &TabletId| {
+        if *tablet == node.tablet() {
+            return node.config.endpoint.clone();
+        }
         node.cluster
             .addresses
             .read()
@@ -160,15 +163,15 @@ fn log_slow_followers(
             .unwrap_or_default()
     };
 
-    for (tablet, delay) in current.iter().filter(|(tablet, _)| !logged.contains_key(tablet)) {
+    for (tablet, verdict) in current.iter().filter(|(tablet, _)| !logged.contains_key(tablet)) {
         tracing::warn!(
-            follower = endpoint(tablet),
-            ms = delay.as_millis(),
-            "writes wait for the disk of a follower: if that lasts, it leaves the in-sync sets that have a majority without it"
+            endpoint = endpoint(tablet),
+            ?verdict,
+            "requests keep waiting for a tablet: it gives up its leaders, and leaves the in-sync sets that have a majority without it"
         );
     }
     for tablet in logged.keys().filter(|tablet| !current.contains_key(tablet)) {
-        tracing::info!(follower = endpoint(tablet), "the follower no longer delays writes");
+        tracing::info!(endpoint = endpoint(tablet), "the tablet is no longer slow");
     }
     *logged = current;
 }

@@ -6,15 +6,11 @@ use parking_lot::Mutex;
 use stela_common::metrics::Histogram;
 use stela_proto::heartbeat::PartitionLoad;
 
-use crate::background::sync_latency::SyncLatency;
-
 /// The latest measurements.
 #[derive(Default)]
 pub(crate) struct Utilization {
     /// How late periodic tasks run.
     pub(crate) delays: Mutex<Histogram>,
-    /// The duration of recent log syncs.
-    pub(crate) sync_latency: Mutex<SyncLatency>,
     /// The partitions that caused most of the load.
     pub(crate) busiest: Mutex<Vec<PartitionLoad>>,
     /// The CPU utilization of the tablet's threads in percent, plus 1; 0 until it has been measured.

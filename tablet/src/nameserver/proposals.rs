@@ -1,7 +1,7 @@
 //! Sends the cores' in-sync set proposals to the leading nameserver (R7). Without a definite answer, a core gets no
 //! input and retries its proposal.
 //!
-//! A follower that fails or straggles causes one proposal for each partition that this tablet leads. They are sent in
+//! A follower that fails or falls behind causes one proposal for each partition that this tablet leads. They are sent in
 //! batches, so that thousands of them take only a few Raft entries.
 
 use std::collections::BTreeSet;

@@ -9,6 +9,7 @@ use stela_common::log::{
 };
 use stela_engine::recovery::offset_index;
 use stela_replica::message::{Conn, Output, Timing, Write};
+use stela_replica::mutations::NoMutations;
 use stela_shard::batch::{PendingWork, Record};
 use stela_shard::host::{Host, TruncateError, WriteFailure};
 use stela_shard::replica::{ApplyError, Queue, RequestId};
@@ -181,6 +182,7 @@ impl ShardContext<'_> {
 }
 
 impl Host for ShardContext<'_> {
+    type Mutations = NoMutations;
     type Replica = LocalReplica;
 
     fn shard(&mut self) -> &mut common::Shard<LocalReplica> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_common::fs;
 use stela_common::metrics::{Histogram, Labels, MetricsText};
+use stela_replica::lag::{Standing, Verdict};
 use stela_replica::message::Refusal;
 use stela_types::schema::Hidden;
 
@@ -37,6 +38,10 @@ struct ReplicaTotals {
     holds: Histogram,
     /// The longest time for which writes wait for a slow follower, by its endpoint.
     slow: BTreeMap<String, Duration>,
+    /// The followers that have been removed from in-sync sets because they were late or slow.
+    slow_removals: u64,
+    /// The followers that have been removed because they had failed.
+    failure_removals: u64,
 }
 
 impl ReplicaTotals {
@@ -51,13 +56,22 @@ impl ReplicaTotals {
             totals.replicas.insert(state, node.splits.count_unseeded(has_failed));
         }
 
+        let me = node.tablet();
         for shard in node.shards() {
             let now = Millis::now();
             totals.waits.merge(&shard.lock_waits);
             totals.holds.merge(&shard.lock_holds);
             totals.writes.merge(&shard.writes);
 
-            for (follower, waits) in shard.paces.slow(now, &node.config.timing) {
+            for (standing, count) in &shard.removals {
+                match standing {
+                    Standing::Failed => totals.failure_removals += count,
+                    _ => totals.slow_removals += count,
+                }
+            }
+
+            for (follower, verdict) in shard.lags.verdicts(me).filter(|(id, _)| *id != me) {
+                let Verdict::SlowDisk(waits) = verdict else { continue };
                 let endpoint = node
                     .cluster
                     .addresses
@@ -132,7 +146,7 @@ impl Service {
 
         self.add_labeled_metrics(text, &totals);
         self.add_gauges(text, &totals);
-        self.add_counters(text);
+        self.add_counters(text, &totals);
         self.add_histograms(text, totals);
     }
 
@@ -272,7 +286,14 @@ impl Service {
         }
     }
 
-    fn add_counters(&self, text: &mut MetricsText) {
+    fn add_counters(&self, text: &mut MetricsText, totals: &ReplicaTotals) {
+        let help =
+            "Followers that left the in-sync set of a partition led here because they were slow.";
+        text.counter("stela_tablet_slow_removals_total", help, totals.slow_removals as f64);
+        let help =
+            "Followers that left such a set because they disconnected, timed out or lost data.";
+        text.counter("stela_tablet_failure_removals_total", help, totals.failure_removals as f64);
+
         let merged = self.maintenance.merges.written_bytes.load(Ordering::Relaxed) as f64;
         text.counter(
             "stela_tablet_merged_bytes_total",

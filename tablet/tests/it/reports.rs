@@ -53,19 +53,6 @@ async fn a_write_that_finds_the_disk_full_is_reported() {
 }
 
 #[tokio::test]
-async fn a_tablet_without_followers_reports_its_slow_syncs() {
-    let (nameserver, _home, _running, mut client) = start_leader_with(table(1, 1), |config| {
-        // Every disk is slower than this.
-        config.timing.slow_follower = Duration::from_nanos(1);
-        config.timing.slow_for = Duration::ZERO;
-    })
-    .await;
-    client.store("k", 1, "v").await;
-    until("the syncs are slow", || nameserver.last_heartbeat(1).slow_syncs).await;
-    assert!(nameserver.last_heartbeat(1).sync_us > 0);
-}
-
-#[tokio::test]
 async fn the_busiest_partitions_are_reported() {
     let (nameserver, _home, _running, mut client) = start_leader_with(table(3, 1), |_| {}).await;
     until("all partitions serve", || (0..3).all(|pid| nameserver.report(1, TID, pid).serving))

@@ -52,7 +52,7 @@ impl Deployment {
         // The repository's env.sh may name the user's own cluster.
         deployment.write("env.sh", "");
 
-        // The tests count the replicas in sync, so a follower that a busy machine delays must not become a straggler.
+        // The tests count the replicas in sync, so a follower that a busy machine delays must not leave the in-sync set.
         let flags = |role: &str| {
             fs::read_to_string(script(&format!("conf/{role}.flags"))).expect("a flag file")
         };

@@ -5,10 +5,9 @@ use stela_types::ids::{Epoch, Offset};
 use stela_types::wire::View;
 
 use crate::journal::Journal;
+use crate::lag::Lags;
 use crate::lease::{Grants, PastGrants, Permits};
 use crate::message::{Identity, Output, Stored};
-use crate::slow_followers::FollowerLatencies;
-use crate::stragglers::Stragglers;
 
 /// The state that all replicas of a tablet share.
 #[derive(Clone, Copy, Debug)]
@@ -17,10 +16,8 @@ pub struct Env<'a> {
     pub permits: &'a Permits,
     /// The read permits that the tablet has granted as a follower (R11).
     pub grants: &'a Grants,
-    /// The write latencies of the tablet's followers (R7b).
-    pub paces: &'a FollowerLatencies,
-    /// The followers that have fallen behind others (R7c).
-    pub stragglers: &'a Stragglers,
+    /// The lag of the tablet and of its followers (R7b).
+    pub lags: &'a Lags,
 }
 
 /// The time and the shared state of a step.

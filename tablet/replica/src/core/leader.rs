@@ -130,7 +130,7 @@ impl Leader {
         }
         self.followers.sort_by_key(|follower| follower.tablet);
 
-        // Distrust applies only inside the commit set. The time of a removal delays the follower's return.
+        // Distrust applies only inside the commit set.
         let former_set = std::mem::take(&mut self.commit_set);
         self.commit_set = CommitSet::new::<V>(
             me,
@@ -161,17 +161,6 @@ impl Leader {
             tablet: follower.tablet,
             acked: follower.acked().unwrap_or_default(),
             in_sync: self.commit_set.member(follower.tablet).is_some(),
-        })
-    }
-
-    /// Returns the status of each follower that has sent an acknowledgement in this epoch.
-    pub(super) fn joined_followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
-        let joined =
-            self.followers.iter().filter_map(|follower| Some((follower.tablet, follower.acked()?)));
-        joined.map(|(tablet, acked)| FollowerStatus {
-            tablet,
-            acked,
-            in_sync: self.commit_set.member(tablet).is_some(),
         })
     }
 
@@ -445,7 +434,7 @@ impl Leader {
         for follower in &mut self.followers {
             // Resending restarts the handshake, which takes two round trips.
             let resend_interval =
-                base.me.timing.propose_again + 2 * ctx.env.paces.distance(follower.tablet);
+                base.me.timing.propose_again + 2 * ctx.env.lags.round_trip(follower.tablet);
             let Some(connection) = &follower.connection else { continue };
             let has_acked = connection.handshake.is_some_and(|handshake| handshake.acked.is_some());
             if connection.left || has_acked {

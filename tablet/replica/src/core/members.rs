@@ -9,36 +9,24 @@
 //! acknowledgement.
 //!
 //! A member that rejoins without entries that it had acknowledged is first marked as untrusted (R6), so that it cannot
-//! be elected even if its removal fails. A member is removed:
-//! * immediately, if it is untrusted or its connection closes (H39). The last remaining follower is removed only after
-//!   two reconnection attempts have failed, because a leader without followers holds the only replica, and the meta
-//!   group would rather elect that follower while it appears healthy (R20b);
-//! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
-//!   members that are receiving a large message stay, because a new leader would only send the same message over the
-//!   same slow network. In a new partition, a responsive member also gets the time that creating its table may take.
-//!   A distant member also gets the round trips that connecting takes (R7d);
-//! * as soon as it falls behind another follower, if a majority remains that satisfies `min_insync` and
-//!   `min_insync_zones` ([`stragglers`](crate::stragglers));
-//! * if its disk has delayed every write for some time, on the same condition
-//!   ([`slow_followers`](crate::slow_followers)).
+//! be elected even if its removal fails.
 //!
-//! The first two removals happen whatever remains, because an unresponsive member blocks reads. If too few members
-//! would remain, the same proposal adds the replicas that have caught up but were kept out.
-//!
-//! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority or for these
-//! options, and has been out of the set for a short delay. A flapping connection therefore costs the meta group two
-//! commands in that period, not hundreds. Time during which this process was paused does not count toward removal.
+//! The leader keeps the members with the best [`standing`](super::standing) that suffice (R7b). A set is *sufficient* if
+//! it is a majority that meets `min_insync` and `min_insync_zones`. Members that are late or slow leave only if the rest
+//! is sufficient, but failed members leave whatever remains, because they block requests. A replica outside the set joins
+//! as soon as it has caught up, unless it is late or slow and the set is sufficient without it.
 
 use std::time::Duration;
 
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
-use stela_types::ids::{Epoch, TabletId, Version};
+use stela_types::ids::{TabletId, Version};
 use stela_types::wire::{Member, View};
 
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
 use crate::commit::ProposedSet;
+use crate::lag::Standing;
 use crate::message::Output;
 use crate::mutations::Mutations;
 use crate::progress::FollowerProgress;
@@ -51,6 +39,8 @@ pub(super) struct PendingProposal {
     /// The proposed set.
     pub(super) proposed: ProposedSet,
     eligibility: EligibilityChange,
+    /// The members that the proposal removes, each with the standing that is the reason.
+    removals: Vec<(TabletId, Standing)>,
     sent_at: Millis,
 }
 
@@ -110,10 +100,16 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        self.pending_proposal = None;
+        let removals = self.pending_proposal.take().map(|proposal| proposal.removals);
         self.rejected = None;
 
         if let Some(view) = &base.view {
+            for (tablet, standing) in removals.unwrap_or_default() {
+                if view.in_sync.iter().all(|member| member.tablet != tablet) {
+                    out.push(Output::Removed(standing));
+                }
+            }
+
             let obsolete_connections = self
                 .followers
                 .iter()
@@ -207,8 +203,6 @@ impl Leader {
         let proposed = self
             .mark_untrusted_proposal(view, ctx)
             .or_else(|| self.removal_proposal(view, base, ctx))
-            .or_else(|| self.straggler_removal_proposal(view, base, ctx))
-            .or_else(|| self.slow_removal_proposal(view, base, ctx))
             .or_else(|| self.addition_proposal::<V>(view, base, ctx));
         let in_sync = proposed.as_ref().map_or(&view.in_sync[..], ProposedSet::in_sync);
         let eligibility = self.eligibility_change::<V>(in_sync, view, base, ctx.now);
@@ -221,8 +215,17 @@ impl Leader {
             return;
         }
 
+        let is_removed = |member: &&Member| {
+            proposed.in_sync().iter().all(|remaining| remaining.tablet != member.tablet)
+        };
+        let removals = view.in_sync.iter().filter(is_removed);
+        let removals = removals
+            .map(|member| (member.tablet, self.standing(member, Duration::ZERO, base, ctx)))
+            .collect();
+
+        let expected = view.version;
         let proposal =
-            PendingProposal { expected: view.version, proposed, eligibility, sent_at: ctx.now };
+            PendingProposal { expected, proposed, eligibility, removals, sent_at: ctx.now };
         proposal.send(base, out);
         self.pending_proposal = Some(proposal);
         self.update_followers::<V>(base, ctx.now);
@@ -249,96 +252,104 @@ impl Leader {
         (!self.was_rejected(view.version, &proposed, ctx.now)).then_some(proposed)
     }
 
-    /// Returns a proposal without the members that must be removed (R7).
+    /// Returns a proposal without the members that have failed, and without as many late and slow ones as possible.
     fn removal_proposal(
         &self,
         view: &View,
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
-        let me = base.me.tablet;
-        let is_healthy = |member: &Member, reconnect_grace| {
-            member.tablet == me || !self.should_remove(member, reconnect_grace, base, ctx)
-        };
-
-        // A leader that would be left alone gives its members time to reconnect or to receive a large message.
-        let others_stay = view
-            .in_sync
-            .iter()
-            .any(|member| member.tablet != me && is_healthy(member, Duration::ZERO));
-        let reconnect_grace =
-            if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
-        let stays = |member: &Member| {
-            is_healthy(member, reconnect_grace)
-                || (!others_stay && self.is_receiving(member, base, ctx))
-        };
-
-        // Avoid the allocation in the common case that all members stay.
-        if view.in_sync.iter().all(stays) {
+        let standing = |member: &Member| self.standing(member, Duration::ZERO, base, ctx);
+        // Avoid the allocations in the common case.
+        if view.in_sync.iter().all(|member| standing(member) == Standing::Prompt) {
             return None;
         }
 
-        // Caught-up replicas may substitute for the removed members, but only if straggler detection is enabled. If the
-        // meta group has rejected the set with substitutes, the plain removal is the fallback.
-        let remaining: Vec<Member> =
-            view.in_sync.iter().filter(|member| stays(member)).copied().collect();
-        let substitutes =
-            self.followers.iter().filter(|_| ctx.env.stragglers.is_enabled(&base.me.timing));
-        let proposals = [
-            self.with_substitutes(remaining.clone(), substitutes, view, base, ctx),
-            ProposedSet::Removal(remaining),
-        ];
-        proposals.into_iter().find(|proposal| !self.was_rejected(view.version, proposal, ctx.now))
+        for worst_kept in [Standing::Prompt, Standing::Slow] {
+            let kept = view.in_sync.iter().filter(|member| standing(member) <= worst_kept);
+            let kept: Vec<Member> = kept.copied().collect();
+            // A member that has not even joined may be worse than the one that it would replace.
+            if kept.len() == view.in_sync.len() || !self.have_joined(&kept, base) {
+                continue;
+            }
+
+            let proposed = self.with_substitutes(kept, worst_kept, view, base, ctx);
+            if self.is_sufficient(proposed.in_sync(), view, base)
+                && !self.was_rejected(view.version, &proposed, ctx.now)
+            {
+                return Some(proposed);
+            }
+        }
+        self.failure_proposal(view, base, ctx)
     }
 
-    /// Returns a proposal without the stragglers, if enough responsive members remain or can replace them (R7c).
-    fn straggler_removal_proposal(
+    /// Returns a proposal without the members that have failed, even if the rest is not sufficient.
+    fn failure_proposal(
         &self,
         view: &View,
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
-        let is_leader = |member: &Member| member.tablet == base.me.tablet;
-        let straggles =
-            |member: &Member| !is_leader(member) && ctx.env.stragglers.is_straggling(member.tablet);
-        if !view.in_sync.iter().any(straggles) {
-            return None;
-        }
-
-        let remaining: Vec<Member> =
-            view.in_sync.iter().filter(|member| !straggles(member)).copied().collect();
-        let has_joined = |member: &Member| {
-            self.follower(member.tablet)
-                .is_some_and(|follower| follower.counted_offset(member).is_some())
+        let has_failed = |member: &Member, reconnect_grace| {
+            self.standing(member, reconnect_grace, base, ctx) == Standing::Failed
         };
-        if !remaining.iter().all(|member| is_leader(member) || has_joined(member)) {
+
+        // A leader without followers holds the only copy of new rows, so its last members get the time for two attempts
+        // to reconnect (H39). They may also finish receiving a large message, which another leader would only send over
+        // the same slow network again.
+        let mut followers = view.in_sync.iter().filter(|member| member.tablet != base.me.tablet);
+        let would_be_alone = followers.all(|member| has_failed(member, Duration::ZERO));
+        let stays = |member: &&Member| {
+            if would_be_alone {
+                !has_failed(member, base.me.timing.permit_interval())
+                    || self.is_receiving(member, base, ctx)
+            } else {
+                !has_failed(member, Duration::ZERO)
+            }
+        };
+
+        let kept: Vec<Member> = view.in_sync.iter().filter(stays).copied().collect();
+        if kept.len() == view.in_sync.len() {
             return None;
         }
 
-        // Two followers that straggle in turn must not replace each other many times per second.
-        let delay = ctx.env.stragglers.rejoin_delay(&base.me.timing) / 2;
-        let substitutes =
-            self.followers.iter().filter(|follower| follower.has_settled(ctx.now, delay));
-        let proposed = self.with_substitutes(remaining, substitutes, view, base, ctx);
-        let is_acceptable = self.is_sufficient(proposed.in_sync(), view, base)
-            && !self.was_rejected(view.version, &proposed, ctx.now);
-        is_acceptable.then_some(proposed)
+        // The meta group rejects a substitute whose tablet is offline, and the removal must not wait for that tablet.
+        let proposals = [
+            self.with_substitutes(kept.clone(), Standing::Slow, view, base, ctx),
+            ProposedSet::Removal(kept),
+        ];
+        proposals.into_iter().find(|proposal| !self.was_rejected(view.version, proposal, ctx.now))
     }
 
-    /// Returns a proposal of the `remaining` members, and of as many ready `substitutes` as a sufficient set needs.
-    fn with_substitutes<'a>(
+    /// Returns whether every follower among `members` has acknowledged an offset in this epoch.
+    fn have_joined(&self, members: &[Member], base: &CommonState) -> bool {
+        let others = members.iter().filter(|member| member.tablet != base.me.tablet);
+        self.replicated_offset(base.log.last(), others).is_some()
+    }
+
+    /// Returns a proposal of the `kept` members, and of as many ready replicas as a sufficient set needs. Their standing
+    /// must be `worst` or better.
+    fn with_substitutes(
         &self,
-        remaining: Vec<Member>,
-        substitutes: impl Iterator<Item = &'a FollowerProgress>,
+        kept: Vec<Member>,
+        worst: Standing,
         view: &View,
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> ProposedSet {
-        let substitutes = substitutes
-            .filter(|follower| self.serving && !ctx.env.stragglers.is_straggling(follower.tablet));
-        let remaining_count = remaining.len();
+        debug_assert!(
+            kept.iter().any(|member| member.tablet == base.me.tablet),
+            "a leader must not remove itself"
+        );
 
-        let mut in_sync = remaining;
+        // Before the barrier, the commit offset does not show which entries a substitute needs.
+        let substitutes = self
+            .followers
+            .iter()
+            .filter(|follower| self.serving && ctx.env.lags.standing(follower.tablet) <= worst);
+        let kept_count = kept.len();
+
+        let mut in_sync = kept;
         for substitute in
             substitutes.filter_map(|follower| self.ready_member(follower, view, base, ctx))
         {
@@ -347,7 +358,7 @@ impl Leader {
             }
         }
 
-        if in_sync.len() > remaining_count {
+        if in_sync.len() > kept_count {
             ProposedSet::Addition(in_sync)
         } else {
             ProposedSet::Removal(in_sync)
@@ -363,111 +374,6 @@ impl Leader {
         base: &CommonState,
     ) -> bool {
         2 * members.len() > view.replicas.len() && self.minimums_of(members, view, base).are_met()
-    }
-
-    /// Returns a proposal without the slow members, if enough members remain.
-    fn slow_removal_proposal(
-        &self,
-        view: &View,
-        base: &CommonState,
-        ctx: StepContext<'_>,
-    ) -> Option<ProposedSet> {
-        let me = base.me.tablet;
-        let timing = &base.me.timing;
-        let paces = &ctx.env.paces;
-
-        // A predecessor that is slow right after its handover has most likely lost the leadership for that reason.
-        let is_slow_predecessor = |tablet: TabletId| {
-            let shortly_after = self.elected_at.plus(timing.slow_for);
-            view.surrendered == Some(tablet)
-                && paces.is_slow_since(tablet, shortly_after, ctx.now, timing)
-        };
-        let is_slow = |member: &Member| {
-            member.tablet != me
-                && (paces.should_remove(member.tablet, ctx.now, timing)
-                    || is_slow_predecessor(member.tablet))
-        };
-        if !self.serving || !view.in_sync.iter().any(is_slow) {
-            return None;
-        }
-
-        let in_sync: Vec<Member> =
-            view.in_sync.iter().filter(|member| !is_slow(member)).copied().collect();
-        let proposed = ProposedSet::Removal(in_sync);
-        let is_acceptable = self.is_sufficient(proposed.in_sync(), view, base)
-            && !self.was_rejected(view.version, &proposed, ctx.now);
-        is_acceptable.then_some(proposed)
-    }
-
-    /// Returns whether a member is untrusted, lagging or silent, or has been disconnected for `reconnect_grace`.
-    fn should_remove(
-        &self,
-        member: &Member,
-        reconnect_grace: Duration,
-        base: &CommonState,
-        ctx: StepContext<'_>,
-    ) -> bool {
-        debug_assert!(member.tablet != base.me.tablet, "a leader must not remove itself");
-
-        let Some(follower) = self.follower(member.tablet) else { return false };
-        let is_disconnected =
-            follower.disconnected_at.is_some_and(|since| ctx.now.since(since) >= reconnect_grace);
-
-        member.untrusted
-            || follower.untrusted
-            || is_disconnected
-            || self.has_lagged_too_long(follower, base, ctx)
-            || self.is_silent(follower, base.me.timing.replica_lag, ctx)
-    }
-
-    /// Returns whether a member has lacked an entry for long enough to be removed.
-    fn has_lagged_too_long(
-        &self,
-        follower: &FollowerProgress,
-        base: &CommonState,
-        ctx: StepContext<'_>,
-    ) -> bool {
-        let Some(since) = follower.behind_since() else { return false };
-
-        // A member gets extra time to create the replicas of a new table, and to connect from a distance (R7d).
-        let mut max_lag = base.me.timing.replica_lag;
-        let is_new = base.log.epoch() == Epoch(1) && !self.serving;
-        if is_new {
-            max_lag += base.me.creation_time;
-        }
-        let includes_connecting =
-            follower.connection.is_none_or(|connection| since <= connection.since);
-        if includes_connecting {
-            max_lag += ctx.env.paces.join_allowance(follower.tablet);
-        }
-
-        self.has_elapsed(since, max_lag, ctx.now)
-    }
-
-    /// Whether a trusted member has recently reported progress on a large message.
-    fn is_receiving(&self, member: &Member, base: &CommonState, ctx: StepContext<'_>) -> bool {
-        let Some(follower) = self.follower(member.tablet) else { return false };
-        if follower.untrusted || member.untrusted {
-            return false;
-        }
-
-        let Some(connection) = &follower.connection else { return false };
-        let Some(reported_at) = ctx.env.permits.receiving(connection.conn) else { return false };
-        ctx.now.since(reported_at) < base.me.timing.replica_lag
-    }
-
-    /// Returns whether the follower has granted no permit that was requested within `lag`. A hung follower blocks reads
-    /// until it is removed.
-    fn is_silent(&self, follower: &FollowerProgress, lag: Duration, ctx: StepContext<'_>) -> bool {
-        follower.connection.is_some_and(|connection| {
-            let last_permit = ctx.env.permits.requested_at(connection.conn).unwrap_or_default();
-            self.has_elapsed(last_permit.max(connection.since), lag, ctx.now)
-        })
-    }
-
-    /// Returns whether `lag` has passed since `since`, counting only the time after this process was last paused.
-    fn has_elapsed(&self, since: Millis, lag: Duration, now: Millis) -> bool {
-        now.since(since.max(self.running_since)) >= lag
     }
 
     /// Returns a proposal that adds one replica that has caught up (R8).
@@ -488,7 +394,7 @@ impl Leader {
         };
         let followers = self.followers.iter().filter(has_committed_entries);
         let candidates =
-            followers.filter_map(|follower| self.addable_member(follower, view, base, ctx));
+            followers.filter_map(|follower| self.addable_member::<V>(follower, view, base, ctx));
         let mut proposals = candidates.map(|member| {
             let set = view.in_sync.iter().copied().chain([member]).collect();
             ProposedSet::Addition(set)
@@ -496,8 +402,8 @@ impl Leader {
         proposals.find(|proposal| !self.was_rejected(view.version, proposal, ctx.now))
     }
 
-    /// Returns the member for a follower that is ready, and is not kept out for being slow or recently removed.
-    fn addable_member(
+    /// Returns the member for a follower that is ready, unless the set is better without it.
+    fn addable_member<V: Mutations>(
         &self,
         follower: &FollowerProgress,
         view: &View,
@@ -505,20 +411,18 @@ impl Leader {
         ctx: StepContext<'_>,
     ) -> Option<Member> {
         let member = self.ready_member(follower, view, base, ctx)?;
-        let timing = &base.me.timing;
-        let stragglers = ctx.env.stragglers;
+        let is_recent = |removed_at: Millis| ctx.now.since(removed_at) < base.me.timing.replica_lag;
+        if V::delay_every_return() && follower.removed_at.is_some_and(is_recent) {
+            return None;
+        }
 
-        // A new replica is added even if it is slow, because operations wait for it.
-        let is_fast = follower.removed_at.is_none()
-            || (ctx.env.paces.is_fast(member.tablet, ctx.now, timing)
-                && !stragglers.is_in_backoff(member.tablet, timing));
-        let keeps_up = is_fast && !stragglers.is_straggling(member.tablet);
-        let is_wanted = keeps_up || !self.is_sufficient(&view.in_sync, view, base);
-        (is_wanted && follower.has_settled(ctx.now, stragglers.rejoin_delay(timing)))
-            .then_some(member)
+        // A new replica is added once even if it is slow, because an operation waits for that.
+        let worst = if follower.removed_at.is_some() { Standing::Prompt } else { Standing::Slow };
+        let keeps_up = ctx.env.lags.standing(member.tablet) <= worst;
+        (keeps_up || !self.is_sufficient(&view.in_sync, view, base)).then_some(member)
     }
 
-    /// Returns the member for a follower outside the set that has caught up and responds (R8).
+    /// Returns the member for a follower outside the set that has every committed entry and responds (R8).
     fn ready_member(
         &self,
         follower: &FollowerProgress,
@@ -526,21 +430,12 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<Member> {
-        let connection = follower.connection?;
-        let timing = &base.me.timing;
-
-        let caught_up = follower.acked()? >= base.commit;
-        let responsive = ctx.env.permits.is_responsive(connection.conn, ctx.now, timing);
-        let is_lagging = follower
-            .behind_since()
-            .is_some_and(|since| self.has_elapsed(since, timing.replica_lag, ctx.now));
-        let is_ready =
-            may_be_added(follower.tablet, view) && caught_up && responsive && !is_lagging;
-        is_ready.then_some(Member {
-            tablet: follower.tablet,
-            incarnation: connection.incarnation,
-            untrusted: false,
-        })
+        let incarnation = follower.connection?.incarnation;
+        let is_ready = may_be_added(follower.tablet, view)
+            && follower.acked()? >= base.commit
+            && Self::is_responsive(follower, base, ctx)
+            && !self.has_timed_out(follower, base, ctx);
+        is_ready.then_some(Member { tablet: follower.tablet, incarnation, untrusted: false })
     }
 
     /// Whether a connected replica may be added to the set.

@@ -9,7 +9,7 @@
 //! * a leader reads only with a permit from every member of its commit set, and a new leader waits until the permits
 //!   that it granted as a follower have expired (R11): [`serve`];
 //! * a leader proposes one change of the in-sync set at a time, and waits for every replica that may be in the set (R7,
-//!   R8): [`members`];
+//!   R8): [`members`]. It judges its followers in [`standing`];
 //! * a leader accepts writes, and acknowledges committed ones, only while its in-sync set has enough replicas and zones
 //!   (R36): [`minimums`];
 //! * a leader commits nothing that a replica which may still be elected lacks, even outside the in-sync set (R47, R48):
@@ -32,6 +32,7 @@ mod leader;
 mod members;
 mod minimums;
 mod serve;
+mod standing;
 #[cfg(test)]
 mod tests;
 
@@ -48,12 +49,11 @@ use self::base::{CommonState, StepContext};
 use self::follower::{Follower, Sender};
 use self::leader::Leader;
 use self::minimums::allows_leader_ack;
+use crate::lag::{Lags, Server};
 use crate::message::{
     FollowerStatus, Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
-use crate::slow_followers::FollowerLatencies;
-use crate::stragglers::Stragglers;
 
 /// A client write that has been assigned an offset in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,7 +97,7 @@ impl<V: Mutations> Replica<V> {
     pub fn step(&mut self, now: Millis, env: &Env<'_>, input: Input, out: &mut Vec<Output>) {
         let ctx = StepContext { now, env };
         if let Role::Leader(leader) = &mut self.role {
-            leader.running_since = leader.running_since.max(env.permits.running_since());
+            leader.running_since = leader.running_since.max(env.lags.running_since());
             // A lease extension creates no work for a quiescent leader.
             leader.quiescent &= matches!(input, Input::Tick | Input::MetaLease(_));
         }
@@ -390,36 +390,24 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Starts measuring how long the followers take to store the entries that the leader has just synced.
-    pub fn time_followers(&self, paces: &mut FollowerLatencies, now: Millis) {
-        let Role::Leader(leader) = &self.role else { return };
-        let me = &self.base.me;
-        let entry = (me.key, self.base.log.durable_offset::<V>(me.options.sync));
-        for FollowerStatus { tablet, acked, in_sync } in leader.joined_followers() {
-            paces.start_timing(tablet, entry, (acked, in_sync), now, &me.timing);
+    /// Reports the progress of the leader and of its followers to `lags`. The driver calls this after each input that
+    /// may be such progress.
+    pub fn report_progress(&self, lags: &mut Lags, now: Millis) {
+        if let Role::Leader(leader) = &self.role {
+            leader.report_progress::<V>(&self.base, lags, now);
         }
     }
 
-    /// Starts timing the members that lack an entry which another follower has acknowledged (R7c).
-    pub fn time_stragglers(&self, stragglers: &mut Stragglers) {
-        let Role::Leader(leader) = &self.role else { return };
-        let Some(furthest) = leader.joined_followers().map(|follower| follower.acked).max() else {
-            return;
-        };
-
-        for follower in leader.joined_followers() {
-            if follower.in_sync && follower.acked < furthest {
-                stragglers.await_entry(follower.tablet, self.base.me.key, furthest);
+    /// Returns whether [`report_progress`](Self::report_progress) still covers `server`.
+    #[must_use]
+    pub fn is_timed(&self, server: Server, lags: &Lags) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        match server {
+            Server::Leader => leader.followers.iter().any(|follower| follower.acked().is_some()),
+            Server::Follower(tablet) => {
+                leader.follower(tablet).is_some_and(|follower| leader.is_timed(follower, lags))
             }
         }
-    }
-
-    /// Returns whether the replica is a leader that waits for the follower on `tablet` to acknowledge `offset`.
-    #[must_use]
-    pub fn waits_for(&self, tablet: TabletId, offset: Offset) -> bool {
-        self.followers().any(|follower| {
-            follower.tablet == tablet && follower.in_sync && follower.acked < offset
-        })
     }
 
     /// Checks whether a retried write may wait for the original to commit.

@@ -36,15 +36,19 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
         return;
     }
 
-    // Any other input may start work that needs ticks.
-    if !matches!(input, Input::Tick | Input::MetaLease(_)) {
+    // Any other input may start work that needs ticks, and may be the progress of a replica.
+    let is_periodic = matches!(input, Input::Tick | Input::MetaLease(_));
+    if !is_periodic {
         shard.wake(key);
     }
 
-    let Shard { partitions, permits, grants, paces, stragglers, .. } = shard;
+    let Shard { partitions, permits, grants, lags, .. } = shard;
     let Some(replica) = partitions.get_mut(&key) else { return };
     let mut outputs = Vec::new();
-    replica.core.step(now, &Env { permits, grants, paces, stragglers }, input, &mut outputs);
+    replica.core.step(now, &Env { permits, grants, lags }, input, &mut outputs);
+    if !is_periodic {
+        replica.core.report_progress(lags, now);
+    }
 
     // A leader without connections starts waiting without any output, and the nameserver must still learn of it (R23).
     if !outputs.is_empty() || replica.core.waits_for_others() {
@@ -89,16 +93,8 @@ pub fn synced<H: Host>(host: &mut H, to: Position) {
     let count = unsynced.partition_point(|pending| pending.end <= to);
     let synced_writes: BTreeMap<PartitionKey, Write> =
         unsynced.drain(..count).map(|pending| (pending.key, pending.write)).collect();
-    let last_key = synced_writes.keys().next_back().copied();
     for (key, write) in synced_writes {
         step(host, key, Input::Synced(write), &[]);
-    }
-
-    // Followers are timed per tablet, so one partition is enough as a sample (R7b).
-    let now = host.now();
-    let Shard { partitions, paces, .. } = host.shard();
-    if let Some(replica) = last_key.and_then(|key| partitions.get(&key)) {
-        replica.core.time_followers(paces, now);
     }
 }
 
@@ -109,8 +105,7 @@ pub fn synced<H: Host>(host: &mut H, to: Position) {
 pub fn tick<H: Host>(host: &mut H, interval: Duration) {
     let now = host.now();
     let timing = host.timing();
-    host.shard().permits.tick(now, &timing);
-    watch_stragglers(host, interval);
+    judge_servers(host, interval);
 
     // A replica stays awake until its core is quiescent.
     let shard = host.shard();
@@ -126,7 +121,7 @@ pub fn tick<H: Host>(host: &mut H, interval: Duration) {
 
     // A quiescent leader has nothing to detect while all followers keep granting permits.
     let shard = host.shard();
-    if !shard.permits.is_any_stale(shard.outgoing.keys().copied(), &timing) {
+    if !shard.permits.is_any_stale(shard.outgoing.keys().copied(), now, &timing) {
         return;
     }
 
@@ -139,31 +134,26 @@ pub fn tick<H: Host>(host: &mut H, interval: Duration) {
     }
 }
 
-/// Compares the followers with each other. If one has started to straggle, all its leaders are woken for this tick, so
-/// that their proposals to remove it leave together, before its permit expires (R7c).
-fn watch_stragglers<H: Host>(host: &mut H, interval: Duration) {
+/// Judges this tablet and its followers. If a follower's standing has worsened, all its leaders are woken for this tick,
+/// so that their proposals to remove it leave together, before its permit expires (R7b).
+fn judge_servers<H: Host>(host: &mut H, interval: Duration) {
     let now = host.now();
     let timing = host.timing();
-    let Shard { partitions, stragglers, paces, awake, .. } = host.shard();
-    if !stragglers.is_enabled(&timing) {
-        return;
-    }
+    let Shard { partitions, lags, .. } = host.shard();
 
-    stragglers.retain_awaited(|tablet, key, offset| {
-        partitions.get(&key).is_some_and(|replica| replica.core.waits_for(tablet, offset))
+    lags.retain_awaited(|lags, server, key| {
+        let replica = partitions.get(&key).filter(|replica| !replica.health.is_suspended());
+        replica.is_some_and(|replica| replica.core.is_timed(server, lags))
     });
-    let lapsed = stragglers.tick(now, interval, paces, &timing);
-    for replica in awake.iter().filter_map(|key| partitions.get(key)) {
-        replica.core.time_stragglers(stragglers);
-    }
-    if lapsed.is_empty() {
+    let worsened = lags.tick::<H::Mutations>(now, interval, &timing);
+    if worsened.is_empty() {
         return;
     }
 
-    let has_straggler =
-        |view: &View| view.in_sync.iter().any(|member| lapsed.contains(&member.tablet));
+    let is_affected =
+        |view: &View| view.in_sync.iter().any(|member| worsened.contains(&member.tablet));
     let affected = partitions.iter().filter(|(_, replica)| {
-        replica.core.leads() && replica.core.view().is_some_and(has_straggler)
+        replica.core.leads() && replica.core.view().is_some_and(is_affected)
     });
     for key in affected.map(|(key, _)| *key).collect::<Vec<_>>() {
         host.shard().wake(key);

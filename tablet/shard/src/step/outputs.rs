@@ -91,6 +91,7 @@ pub(crate) fn execute_output<H: Host>(host: &mut H, key: PartitionKey, output: O
         Output::Propose { epoch, expected, in_sync, eligibility } => {
             shard.proposals.insert(key, Proposal { epoch, expected, in_sync, eligibility });
         }
+        Output::Removed(standing) => *shard.removals.entry(standing).or_default() += 1,
         Output::Committed(to) => commit(host, key, to),
         Output::Acknowledged(to) => {
             if let Some(replica) = replica {

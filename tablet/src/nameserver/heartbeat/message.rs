@@ -1,12 +1,12 @@
 //! Builds a heartbeat from the state of the tablet's replicas, followers, disk and load.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use stela_common::clock::{Millis, wall_ms};
 use stela_common::version;
 use stela_proto::heartbeat as pb;
+use stela_shard::verdicts::Verdicts;
 use stela_types::ids::PartitionKey;
 use stela_types::level::Level;
 
@@ -25,12 +25,12 @@ pub(super) fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
     let known_index = node.control().known_index;
     let reports = report::take_changed_reports(node);
 
-    let followers = FollowerVerdicts::collect(node);
+    let mut verdicts = Verdicts::default();
+    let me = node.tablet();
+    for shard in node.shards() {
+        verdicts.extend(shard.lags.verdicts(me));
+    }
 
-    let (sync_us, slow_syncs) = {
-        let syncs = heartbeats.utilization.sync_latency.lock();
-        (syncs.average_micros(), syncs.is_slow())
-    };
     let resources = *node.resources.usage.lock();
     let busiest = busiest_leaders(heartbeats);
     let demands = heartbeats.admission.quotas.lock().demands(Instant::now());
@@ -58,14 +58,14 @@ pub(super) fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
         version: version::with_commit(),
         log_synced: node.log.synced().0,
         progress: heartbeats.applier.progress(),
-        slow: followers.slow.into_iter().collect(),
+        slow: verdicts.slow_disks(),
         load: heartbeats.utilization.load.load(Ordering::Relaxed),
         threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
         known_term: if control.fences.is_foreign(known_index) { 0 } else { control.known_term },
         locality: Some((&node.config.locality).into()),
         resources,
-        sync_us,
-        slow_syncs,
+        sync_us: 0,
+        slow_syncs: false,
         busiest,
         demands,
         joining: node.cluster.lifecycle.is_joining(),
@@ -73,36 +73,8 @@ pub(super) fn build_heartbeat(heartbeats: &Heartbeats) -> pb::HeartbeatUp {
         peers: heartbeats.streams.silence_timers.report(),
         standby: heartbeats.standby.take_reports(),
         snapshots,
-        steady: followers.observed.difference(&followers.flapping).copied().collect(),
-        flapping: followers.flapping.into_iter().collect(),
-    }
-}
-
-/// The IDs of this tablet's followers, by how well they keep up in any shard.
-#[derive(Default)]
-struct FollowerVerdicts {
-    slow: BTreeSet<u32>,
-    /// The followers that are known to be either steady or flapping.
-    observed: BTreeSet<u32>,
-    flapping: BTreeSet<u32>,
-}
-
-impl FollowerVerdicts {
-    fn collect(node: &Node) -> Self {
-        let now = Millis::now();
-        let timing = &node.config.timing;
-
-        let mut verdicts = Self::default();
-        for shard in node.shards() {
-            verdicts.slow.extend(shard.paces.too_slow(now, timing).map(|tablet| tablet.0));
-            for (tablet, is_flapping) in shard.stragglers.verdicts(timing) {
-                verdicts.observed.insert(tablet.0);
-                if is_flapping {
-                    verdicts.flapping.insert(tablet.0);
-                }
-            }
-        }
-        verdicts
+        steady: verdicts.steady(),
+        flapping: verdicts.flapping(),
     }
 }
 

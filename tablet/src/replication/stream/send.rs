@@ -10,6 +10,7 @@ use stela_common::clock::Millis;
 use stela_proto::replication as pb;
 use stela_proto::replication::replication_client::ReplicationClient;
 use stela_replica::message::Conn;
+use stela_replica::message::JOIN_ROUND_TRIPS;
 use stela_shard::outbox::FollowerOutbox;
 use stela_shard::streams::{connected, disconnected, handle_follower_messages};
 use stela_shard::wire;
@@ -158,14 +159,15 @@ async fn open_link(node: &Node, peer: TabletId, address: &Address) -> Result<Wir
         };
 
     // Starting over would cost a distant follower its place in the in-sync sets.
-    let allowance = node.with_shard_at(0, |context| context.shard.paces.join_allowance(peer));
-    let outcome = timeout(allowance, opening).await.map_err(|_| timed_out)?;
+    let round_trip = node.with_shard_at(0, |context| context.shard.lags.round_trip(peer));
+    let outcome = timeout(JOIN_ROUND_TRIPS * round_trip, opening).await.map_err(|_| timed_out)?;
     Ok(outcome?)
 }
 
 /// Reports a round trip that was measured while connecting to a follower.
 fn record_distance(node: &Node, peer: TabletId, round_trip: Duration) {
-    node.with_each_shard(|context| context.shard.paces.record_distance(peer, round_trip));
+    let timing = &node.config.timing;
+    node.with_each_shard(|context| context.shard.lags.record_round_trip(peer, round_trip, timing));
 }
 
 /// Replicates over a link, or over gRPC if there is none.

@@ -86,7 +86,7 @@ impl Cluster {
 
     /// Delivers a heartbeat, on a new stream if the tablet has none. The first heartbeat reports every replica.
     pub fn send_heartbeat(&mut self, id: TabletId) -> Verdict {
-        let slow = self.slow_followers(id);
+        let slow = self.slow_disks(id);
         let Self { state, controller, tablets, now, .. } = self;
         let tablet = tablets.get_mut(&id).expect("every registered tablet is simulated");
 
@@ -112,19 +112,16 @@ impl Cluster {
         }
     }
 
-    /// Returns the followers whose slow disks delay the writes of a tablet.
-    fn slow_followers(&self, leader: TabletId) -> BTreeSet<u32> {
-        let follows = |tablet: &Tablet| {
+    /// Returns the tablets whose slow disks delay the writes of a leader, which may be one of them.
+    fn slow_disks(&self, leader: TabletId) -> BTreeSet<u32> {
+        let is_awaited = |tablet: &Tablet| {
             let mut partitions = tablet.replicas.keys().map(|key| &self.state.partitions[key]);
             partitions.any(|partition| {
                 partition.leader == leader && partition.member(tablet.id).is_some()
             })
         };
-        let slow = self
-            .tablets
-            .values()
-            .filter(|tablet| tablet.has_slow_disk && tablet.is_up() && tablet.id != leader);
-        slow.filter(|tablet| follows(tablet)).map(|tablet| tablet.id.0).collect()
+        let slow = self.tablets.values().filter(|tablet| tablet.has_slow_disk && tablet.is_up());
+        slow.filter(|tablet| is_awaited(tablet)).map(|tablet| tablet.id.0).collect()
     }
 
     /// Ends the heartbeat stream of a tablet.

@@ -12,8 +12,6 @@ use super::machine::{DISK_RESERVE_BYTES, zone_name};
 use super::tablet::{Replica, Tablet};
 
 const MAX_BUSIEST_PARTITIONS: usize = 16;
-const NORMAL_SYNC_MICROS: u64 = 500;
-const SLOW_SYNC_MICROS: u64 = 250_000;
 
 impl Tablet {
     /// Returns whether a replica has changed since the last heartbeat.
@@ -54,8 +52,6 @@ impl Tablet {
                 disk_free: self.disk_free(usage),
                 disk_reserve: DISK_RESERVE_BYTES,
             }),
-            sync_us: if self.has_slow_disk { SLOW_SYNC_MICROS } else { NORMAL_SYNC_MICROS },
-            slow_syncs: self.has_slow_disk,
             busiest: self.busiest_partitions(),
             ..pb::HeartbeatUp::default()
         }

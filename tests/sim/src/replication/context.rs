@@ -159,6 +159,8 @@ pub struct Context {
     pub timeouts: Timeouts,
     /// Whether the final, fault-free phase has started.
     pub healed: bool,
+    /// Whether the clients keep sending requests although the random faults have ended.
+    pub keeps_load: bool,
     /// The connections between tablets.
     pub connections: BTreeMap<Conn, Connection>,
     /// The blocked network routes, as `(from, to)` pairs.
@@ -201,6 +203,7 @@ impl Context {
             profile,
             timeouts: profile.timeouts,
             healed: false,
+            keeps_load: false,
             connections: BTreeMap::new(),
             blocked: BTreeSet::new(),
             lasting_blocks: BTreeSet::new(),
@@ -257,8 +260,8 @@ impl Context {
         let slow = self.random.chance(30) && !self.healed;
         let mut max_latency = if slow { 100 * MS } else { self.profile.latency_ms * MS };
         if self.healed {
-            // More jitter would be a lasting fault, because it keeps making followers straggle (R7c).
-            let lag = self.timeouts.timing.straggler_lag();
+            // More jitter would be a lasting fault, because it keeps making followers late (R7b).
+            let lag = 2 * self.timeouts.timing.slow_follower;
             max_latency = max_latency.min(u64::try_from(lag.as_micros() / 6).unwrap_or(u64::MAX));
         }
         self.random.between(100, max_latency)

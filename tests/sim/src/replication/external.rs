@@ -105,7 +105,7 @@ impl Tablets {
         let make_core = make_core::<replication::NoMutations>;
         let mut world = World::empty(seed, PROFILE, make_core, logic, traced);
 
-        // The network's jitter could keep a follower out of the in-sync set before the test has begun (R7c).
+        // The network's jitter could keep a follower out of the in-sync set before the test has begun (R7b).
         world.context.healed = true;
         world.external_events = Some(Vec::new());
         for (machine, endpoint) in world.machines.iter_mut().zip(endpoints) {

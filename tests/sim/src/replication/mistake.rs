@@ -15,7 +15,7 @@ thread_local! {
 
 /// The mutations of the mistake that was last [activated](Mistake::activate) on this thread. One type serves all
 /// mistakes, because the replica core and the planner are compiled once for each type.
-pub(super) struct ActiveMutations;
+pub struct ActiveMutations;
 
 macro_rules! mistakes {
     (
@@ -96,6 +96,11 @@ impl Mistake {
     pub(super) fn activate(&self) {
         ACTIVE.set(Some(self.id));
     }
+
+    /// Makes [`ActiveMutations`] stand for the correct behavior on the current thread.
+    pub(super) fn deactivate() {
+        ACTIVE.set(None);
+    }
 }
 
 mistakes! {
@@ -125,6 +130,10 @@ mistakes! {
     liveness {
         B31: revoke_only_for_writes, "a majority keeps its eligible replicas until the next write", profile::IDLE;
         B32: commit_tail_alone, "a lone leader commits its last entries after a timeout", profile::LONE_LEADERS;
+        B33: leader_is_never_slow, "a leader judges only its followers", profile::SLOW_SERVERS;
+        B34: ignore_own_stalls, "a leader removes followers that stall no more than it does", profile::SLOW_SERVERS;
+        B35: forget_offenses, "a server that keeps lagging never becomes slow", profile::SLOW_SERVERS;
+        B36: delay_every_return, "a follower stays out after a single pause", profile::SLOW_SERVERS;
     }
     metadata {
         B2: elect_outside, "elects outside the in-sync set", profile::PROPOSALS;

@@ -60,6 +60,7 @@ mod retention;
 pub mod run;
 mod serve;
 mod shell;
+pub mod slow_servers;
 mod split;
 mod stale_disks;
 mod streams;

@@ -5,6 +5,7 @@ use stela_types::level::Level;
 use super::fault::Fault;
 use super::liveness::LastingFault;
 use super::point::{FaultTarget, FaultTrigger, Point};
+use super::slow_servers::Slowness;
 use super::split::SplitMistake;
 use super::timing::Timeouts;
 
@@ -62,6 +63,8 @@ pub struct Profile {
     pub allow_total_loss: bool,
     /// The faults of which one outlasts all others, so that the liveness oracle applies. Empty if none does.
     pub lasting_faults: &'static [LastingFault],
+    /// The kinds of slowness of which one follows the random faults. Empty if none does.
+    pub slowness: &'static [Slowness],
     /// Whether an operator recovers from the lasting fault with `auto_failover` off.
     pub recovers_manually: bool,
     /// The active format level.
@@ -162,6 +165,7 @@ pub const MIXED: Profile = Profile {
     seeded_triggers: 2,
     allow_total_loss: false,
     lasting_faults: &[],
+    slowness: &[],
     recovers_manually: false,
     level: Level::KNOWN,
     max_writer_pause_ms: 40,
@@ -452,6 +456,22 @@ pub const IDLE_HALVES: Profile = Profile {
     fault_interval_ms: 200,
     max_writer_pause_ms: 1500,
     ..IDLE
+};
+
+/// A healthy cluster in which one server or all of them become slow (R7b). With one partition, its leader follows
+/// nobody.
+pub const SLOW_SERVERS: Profile = Profile {
+    name: "slow servers",
+    partitions: 1,
+    faults: &[],
+    triggers: &[],
+    seeded_triggers: 0,
+    slow_switch_per_mille: 0,
+    slowness: Slowness::ALL,
+    writers: 2,
+    readers: 1,
+    fault_phase_ms: 0,
+    ..MIXED
 };
 
 /// Outages during copies and jobs, from which an operator recovers with the documented procedures (R22b).
@@ -750,7 +770,7 @@ pub const LOST_SEEDS: Profile = Profile {
 pub const SPLIT_ONLY: [Profile; 2] = [SPLITS, LOST_SEEDS];
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 25] = [
+pub const ALL: [Profile; 26] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -776,6 +796,7 @@ pub const ALL: [Profile; 25] = [
     RESIZES,
     LONE_LEADERS,
     IDLE_HALVES,
+    SLOW_SERVERS,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with
@@ -810,5 +831,12 @@ pub fn with_splits(profile: Profile, seed: u64) -> Profile {
         2 => (2, 4),
         _ => (1, 4),
     };
-    Profile { partitions, split_target: Some(target), level: Level::KNOWN, ..profile }
+    // The oracle for slow servers would take the elections of a split for failovers.
+    Profile {
+        partitions,
+        split_target: Some(target),
+        level: Level::KNOWN,
+        slowness: &[],
+        ..profile
+    }
 }

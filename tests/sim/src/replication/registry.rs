@@ -3,6 +3,7 @@
 
 use stela_meta_state::command::{ChangeInSync, Register};
 use stela_proto::heartbeat as pb;
+use stela_shard::verdicts::Verdicts;
 use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
@@ -206,13 +207,8 @@ impl World {
                 silence_ms: u32::try_from(silence.as_millis()).unwrap_or(u32::MAX),
             }
         });
-        let followers = |is_flapping: bool| {
-            let verdicts = process.shard.stragglers.verdicts(&self.context.timeouts.timing);
-            verdicts
-                .filter(|(_, verdict)| *verdict == is_flapping)
-                .map(|(tablet, _)| tablet.0)
-                .collect()
-        };
+        let mut verdicts = Verdicts::default();
+        verdicts.extend(process.shard.lags.verdicts(tablet_id_of(node)));
 
         pb::HeartbeatUp {
             tablet: tablet_id_of(node).0,
@@ -239,8 +235,9 @@ impl World {
                 })
                 .collect(),
             peers: leaders.collect(),
-            flapping: followers(true),
-            steady: followers(false),
+            slow: verdicts.slow_disks(),
+            flapping: verdicts.flapping(),
+            steady: verdicts.steady(),
             ..Default::default()
         }
     }

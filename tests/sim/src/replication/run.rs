@@ -40,6 +40,7 @@ pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool)
             (make_core::<ActiveMutations>, logic)
         }
         None => {
+            Mistake::deactivate();
             let logic = MetaLogic::with_mutations::<metadata::NoMutations>(true);
             (make_core::<replication::NoMutations>, logic)
         }

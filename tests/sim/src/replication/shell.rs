@@ -20,6 +20,7 @@ use super::clock::MS;
 use super::context::{Context, Event, TabletAction, trace};
 use super::disk::{Disk, Entry, Record};
 use super::fault::FaultEnd;
+use super::mistake::ActiveMutations;
 use super::oracle::ZonedWrite;
 use super::point::Point;
 use super::replica::{MakeCore, Outbox, ReceivedEntry, SimReplica, Waiter};
@@ -79,6 +80,7 @@ impl Machine {
 }
 
 impl Host for ShardContext<'_> {
+    type Mutations = ActiveMutations;
     type Replica = SimReplica;
 
     fn shard(&mut self) -> &mut Shard<SimReplica> {

@@ -245,7 +245,6 @@ impl Machine {
             let replica = SimReplica::load(self.make_core, identity, *options, &self.disk, now);
             process.shard.partitions.insert(*key, replica);
         }
-        process.shard.stragglers.set_level(context.profile.level);
         self.process = Some(process);
 
         if self.directory.starts.last() != Some(&incarnation) {

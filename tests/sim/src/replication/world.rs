@@ -151,7 +151,7 @@ impl World {
         let mut is_safety_violation = true;
         let mut recovery_ms = 0;
         if self.context.oracle.violation().is_none()
-            && let Some(reason) = self.check_liveness()
+            && let Some(reason) = self.check_slow_servers().or_else(|| self.check_liveness())
         {
             is_safety_violation = false;
             self.context.oracle.report_violation(format_args!("{reason}"));
@@ -237,7 +237,8 @@ impl World {
                 self.clients[client].handle_reply(answer, &mut self.context)
             }
             Event::Client(client, event) => {
-                if !(self.context.healed && matches!(event, ClientEvent::NextRequest)) {
+                let is_stopped = self.context.healed && !self.context.keeps_load;
+                if !(is_stopped && matches!(event, ClientEvent::NextRequest)) {
                     self.clients[client].handle_event(event, &mut self.context);
                 }
             }

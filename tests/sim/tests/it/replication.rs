@@ -163,4 +163,8 @@ noticed! {
     b30_reject_retries: "B30", 2;
     b31_revoke_only_for_writes: "B31", 1;
     b32_commit_tail_alone: "B32", 1;
+    b33_leader_is_never_slow: "B33", 1;
+    b34_ignore_own_stalls: "B34", 1;
+    b35_forget_offenses: "B35", 1;
+    b36_delay_every_return: "B36", 1;
 }

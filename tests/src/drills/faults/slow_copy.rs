@@ -41,7 +41,7 @@ const PUTS_PER_CHECK: usize = 20;
 const LIVE_REPLICAS: usize = 9;
 /// The time within which a removal that a stall has caused appears in the table's listing.
 const REMOVAL_DELAY: Duration = Duration::from_millis(500);
-/// A straggler stays out for at most 10 s.
+/// A slow follower stays out for 10 s.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which the tablets must be idle. It exceeds the second by which a log delays its preallocation.
@@ -216,7 +216,7 @@ async fn measure_puts(
 /// Fails because a replica of the live table has left its in-sync set, unless the idle disk stalled during `period`.
 ///
 /// Such a stall can begin after the sync of one follower and before that of the other. The leader then rightly removes
-/// the second follower as a straggler, whether or not a copy is running.
+/// the second follower for being late, whether or not a copy is running.
 async fn check_removal(
     client: &Client,
     probe: Option<&StallProbe>,

@@ -120,8 +120,7 @@ fn member_that_lost_acknowledged_entries_is_untrusted() {
 
     // The mark disappears with the removal.
     b.hello(2, 2, 3, &[2]);
-    b.ack(2, 2, 3, 1);
-    assert_eq!(proposed(&b.elapse_with_permits(1050, &[2, 3])), [vec![1, 3, 2]]);
+    assert_eq!(proposed(&b.ack(2, 2, 3, 1)), [vec![1, 3, 2]]);
 }
 
 /// R9: a leader that is alone needs a lease.

@@ -46,14 +46,14 @@ fn member_that_never_connects_is_removed_after_the_lag() {
     assert_eq!(proposed(&b.elapse(50)), [vec![1]]);
 }
 
-/// R7d: neither a local round trip nor a retransmission extends the timeout.
+/// A retransmission while connecting does not extend the timeout.
 #[test]
 fn only_a_distant_member_gets_more_time_to_join() {
-    for (round_trip_ms, timeout_ms) in [(20, 1000), (200, 2600), (1001, 1000)] {
+    for (round_trip_ms, timeout_ms) in [(0, 1000), (200, 2600), (1001, 1000)] {
         let mut b = Harness::new(stored(1, &[1]));
         b.decide(view(5, 2, ME, &[1, 2]));
         b.sync();
-        b.paces.record_distance(TabletId(2), ms(round_trip_ms));
+        b.lags.record_round_trip(TabletId(2), ms(round_trip_ms), &Timing::REAL);
         assert_eq!(b.elapse(timeout_ms - 50), []);
         assert_eq!(proposed(&b.elapse(50)), [vec![1]]);
     }
@@ -62,7 +62,7 @@ fn only_a_distant_member_gets_more_time_to_join() {
 #[test]
 fn a_distant_member_that_has_joined_gets_no_more_time() {
     let mut b = leader(&[1, 2]);
-    b.paces.record_distance(TabletId(2), ms(200));
+    b.lags.record_round_trip(TabletId(2), ms(200), &Timing::REAL);
     b.elapse_with_permits(100, &[2]);
     b.write();
     assert_eq!(proposed(&b.elapse_with_permits(1100, &[2])), [vec![1]]);
@@ -151,11 +151,11 @@ fn quiescent_leader_removes_an_unresponsive_member() {
     for _ in 0..1000 {
         b.now = b.now.plus(ms(25));
         [2, 3].into_iter().for_each(|f| b.permit(f));
-        b.permits.tick(b.now, &timing);
-        assert!(!b.permits.is_any_stale([conn(2), conn(3)].into_iter(), &timing));
+        b.lags.tick::<NoMutations>(b.now, TICK, &timing);
+        assert!(!b.permits.is_any_stale([conn(2), conn(3)].into_iter(), b.now, &timing));
     }
     assert_eq!(b.elapse_with_permits(950, &[2]), []);
-    assert!(b.permits.is_any_stale([conn(2), conn(3)].into_iter(), &timing));
+    assert!(b.permits.is_any_stale([conn(2), conn(3)].into_iter(), b.now, &timing));
     assert_eq!(proposed(&b.elapse_with_permits(50, &[2])), [vec![1, 2]]);
 }
 
@@ -304,19 +304,6 @@ fn nobody_is_added_before_the_barrier() {
     assert_eq!(proposed(&b.ack(2, 2, 1, 1)), [vec![1, 2, 3]]);
 }
 
-/// A connection that breaks repeatedly must not cost the meta group a command each time.
-#[test]
-fn removed_member_is_added_again_after_a_delay() {
-    let mut b = leader(&[1, 2, 3]);
-    b.disconnect(3);
-    b.decide(view(6, 2, ME, &[1, 2]));
-    b.connect(3);
-    b.hello(3, 2, 2, &[1]);
-    b.ack(3, 2, 2, 1);
-    assert_eq!(proposed(&b.elapse_with_permits(950, &[2, 3])), [] as [Vec<u32>; 0]);
-    assert_eq!(proposed(&b.elapse_with_permits(50, &[2, 3])), [vec![1, 2, 3]]);
-}
-
 /// If a follower knows of a higher epoch, no proposal in this one can succeed.
 #[test]
 fn a_leader_that_is_superseded_proposes_nothing() {
@@ -351,52 +338,4 @@ fn a_leader_alone_is_idle() {
     assert!(b.replica.idle());
     b.connect(2);
     assert!(!b.replica.idle());
-}
-
-/// A member whose disk delays every write is removed if a majority remains, and is added again once it is fast.
-#[test]
-fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
-    let mut b = leader(&[1, 2, 3]);
-    let mut out = Vec::new();
-
-    // Follower 3 takes 100 ms for each write, and follower 2 responds immediately.
-    let mut writes = |b: &mut Harness, count: u64, slow: u64, nonce: u64| {
-        for _ in 0..count {
-            let key = PartitionKey::new(1, 0);
-            let last = b.write_next();
-            out.extend(b.ack(2, 2, 1, last.0));
-            b.replica.time_followers(&mut b.paces, b.now);
-            out.extend(b.elapse_with_permits(slow, &[2, 3]));
-            b.paces.acked(TabletId(3), (key, last), b.now, &Timing::default());
-            out.extend(b.ack(3, 2, nonce, last.0));
-        }
-        proposed(&std::mem::take(&mut out))
-    };
-
-    assert_eq!(writes(&mut b, 50, 100, 1), [[0; 0]; 0], "it may be a moment");
-    assert_eq!(writes(&mut b, 20, 100, 1).first(), Some(&vec![1, 2]));
-
-    b.decide(view(6, 2, ME, &[1, 2]));
-    let entries: Vec<u64> = (0..b.replica.last().0).map(|at| 1 + at.min(1)).collect();
-    b.hello(3, 2, 2, &entries);
-    assert_eq!(writes(&mut b, 50, 100, 2), [[0; 0]; 0], "it is still slow");
-    assert_eq!(writes(&mut b, 30, 0, 2).first(), Some(&vec![1, 2, 3]));
-
-    // The slow member stays if its removal would leave a single replica.
-    let mut b = leader(&[1, 3]);
-    assert_eq!(writes(&mut b, 90, 100, 1), [[0; 0]; 0]);
-}
-
-/// The new leader may have led nothing before, so that it only now begins to time its followers.
-#[test]
-fn a_predecessor_that_is_slow_right_after_its_handover_leaves_early() {
-    let cases = [(3, 0, 25, true), (3, 0, 12, false), (2, 0, 25, false), (3, 5000, 25, false)];
-    for (predecessor, fast_ms, slow_writes, is_removed) in cases {
-        let mut b = leader(&[1, 2, 3]);
-        b.decide(View { surrendered: Some(TabletId(predecessor)), ..view(6, 2, ME, &[1, 2, 3]) });
-        b.elapse_with_permits(fast_ms, &[2, 3]);
-
-        let proposals = super::zones::write_with_slow_follower(&mut b, slow_writes, 2, (3, 1));
-        assert_eq!(proposals.first(), is_removed.then_some(&vec![1, 2]));
-    }
 }

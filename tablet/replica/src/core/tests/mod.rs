@@ -12,8 +12,8 @@ mod permits;
 mod planted;
 mod rebuild;
 mod roles;
+mod slow;
 mod split;
-mod stragglers;
 mod zones;
 
 use std::time::Duration;
@@ -26,13 +26,12 @@ use stela_types::wire::{Member, View};
 
 use super::{Accepted, Env, Replica};
 use crate::epochs::Epochs;
+use crate::lag::{Lags, Standing};
 use crate::lease::{Grants, Permits};
 use crate::message::{
     Conn, Identity, Input, Output, Refusal, Stored, Timing, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
-use crate::slow_followers::FollowerLatencies;
-use crate::stragglers::Stragglers;
 
 /// The tablet under test.
 const ME: u32 = 1;
@@ -40,6 +39,8 @@ const ME: u32 = 1;
 const START: u64 = 1_000;
 /// A time at which all permits granted before the start have expired.
 const LATER: u64 = 10_000;
+/// The interval between ticks.
+const TICK: Duration = ms(50);
 
 /// Returns the incarnation of a tablet.
 fn incarnation_of(tablet: u32) -> Incarnation {
@@ -110,8 +111,7 @@ struct Harness<V: Mutations = NoMutations> {
     replica: Replica<V>,
     permits: Permits,
     grants: Grants,
-    paces: FollowerLatencies,
-    stragglers: Stragglers,
+    lags: Lags,
     now: Millis,
 }
 
@@ -132,14 +132,13 @@ impl<V: Mutations> Harness<V> {
             creation_time: std::time::Duration::ZERO,
         };
         change(&mut me);
-        let mut permits = Permits::default();
-        permits.tick(Millis(LATER), &me.timing);
+        let mut lags = Lags::default();
+        lags.tick::<V>(Millis(LATER), TICK, &me.timing);
         Self {
             replica: Replica::new(me, stored, Millis(START)),
-            permits,
+            permits: Permits::default(),
             grants: Grants::new(Millis(START)),
-            paces: FollowerLatencies::default(),
-            stragglers: Stragglers::default(),
+            lags,
             now: Millis(LATER),
         }
     }
@@ -147,15 +146,10 @@ impl<V: Mutations> Harness<V> {
     /// Runs a step, and returns its outputs.
     fn step(&mut self, input: Input) -> Vec<Output> {
         if matches!(input, Input::Tick) {
-            self.permits.tick(self.now, &Timing::default());
+            self.lags.tick::<V>(self.now, TICK, &Timing::default());
         }
         let mut out = Vec::new();
-        let env = Env {
-            permits: &self.permits,
-            grants: &self.grants,
-            paces: &self.paces,
-            stragglers: &self.stragglers,
-        };
+        let env = Env { permits: &self.permits, grants: &self.grants, lags: &self.lags };
         self.replica.step(self.now, &env, input, &mut out);
         out
     }
@@ -165,7 +159,7 @@ impl<V: Mutations> Harness<V> {
         let mut out = Vec::new();
         let until = self.now.plus(ms(length));
         while self.now < until {
-            self.now = self.now.plus(ms(50)).min(until);
+            self.now = self.now.plus(TICK).min(until);
             out.extend(self.step(Input::Tick));
         }
         out
@@ -302,12 +296,7 @@ impl<V: Mutations> Harness<V> {
     }
 
     fn may_read_since(&self, since: Millis) -> Result<(), Refusal> {
-        let env = Env {
-            permits: &self.permits,
-            grants: &self.grants,
-            paces: &self.paces,
-            stragglers: &self.stragglers,
-        };
+        let env = Env { permits: &self.permits, grants: &self.grants, lags: &self.lags };
         self.replica.may_read(since, self.now, &env)
     }
 
@@ -341,12 +330,6 @@ impl<V: Mutations> Harness<V> {
             self.permit(follower);
         }
         out
-    }
-
-    /// Accepts and syncs a write, and returns its offset.
-    fn write_next(&mut self) -> Offset {
-        self.write();
-        self.replica.last()
     }
 
     /// Accepts a write and syncs it.

@@ -22,27 +22,6 @@ fn assert_read_only(b: &mut Harness) {
     assert_eq!(b.may_read(), Ok(()));
 }
 
-/// Makes `count` writes that follower `slow` acknowledges after 100 ms and follower `fast` immediately. Returns the
-/// proposed sets.
-pub(super) fn write_with_slow_follower(
-    b: &mut Harness,
-    count: u64,
-    fast: u32,
-    (slow, nonce): (u32, u64),
-) -> Vec<Vec<u32>> {
-    let mut out = Vec::new();
-    for _ in 0..count {
-        let key = PartitionKey::new(1, 0);
-        let last = b.write_next();
-        out.extend(b.ack(fast, 2, 1, last.0));
-        b.replica.time_followers(&mut b.paces, b.now);
-        out.extend(b.elapse_with_permits(100, &[2, 3]));
-        b.paces.acked(TabletId(slow), (key, last), b.now, &Timing::default());
-        out.extend(b.ack(slow, 2, nonce, last.0));
-    }
-    proposed(&out)
-}
-
 #[test]
 fn zones_count_and_replicas_do_not() {
     assert_read_only(&mut leader(two_zones(), &[1, 2]));
@@ -77,8 +56,7 @@ fn a_write_that_loses_its_second_zone_is_acknowledged_when_the_zone_returns() {
 
     b.connect(3);
     b.hello(3, 2, 2, &[]);
-    b.ack(3, 2, 2, 1);
-    let out = b.elapse_with_permits(1000, &[2, 3]);
+    let out = b.ack(3, 2, 2, 1);
     assert_eq!((proposed(&out), acknowledged(&out)), (vec![vec![1, 2, 3]], None));
     // The pending addition does not count yet.
     assert_read_only(&mut b);
@@ -121,25 +99,6 @@ fn a_changed_option_applies_to_waiting_writes() {
     assert_read_only(&mut b);
     assert_eq!(acknowledged(&b.step(Input::Options(Options::default()))), Some(1));
     assert_eq!(b.replica.ack_level(Some(Ack::Leader)), Ack::Leader);
-}
-
-#[test]
-fn a_slow_member_stays_if_its_zone_is_needed() {
-    let mut b = leader(two_zones(), &[1, 2, 3]);
-    assert_eq!(write_with_slow_follower(&mut b, 70, 2, (3, 1)), [[0; 0]; 0]);
-    let mut b = leader(two_zones(), &[1, 2, 3]);
-    assert_eq!(write_with_slow_follower(&mut b, 70, 3, (2, 1)).first(), Some(&vec![1, 3]));
-}
-
-#[test]
-fn a_slow_replica_returns_if_its_zone_is_needed() {
-    let mut b = leader(Options::default(), &[1, 2, 3]);
-    assert_eq!(write_with_slow_follower(&mut b, 70, 2, (3, 1)).first(), Some(&vec![1, 2]));
-    b.decide(zoned_view(7, &[1, 2]));
-    b.hello(3, 2, 2, &[2; 70]);
-    assert_eq!(write_with_slow_follower(&mut b, 20, 2, (3, 2)), [[0; 0]; 0]);
-    b.step(Input::Options(two_zones()));
-    assert_eq!(proposed(&b.elapse_with_permits(50, &[2, 3])), [vec![1, 2, 3]]);
 }
 
 /// An unresponsive member blocks reads, so it is removed although writes need its zone.

@@ -285,7 +285,7 @@ async fn await_failed_copy(site: &Site) -> Result<()> {
     .await
 }
 
-/// Writes until there is a finding for `row`. Writes do not wait for a straggler, so a fixed number of them may cause too
+/// Writes until there is a finding for `row`. Writes do not wait for a late follower, so a fixed number of them may cause too
 /// few slow syncs.
 async fn write_until_reported(site: &Site, row: &str) -> Result<()> {
     until_ok("the writes have caused the finding", site::FINDING_TIMEOUT, async || {
