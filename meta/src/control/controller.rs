@@ -20,10 +20,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use super::detectors::{handover, reachability};
 use super::failpoints::{self, When};
-use super::{
-    ActiveController, Control, TICK_INTERVAL, backups, execute, level, reachability, timeline,
-};
+use super::{ActiveController, Control, TICK_INTERVAL, backups, execute, level, timeline};
 use crate::group::Committed;
 use crate::group::{Leadership, ProposeError};
 
@@ -99,7 +98,7 @@ async fn run_as_controller(control: &Arc<Control>, cause: &str) -> OutcomeUnknow
     background.spawn(backups::run_schedule(control.clone()));
     background.spawn(backups::run_test_restores(control.clone()));
     background.spawn(super::sites::run(control.clone()));
-    background.spawn(super::handover::run(control.clone()));
+    background.spawn(handover::run(control.clone()));
     background.spawn(timeline::watch_nameservers(control.clone()));
 
     tokio::select! {

@@ -31,7 +31,7 @@ use stela_types::wire;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::failure_detector::StreamId;
+use super::detectors::failure_detector::StreamId;
 use super::updates::{TabletUpdate, UpdateTracker};
 use super::volatile_state::VolatileState;
 use super::{ActiveController, Control, sites};

@@ -10,17 +10,12 @@
 //! * [`controller`]: acquiring and losing the controller role, and the planning passes.
 //! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
 //! * [`backups`]: scheduled backups. [`sites`]: replication between clusters.
-//! * [`manual_election`]: manual elections requested by operators. [`handover`]: giving the role to a nameserver that
-//!   reaches more tablets (R19b).
+//! * [`manual_election`]: manual elections requested by operators.
 //! * [`execute`]: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
-//! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
-//!   [`suspicion`]: tablets that their peers also find silent (R18b).
-//!   [`reachability`]: tablets that accept no connections. [`mass_failure`]: whether the tablets or this nameserver
-//!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
-//!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
-//!   the time as an input.
-//! * [`isolation`]: leaders that do not reach the minimums of their tables (R49). [`op_timeouts`]: overdue operations.
-//!   [`health_history`]: how long tablets have been offline.
+//! * [`volatile_state`]: the controller's unreplicated state, and planning.
+//! * [`detectors`]: the verdicts that a tablet, a partition's leader or this nameserver has failed.
+//! * [`clocks`]: the cluster time used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14).
+//! * [`op_timeouts`]: overdue operations. [`health_history`]: how long tablets have been offline.
 //! * [`tablet_usage`] and [`recent_operations`]: the inputs of the placement policy.
 //! * [`quotas`]: the usage of databases.
 //! * [`timeline`]: the causes of commands and the status of the nameservers, for the cluster's timeline.
@@ -35,23 +30,17 @@
 pub mod backups;
 pub mod clocks;
 mod controller;
+pub mod detectors;
 mod execute;
 pub(crate) mod failpoints;
-pub mod failure_detector;
-mod handover;
 mod health_history;
 pub mod heartbeat_stream;
-mod isolation;
-pub mod leader_timeout;
 pub mod level;
 pub mod manual_election;
-pub mod mass_failure;
 mod op_timeouts;
 pub mod quotas;
-pub mod reachability;
 mod recent_operations;
 pub(crate) mod sites;
-pub mod suspicion;
 pub mod synced_logs;
 mod tablet_usage;
 mod timeline;
@@ -73,7 +62,8 @@ use stela_types::locality::Locality;
 use stela_types::schema::Table;
 use tokio::sync::watch;
 
-use self::failure_detector::{StreamId, Timing};
+use self::detectors::failure_detector::{StreamId, Timing};
+use self::detectors::handover;
 use self::volatile_state::VolatileState;
 use crate::config::Config;
 use crate::group::Group;

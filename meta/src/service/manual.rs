@@ -392,7 +392,7 @@ mod tests {
     use stela_types::schema::Table;
 
     use super::*;
-    use crate::control::failure_detector::{StreamId, Timing};
+    use crate::control::detectors::failure_detector::{StreamId, Timing};
     use crate::control::volatile_state::tests::{KEY, state};
 
     /// The old leader is silent, then sends heartbeats again while the election is being proposed (R16, R17).

@@ -223,7 +223,7 @@ mod tests {
     use stela_types::wire;
 
     use super::*;
-    use crate::control::failure_detector::{StreamId, Timing};
+    use crate::control::detectors::failure_detector::{StreamId, Timing};
 
     const TIMING: Timing = Timing::new(2000, 200);
 

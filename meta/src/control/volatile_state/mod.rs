@@ -32,17 +32,17 @@ use stela_types::schema::Table;
 
 use self::planning::{ACCOUNTING_INTERVAL, Blocked, PlanInputs};
 use super::clocks::Clocks;
-use super::failure_detector::{FailureDetector, Timing};
+use super::detectors::failure_detector::{FailureDetector, Timing};
+use super::detectors::isolation::IsolationTimeouts;
+use super::detectors::leader_timeout::LeaderTimeouts;
+use super::detectors::mass_failure::MassFailure;
+use super::detectors::reachability::Reachability;
+use super::detectors::suspicion::Suspicions;
 use super::health_history::HealthHistory;
-use super::isolation::IsolationTimeouts;
-use super::leader_timeout::LeaderTimeouts;
 use super::manual_election::ManualElections;
-use super::mass_failure::MassFailure;
 use super::op_timeouts::OpTimeouts;
 use super::quotas::Quotas;
-use super::reachability::Reachability;
 use super::recent_operations::RecentOperations;
-use super::suspicion::Suspicions;
 use super::synced_logs::SyncedLogs;
 use super::tablet_usage::TabletUsage;
 
@@ -301,7 +301,7 @@ pub(crate) mod tests {
 
     use super::planning::REBALANCE_DELAY;
     use super::*;
-    use crate::control::failure_detector::StreamId;
+    use crate::control::detectors::failure_detector::StreamId;
 
     const TIMING: Timing = Timing::new(2000, 200);
     pub(crate) const KEY: PartitionKey =

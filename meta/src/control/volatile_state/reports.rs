@@ -290,7 +290,7 @@ mod tests {
     use stela_types::ids::Incarnation;
 
     use super::*;
-    use crate::control::failure_detector::{Timing, UPDATE_ACK_TIMEOUT};
+    use crate::control::detectors::failure_detector::{Timing, UPDATE_ACK_TIMEOUT};
 
     #[test]
     fn a_tablet_that_sends_heartbeats_but_acknowledges_no_update_is_silent() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use stela_common::clock::Millis;
-use stela_meta::control::failure_detector::{StreamId, Timing};
+use stela_meta::control::detectors::failure_detector::{StreamId, Timing};
 use stela_meta::control::volatile_state::VolatileState;
 use stela_meta_state::command::Command;
 use stela_meta_state::object::{Changed, Key};

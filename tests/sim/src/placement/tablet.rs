@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stela_common::clock::Millis;
-use stela_meta::control::failure_detector::StreamId;
+use stela_meta::control::detectors::failure_detector::StreamId;
 use stela_proto::heartbeat as pb;
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TabletId};
 

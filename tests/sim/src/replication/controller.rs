@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stela_common::clock::{Millis, ms};
-use stela_meta::control::failure_detector::StreamId;
+use stela_meta::control::detectors::failure_detector::StreamId;
 use stela_meta::control::updates::{self, TabletUpdate};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::{Millis, ms};
-use stela_meta::control::failure_detector::Timing;
+use stela_meta::control::detectors::failure_detector::Timing;
 use stela_meta::control::updates;
 use stela_meta::control::volatile_state::VolatileState;
 use stela_meta::raft::storage::machine::ChangeHistory;

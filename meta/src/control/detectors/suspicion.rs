@@ -20,9 +20,9 @@ use stela_meta_state::observed::TabletLiveness;
 use stela_proto::heartbeat::HeartbeatUp;
 use stela_types::ids::{Incarnation, TabletId};
 
-use super::TICK_INTERVAL;
 use super::failure_detector::Timing;
 use super::mass_failure::is_mass_failure;
+use crate::control::TICK_INTERVAL;
 
 /// A gap between heartbeats affects the timeout for at least this long, and at most twice as long.
 const JITTER_PERIOD: Duration = Duration::from_secs(30);

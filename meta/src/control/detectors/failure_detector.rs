@@ -25,7 +25,7 @@ use stela_meta_state::observed::{LeaseHolders, TabletLiveness};
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 
-use super::TICK_INTERVAL;
+use crate::control::TICK_INTERVAL;
 
 /// How long a tablet may take to apply an update without reporting progress.
 pub const UPDATE_ACK_TIMEOUT: Duration = Duration::from_secs(10);

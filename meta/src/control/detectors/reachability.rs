@@ -20,8 +20,8 @@ use stela_meta_state::observed::TabletLiveness;
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 
-use super::Control;
-use super::volatile_state::VolatileState;
+use crate::control::Control;
+use crate::control::volatile_state::VolatileState;
 use crate::probe::{self, ProbeResult};
 
 /// The interval between two rounds of probes.
@@ -190,7 +190,7 @@ impl Reachability {
 }
 
 /// Probes the port of every live tablet while this nameserver is the active controller.
-pub(super) async fn probe_loop(control: &Arc<Control>) {
+pub(in crate::control) async fn probe_loop(control: &Arc<Control>) {
     loop {
         tokio::time::sleep(PROBE_ROUND_INTERVAL).await;
         let targets = control.update_volatile(select_targets);

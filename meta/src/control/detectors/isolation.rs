@@ -22,7 +22,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Tracks the partitions that have had an isolated leader since they last met their minimums.
 #[derive(Debug, Default)]
-pub(super) struct IsolationTimeouts(BTreeMap<PartitionKey, Isolation>);
+pub(in crate::control) struct IsolationTimeouts(BTreeMap<PartitionKey, Isolation>);
 
 #[derive(Clone, Copy, Debug)]
 struct Isolation {
@@ -36,7 +36,7 @@ struct Isolation {
 
 impl IsolationTimeouts {
     /// Marks the leaders that must be replaced. Returns the next deadline, if any.
-    pub(super) fn watch(
+    pub(in crate::control) fn watch(
         &mut self,
         state: &State,
         observed: &mut Observed,

@@ -16,7 +16,7 @@ use stela_common::clock::Millis;
 use stela_types::backoff::Backoff;
 use stela_types::ids::TabletId;
 
-use super::Control;
+use crate::control::Control;
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,7 +29,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 /// The time of this process's last handover, and how often its backoff has doubled.
 #[derive(Debug, Default)]
-pub(super) struct HandoverBackoff(Option<(Millis, u32)>);
+pub(in crate::control) struct HandoverBackoff(Option<(Millis, u32)>);
 
 impl HandoverBackoff {
     /// Records a handover, unless the last one was too recent. Returns whether the handover may happen.
@@ -48,7 +48,7 @@ impl HandoverBackoff {
 }
 
 /// Looks for a better connected nameserver while this one is the active controller and some tablet is silent.
-pub(super) async fn run(control: Arc<Control>) {
+pub(in crate::control) async fn run(control: Arc<Control>) {
     let mut was_outdone = false;
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
