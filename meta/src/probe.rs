@@ -1,4 +1,4 @@
-//! Probes tablet ports for fast failure detection (R18), also on behalf of other nameservers (R19).
+//! Probes tablet ports for fast failure detection (R18), also on behalf of other nameservers (R19b, R43).
 
 use std::collections::BTreeMap;
 use std::error::Error;

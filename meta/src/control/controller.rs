@@ -137,21 +137,14 @@ async fn tick_loop(control: &Arc<Control>) {
     loop {
         ticks.tick().await;
         let now = Millis::now();
-        let (suspects, missing, blocked) = {
+        let (suspects, blocked) = {
             let mut volatile = control.volatile.lock();
             volatile.tick(now);
-            (
-                volatile.detector.suspects(),
-                volatile.mass_failure.next_cross_check(now),
-                volatile.take_leaderless_warnings(now),
-            )
+            (volatile.detector.suspects(), volatile.take_leaderless_warnings(now))
         };
 
         for (tablet, incarnation) in suspects {
             control.probe_suspect(tablet, incarnation);
-        }
-        if let Some(missing) = missing {
-            control.cross_check_silent_tablets(missing);
         }
         for (reason, partitions) in blocked {
             tracing::warn!(partitions, why = reason, "partitions have no leader");

@@ -303,22 +303,4 @@ impl Control {
             }
         });
     }
-
-    /// Determines whether the tablets are down or this nameserver is partitioned from them (R19). Confirms leadership
-    /// with a quorum, then asks one other nameserver whether it can reach any of the tablets.
-    fn cross_check_silent_tablets(self: &Arc<Self>, missing: BTreeSet<TabletId>) {
-        let control = self.clone();
-        tokio::spawn(async move {
-            tracing::warn!(
-                tablets = missing.len(),
-                "many tablets are silent; checking with another nameserver"
-            );
-            if control.group.confirm().await.is_ok()
-                && control.group.reached_by_another(&missing).await == Some(false)
-            {
-                control.volatile.lock().mass_failure.confirm_unreachable(&missing);
-                control.planner_wakeup.send_replace(());
-            }
-        });
-    }
 }

@@ -16,9 +16,9 @@ use stela_types::schema::{Options, Sync, Table};
 use crate::control::{Cluster, table};
 use crate::nodes::{Nodes, until};
 
-/// A controller that receives no heartbeats asks the other nameservers whether they can reach the tablets (R19).
+/// A controller that cannot connect to a tablet asks the other nameservers whether they can (R43).
 #[test]
-fn r19_another_nameserver_reports_whether_it_reaches_a_tablet() {
+fn r43_another_nameserver_reports_whether_it_reaches_a_tablet() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let mut tablet =
         FakeTablet::start(&nodes.configs.iter().map(|c| c.endpoint.clone()).collect::<Vec<_>>());
@@ -54,9 +54,9 @@ fn r19_another_nameserver_reports_whether_it_reaches_a_tablet() {
     until("the tablet's port is closed", || reached(&[reachable]) == Some(false));
 }
 
-/// A single nameserver has no peer to ask whether a tablet is reachable (R19).
+/// A single nameserver has no peer to ask whether a tablet is reachable (R43).
 #[test]
-fn r19_single_nameserver_gets_no_reachability_report() {
+fn r43_single_nameserver_gets_no_reachability_report() {
     let nodes = Nodes::ready(1, RaftConfig::default());
     let alone = nodes.node(0);
     assert_eq!(alone.run(alone.group.reached_by_another(&[TabletId(1)].into())), None);

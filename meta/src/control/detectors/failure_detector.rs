@@ -142,15 +142,14 @@ impl FailureDetector {
     }
 
     /// Advances the time. This is called every [`TICK_INTERVAL`], so a longer gap means that this nameserver was paused
-    /// and could not receive heartbeats. Returns whether the grace period of all tablets was restarted (R19).
-    pub fn tick(&mut self, now: Millis) -> bool {
+    /// and could not receive heartbeats.
+    pub fn tick(&mut self, now: Millis) {
         let gap = now.since(self.last_tick);
         self.last_tick = now;
 
         // A slightly late tick does not count as a pause, however short the lease is.
         let gap = if gap > 2 * TICK_INTERVAL { gap } else { Duration::ZERO };
-        let is_long_pause = gap > self.timing.lease / 2;
-        if is_long_pause {
+        if gap > self.timing.lease / 2 {
             self.observing_since = now;
         }
 
@@ -161,7 +160,6 @@ impl FailureDetector {
                 contact.refused = false;
             }
         }
-        is_long_pause
     }
 
     /// Records a registration, which counts as a heartbeat and replaces the previous incarnation.

@@ -16,10 +16,9 @@ use stela_common::clock::Millis;
 use stela_types::backoff::Backoff;
 use stela_types::ids::TabletId;
 
+use super::PROBE_ROUND_INTERVAL;
 use crate::control::Control;
 
-/// The pause between two rounds.
-const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a round in which no other nameserver reached the silent tablets either.
 const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between the first two handovers of one nameserver. It doubles with each further one.
@@ -51,7 +50,7 @@ impl HandoverBackoff {
 pub(in crate::control) async fn run(control: Arc<Control>) {
     let mut was_outdone = false;
     loop {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        tokio::time::sleep(PROBE_ROUND_INTERVAL).await;
         let (heard, silent) =
             control.read_state(|volatile, state| volatile.heard_and_silent(state, Millis::now()));
         if silent.is_empty() {

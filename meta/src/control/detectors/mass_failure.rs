@@ -1,18 +1,16 @@
-//! Delays failover when more than half of the tablets, and at least three, fall silent, because this nameserver may be
-//! the one that is partitioned (R19).
+//! Delays failover by one lease when more than half of the tablets, and at least three, fall silent (R19). The likely
+//! cause is the network, and a failover would pile all leaders onto the few tablets that happen to remain.
 //!
 //! **Invariants**
 //! * Only failures inferred from silence are delayed. A refused connection or a new incarnation proves that the old
 //!   incarnation has exited.
-//! * The delay is at most one lease. It ends early once another nameserver also fails to reach all of these tablets and
-//!   a quorum has confirmed this nameserver's leadership. Losing two of three tablets must still cause a failover
-//!   (H15).
+//! * Losing two of three tablets is not delayed (H15).
 //! * Any tablet without a recent heartbeat counts towards the threshold, because tablets that fail together do not time
 //!   out simultaneously. Nor do they return simultaneously, so the delay keeps applying to the last ones.
 //!
 //! This module is pure: the time is an input.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
@@ -22,10 +20,8 @@ use stela_types::ids::TabletId;
 
 /// The minimum number of silent tablets that counts as a mass failure.
 const MIN_SILENT_TABLETS: usize = 3;
-/// The interval between cross-checks with another nameserver.
-const CROSS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns whether `missing` of `total` tablets are so many that this nameserver may be at fault.
+/// Returns whether `missing` of `total` tablets are so many that the network may be at fault.
 pub(super) fn is_mass_failure(missing: usize, total: usize) -> bool {
     missing >= MIN_SILENT_TABLETS && missing * 2 > total
 }
@@ -33,23 +29,13 @@ pub(super) fn is_mass_failure(missing: usize, total: usize) -> bool {
 /// Decides whether silent tablets may be declared offline yet.
 #[derive(Debug, Default)]
 pub struct MassFailure {
-    suspicion: Option<Suspicion>,
-}
-
-/// A suspected mass failure: many tablets are silent, and the cause is not known yet.
-#[derive(Debug)]
-struct Suspicion {
-    since: Millis,
-    /// The tablets that are recorded as healthy, but are neither known to be alive nor known to have exited.
-    missing: BTreeSet<TabletId>,
-    last_cross_check: Option<Millis>,
-    /// Whether failover may proceed, because a cross-check has agreed or one lease has passed.
-    confirmed: bool,
+    /// The time at which the first tablet of the current mass failure timed out.
+    since: Option<Millis>,
 }
 
 impl MassFailure {
-    /// Clears the `silent` flags while a mass failure is suspected but unconfirmed, and the `suspected` flags of a mass
-    /// failure. `seen` comes from the failure detector.
+    /// Clears the `silent` flags during the delay, and the `suspected` flags of a mass failure. `seen` comes from the
+    /// failure detector.
     pub fn mask_silence(
         &mut self,
         state: &State,
@@ -57,74 +43,26 @@ impl MassFailure {
         lease: Duration,
         now: Millis,
     ) {
-        let healthy = |id: &TabletId| state.tablets.get(id).is_some_and(|tablet| tablet.healthy);
-        let missing: BTreeSet<TabletId> = seen
-            .iter()
-            .filter(|(id, liveness)| healthy(id) && !liveness.alive && !liveness.refused)
-            .map(|(id, _)| *id)
-            .collect();
-        let total = state.tablets.values().filter(|tablet| tablet.healthy).count();
-        let any_timed_out =
-            missing.iter().any(|id| seen.get(id).is_some_and(|liveness| liveness.silent));
-        let is_widespread = is_mass_failure(missing.len(), total);
+        let healthy = || seen.iter().filter(|(id, _)| state.is_healthy(**id));
+        let missing = || healthy().filter(|(_, liveness)| !liveness.alive && !liveness.refused);
+        let is_widespread = is_mass_failure(missing().count(), healthy().count());
+
+        if !missing().any(|(_, liveness)| liveness.silent) {
+            self.since = None;
+        } else if is_widespread && self.since.is_none() {
+            self.since = Some(now);
+            tracing::warn!(
+                tablets = missing().count(),
+                "many tablets are silent; delaying failover"
+            );
+        }
 
         // The shorter timeout for tablets that their peers find silent (R18b) must not bypass the delay.
-        if is_widespread || self.suspicion.is_some() {
-            for liveness in seen.values_mut() {
-                liveness.suspected = false;
-            }
-        }
-
-        // A suspicion needs both signs to start but only one to last, so it also covers the last tablets to return.
-        let suspected = if self.suspicion.is_some() {
-            is_widespread || any_timed_out
-        } else {
-            is_widespread && any_timed_out
-        };
-        if !suspected {
-            self.suspicion = None;
-            return;
-        }
-
-        // Failover waits for a confirmation, but no longer than one lease.
-        let suspicion = self.suspicion.get_or_insert_with(|| Suspicion {
-            since: now,
-            missing: BTreeSet::new(),
-            last_cross_check: None,
-            confirmed: false,
-        });
-        suspicion.missing = missing;
-        suspicion.confirmed |= now.since(suspicion.since) > lease;
-        if !suspicion.confirmed {
-            for liveness in seen.values_mut() {
-                liveness.silent = false;
-            }
-        }
-    }
-
-    /// Discards the suspicion after this nameserver was paused, because the grace period of all tablets restarts.
-    pub fn reset(&mut self) {
-        self.suspicion = None;
-    }
-
-    /// Returns the tablets to cross-check with another nameserver, if a check is due.
-    pub fn next_cross_check(&mut self, now: Millis) -> Option<BTreeSet<TabletId>> {
-        let suspicion = self.suspicion.as_mut().filter(|suspicion| !suspicion.confirmed)?;
-        if suspicion
-            .last_cross_check
-            .is_some_and(|checked_at| now.since(checked_at) < CROSS_CHECK_INTERVAL)
-        {
-            return None;
-        }
-        suspicion.last_cross_check = Some(now);
-        Some(suspicion.missing.clone())
-    }
-
-    /// Records that another nameserver cannot reach any of these tablets either, and that a quorum has confirmed this
-    /// nameserver's leadership.
-    pub fn confirm_unreachable(&mut self, unreachable: &BTreeSet<TabletId>) {
-        if let Some(suspicion) = &mut self.suspicion {
-            suspicion.confirmed |= suspicion.missing.is_subset(unreachable);
+        let masks_suspicions = is_widespread || self.since.is_some();
+        let is_delayed = self.since.is_some_and(|since| now.since(since) <= lease);
+        for liveness in seen.values_mut() {
+            liveness.suspected &= !masks_suspicions;
+            liveness.silent &= !is_delayed;
         }
     }
 }
@@ -233,33 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn r19_cross_check_ends_delay() {
-        let mut scene = Fixture::of(5);
-        let lost = [1, 2, 3];
-        assert_eq!(scene.mass_failure.next_cross_check(Millis(0)), None, "nothing is in doubt");
-
-        scene.silent(&lost, 0);
-        let asked = scene.mass_failure.next_cross_check(Millis(10)).expect("a question");
-        assert_eq!(asked, lost.map(TabletId).into());
-        assert_eq!(scene.mass_failure.next_cross_check(Millis(509)), None);
-        assert!(scene.mass_failure.next_cross_check(Millis(510)).is_some());
-
-        assert!(scene.silent(&[1, 2, 3, 4], 600).is_empty());
-        scene.mass_failure.confirm_unreachable(&asked);
-        assert!(scene.silent(&[1, 2, 3, 4], 700).is_empty(), "nobody was asked about the fourth");
-
-        let asked = scene.mass_failure.next_cross_check(Millis(1100)).expect("a question");
-        scene.mass_failure.confirm_unreachable(&asked);
-        assert_eq!(scene.silent(&[1, 2, 3, 4], 1100), [1, 2, 3, 4]);
-        assert_eq!(scene.mass_failure.next_cross_check(Millis(9999)), None);
-    }
-
-    #[test]
     fn r19_pause_restarts_delay() {
         let mut scene = Fixture::of(5);
         let lost = [1, 2, 3];
         scene.silent(&lost, 0);
-        scene.mass_failure.reset();
+        // After a pause of this nameserver, the tablets are still missing, but have not timed out.
+        scene.seen(1000, |_| TabletLiveness::default(), &lost);
         assert!(scene.silent(&lost, 1900).is_empty());
         assert!(scene.silent(&lost, 1900 + LEASE).is_empty());
         assert_eq!(scene.silent(&lost, 1901 + LEASE), lost);

@@ -21,3 +21,8 @@ pub mod leader_timeout;
 pub mod mass_failure;
 pub mod reachability;
 pub mod suspicion;
+
+use std::time::Duration;
+
+/// The pause between two rounds of probes.
+const PROBE_ROUND_INTERVAL: Duration = Duration::from_millis(200);

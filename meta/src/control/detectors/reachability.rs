@@ -20,12 +20,11 @@ use stela_meta_state::observed::TabletLiveness;
 use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 
+use super::PROBE_ROUND_INTERVAL;
 use crate::control::Control;
 use crate::control::volatile_state::VolatileState;
 use crate::probe::{self, ProbeResult};
 
-/// The interval between two rounds of probes.
-const PROBE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
 /// The interval at which a reachable tablet is probed again.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// A port that refuses connections for this long is assumed not to belong to the tablet.

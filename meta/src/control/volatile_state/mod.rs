@@ -62,8 +62,6 @@ pub struct VolatileState {
     pub detector: FailureDetector,
     /// Detects silent tablets before their lease expires (R18b).
     pub suspicions: Suspicions,
-    /// Detects whether many silent tablets indicate a fault in this nameserver's own network (R19).
-    pub mass_failure: MassFailure,
     /// Detects tablets that accept no connections.
     pub reachability: Reachability,
     /// The source of the cluster time.
@@ -72,6 +70,7 @@ pub struct VolatileState {
     pub logs: SyncedLogs,
     /// The usage of the databases that have a quota.
     pub quotas: Quotas,
+    mass_failure: MassFailure,
     timeouts: LeaderTimeouts,
     isolation: IsolationTimeouts,
     /// The planner's view of the tablets, also used for display. [`VolatileState::plan`] refreshes the liveness in it.
@@ -169,9 +168,7 @@ impl VolatileState {
     /// Advances the time and detects pauses of this nameserver.
     pub fn tick(&mut self, now: Millis) {
         self.suspicions.tick(now);
-        if self.detector.tick(now) {
-            self.mass_failure.reset();
-        }
+        self.detector.tick(now);
     }
 
     /// Returns the reason why a replica that an operator's command would remove must stay, if there is one.

@@ -1,4 +1,4 @@
-//! Asks other nameservers whether they can reach tablets that appear silent to this one (R19, R19b), or each other.
+//! Asks other nameservers whether they can reach tablets that appear silent to this one (R19b, R43), or each other.
 //!
 //! Invariant: only registered tablets and members are probed, at the addresses in the prober's own metadata.
 
@@ -26,7 +26,7 @@ const MAX_CONCURRENT_PROBES: usize = 256;
 
 impl RaftNode {
     /// Returns whether the first other nameserver to respond can reach any of these tablets, or `None` if none responds
-    /// (R19).
+    /// (R43).
     pub async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
         let mut replies = self.ask_peers(tablets, false).filter_map(std::future::ready);
         replies.next().await.map(|(_, reply)| reply.reached)

@@ -223,7 +223,7 @@ impl Raft for Service {
         let requested_tablets = request.tablets.iter().copied().map(TabletId).collect();
         let limit = if request.lists_all { usize::MAX } else { 1 };
 
-        // A restarted tablet no longer delays a failover (R19), but needs a leader at which it can register (R19b).
+        // A restarted tablet is not the incarnation that was asked about, but it needs a leader at which it can register (R19b).
         let counts = |(tablet, is_registered): (TabletId, bool)| {
             std::future::ready((is_registered || request.lists_all).then_some(tablet.0))
         };
