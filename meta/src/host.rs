@@ -59,6 +59,18 @@ pub enum Mistake {
     NoTabletProbes,
     /// Readiness and the operator's changes ignore the probes of the links.
     NoLinkChecks,
+    /// A tablet whose process has exited is offline only once it is silent (R18).
+    NoExitProbes,
+    /// A frozen tablet is offline only once its lease has expired (R18b).
+    NoSuspicions,
+    /// A tablet that accepts no connections stays online (R43).
+    NoReachability,
+    /// Tablets that fall silent together are offline as soon as a single one would be (R19).
+    NoMassFailure,
+    /// A leading nameserver keeps its role although another one reaches more tablets (R19b).
+    NoHandover,
+    /// A partition's leader may take any time to start serving (R23).
+    NoLeaderTimeout,
 }
 
 static SIMULATION: OnceLock<Box<dyn Simulation>> = OnceLock::new();

@@ -67,6 +67,7 @@ use self::detectors::handover;
 use self::volatile_state::VolatileState;
 use crate::config::Config;
 use crate::group::Group;
+use crate::host::{Mistake, makes};
 use crate::probe::{self, ProbeCache};
 
 /// The interval at which timeouts are checked.
@@ -290,7 +291,7 @@ impl Control {
     /// Immediately probes an incarnation whose stream has ended, unless it is already recorded as offline (R18).
     fn probe_suspect(self: &Arc<Self>, tablet: TabletId, incarnation: Incarnation) {
         let Some((endpoint, registered)) = self.healthy_tablet(tablet) else { return };
-        if registered != incarnation {
+        if registered != incarnation || makes(Mistake::NoExitProbes) {
             return;
         }
 

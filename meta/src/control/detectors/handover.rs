@@ -18,6 +18,7 @@ use stela_types::ids::TabletId;
 
 use super::PROBE_ROUND_INTERVAL;
 use crate::control::Control;
+use crate::host::{Mistake, makes};
 
 /// The pause after a round in which no other nameserver reached the silent tablets either.
 const IDLE_ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ pub(in crate::control) async fn run(control: Arc<Control>) {
         tokio::time::sleep(PROBE_ROUND_INTERVAL).await;
         let (heard, silent) =
             control.read_state(|volatile, state| volatile.heard_and_silent(state, Millis::now()));
-        if silent.is_empty() {
+        if silent.is_empty() || makes(Mistake::NoHandover) {
             was_outdone = false;
             continue;
         }

@@ -20,6 +20,8 @@ use stela_meta_state::state::{Partition, State};
 use stela_types::backoff::Backoff;
 use stela_types::ids::{Epoch, Incarnation, PartitionKey, TabletId};
 
+use crate::host::{Mistake, makes};
+
 /// The time that a leader gets to start serving on its first attempt.
 const INITIAL_SERVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The additional time for the first epoch of a large table.
@@ -121,7 +123,7 @@ impl LeaderTimeouts {
         let timeout =
             Backoff::new(INITIAL_SERVE_TIMEOUT, MAX_SERVE_TIMEOUT).delay_after(earlier_timeouts);
         let deadline = attempt.since.plus(timeout);
-        if now < deadline {
+        if now < deadline || makes(Mistake::NoLeaderTimeout) {
             return Some(deadline);
         }
 

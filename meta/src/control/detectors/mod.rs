@@ -12,6 +12,9 @@
 //! | A leader does not start (R23) | It neither serves nor waits for others | 2 s, doubling to 32 s | Another replica is elected | [`leader_timeout`] |
 //! | A leader is isolated (R49) | It lacks its minimums, which the other replicas would meet | 3 s, doubling to 12 s | An eligible replica is elected | [`isolation`] |
 //!
+//! The simulation of the nameservers removes each detector in turn, and requires a seed that fails without it. The
+//! replication simulation needs [`isolation`] for its liveness oracle.
+//!
 //! Whether a tablet is slow is decided by the tablets themselves (R7b).
 
 pub mod failure_detector;

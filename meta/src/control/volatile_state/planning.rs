@@ -12,6 +12,7 @@ use stela_meta_state::state::State;
 use stela_types::ids::{JobId, PartitionKey, TabletId};
 
 use super::VolatileState;
+use crate::host::{Mistake, makes};
 
 /// A job that has made no progress for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -132,9 +133,15 @@ impl VolatileState {
     ) -> BTreeMap<TabletId, TabletLiveness> {
         self.detector.track_registered(state, now);
         let mut tablets = self.detector.seen(state, now);
-        self.suspicions.mark_suspected(&mut tablets);
-        self.mass_failure.mask_silence(state, &mut tablets, self.timing.lease, now);
-        self.reachability.mark_unreachable(&mut tablets);
+        if !makes(Mistake::NoSuspicions) {
+            self.suspicions.mark_suspected(&mut tablets);
+        }
+        if !makes(Mistake::NoMassFailure) {
+            self.mass_failure.mask_silence(state, &mut tablets, self.timing.lease, now);
+        }
+        if !makes(Mistake::NoReachability) {
+            self.reachability.mark_unreachable(&mut tablets);
+        }
         tablets
     }
 

@@ -3,7 +3,7 @@
 //!
 //! * The machines: [`system`] (clocks and random numbers), [`process`], [`network`], [`socket`] and [`disk`].
 //! * What runs on them: [`nameserver`], [`tablet`] and [`client`], which together form the [`cluster`].
-//! * What happens to them: [`scenario`], [`broken_links`] and [`faults`].
+//! * What happens to them: [`scenario`], [`broken_links`], [`tablet_failures`] and [`faults`].
 //! * What must hold: [`oracle`] and [`history`].
 //! * Running seeds: [`batch`] and [`trace`].
 //!
@@ -24,6 +24,7 @@ mod scenario;
 mod socket;
 mod system;
 mod tablet;
+mod tablet_failures;
 mod trace;
 
 use std::ops::Range;
@@ -47,6 +48,12 @@ const MISTAKES: &[(&str, Mistake)] = &[
     ("no-witnesses", Mistake::NoWitnesses),
     ("no-tablet-probes", Mistake::NoTabletProbes),
     ("no-link-checks", Mistake::NoLinkChecks),
+    ("no-exit-probes", Mistake::NoExitProbes),
+    ("no-suspicions", Mistake::NoSuspicions),
+    ("no-reachability", Mistake::NoReachability),
+    ("no-mass-failure", Mistake::NoMassFailure),
+    ("no-handover", Mistake::NoHandover),
+    ("no-leader-timeout", Mistake::NoLeaderTimeout),
 ];
 
 /// Runs real nameservers under simulated faults. The exit status is 1 if a seed violates a guarantee.

@@ -172,6 +172,12 @@ impl Network {
         accepted
     }
 
+    /// Makes a host refuse new connections, as a firewall would, until its next process opens the port.
+    pub fn close_port(&mut self, host: Host) {
+        // The process must not notice, so the sender of its connections stays open.
+        std::mem::forget(self.listeners.remove(&host));
+    }
+
     /// Starts to open a connection, and returns its local end.
     pub fn connect(&mut self, from: Host, to: Host) -> EndId {
         let id = EndId(2 * self.connections_opened);

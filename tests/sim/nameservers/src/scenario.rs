@@ -17,13 +17,13 @@ use stela_sim::random::Random;
 use stela_sim::replication::external::TABLETS;
 use stela_types::level::Level;
 
-use crate::broken_links;
 use crate::cluster::Cluster;
 use crate::disk::Image;
 use crate::faults::{Fault, Faults, LASTING};
 use crate::network::Host;
 use crate::oracle::{Violation, report};
 use crate::system::{self, STEP_MS};
+use crate::{broken_links, tablet_failures};
 
 const FORMATION_LIMIT_MS: u64 = 5_000;
 const FAULT_PHASE_MS: u64 = 8_000;
@@ -70,6 +70,8 @@ enum Profile {
     LongerLog,
     /// The entries of a minority with the leader are lost, while its votes and heartbeats are the first to arrive (O23).
     StalledLeader,
+    /// The nameservers are healthy, and must react to one failure of the tablets in the documented time.
+    TabletFailure,
 }
 
 impl Profile {
@@ -79,6 +81,7 @@ impl Profile {
             (24, _) => Self::StalledLeader,
             (18, _) => Self::ReplacedLeader,
             (19, _) => Self::BrokenLinks,
+            (14 | 34, _) => Self::TabletFailure,
             (39, _) => Self::ReplacedMajority,
             (_, 0..=4) => Self::Mixed,
             (_, 5 | 6) => Self::Minority,
@@ -93,6 +96,12 @@ pub fn may_detect(seed: u64, mistake: Mistake) -> bool {
     match mistake {
         Mistake::NoVotePadding => Profile::of_seed(seed) == Profile::StalledLeader,
         Mistake::NoLinkChecks => Profile::of_seed(seed) == Profile::BrokenLinks,
+        Mistake::NoExitProbes
+        | Mistake::NoSuspicions
+        | Mistake::NoReachability
+        | Mistake::NoMassFailure
+        | Mistake::NoHandover
+        | Mistake::NoLeaderTimeout => Profile::of_seed(seed) == Profile::TabletFailure,
         _ => true,
     }
 }
@@ -133,6 +142,7 @@ pub fn run(seed: u64, mistake: Option<Mistake>, is_traced: bool) -> Figures {
         Profile::BrokenLinks => execution.break_links_of_follower(),
         Profile::LongerLog => execution.restart_with_longer_log(leader),
         Profile::StalledLeader => {}
+        Profile::TabletFailure => tablet_failures::check(&mut execution.cluster),
     }
 
     let lasting_faults = match profile {
@@ -181,10 +191,12 @@ impl Execution {
         assert_eq!(reply.refusal(), None);
         cluster.run_until_clear(FORMATION_LIMIT_MS, |cluster| cluster.tablets.recovery_blocker());
 
-        // The tablets of these profiles stay healthy, because they are the only witnesses.
-        let needs_witnesses =
-            matches!(self.profile, Profile::StaleMajority | Profile::ReplacedMajority);
-        cluster.tablets.start_workload(!needs_witnesses);
+        // The tablets of these profiles have no random faults, because they are the only witnesses or the subject.
+        let needs_healthy_tablets = matches!(
+            self.profile,
+            Profile::StaleMajority | Profile::ReplacedMajority | Profile::TabletFailure
+        );
+        cluster.tablets.start_workload(!needs_healthy_tablets);
         for _ in 0..WORKLOAD_CLIENTS {
             let client = cluster.new_client();
             cluster.clients.spawn(client.run_workload());

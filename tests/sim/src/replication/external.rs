@@ -12,7 +12,7 @@ use stela_meta_state::mutations as metadata;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_replica::mutations as replication;
-use stela_types::ids::Incarnation;
+use stela_types::ids::{Epoch, Incarnation};
 
 use super::clock::MS;
 use super::context::{Event, TabletAction};
@@ -241,6 +241,30 @@ impl Tablets {
         }
         self.world.machines[victim].start_scheduled = false;
         victim
+    }
+
+    /// Returns the node and the epoch of each partition's leader.
+    #[must_use]
+    pub fn leaders(&self) -> Vec<(usize, Epoch)> {
+        let partitions = self.metadata().partitions.values();
+        partitions.map(|partition| (node_of(partition.leader), partition.epoch)).collect()
+    }
+
+    /// Kills a tablet's process. It restarts at the next [`heal`](Self::heal).
+    pub fn kill(&mut self, node: usize) {
+        self.world.kill(node, true);
+        self.world.machines[node].start_scheduled = false;
+    }
+
+    /// Pauses a tablet's process for longer than its lease.
+    pub fn freeze(&mut self, node: usize) {
+        let length_ms = self.world.context.timeouts.lease_ms * 3 / 2;
+        self.world.machines[node].paused_until = self.world.context.now + length_ms * MS;
+    }
+
+    /// Makes each sync of a tablet take this much longer, until the next [`heal`](Self::heal).
+    pub fn delay_syncs(&mut self, node: usize, delay_ms: u64) {
+        self.world.machines[node].extra_sync_ms = delay_ms;
     }
 
     /// Describes what is missing for the failover of a dead tablet. A partition without another trusted member must

@@ -17,7 +17,7 @@ fn the_guarantees_hold_in_every_profile() {
     let summary = simulate(&["--seeds=10"]);
     assert!(summary.contains("10 seeds passed"), "{summary}");
 
-    for rare_profile in ["--seed=19", "--seed=24", "--seed=39"] {
+    for rare_profile in ["--seed=14", "--seed=19", "--seed=24", "--seed=39"] {
         simulate(&[rare_profile]);
     }
 }
