@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use stela_client::Client;
+use stela_proto::nameserver::PartitionRow;
 use stela_test_support::Poller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,12 +29,27 @@ pub async fn until_ok<T>(
     }
 }
 
-/// Waits until the tablet has left every in-sync set, and every partition has a leader that serves, or that
-/// only waits for a second replica with its last entries (R48).
+/// Waits until the tablet has left every in-sync set, and every partition has a leader that serves.
 ///
 /// # Errors
 /// Fails if that takes too long.
 pub async fn await_out_of_sync(client: &Client, endpoint: &str) -> Result<()> {
+    await_removal(client, endpoint, |partition| partition.serving).await
+}
+
+/// Like [`await_out_of_sync`], but a leader may also wait for a second replica with its last entries (R48).
+///
+/// # Errors
+/// Fails if that takes too long.
+pub async fn await_out_of_sync_below_minimum(client: &Client, endpoint: &str) -> Result<()> {
+    await_removal(client, endpoint, |partition| partition.serving || partition.awaits_members).await
+}
+
+async fn await_removal(
+    client: &Client,
+    endpoint: &str,
+    has_leader: fn(&PartitionRow) -> bool,
+) -> Result<()> {
     until_ok("the tablet has left the in-sync sets", REMOVAL_TIMEOUT, async || {
         let tables = client.admin().show_table("", "", true).await?.tables;
         for partition in tables.iter().flat_map(|table| &table.partitions) {
@@ -41,8 +57,7 @@ pub async fn await_out_of_sync(client: &Client, endpoint: &str) -> Result<()> {
                 .replicas
                 .iter()
                 .any(|replica| replica.in_sync && replica.endpoint == endpoint);
-            let has_leader = partition.serving || partition.waits.contains("min_insync");
-            ensure!(has_leader && !is_member, "{partition:?}");
+            ensure!(has_leader(partition) && !is_member, "{partition:?}");
         }
         Ok(())
     })

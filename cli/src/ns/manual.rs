@@ -3,20 +3,14 @@
 //! Only the arguments are validated here; the nameserver checks everything else. "ok" means that the operation is
 //! recorded, and `showopstatus` shows its progress.
 
-use std::time::Duration;
-
 use stela_proto::nameserver as pb;
 use stela_types::code::Refusal;
-use stela_types::options::majority_of;
-use stela_types::plural::pluralize;
 
 use super::Session;
 use crate::print::Answer;
 use crate::shell::{pid_group, unsigned};
 
 const INVALID_PID: &str = "Invalid args. pid should be uint32_t";
-/// How long `delreplica` waits for the state of the table, which it needs only for a warning.
-const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The nameserver's reply to a write.
 type WriteResult = Result<pb::WriteReply, Refusal>;
@@ -163,7 +157,6 @@ pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
         Err(answer) => return answer,
     };
 
-    let weakened = weakened_partitions(session, table, &pids).await;
     let admin = session.client.admin();
     let result = if is_forced {
         admin.force_del_replica(session.table(table), pids, endpoint).await
@@ -171,31 +164,12 @@ pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
         admin.del_replica(session.table(table), pids, endpoint).await
     };
 
-    if result.is_ok() && weakened > 0 {
-        crate::eprint_status(&format!(
-            "warning: min_insync=majority falls to 1 in {}, so one disk can lose acknowledged writes; \
-             stela table set with replicas=N adds the replicas again",
-            pluralize(weakened, "partition", "partitions")
-        ));
+    if let Ok(reply) = &result
+        && !reply.warning.is_empty()
+    {
+        crate::eprint_status(&format!("warning: {}", reply.warning));
     }
     answer_with_cause(result, "DelReplica ok", "Fail to delreplica. error msg:")
-}
-
-/// Counts the partitions whose `min_insync=majority` would need only the leader if they had one replica less.
-async fn weakened_partitions(session: &Session, table: &str, pids: &[u32]) -> usize {
-    // The deletion itself reports a failure to reach the nameservers.
-    let admin = session.client.admin();
-    let db = session.db();
-    let reply = tokio::time::timeout(WARNING_TIMEOUT, admin.show_table(&db, table, false)).await;
-    let Ok(Ok(pb::ShowTableReply { tables: rows, .. })) = reply else { return 0 };
-
-    let follows_count =
-        |row: &&pb::TableRow| row.table.as_ref().is_some_and(|table| table.min_insync_majority);
-    let is_weakened = |partition: &&pb::PartitionRow| {
-        let remaining = partition.replicas.len().saturating_sub(1);
-        pids.contains(&partition.pid) && partition.min_insync > 1 && majority_of(remaining) == 1
-    };
-    rows.iter().filter(follows_count).flat_map(|row| &row.partitions).filter(is_weakened).count()
 }
 
 /// The arguments of `addreplica` and `delreplica`.

@@ -141,7 +141,7 @@ pub(super) fn write_reply(outcome: Result<Committed, Refusal>) -> pb::WriteReply
         Ok(Committed { reply, index }) => {
             let tid = if let Reply::Created(tid) = reply { tid.0 } else { 0 };
             let job = if let Reply::Job(job) = reply { job.0 } else { 0 };
-            pb::WriteReply { status: wire::ok(), index, tid, job, spreads: false }
+            pb::WriteReply { status: wire::ok(), index, tid, job, ..Default::default() }
         }
         Err(refusal) => pb::WriteReply { status: wire::refused(&refusal), ..Default::default() },
     }

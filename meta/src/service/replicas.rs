@@ -53,7 +53,12 @@ impl NameserverService {
                 volatile.removal_blocker(state, &order).or_else(unless_forced)
             });
             match blocker {
-                None => return self.write(Command::Order(order), request).await,
+                None => {
+                    let warning =
+                        self.group().store().read(|state| plan::weakened_majority(state, &order));
+                    let reply = self.write(Command::Order(order), request).await;
+                    return pb::WriteReply { warning: warning.unwrap_or_default(), ..reply };
+                }
                 Some(_) if Instant::now() < deadline => {
                     drop(turn);
                     tokio::time::sleep(RECHECK_INTERVAL).await;

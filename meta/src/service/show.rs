@@ -138,6 +138,8 @@ fn partition(
         .report_of(state, key, partition.leader)
         .filter(|report| report.incarnation == partition.leader_incarnation);
 
+    let reason = volatile.leaderless_reason(key);
+
     pb::PartitionRow {
         pid,
         epoch: partition.epoch.0,
@@ -148,7 +150,8 @@ fn partition(
             .collect(),
         serving: leader.is_some_and(|report| report.serving && report.epoch == partition.epoch)
             && volatile.is_alive(state, partition.leader, now),
-        waits: volatile.leaderless_reason(key).unwrap_or_default().into(),
+        waits: reason.unwrap_or_default().into(),
+        awaits_members: reason.is_some() && plan::awaits_members(state, volatile.observed(), key),
         min_insync: u32::try_from(state.min_insync(key)).unwrap_or(u32::MAX),
         longer_copies: longer_copies(volatile, state, key),
     }

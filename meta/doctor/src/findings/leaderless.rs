@@ -30,7 +30,7 @@ impl Obstacle {
             Self::StaleMetadata
         } else if reason.contains("auto_failover") || reason.contains("updatetablealive") {
             Self::ManualControl
-        } else if reason.contains("min_insync") {
+        } else if partition.awaits_members {
             Self::UnconfirmedEntries
         } else if tablets().any(|tablet| facts.running_offline.contains_key(tablet)) {
             Self::CutOffTablets

@@ -47,11 +47,13 @@ pub use self::lifecycle::{Pending, pending_partitions};
 pub use self::purge::expired;
 pub use self::rebuild::rebuild_obstacles;
 pub use self::replica_count::{ReplicaChange, replica_change};
-pub use self::replica_safety::{needs_safety_check, planned_harm, removal_blocker};
+pub use self::replica_safety::{
+    needs_safety_check, planned_harm, removal_blocker, weakened_majority,
+};
 pub use self::split::{SplitPreparation, split_preparations};
 pub use self::split_start::{SplitPlan, SplitSpace, plan_split};
 pub use self::switch::{Drain, drains};
-pub use self::wait::{logs, obstacles};
+pub use self::wait::{awaits_members, logs, obstacles};
 use crate::command::Command;
 use crate::mutations::{Mutations, NoMutations};
 use crate::observed::{Observed, Report, TabletLiveness};

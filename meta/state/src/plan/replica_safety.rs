@@ -8,6 +8,8 @@
 //! deletes anything.
 
 use stela_types::ids::{PartitionKey, TableId, TabletId};
+use stela_types::options::majority_of;
+use stela_types::plural::pluralize;
 
 use super::Pass;
 use super::impact::{Harm, Loss, impact};
@@ -34,6 +36,28 @@ pub fn needs_safety_check(order: &Order) -> bool {
             | Order::SetPartition { .. }
             | Order::StartJob { kind: JobKind::PreUpgrade, .. }
     )
+}
+
+/// Returns a warning if a deletion lowers `min_insync=majority` to the leader alone. Such a deletion is accepted, because
+/// it may be the reaction to a failure.
+#[must_use]
+pub fn weakened_majority(state: &State, order: &Order) -> Option<String> {
+    let Order::DelReplica { table, .. } = order else { return None };
+    state.tables.get(&resolve(state, table)?).filter(|table| table.options.min_insync_majority)?;
+    let scope = removal_scope(state, order)?;
+
+    let weakened = state.partitions.iter().filter(|(key, partition)| {
+        let remaining = partition.replicas.len().saturating_sub(1);
+        scope.contains(**key) && state.min_insync(**key) > 1 && majority_of(remaining) == 1
+    });
+    let count = weakened.count();
+    (count > 0).then(|| {
+        format!(
+            "min_insync=majority falls to 1 in {}, so one disk can lose acknowledged writes; stela table set with \
+             replicas=N adds the replicas again",
+            pluralize(count, "partition", "partitions")
+        )
+    })
 }
 
 /// Describes how a planned order would interrupt the service of partitions, with the remedy (R22c). The orders that

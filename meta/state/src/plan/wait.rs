@@ -29,6 +29,14 @@ pub(super) fn obstacles_of(
     keys.iter().filter_map(|key| pass.reason_to_wait(*key).map(|reason| (*key, reason))).collect()
 }
 
+/// Returns whether a partition's leader needs more members before it serves (R48).
+#[must_use]
+pub fn awaits_members(state: &State, observed: &Observed, key: PartitionKey) -> bool {
+    let Some(partition) = state.partitions.get(&key) else { return false };
+    let pass = Pass::new(state, observed);
+    pass.has_leader(key, partition) && pass.tail_obstacle(key, partition).is_some()
+}
+
 /// Describes the known log end of each replica. The text is recorded with an election that may lose writes (R15, R16).
 #[must_use]
 pub fn logs(state: &State, observed: &Observed, key: PartitionKey) -> String {

@@ -16,7 +16,7 @@ use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
 use crate::net::{Flow, Party, between};
-use crate::wait::await_out_of_sync;
+use crate::wait::await_out_of_sync_below_minimum;
 use crate::workload::{TablePartition, await_supported_level};
 
 /// Covers the timeout of an isolated leader, the lease of a predecessor and the restart of two tablets.
@@ -86,7 +86,11 @@ async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
         Scenario::LastTabletStaysDown => {
             for tablet in earlier {
                 stage.cluster.stop(*tablet)?;
-                await_out_of_sync(&stage.client, &stage.cluster.servers[*tablet].endpoint).await?;
+                await_out_of_sync_below_minimum(
+                    &stage.client,
+                    &stage.cluster.servers[*tablet].endpoint,
+                )
+                .await?;
             }
             stage.cluster.stop(last)?;
             earlier.iter().try_for_each(|tablet| stage.cluster.launch(*tablet))
@@ -122,7 +126,8 @@ async fn inject(stage: &mut Stage, scenario: Scenario) -> Result<()> {
 async fn suspend_in_turn(stage: &Stage, tablets: &[usize]) -> Result<()> {
     for tablet in tablets {
         stage.cluster.pause(*tablet)?;
-        await_out_of_sync(&stage.client, &stage.cluster.servers[*tablet].endpoint).await?;
+        await_out_of_sync_below_minimum(&stage.client, &stage.cluster.servers[*tablet].endpoint)
+            .await?;
     }
     Ok(())
 }
