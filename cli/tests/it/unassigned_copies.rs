@@ -81,7 +81,11 @@ fn a_copy_that_returns_after_the_election_is_reported_and_can_be_restored() {
     cluster.tablets[source] = cluster.start_tablet(source, &[]);
     wait_until("the doctor reports the copy", || cluster.finding("longer-copy").is_some());
 
+    // An election would discard the newer rows of the running leader.
     let endpoint = cluster.tablet_endpoint(source);
+    let refused = cluster.try_stela(&["ops", "elect", "--unclean", "t", "0", &endpoint, "--yes"]);
+    assert!(refused.status != 0 && refused.err.contains("stop the leader's tablet"), "{refused:?}");
+
     cluster.command(&format!("addreplica t 0 {endpoint}"));
     let saved = || rows(&cluster.stela(&["lost", "list"]));
     wait_until("the entry is saved", || !saved().is_empty());
