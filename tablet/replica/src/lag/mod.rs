@@ -103,7 +103,7 @@ struct ServerLag {
     peak: Duration,
     is_late: bool,
     /// When becoming late last counted as an offense.
-    offended_at: Option<Duration>,
+    offended_at: Option<Millis>,
     penalty: Penalty,
     /// The average in the last period that raised the penalty, if it exceeded the limit.
     disk_lag: Option<Duration>,
@@ -227,13 +227,19 @@ impl Lags {
             self.period_started = now;
         }
 
-        self.judge_leader::<V>(gap.saturating_sub(interval), ends_period, timing);
-        self.judge_followers::<V>(ends_period, timing)
+        self.judge_leader::<V>(gap.saturating_sub(interval), ends_period, now, timing);
+        self.judge_followers::<V>(ends_period, now, timing)
     }
 
     /// Judges this tablet, whose process has just been stalled for `stall`, by comparing it with its followers. A
     /// stall that they all share is invisible here, so the nameserver also compares the tablets' verdicts on themselves.
-    fn judge_leader<V: Mutations>(&mut self, stall: Duration, ends_period: bool, timing: &Timing) {
+    fn judge_leader<V: Mutations>(
+        &mut self,
+        stall: Duration,
+        ends_period: bool,
+        now: Millis,
+        timing: &Timing,
+    ) {
         let connected = self.followers.values().filter(|follower| follower.granted_at.is_some());
         let mut peaks: Vec<Duration> = connected.map(|follower| follower.lag.peak).collect();
         peaks.sort_unstable();
@@ -246,7 +252,7 @@ impl Lags {
             limit_beside(typical_peak, timing)
         };
         let lag = stall.max(self.own.entry_lag(self.clock));
-        self.own.observe(lag, limit, self.clock, timing);
+        self.own.observe(lag, limit, now, timing);
         if ends_period {
             self.own.end_period::<V>(limit);
         }
@@ -256,6 +262,7 @@ impl Lags {
     fn judge_followers<V: Mutations>(
         &mut self,
         ends_period: bool,
+        now: Millis,
         timing: &Timing,
     ) -> Vec<TabletId> {
         let own_peak = if V::ignore_own_stalls() { Duration::ZERO } else { self.own.peak };
@@ -281,7 +288,7 @@ impl Lags {
 
             let previous_standing = server.standing();
             let entry_lag = server.entry_lag(self.clock).saturating_sub(round_trip);
-            server.observe(permit_lag.max(entry_lag), limit, self.clock, timing);
+            server.observe(permit_lag.max(entry_lag), limit, now, timing);
             if ends_period {
                 server.end_period::<V>(limit);
             }
@@ -341,16 +348,16 @@ impl ServerLag {
     }
 
     /// Records the lag at a tick.
-    fn observe(&mut self, lag: Duration, limit: Duration, clock: Duration, timing: &Timing) {
+    fn observe(&mut self, lag: Duration, limit: Duration, now: Millis, timing: &Timing) {
         // The peak is bounded, so that one long stall does not raise the limit of the other side for long.
         self.peak = self.peak.max(lag).min(Penalty::period(timing));
 
         // One pause must count once, however long it lasts, and even if an entry and a permit reveal it in turn.
         let is_late = lag / 2 >= limit;
         let is_new =
-            self.offended_at.is_none_or(|time| clock >= time + Penalty::period(timing) / 2);
+            self.offended_at.is_none_or(|time| now.since(time) >= Penalty::period(timing) / 2);
         if is_late && !self.is_late && is_new {
-            self.offended_at = Some(clock);
+            self.offended_at = Some(now);
             self.penalty.record(Offense::Late);
         }
         self.is_late = is_late;
