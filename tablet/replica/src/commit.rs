@@ -7,6 +7,7 @@
 use stela_types::ids::TabletId;
 use stela_types::wire::Member;
 
+use crate::invariant::invariant;
 use crate::mutations::Mutations;
 
 /// A proposed in-sync set whose outcome is unknown (R7).
@@ -56,6 +57,7 @@ impl CommitSet {
                 others.push(*member);
             }
         }
+        invariant!(others.iter().all(|member| member.tablet != me), "the leader waits for itself");
         Self { others }
     }
 

@@ -11,6 +11,7 @@ use stela_types::ids::{Epoch, Offset};
 use stela_types::schema::Sync;
 
 use crate::epochs::Epochs;
+use crate::invariant::invariant;
 use crate::message::{Stored, Write};
 use crate::mutations::Mutations;
 
@@ -57,8 +58,14 @@ impl Journal {
 
     /// Asserts that nothing counts as synced or pending without having been written.
     pub(crate) fn check_invariants(&self) {
-        debug_assert!(self.synced <= self.last, "the synced offset is after the end of the log");
-        debug_assert!(self.control_write <= self.written, "the awaited record was never written");
+        invariant!(self.synced <= self.last, "the synced offset is after the end of the log");
+        invariant!(self.control_write <= self.written, "the awaited record was never written");
+
+        if let Some((write, offset)) = self.unsynced.back() {
+            invariant!(*write <= self.written, "a pending write was never made");
+            invariant!(*offset <= self.last, "a pending write ends after the end of the log");
+            invariant!(*offset >= self.synced, "an entry is synced before an earlier write");
+        }
     }
 
     /// The highest epoch that is stored, or is being stored.
@@ -78,7 +85,7 @@ impl Journal {
 
     /// Returns the ID of the entry at `offset`, which must not be after the end of the log.
     pub(crate) fn entry_at(&self, offset: Offset) -> EntryId {
-        debug_assert!(offset <= self.last, "entry {offset} is after the end of the log");
+        invariant!(offset <= self.last, "entry {offset} is after the end of the log");
 
         EntryId { epoch: self.epochs.epoch_at(offset), offset }
     }
@@ -110,7 +117,7 @@ impl Journal {
 
     /// Truncates the entries after `to`. Returns the write number of the truncation record.
     pub(crate) fn truncate(&mut self, to: Offset) -> Write {
-        debug_assert!(to <= self.last, "cannot truncate to {to}, after the end of the log");
+        invariant!(to <= self.last, "cannot truncate to {to}, after the end of the log");
 
         self.discard_after(to);
         self.control_write = self.next_write();
@@ -125,6 +132,10 @@ impl Journal {
     /// Adds the next entries, in one write.
     pub(crate) fn append_all(&mut self, epochs: impl Iterator<Item = Epoch>) -> Write {
         for epoch in epochs {
+            invariant!(
+                epoch <= self.epoch,
+                "an entry of epoch {epoch} precedes that epoch's record"
+            );
             self.last = self.last.next();
             self.epochs.appended(epoch, self.last);
         }
@@ -136,7 +147,7 @@ impl Journal {
 
     /// Removes the last entry, which the log has rejected.
     pub(crate) fn revoke(&mut self, write: Write, offset: Offset) {
-        debug_assert_eq!(offset, self.last, "writes are revoked from the end");
+        invariant!(offset == self.last, "writes are revoked from the end");
         if offset == self.last
             && self.unsynced.back().is_some_and(|(pending_write, _)| *pending_write == write)
         {
@@ -186,7 +197,7 @@ mod tests {
     fn journal(written: u64) -> Journal {
         let epochs = [(Epoch(1), Offset(1))].into_iter().collect();
         Journal::new(Stored {
-            epoch: Epoch(1),
+            epoch: Epoch(2),
             epochs,
             last: Offset(3),
             written: Write(written),

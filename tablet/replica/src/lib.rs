@@ -12,6 +12,7 @@
 mod commit;
 pub mod core;
 pub mod epochs;
+pub mod invariant;
 mod journal;
 pub mod lag;
 pub mod lease;

@@ -4,7 +4,7 @@
 //! mutations from `B1` to `B23` that are missing here are in the meta group's code.
 
 /// Selects the active mutations. Each constant violates one rule.
-pub trait Mutations {
+pub trait Mutations: 'static {
     /// B1: a member leaves the commit set as soon as its removal is proposed (violates R6).
     fn ack_before_removal() -> bool {
         false

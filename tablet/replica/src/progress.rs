@@ -9,6 +9,7 @@ use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
 use stela_types::wire::Member;
 
+use crate::invariant::invariant;
 use crate::message::Conn;
 
 /// A completed join handshake: the follower has described its log and received the common point (R4).
@@ -73,6 +74,20 @@ impl FollowerProgress {
         }
     }
 
+    /// Asserts the invariants of the record. `last` is the end of the leader's log.
+    pub(crate) fn check_invariants(&self, last: Offset) {
+        let tablet = self.tablet;
+        invariant!(self.highest_acked <= last, "{tablet} has acknowledged more than the log has");
+        invariant!(self.acked() <= Some(last), "{tablet} counts with more than the log has");
+
+        let Some(connection) = self.connection else { return };
+        invariant!(self.disconnected_at.is_none(), "{tablet} is connected and disconnected");
+        invariant!(
+            !connection.left || connection.handshake.is_none(),
+            "{tablet} has joined an epoch that it has left"
+        );
+    }
+
     /// Returns whether `conn` is the follower's current connection.
     pub(crate) fn is_on(&self, conn: Conn) -> bool {
         self.connection.is_some_and(|connection| connection.conn == conn)
@@ -93,6 +108,8 @@ impl FollowerProgress {
 
     /// Records that the connection has closed.
     pub(crate) fn disconnected(&mut self, last: Offset, now: Millis) {
+        invariant!(self.connection.is_some(), "only an open connection can close");
+
         self.connection = None;
         self.disconnected_at = Some(now);
         self.behind.get_or_insert((last, now));
@@ -106,6 +123,8 @@ impl FollowerProgress {
     /// Returns the acknowledged offset that counts toward the commit offset, if the follower is trusted and is the
     /// incarnation that `member` names.
     pub(crate) fn counted_offset(&self, member: &Member) -> Option<Offset> {
+        invariant!(member.tablet == self.tablet, "the member is on another tablet");
+
         let same_incarnation =
             self.connection.is_some_and(|connection| connection.incarnation == member.incarnation);
         if same_incarnation && !self.untrusted { self.acked() } else { None }
@@ -120,6 +139,8 @@ impl FollowerProgress {
 
     /// Updates the lag tracking. `counted` is the follower's offset, and `last` is the end of the leader's log.
     pub(crate) fn update_lag(&mut self, counted: Option<Offset>, last: Offset, now: Millis) {
+        invariant!(counted <= Some(last), "a follower cannot be ahead of its leader");
+
         match (counted, self.behind) {
             (Some(acked), _) if acked >= last => self.behind = None,
             // The follower has reached the awaited offset, so its lag is now measured against the current end.

@@ -1,7 +1,10 @@
 //! Finds the partitions that need a new leader, and selects one (R13).
 //!
 //! Invariant: the state machine validates the selected replica, so the choice affects recovery time but not safety.
-//! The exceptions are in the modules `longest_log` (R15), `stale_replicas` (R14) and `eligibility` (R48).
+//! Three modules are exceptions, because they rely on reports that the state machine cannot check. If every member may
+//! have lost its tail, `longest_log` picks the one that loses least (R15). A member whose disk went back in time only
+//! seems complete, so `stale_replicas` distrusts it (R14). A replica that left the set may lack entries, so
+//! `eligibility` requires it to prove the last committed one (R48).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

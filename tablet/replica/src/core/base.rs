@@ -4,6 +4,7 @@ use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Offset};
 use stela_types::wire::View;
 
+use crate::invariant::invariant;
 use crate::journal::Journal;
 use crate::lag::Lags;
 use crate::lease::{Grants, PastGrants, Permits};
@@ -80,8 +81,8 @@ impl CommonState {
     /// Asserts the invariants that hold in either role.
     pub(super) fn check_invariants(&self) {
         self.log.check_invariants();
-        debug_assert!(self.commit <= self.log.last(), "the log lacks committed entries");
-        debug_assert!(
+        invariant!(self.commit <= self.log.last(), "the log lacks committed entries");
+        invariant!(
             self.floor <= self.snapshot,
             "the snapshot lacks entries that the log has dropped"
         );
@@ -103,15 +104,17 @@ impl CommonState {
         now < self.lease_until
     }
 
-    /// Returns a fresh nonce to identify a join handshake (R4).
+    /// Returns a fresh nonce to identify a join handshake, so that a late reply to an earlier one truncates nothing (R4).
     pub(super) fn next_nonce(&mut self) -> u64 {
         self.nonce += 1;
         self.nonce
     }
 
-    /// Enters an epoch. Its record must be synced before any message is sent in that epoch (R2).
+    /// Enters an epoch. Its record must be synced before any message is sent in that epoch, or a restart would let this
+    /// replica follow an earlier leader again (R2).
     pub(super) fn store_epoch(&mut self, epoch: Epoch, leads: bool, out: &mut Vec<Output>) {
-        debug_assert!(epoch >= self.log.epoch(), "cannot return to the earlier epoch {epoch}");
+        invariant!(epoch > self.log.epoch(), "epoch {epoch} is not after the stored one");
+        invariant!(!leads || !self.is_quarantined(), "a quarantined replica must not lead");
 
         let first = self.log.last().next();
         let write = self.log.store_epoch(epoch);
@@ -120,6 +123,8 @@ impl CommonState {
 
     /// Advances the commit offset to `to`, or to the end of the local log if that is shorter.
     pub(super) fn advance_commit(&mut self, to: Offset, out: &mut Vec<Output>) {
+        invariant!(!self.is_quarantined(), "a quarantined replica must not expose entries");
+
         self.caught_up |= to <= self.log.last();
 
         let to = to.min(self.log.last());
@@ -144,6 +149,11 @@ impl CommonState {
 
     /// Adopts a later decision of the meta group.
     pub(super) fn set_view(&mut self, view: View) {
+        invariant!(
+            self.view.as_ref().is_none_or(|known| known.version < view.version),
+            "a decision must be newer than the last one"
+        );
+
         // A seed's stored epoch is the parent's. It has joined no leader of the child, and has granted it no permit.
         if view.split_point(view.key.pid).is_some_and(|point| self.log.epoch() <= point.epoch) {
             self.past_grants = PastGrants::default();
@@ -154,7 +164,7 @@ impl CommonState {
     /// Marks the replica as diverged. The leader's log conflicts with entries that are committed here, so one of the
     /// two has lost data.
     pub(super) fn mark_diverged(&mut self, reason: String, out: &mut Vec<Output>) {
-        debug_assert!(self.diverged_in.is_none(), "a diverged replica must not compare logs");
+        invariant!(self.diverged_in.is_none(), "a diverged replica must not compare logs");
 
         self.diverged_in = Some(self.log.epoch());
         out.push(Output::Quarantined(reason));

@@ -9,6 +9,7 @@ use stela_types::ids::Epoch;
 
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
+use crate::invariant::invariant;
 use crate::message::Output;
 use crate::mutations::Mutations;
 
@@ -46,7 +47,7 @@ impl Leader {
         now: Millis,
         out: &mut Vec<Output>,
     ) {
-        debug_assert!(self.announced, "cannot surrender an epoch that is not synced");
+        invariant!(self.announced, "cannot surrender an epoch that is not synced");
 
         let Drain::Until(deadline) = self.drain else { return };
         let is_drained = base.commit == base.log.last() || self.has_blocked_entries::<V>(base);

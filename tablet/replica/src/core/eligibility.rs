@@ -20,6 +20,7 @@ use stela_types::wire::{Member, View};
 use super::base::CommonState;
 use super::leader::Leader;
 use super::minimums::Minimums;
+use crate::invariant::invariant;
 use crate::mutations::Mutations;
 
 /// The highest offset that a leader may commit while no replica is eligible.
@@ -70,6 +71,8 @@ impl Leader {
         base: &CommonState,
         now: Millis,
     ) -> EligibilityChange {
+        invariant!(self.announced, "cannot change eligibility in an epoch that is not synced");
+
         // These replicas are eligible after the proposal, unless it revokes that.
         let members = view.in_sync.iter().map(|member| member.tablet);
         let eligible = members.chain(view.eligibility.replicas.iter().copied());
@@ -144,6 +147,8 @@ impl Leader {
         base: &CommonState,
         now: Millis,
     ) -> bool {
+        invariant!(!self.serving, "a serving leader has already committed what it had to");
+
         let options = &base.me.options;
         let has_given_up =
             V::commit_tail_alone() && now.since(self.elected_at) >= 15 * base.me.timing.replica_lag;

@@ -25,6 +25,7 @@
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
 use super::base::{CommonState, StepContext};
+use crate::invariant::invariant;
 use crate::message::{Conn, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
 
@@ -80,18 +81,25 @@ pub(super) struct Sender {
 
 impl Follower {
     /// Asserts the invariants of a follower.
-    pub(super) fn check_invariants<V: Mutations>(&self, base: &CommonState) {
-        debug_assert!(
-            self.acked <= base.log.last() || V::repeat_truncate(),
+    pub(super) fn check_invariants(&self, base: &CommonState) {
+        invariant!(
+            self.acked <= base.log.last(),
             "the log lacks entries that were acknowledged in this epoch"
         );
 
         if let Some(handshake) = &self.handshake {
-            debug_assert!(base.diverged_in.is_none(), "a diverged replica must not join");
-            debug_assert!(
-                handshake.stage == JoinStage::Storing || !self.greeted.is_empty(),
+            invariant!(base.diverged_in.is_none(), "a diverged replica must not join");
+            invariant!(
+                handshake.stage == JoinStage::Storing || self.greeted.contains(&handshake.conn),
                 "Hello was sent, but its connection was not recorded"
             );
+            invariant!(self.leader.is_some(), "a handshake needs a leader");
+
+            if let JoinStage::Joined(last_ack) = handshake.stage {
+                invariant!(last_ack <= Some(self.acked), "an acknowledgement was not recorded");
+                invariant!(!base.corrupt, "a corrupt replica must be rebuilt before it joins");
+                invariant!(!self.snapshot_conflicts, "a conflicting snapshot must be replaced");
+            }
         }
     }
 
@@ -112,7 +120,7 @@ impl Follower {
     }
 
     /// Leaves the current epoch because a higher one is known. The old leader must be notified before it gets another
-    /// permit (R11).
+    /// permit, which covers all partitions of the two tablets and would let it keep reading this one (R11).
     pub(super) fn leave(
         &mut self,
         epoch: Epoch,
@@ -120,6 +128,8 @@ impl Follower {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
+        invariant!(epoch > base.log.epoch(), "only a later epoch ends a follower's handshake");
+
         self.record_grants(base, ctx);
         for conn in self.greeted.drain(..) {
             out.push(Output::SendLeader(conn, ToLeader::Left { epoch }));
@@ -188,7 +198,7 @@ impl Follower {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
-        debug_assert!(epoch >= base.known_epoch(), "cannot follow the superseded epoch {epoch}");
+        invariant!(epoch >= base.known_epoch(), "cannot follow the superseded epoch {epoch}");
 
         base.clear_divergence_before(epoch, out);
         if base.diverged_in.is_some() {
@@ -203,10 +213,11 @@ impl Follower {
         } else if !V::resume_epoch()
             && self.leader.is_some_and(|current_leader| current_leader != leader)
         {
-            // An epoch belongs to one incarnation of one tablet (R1).
+            // A second leader of one epoch would write other entries with the same offsets and epoch (R1).
             return;
         }
 
+        invariant!(epoch == base.log.epoch(), "cannot join an epoch that is not stored");
         self.leader = Some(leader);
         self.start_handshake(sender.conn, base, out);
     }
@@ -223,6 +234,8 @@ impl Follower {
     }
 
     fn send_hello(&mut self, conn: Conn, base: &mut CommonState, out: &mut Vec<Output>) {
+        invariant!(base.diverged_in.is_none(), "a diverged replica must not join");
+
         let nonce = base.next_nonce();
         self.handshake = Some(JoinHandshake { conn, nonce, stage: JoinStage::HelloSent });
         if !self.greeted.contains(&conn) {
@@ -331,6 +344,11 @@ impl Follower {
                 return self.send_hello(handshake.conn, base, out);
             }
 
+            invariant!(common_offset >= self.acked, "cannot truncate acknowledged entries");
+            invariant!(
+                common_offset >= base.commit || unclean || base.lacks_split_point(),
+                "cannot truncate committed entries"
+            );
             let write = base.log.truncate(common_offset);
             out.push(Output::Truncate { write, to: common_offset });
             // Only an unclean election can roll back committed entries (R16).
@@ -367,7 +385,8 @@ impl Follower {
         true
     }
 
-    /// Appends records that continue this log (R5).
+    /// Appends records that continue this log. If the preceding entry has the expected offset and epoch, both logs are
+    /// equal up to it, because one leader wrote that entry after the same history (R5).
     fn append<V: Mutations>(
         &mut self,
         conn: Conn,
@@ -377,7 +396,7 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
-        debug_assert!(!base.corrupt || V::repeat_truncate(), "a corrupt replica must not append");
+        invariant!(!base.corrupt, "a corrupt replica must not append");
 
         let Some(present_count) = count_present_entries(base, prev, entries) else {
             // There is a gap, or the leader's log differs from the one that was joined. Repeat the handshake, so that
@@ -397,9 +416,10 @@ impl Follower {
         base: &mut CommonState,
         out: &mut Vec<Output>,
     ) {
-        debug_assert!(from <= entries.len(), "index {from} is outside the received entries");
+        invariant!(from <= entries.len(), "index {from} is outside the received entries");
 
         if from < entries.len() {
+            invariant!(entries[from].0 == base.log.last().next(), "the log would have a gap");
             let write = base.log.append_all(entries[from..].iter().map(|(_, epoch)| *epoch));
             out.push(Output::Append { write, from, to: entries.len() });
         }

@@ -15,6 +15,7 @@ use super::members::{PendingProposal, hosts_replica};
 use super::minimums::Minimums;
 use crate::commit::CommitSet;
 use crate::epochs::Epochs;
+use crate::invariant::invariant;
 use crate::message::{Conn, FollowerStatus, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
 use crate::progress::{Connection, FollowerProgress, Handshake};
@@ -104,14 +105,29 @@ impl Leader {
 
     /// Asserts the invariants of a leader.
     pub(super) fn check_invariants(&self, base: &CommonState) {
-        debug_assert!(!base.is_quarantined(), "a quarantined replica must not lead");
-        debug_assert!(self.barrier_offset <= base.log.last(), "the log lacks inherited entries");
-        debug_assert!(self.acknowledged <= base.commit, "an uncommitted write was acknowledged");
+        invariant!(!base.is_quarantined(), "a quarantined replica must not lead");
+        invariant!(self.barrier_offset <= base.log.last(), "the log lacks inherited entries");
+        invariant!(self.acknowledged <= base.commit, "an uncommitted write was acknowledged");
 
         // A leader syncs its epoch, announces it, serves and surrenders, in that order.
-        debug_assert!(!self.announced || base.log.is_settled(), "announced an unsynced epoch");
-        debug_assert!(!self.serving || self.announced, "serving in an unannounced epoch");
-        debug_assert!(!self.has_surrendered() || self.serving, "surrendered before the barrier");
+        invariant!(!self.announced || base.log.is_settled(), "announced an unsynced epoch");
+        invariant!(!self.serving || self.announced, "serving in an unannounced epoch");
+        invariant!(!self.has_surrendered() || self.serving, "surrendered before the barrier");
+
+        // Before its barrier, a leader changes nothing that a client could see.
+        invariant!(self.serving || self.barrier_offset == base.log.last(), "wrote too early");
+        invariant!(self.serving || self.acknowledged == Offset(0), "acknowledged too early");
+        invariant!(self.announced || self.pending_proposal.is_none(), "proposed too early");
+
+        invariant!(
+            self.commit_set.others().iter().all(|member| self.follower(member.tablet).is_some()),
+            "a member of the commit set is not tracked"
+        );
+        for follower in &self.followers {
+            follower.check_invariants(base.log.last());
+            invariant!(follower.tablet != base.me.tablet, "the leader follows itself");
+            invariant!(self.announced || follower.acked().is_none(), "joined too early");
+        }
     }
 
     /// Updates the followers, the commit set and the minimums from the last decision and the pending proposal.
@@ -195,6 +211,11 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
+        invariant!(
+            self.followers.iter().all(|follower| !follower.is_on(conn) || follower.tablet == peer),
+            "a connection leads to two tablets"
+        );
+
         if let Some(follower) = self.followers.iter_mut().find(|follower| follower.tablet == peer) {
             follower.connected(conn, incarnation, ctx.now);
             if self.announced {
@@ -235,7 +256,8 @@ impl Leader {
 
         self.advance::<V>(base, ctx, out);
 
-        // An entry that has just become durable may allow the leader to revoke eligibility (R47).
+        // An entry that has just become durable cannot commit while a replica is eligible, so it may be the reason to
+        // revoke that (R47).
         if !base.eligible_replicas().is_empty() {
             self.propose_membership::<V>(base, ctx, out);
         }
@@ -316,8 +338,10 @@ impl Leader {
         let conn = connection.conn;
         let epoch = base.log.epoch();
         let offset = base.log.epochs().common_point(base.log.last(), history, last);
+        invariant!(offset <= base.log.last().min(last), "the common point is outside a log");
 
-        // A follower that lacks entries which it acknowledged has lost data, and no longer counts (R6).
+        // A follower that lacks entries which it acknowledged has lost data. It must not count or be elected, because
+        // writes were acknowledged on its word (R6).
         follower.untrusted |= offset < follower.highest_acked;
         follower.is_incomplete = !in_commit_set && (rebuild || offset < base.commit);
 
@@ -370,6 +394,8 @@ impl Leader {
         base: &CommonState,
         now: Millis,
     ) -> bool {
+        invariant!(self.announced, "no follower can acknowledge an epoch that was not announced");
+
         let last = base.log.last();
         let follower = &mut self.followers[index];
         let Some(connection) = follower.connection.as_mut().filter(|connection| !connection.left)
@@ -378,7 +404,7 @@ impl Leader {
         };
 
         let handshake = match &mut connection.handshake {
-            // Mutation B9.
+            // Only the deliberate bug B9 passes an acknowledgement of an earlier epoch.
             handshake if is_old_epoch => {
                 handshake.get_or_insert(Handshake { nonce: 0, acked: None })
             }

@@ -26,6 +26,7 @@ use stela_types::wire::{Member, View};
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
 use crate::commit::ProposedSet;
+use crate::invariant::invariant;
 use crate::lag::Standing;
 use crate::message::Output;
 use crate::mutations::Mutations;
@@ -50,8 +51,8 @@ impl PendingProposal {
     }
 
     fn send(&self, base: &CommonState, out: &mut Vec<Output>) {
-        debug_assert!(base.log.is_settled(), "cannot propose before the epoch is synced");
-        debug_assert!(
+        invariant!(base.log.is_settled(), "cannot propose before the epoch is synced");
+        invariant!(
             base.view.as_ref().is_some_and(|view| view.version == self.expected),
             "a proposal must be based on the last view"
         );
@@ -100,6 +101,11 @@ impl Leader {
         ctx: StepContext<'_>,
         out: &mut Vec<Output>,
     ) {
+        invariant!(
+            base.view.as_ref().is_some_and(|view| view.epoch <= base.log.epoch()),
+            "a later epoch must end the role"
+        );
+
         let removals = self.pending_proposal.take().map(|proposal| proposal.removals);
         self.rejected = None;
 
@@ -215,6 +221,13 @@ impl Leader {
             return;
         }
 
+        // A new member may be elected as soon as the meta group has decided, whenever this leader learns of that.
+        for member in proposed.in_sync().iter().filter(|member| may_be_added(member.tablet, view)) {
+            let offset =
+                self.follower(member.tablet).and_then(|follower| follower.counted_offset(member));
+            invariant!(offset >= Some(base.commit), "a new member lacks committed entries");
+        }
+
         let is_removed = |member: &&Member| {
             proposed.in_sync().iter().all(|remaining| remaining.tablet != member.tablet)
         };
@@ -235,8 +248,11 @@ impl Leader {
         self.advance::<V>(base, ctx, out);
     }
 
-    /// Returns a proposal that marks the members that lost acknowledged entries as untrusted (R6).
+    /// Returns a proposal that marks the members that lost acknowledged entries as untrusted. Their removal may be
+    /// rejected if it leaves the leader alone, and one of them would then be elected (R6, R20b).
     fn mark_untrusted_proposal(&self, view: &View, ctx: StepContext<'_>) -> Option<ProposedSet> {
+        invariant!(self.pending_proposal.is_none(), "only one proposal may be pending");
+
         let has_lost_entries = |member: &Member| {
             self.follower(member.tablet).is_some_and(|follower| follower.untrusted)
         };
@@ -259,6 +275,8 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
+        invariant!(self.pending_proposal.is_none(), "only one proposal may be pending");
+
         let standing = |member: &Member| self.standing(member, Duration::ZERO, base, ctx);
         // Avoid the allocations in the common case.
         if view.in_sync.iter().all(|member| standing(member) == Standing::Prompt) {
@@ -337,7 +355,7 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> ProposedSet {
-        debug_assert!(
+        invariant!(
             kept.iter().any(|member| member.tablet == base.me.tablet),
             "a leader must not remove itself"
         );
@@ -383,6 +401,8 @@ impl Leader {
         base: &CommonState,
         ctx: StepContext<'_>,
     ) -> Option<ProposedSet> {
+        invariant!(self.pending_proposal.is_none(), "only one proposal may be pending");
+
         let knows_commit = self.serving || V::add_before_barrier();
         if !knows_commit && !self.is_established::<V>(base, ctx.now) {
             return None;

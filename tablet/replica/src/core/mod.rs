@@ -18,8 +18,8 @@
 //! The driver executes the outputs of a step in order, except that it first writes all records as one batch. If that
 //! write fails, it discards the other outputs and rebuilds the core from the log.
 //!
-//! No input may panic a server, so `assert!` covers only what the core's own control flow guarantees. Other conditions
-//! use `debug_assert!`, and exempt the [`Mutations`] that violate them, which the simulation's oracle must detect.
+//! No input may panic a server, so `assert!` covers only what the core's own control flow guarantees. Each handler's
+//! other preconditions use [`invariant!`](crate::invariant), and so do the checks after each step in [`invariants`].
 //!
 //! The core has no clock, and its only inputs are those in [`message`](crate::message). It sets no timers, so a replica
 //! needs ticks while it is not [`idle`](Replica::idle).
@@ -28,6 +28,7 @@ mod base;
 mod drain;
 mod eligibility;
 mod follower;
+mod invariants;
 mod leader;
 mod members;
 mod minimums;
@@ -49,6 +50,7 @@ use self::base::{CommonState, StepContext};
 use self::follower::{Follower, Sender};
 use self::leader::Leader;
 use self::minimums::allows_leader_ack;
+use crate::invariant::{self, invariant};
 use crate::lag::{Lags, Server};
 use crate::message::{
     FollowerStatus, Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write,
@@ -83,7 +85,8 @@ pub struct Replica<V: Mutations = NoMutations> {
 }
 
 impl<V: Mutations> Replica<V> {
-    /// Creates a replica from its stored state. It starts as a follower without a leader (R1).
+    /// Creates a replica from its stored state. It starts as a follower even if it led before, because it may have lost
+    /// entries that its followers have, and would reuse their offsets in the same epoch (R1).
     #[must_use]
     pub fn new(me: Identity, stored: Stored, now: Millis) -> Self {
         Self {
@@ -102,18 +105,10 @@ impl<V: Mutations> Replica<V> {
             leader.quiescent &= matches!(input, Input::Tick | Input::MetaLease(_));
         }
 
+        let before = invariant::is_enabled().then(|| (self.watermarks(), out.len()));
         self.dispatch(input, ctx, out);
-        if cfg!(debug_assertions) {
-            self.check_invariants();
-        }
-    }
-
-    /// Asserts the invariants that hold between steps. It runs after every input, so each check takes constant time.
-    fn check_invariants(&self) {
-        self.base.check_invariants();
-        match &self.role {
-            Role::Follower(follower) => follower.check_invariants::<V>(&self.base),
-            Role::Leader(leader) => leader.check_invariants(&self.base),
+        if let Some((watermarks, first_output)) = before {
+            self.check_step(watermarks, &out[first_output..]);
         }
     }
 
@@ -210,7 +205,8 @@ impl<V: Mutations> Replica<V> {
             return leader.on_view_changed::<V>(base, ctx, out);
         }
 
-        // A replica leads only in an epoch that it has not entered before, so it never resumes one (R1).
+        // A replica leads only in an epoch that it has not entered before. Only then do an offset and an epoch identify
+        // one entry, on which the handshake relies (R1).
         let is_new_epoch = epoch > stored_epoch || (V::resume_epoch() && epoch == stored_epoch);
         if is_elected && is_new_epoch && !base.is_quarantined() {
             if base.lacks_split_point() && !V::lead_without_split_point() {
@@ -226,9 +222,16 @@ impl<V: Mutations> Replica<V> {
     /// Becomes the leader in `epoch`. The leader serves only after it has stored the epoch and passed its barrier (R2,
     /// R10).
     fn become_leader(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
-        debug_assert!(
-            epoch > self.base.log.epoch() || V::resume_epoch(),
+        invariant!(
+            epoch > self.base.log.epoch(),
             "cannot lead in epoch {epoch}, which was entered before"
+        );
+        invariant!(
+            self.base
+                .view
+                .as_ref()
+                .is_some_and(|view| CommonState::is_elected(view, &self.base.me)),
+            "only the elected incarnation may lead"
         );
 
         let former_connections = match &mut self.role {
@@ -246,6 +249,8 @@ impl<V: Mutations> Replica<V> {
 
     /// Enters `epoch` without leading in it, which shows the meta group that the partition needs another election (S8).
     fn decline_election(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
+        invariant!(self.base.lacks_split_point(), "only a replica without its seed may decline");
+
         self.leave_epoch(epoch, ctx, out);
         self.base.store_epoch(epoch, false, out);
         self.role = Role::Follower(Follower::default());
@@ -253,6 +258,8 @@ impl<V: Mutations> Replica<V> {
 
     /// Ends the current role because a higher epoch is known.
     fn leave_epoch(&mut self, epoch: Epoch, ctx: StepContext<'_>, out: &mut Vec<Output>) {
+        invariant!(epoch > self.base.log.epoch(), "only a later epoch ends a role");
+
         match &mut self.role {
             Role::Follower(follower) => follower.leave(epoch, &mut self.base, ctx, out),
             Role::Leader(_) => {
@@ -298,7 +305,8 @@ impl<V: Mutations> Replica<V> {
                 follower.on_lead::<V>(sender, epoch, &mut self.base, ctx, out);
             }
         } else if let Role::Follower(follower) = &mut self.role {
-            // Ignore messages of an epoch that this replica has left or never joined (R3).
+            // A deposed leader could commit a write with this replica's acknowledgement, so the messages of an epoch that
+            // it has left or never joined are ignored (R3).
             let is_current = epoch == stored_epoch && epoch == known_epoch;
             let is_unchecked = V::no_epoch_check() && matches!(message, ToFollower::Records { .. });
             if is_current || is_unchecked {
@@ -368,11 +376,13 @@ impl<V: Mutations> Replica<V> {
     /// Undoes the admission of a write that the log rejected. Several writes must be revoked in reverse order, and all
     /// before the next step.
     pub fn revoke(&mut self, accepted: Accepted) {
+        invariant!(accepted.offset > self.base.commit, "a committed write cannot be revoked");
+
         self.base.log.revoke(accepted.write, accepted.offset);
     }
 
-    /// Checks whether the result of a completed read may be returned. Permits must be checked after the read, not
-    /// before it (R11).
+    /// Checks whether the result of a completed read may be returned. Permits must be checked after the read,
+    /// because the process may pause in between while another leader acknowledges writes (R11).
     ///
     /// `since` is the arrival time of the read. A table with [`Read::Confirm`](stela_types::schema::Read::Confirm)
     /// needs permits that were requested after that time. For other tables, such permits count even if they have

@@ -25,6 +25,7 @@ use super::base::{CommonState, StepContext};
 use super::drain::Drain;
 use super::leader::Leader;
 use super::minimums::allows_leader_ack;
+use crate::invariant::invariant;
 use crate::message::{Output, Refusal, ToFollower};
 use crate::mutations::Mutations;
 
@@ -87,21 +88,24 @@ impl Leader {
                 return;
             }
 
+            invariant!(ctx.now >= self.wait_until, "a former leader may still hold a permit");
             self.serving = true;
             out.push(Output::Serving { epoch: base.log.epoch(), start: self.barrier_offset });
             if !V::serve_old_commit() {
-                self.commit(self.initial_commit(base), base, ctx.now, out);
+                self.commit::<V>(self.initial_commit(base), base, ctx.now, out);
             }
         }
 
-        // An entry commits once the entire commit set has it, unless an eligible replica holds it back (R6, R47).
+        // Any member may be the next leader, so an entry commits only once the entire commit set has it. An eligible
+        // replica may be the next leader too, and therefore holds the commit offset back (R6, R47).
         if let Some(replicated) = replicated
             && self.may_commit(base, ctx.now)
         {
-            self.commit(replicated.min(base.max_commit::<V>()), base, ctx.now, out);
+            self.commit::<V>(replicated.min(base.max_commit::<V>()), base, ctx.now, out);
         }
 
-        // Acknowledgements trail the commit offset while too few replicas or zones are in sync (R36).
+        // The set may have shrunk since a write was admitted. An acknowledgement promises copies, so it trails the
+        // commit offset while too few replicas or zones are in sync (R36).
         if base.commit > self.acknowledged && self.may_acknowledge::<V>(base, ctx.now).is_ok() {
             self.acknowledged = base.commit;
             out.push(Output::Acknowledged(base.commit));
@@ -152,13 +156,27 @@ impl Leader {
     }
 
     /// Advances the commit offset to `to`, and sends it to the followers that have joined.
-    fn commit(&mut self, to: Offset, base: &mut CommonState, now: Millis, out: &mut Vec<Output>) {
-        debug_assert!(self.serving(), "only a serving leader may commit");
-        debug_assert!(to <= base.log.last(), "cannot commit {to}, after the end of the log");
+    fn commit<V: Mutations>(
+        &mut self,
+        to: Offset,
+        base: &mut CommonState,
+        now: Millis,
+        out: &mut Vec<Output>,
+    ) {
+        invariant!(self.serving(), "only a serving leader may commit");
+        invariant!(to <= base.log.last(), "cannot commit {to}, after the end of the log");
 
         if to <= base.commit {
             return;
         }
+
+        // Every replica that can be elected must have the entry, or the next leader could truncate it.
+        let own_offset = base.log.durable_offset::<V>(base.me.options.sync);
+        invariant!(
+            self.replicated_offset(own_offset, self.commit_set.others().iter()) >= Some(to),
+            "a member of the commit set lacks entry {to}"
+        );
+        invariant!(to <= base.max_commit::<V>(), "an eligible replica may lack entry {to}");
 
         base.advance_commit(to, out);
         self.last_progress = now;
@@ -245,6 +263,7 @@ impl Leader {
             self.last_progress = now;
         }
 
+        invariant!(base.log.is_settled(), "a write precedes the sync of its epoch");
         let epoch = base.log.epoch();
         let write = base.log.append(epoch);
         Ok(Accepted { offset: base.log.last(), epoch, commit: base.commit, write })
@@ -273,6 +292,7 @@ impl Leader {
     /// Fails the writes that have waited too long without a lease, once per stall.
     pub(super) fn fail_waiting(&mut self, base: &CommonState, now: Millis, out: &mut Vec<Output>) {
         if self.serving() && !self.waiters_failed && self.is_stalled(base, now) {
+            invariant!(self.acknowledged < base.log.last(), "no write is waiting");
             self.waiters_failed = true;
             out.push(Output::FailWaiting);
         }
@@ -292,7 +312,7 @@ impl Leader {
             return Ok(());
         }
         if base.me.options.ack == Ack::Leader {
-            // The leader has every acknowledged write, whatever the followers have (R34).
+            // The followers may lack acknowledged writes, so their permits would prove nothing (R34).
             return if base.has_lease(ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) };
         }
 

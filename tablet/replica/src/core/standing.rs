@@ -13,6 +13,7 @@ use stela_types::wire::Member;
 
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
+use crate::invariant::invariant;
 use crate::lag::{Lags, Server, Standing};
 use crate::message::JOIN_ROUND_TRIPS;
 use crate::mutations::Mutations;
@@ -62,7 +63,7 @@ impl Leader {
         ctx: StepContext<'_>,
     ) -> Standing {
         let Some(follower) = self.follower(member.tablet) else {
-            debug_assert_eq!(member.tablet, base.me.tablet, "a member is not tracked");
+            invariant!(member.tablet == base.me.tablet, "a member is not tracked");
             return Standing::Prompt;
         };
 

@@ -11,6 +11,7 @@ use stela_meta_state::command::{ChangeInSync, Command, Register};
 use stela_meta_state::mutations as metadata;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
+use stela_replica::invariant;
 use stela_replica::mutations as replication;
 use stela_types::ids::{Epoch, Incarnation};
 
@@ -101,6 +102,7 @@ impl Tablets {
     /// Creates machines with these addresses, which run no process yet.
     #[must_use]
     pub fn new(seed: u64, endpoints: [String; TABLETS], traced: bool) -> Self {
+        invariant::set_enabled(true);
         let logic = MetaLogic::with_mutations::<metadata::NoMutations>(true);
         let make_core = make_core::<replication::NoMutations>;
         let mut world = World::empty(seed, PROFILE, make_core, logic, traced);

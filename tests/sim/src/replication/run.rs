@@ -4,6 +4,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use stela_meta_state::mutations as metadata;
+use stela_replica::invariant;
 use stela_replica::mutations as replication;
 
 use super::coverage::Coverage;
@@ -32,6 +33,7 @@ impl fmt::Display for Violation {
 
 /// Runs one seed. A panic counts as a safety violation.
 pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> SeedResult {
+    invariant::set_enabled(mistake.is_none());
     let (make_core, logic): (MakeCore, MetaLogic) = match mistake {
         Some(mistake) => {
             mistake.activate();

@@ -16,6 +16,7 @@ mod slow;
 mod split;
 mod zones;
 
+use std::any::TypeId;
 use std::time::Duration;
 
 use stela_types::clock::{Millis, ms};
@@ -132,6 +133,8 @@ impl<V: Mutations> Harness<V> {
             creation_time: std::time::Duration::ZERO,
         };
         change(&mut me);
+        crate::invariant::set_enabled(TypeId::of::<V>() == TypeId::of::<NoMutations>());
+
         let mut lags = Lags::default();
         lags.tick::<V>(Millis(LATER), TICK, &me.timing);
         Self {
