@@ -1,7 +1,7 @@
 //! Interleavings in which other systems lose data or stall, to the extent that the metadata prevents them. The names
 //! come from docs/internals/interleavings.md. Interleavings that a rule's own tests cover are not repeated here.
 
-use stela_meta_state::command::{ChangeInSync, Command, Elect, Register};
+use stela_meta_state::command::{ChangeInSync, Command, Register};
 use stela_meta_state::plan::plan;
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
@@ -14,45 +14,6 @@ use super::{World, three};
 fn on_an_empty_disk(w: &mut World, endpoint: &str) {
     let registration = w.registration(endpoint);
     w.register_as(Register { dir_uuid: "empty".into(), ..registration });
-}
-
-/// H4b: a wiped follower is still in the set under its old endpoint when the leader, which has all the data, fails.
-#[test]
-fn h4_a_wiped_member_is_not_elected_when_the_last_intact_one_dies() {
-    let (mut w, key, [a, b, c]) = three();
-    w.shrink(key, &[c]);
-    on_an_empty_disk(&mut w, "b:1");
-
-    let mut o = all_alive(&w);
-    refused(&mut o, a);
-    report(&w, &mut o, key, b, 0, 0);
-    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
-    let elect = w.elect(key, b);
-    w.refused(Command::Elect(elect), Code::InvalidParameter);
-
-    // The intact replica returns and is elected, which removes the wiped one from the set.
-    w.restart(a);
-    let o = all_alive(&w);
-    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, a)]);
-    assert_eq!(w.in_sync(key), [a]);
-}
-
-/// H15: the third tablet must take over automatically, even though a majority of the tablets has failed.
-#[test]
-fn h15_two_of_three_tablets_die_and_the_third_leads_everything() {
-    let mut w = World::new();
-    let [a, b, c] = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
-    let tid = w.create("t", &[&[a, b, c], &[b, c, a], &[c, a, b]]);
-    let mut o = all_alive(&w);
-    refused(&mut o, a);
-    refused(&mut o, b);
-    apply_plan(&mut w, &o);
-    for pid in 0..3 {
-        let partition = w.of(PartitionKey::new(tid.0, pid));
-        assert_eq!(partition.leader, c);
-        assert!(partition.member(c).is_some());
-    }
-    assert_eq!(plan(&w.state, &o), []);
 }
 
 /// H18: a new epoch drops offline members from the set, so that the new leader can commit immediately. It keeps slow
@@ -108,24 +69,6 @@ fn h19_the_last_member_stays_whatever_happens_to_it() {
     assert_eq!(elected(&apply_plan(&mut w, &o)), []);
 }
 
-/// H20: with `auto_failover` off, the leader can still remove members, and the same incarnation can rejoin. Otherwise
-/// every brief follower outage would stop all writes until an operator acts.
-#[test]
-fn h20_with_auto_failover_off_a_leader_still_removes_and_readds_members() {
-    let (mut w, key, [a, b, c]) = three();
-    w.auto_failover("false");
-    w.shrink(key, &[c]);
-    assert_eq!(w.in_sync(key), [a, b]);
-    let back = w.change(key, &[], &[c]);
-    w.done(Command::ChangeInSync(back));
-    assert_eq!(w.in_sync(key), [a, b, c]);
-    // A new incarnation has to wait for an operator (R22).
-    w.restart(c);
-    w.shrink(key, &[c]);
-    let back = w.change(key, &[], &[c]);
-    w.refused(Command::ChangeInSync(back), Code::InvalidParameter);
-}
-
 /// H21: an automatic decision is applied after turning `auto_failover` off was acknowledged.
 #[test]
 fn h21_election_planned_before_auto_failover_is_turned_off_is_rejected() {
@@ -138,29 +81,6 @@ fn h21_election_planned_before_auto_failover_is_turned_off_is_rejected() {
     let epoch = w.of(key).epoch;
     w.propose(decided);
     assert_eq!(w.of(key).epoch, epoch);
-}
-
-/// L5, L8: a replica outside the set is never elected, even if it has the longest log or is the only one left. Every
-/// member of the set has all acknowledged writes, so the extra entries of other replicas were never acknowledged.
-#[test]
-fn l8_the_longest_log_outside_the_set_is_not_elected() {
-    let (mut w, key, [a, b, c]) = three();
-    w.shrink(key, &[c]);
-
-    let mut o = all_alive(&w);
-    refused(&mut o, a);
-    report(&w, &mut o, key, b, 1, 10);
-    report(&w, &mut o, key, c, 1, 1_000_000);
-    assert_eq!(elected(&apply_plan(&mut w, &o)), [(key, b)]);
-
-    let mut o = all_alive(&w);
-    for t in [a, b] {
-        refused(&mut o, t);
-    }
-    report(&w, &mut o, key, c, 1, 1_000_000);
-    assert_eq!(elected(&apply_plan(&mut w, &o)), []);
-    let elect = Elect { auto: false, ..w.elect(key, c) };
-    w.refused(Command::Elect(elect), Code::InvalidParameter);
 }
 
 /// L11: the disk of the only replica is not mounted, so the tablet starts on an empty directory.

@@ -1,5 +1,5 @@
-//! Checks that docs/internals/interleavings.md has a row for each interleaving, and that every test, drill, mistake and rule that
-//! it cites exists.
+//! Checks that docs/internals/interleavings.md has a row for each interleaving, and that every script, test, drill, mistake
+//! and rule that it cites exists.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -86,6 +86,9 @@ fn exists(document: &Document, reference: &str) -> bool {
     if let Some(name) = reference.strip_prefix("drill ") {
         return has_drill(name);
     }
+    if let Some(name) = reference.strip_prefix("script ") {
+        return root().join(format!("tests/interleavings/scripts/{name}.txt")).is_file();
+    }
     let Some((file, name)) = reference.split_once("::") else { return has_mistake(reference) };
     let full_path = document
         .abbreviations
@@ -133,6 +136,7 @@ fn invalid_references_are_detected() {
         "core/commit.rs::interval",
         "core/commit.rs::acknowledged",
         "core/mod.rs::bench",
+        "script none",
         "drill D99",
         "drill isolate",
         "B99",

@@ -2,34 +2,6 @@
 
 use super::*;
 
-#[test]
-fn leader_serves_once_the_commit_set_confirms_its_log() {
-    let mut b = Harness::new(Stored { commit: Offset(1), ..stored(1, &[1, 1, 1]) });
-    b.decide(view(5, 2, ME, &[1, 2, 3]));
-    b.sync();
-    for follower in [2, 3] {
-        b.connect(follower);
-        b.hello(follower, 2, 1, &[1, 1]);
-    }
-
-    // Follower 3 still lacks the last entry.
-    assert_eq!(b.ack(2, 2, 1, 3), []);
-    assert_eq!(b.ack(3, 2, 1, 2), []);
-    assert_eq!(b.accept_write(), Err(Refusal::NotServing));
-    assert_eq!(b.may_read(), Err(Refusal::NotServing));
-
-    let serving = Output::Serving { epoch: Epoch(2), start: Offset(3) };
-    let commits = [commit_of(2, 2, 3), commit_of(3, 2, 3)];
-    let mut expected = vec![serving, Output::Committed(Offset(3))];
-    expected.extend(commits);
-    expected.push(Output::Acknowledged(Offset(3)));
-    assert_eq!(b.ack(3, 2, 1, 3), expected);
-    assert_eq!(
-        b.accept_write().map(|a| (a.offset, a.epoch, a.commit)),
-        Ok((Offset(4), Epoch(2), Offset(3)))
-    );
-}
-
 /// Even an empty log needs an explicit confirmation.
 #[test]
 fn an_empty_log_is_confirmed_like_any_other() {

@@ -3,31 +3,6 @@
 use super::*;
 
 #[test]
-fn a_write_is_committed_when_the_leader_and_all_members_have_it_on_disk() {
-    let mut b = Harness::new(stored(1, &[]));
-    b.elect(5, 2, &[1, 2, 3]);
-    let first = b.accept_write().unwrap();
-    let second = b.accept_write().unwrap();
-    assert_eq!((first.offset, second.offset), (Offset(1), Offset(2)));
-
-    assert_eq!(b.ack(2, 2, 1, 2), []);
-    assert_eq!(b.ack(3, 2, 1, 2), [], "its own disk is not done");
-
-    let out = b.step(Input::Synced(first.write));
-    let expected = [
-        Output::Committed(Offset(1)),
-        commit_of(2, 2, 1),
-        commit_of(3, 2, 1),
-        Output::Acknowledged(Offset(1)),
-    ];
-    assert_eq!(out, expected);
-
-    assert_eq!(acknowledged(&b.step(Input::Synced(second.write))), Some(2));
-    assert_eq!(b.ack(3, 2, 1, 1), [], "it never goes back");
-    assert_eq!(b.replica.commit(), Offset(2));
-}
-
-#[test]
 fn interval_sync_commits_unsynced_writes() {
     let mut b = Harness::<NoMutations>::with_identity(stored(1, &[]), |me| {
         me.options.sync = Sync::Interval(100)
@@ -49,34 +24,6 @@ fn offsets_of_revoked_writes_are_reused() {
     assert_eq!(b.replica.last(), Offset(1));
     assert_eq!(b.replica.base.log.epochs().last(), Some((Epoch(1), Offset(1))));
     assert_eq!(b.accept_write().unwrap().offset, Offset(2));
-}
-
-/// R6, R7 (H5): a member counts until its removal is committed; then the writes that waited for it are acknowledged.
-#[test]
-fn a_member_counts_until_its_removal_is_committed() {
-    let mut b = Harness::new(stored(1, &[]));
-    b.elect(5, 2, &[1, 2, 3]);
-    b.write();
-    b.ack(2, 2, 1, 1);
-    let out = b.disconnect(3);
-    assert_eq!(proposed(&out), [vec![1, 2]]);
-    assert_eq!(acknowledged(&out), None);
-    assert_eq!(acknowledged(&b.elapse_with_permits(400, &[2])), None);
-    assert_eq!(acknowledged(&b.decide(view(6, 2, ME, &[1, 2]))), Some(1));
-}
-
-/// A candidate is in the commit set as soon as its addition is proposed (R8).
-#[test]
-fn a_candidate_counts_from_when_it_is_proposed() {
-    let mut b = Harness::new(stored(1, &[]));
-    b.elect(5, 2, &[1, 2]);
-    b.connect(3);
-    b.permit(3);
-    b.hello(3, 2, 1, &[]);
-    assert_eq!(proposed(&b.ack(3, 2, 1, 0)), [vec![1, 2, 3]]);
-    b.write();
-    assert_eq!(acknowledged(&b.ack(2, 2, 1, 1)), None);
-    assert_eq!(acknowledged(&b.ack(3, 2, 1, 1)), Some(1));
 }
 
 /// A restarted member counts only once it has joined and the in-sync set names its new incarnation (R8).

@@ -58,12 +58,6 @@ fn new_limit(limit: EntryId) -> EligibilityChange {
 }
 
 #[test]
-fn a_majority_ends_eligibility_with_the_removal() {
-    let mut harness = leader(Options::default());
-    assert_eq!(changes(&harness.disconnect(3)), [revocation(&[3])]);
-}
-
-#[test]
 fn a_majority_ends_eligibility_that_an_election_has_left() {
     let mut harness = leader(two_copies());
     let outputs = harness.decide(view_with(6, &[1, 2], &[3], None));
@@ -200,17 +194,6 @@ fn reads_need_the_lease_while_a_replica_is_eligible() {
     assert_eq!(harness.may_read(), Err(Refusal::LeaseExpired));
     harness.lease(1000);
     assert_eq!(harness.may_read(), Ok(()));
-}
-
-#[test]
-fn a_leader_does_not_serve_before_its_predecessors_are_fenced() {
-    let mut harness = Harness::new(stored(1, &[]));
-    let mut unfenced = view_with(5, &[1], &[2], None);
-    unfenced.eligibility.awaits_fencing = true;
-    harness.decide(unfenced);
-
-    assert!(!serves(&harness.sync()) && !serves(&harness.elapse(5000)));
-    assert!(serves(&harness.decide(view_with(6, &[1], &[2], None))));
 }
 
 #[test]

@@ -25,18 +25,6 @@ fn disconnected_member_is_proposed_for_removal_immediately() {
     assert_eq!(b.disconnect(3), [propose]);
 }
 
-/// The last other member has two attempts to reconnect first.
-#[test]
-fn last_follower_is_removed_if_it_does_not_reconnect() {
-    let mut b = leader(&[1, 2]);
-    assert_eq!(b.disconnect(2), []);
-    assert_eq!(b.elapse(50), []);
-    b.connect(2);
-    assert_eq!(proposed(&b.elapse_with_permits(200, &[2])), [] as [Vec<u32>; 0]);
-    b.disconnect(2);
-    assert_eq!(proposed(&b.elapse(100)), [vec![1]]);
-}
-
 #[test]
 fn member_that_never_connects_is_removed_after_the_lag() {
     let mut b = Harness::new(stored(1, &[1]));

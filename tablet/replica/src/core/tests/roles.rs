@@ -64,16 +64,6 @@ fn restarted_leader_needs_a_new_epoch() {
     assert_eq!(b.decide(view(12, 7, ME, &[1, 2])), [store(1, 7, 2, true)]);
 }
 
-/// R7: an older decision, from a nameserver that lags behind, changes nothing.
-#[test]
-fn stale_view_is_ignored() {
-    let mut b = Harness::new(stored(1, &[1]));
-    b.decide(view(5, 3, 2, &[2, 1]));
-    assert_eq!(b.decide(view(4, 2, ME, &[1, 2])), []);
-    assert_eq!(b.replica.view().map(|v| v.version), Some(Version(5)));
-    assert_eq!(b.replica.leader(), Some((TabletId(2), incarnation_of(2))));
-}
-
 #[test]
 fn a_leader_steps_down_for_a_higher_epoch_from_the_nameserver_or_from_its_leader() {
     let mut b = Harness::new(stored(1, &[1]));
