@@ -171,12 +171,13 @@ fn find_flapping<'a>(
         let flapping = followers().filter(|(_, is_flapping)| **is_flapping).count();
 
         // A lossy path looks the same from both ends, so a leader that finds most of its followers flapping counts
-        // against itself instead.
+        // against itself instead. A leader that stalls tolerates stalling followers, so it cannot vouch for them.
         let is_lossy = flapping > 1 && 2 * flapping > followers().count();
         if is_lossy || (verdicts.contains_key(&leader) && !is_overload) {
             *margins.entry(leader).or_default() += 1;
+            continue;
         }
-        for (follower, is_flapping) in followers().filter(|_| !is_lossy) {
+        for (follower, is_flapping) in followers() {
             *margins.entry(*follower).or_default() += if *is_flapping { 1 } else { -1 };
         }
     }
@@ -247,6 +248,19 @@ mod tests {
         };
         assert_eq!(flapping(&[1]), [TabletId(1)].into());
         assert_eq!(flapping(&[1, 2]), [].into());
+    }
+
+    #[test]
+    fn tablets_that_stall_do_not_vouch_for_each_other() {
+        let verdicts_of = |leader: u32, other: u32| {
+            (TabletId(leader), [(TabletId(leader), true), (TabletId(other), false)].into())
+        };
+        let mut verdicts: Vec<(TabletId, BTreeMap<TabletId, bool>)> =
+            vec![verdicts_of(1, 2), verdicts_of(2, 1)];
+        verdicts.extend((3..=5).map(|idle| (TabletId(idle), BTreeMap::new())));
+
+        let flapping = find_flapping(verdicts.iter().map(|(leader, verdicts)| (*leader, verdicts)));
+        assert_eq!(flapping, [TabletId(1), TabletId(2)].into());
     }
 
     #[test]

@@ -474,6 +474,10 @@ pub const SLOW_SERVERS: Profile = Profile {
     ..MIXED
 };
 
+/// Five replicas, of which two become slow at once.
+pub const SLOW_PAIRS: Profile =
+    Profile { name: "slow pairs", tablets: 5, replicas: 5, ..SLOW_SERVERS };
+
 /// Outages during copies and jobs, from which an operator recovers with the documented procedures (R22b).
 pub const MANUAL: Profile = Profile {
     name: "manual",
@@ -770,7 +774,7 @@ pub const LOST_SEEDS: Profile = Profile {
 pub const SPLIT_ONLY: [Profile; 2] = [SPLITS, LOST_SEEDS];
 
 /// The profiles that a batch uses. The seed selects one of them round-robin.
-pub const ALL: [Profile; 26] = [
+pub const ALL: [Profile; 27] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -797,6 +801,7 @@ pub const ALL: [Profile; 26] = [
     LONE_LEADERS,
     IDLE_HALVES,
     SLOW_SERVERS,
+    SLOW_PAIRS,
 ];
 
 /// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with

@@ -26,9 +26,9 @@ const STEP_MS: u64 = 5;
 pub enum Slowness {
     /// A follower pauses twice. It must be back in sync right after each pause.
     Hiccups,
-    /// A tablet in any role keeps stalling. It must end up outside every in-sync set.
+    /// A minority of the tablets, in any role, keeps stalling. They must end up outside every in-sync set.
     Stalls,
-    /// A tablet in any role has a slow disk, with the same consequence.
+    /// A minority has slow disks, with the same consequence.
     SlowDisk,
     /// All tablets keep stalling, together or in turn. No member may leave and no leader may change, because neither
     /// would help.
@@ -71,7 +71,7 @@ impl World {
 
         let violation = match slowness {
             Slowness::Hiccups => self.check_hiccups(),
-            Slowness::Stalls | Slowness::SlowDisk => self.check_slow_tablet(slowness),
+            Slowness::Stalls | Slowness::SlowDisk => self.check_slow_tablets(slowness),
             Slowness::Overload => self.check_overload(),
         };
         self.context.keeps_load = false;
@@ -96,23 +96,29 @@ impl World {
         None
     }
 
-    fn check_slow_tablet(&mut self, slowness: Slowness) -> Option<String> {
-        let victim = self.context.random.index(self.machines.len());
+    fn check_slow_tablets(&mut self, slowness: Slowness) -> Option<String> {
+        let count = self.machines.len();
+        let first = self.context.random.index(count);
+        let victims: Vec<usize> = (0..count / 2).map(|offset| (first + offset) % count).collect();
+
         let mut stalls = Stalls::default();
         if slowness == Slowness::Stalls {
-            stalls.nodes = vec![victim];
+            stalls.nodes.clone_from(&victims);
             stalls.length_ms = (200, 450);
             stalls.gap_ms = (200, 1500);
         } else {
-            self.machines[victim].extra_sync_ms = self.context.random.between(70, 400);
+            for victim in &victims {
+                self.machines[*victim].extra_sync_ms = self.context.random.between(70, 400);
+            }
         }
 
-        self.run_with_stalls(&mut stalls, REMOVAL_LIMIT_MS, |_| {});
-        let mut was_member = false;
+        // The leadership may pass through each of the victims in turn.
+        self.run_with_stalls(&mut stalls, REMOVAL_LIMIT_MS * victims.len() as u64, |_| {});
+        let mut member = None;
         self.run_with_stalls(&mut stalls, OBSERVATION_MS, |world| {
-            was_member |= world.is_member(victim)
+            member = member.or(victims.iter().find(|victim| world.is_member(**victim)));
         });
-        was_member.then(|| format!("requests still wait for {victim} despite {slowness:?}"))
+        member.map(|victim| format!("requests still wait for {victim} despite {slowness:?}"))
     }
 
     fn check_overload(&mut self) -> Option<String> {
