@@ -143,8 +143,10 @@ impl Pass<'_> {
             return format!("waits for {}", alternatives.join(" or "));
         }
 
-        // All members are present, but they may be unable to lead yet.
-        let is_held = |tablet: &TabletId| partition.is_held(*tablet);
+        // All members are present, but they may be unable to lead yet. A release is no remedy for lost data.
+        let is_held = |tablet: &TabletId| {
+            partition.is_held(*tablet) && doubt(*tablet).is_none_or(|doubt| doubt <= Doubt::Tail)
+        };
         let candidates = || members().chain(partition.eligibility.replicas.iter().copied());
         let held_back: Vec<String> =
             candidates().filter(is_held).map(|id| self.endpoint(id)).collect();
