@@ -162,18 +162,21 @@ fn find_flapping<'a>(
 ) -> BTreeSet<TabletId> {
     // If most tablets find themselves flapping, they share the cause, and moving leaders would not help.
     let self_reports = verdicts.clone().filter(|(tablet, verdicts)| verdicts.contains_key(tablet));
-    let is_overload = 2 * self_reports.count() > verdicts.clone().count();
+    let self_reports: BTreeSet<TabletId> = self_reports.map(|(tablet, _)| tablet).collect();
+    let is_overload = 2 * self_reports.len() > verdicts.clone().count();
 
     // A tablet's margin is the number of verdicts that it is flapping, minus the number that it is steady.
     let mut margins: BTreeMap<TabletId, i32> = BTreeMap::new();
     for (leader, verdicts) in verdicts {
         let followers = || verdicts.iter().filter(|(tablet, _)| **tablet != leader);
-        let flapping = followers().filter(|(_, is_flapping)| **is_flapping).count();
+        let unexplained = followers().filter(|(tablet, _)| !self_reports.contains(tablet));
+        let flapping = unexplained.filter(|(_, is_flapping)| **is_flapping).count();
 
         // A lossy path looks the same from both ends, so a leader that finds most of its followers flapping counts
-        // against itself instead. A leader that stalls tolerates stalling followers, so it cannot vouch for them.
+        // against itself instead, unless they report that themselves. A leader that stalls tolerates stalling followers,
+        // so it cannot vouch for them.
         let is_lossy = flapping > 1 && 2 * flapping > followers().count();
-        if is_lossy || (verdicts.contains_key(&leader) && !is_overload) {
+        if is_lossy || (self_reports.contains(&leader) && !is_overload) {
             *margins.entry(leader).or_default() += 1;
             continue;
         }

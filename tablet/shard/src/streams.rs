@@ -39,12 +39,13 @@ pub fn disconnected<H: Host>(
     host: &mut H,
     conn: Conn,
 ) -> Option<Outgoing<<H::Replica as Replica>::ToFollower>> {
+    let timing = host.timing();
     let shard = host.shard();
     let outgoing = shard.outgoing.remove(&conn)?;
     let peer = outgoing.peer;
 
     shard.permits.remove_connection(conn);
-    shard.lags.on_disconnected(peer);
+    shard.lags.on_disconnected(peer, &timing);
 
     step_all(host, |replica| has_replica_on(replica, peer), || Input::Disconnected(conn));
     Some(outgoing)

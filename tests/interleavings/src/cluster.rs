@@ -252,7 +252,7 @@ impl Cluster {
             self.connections.remove(&conn);
             self.in_flight.retain(|message| message.conn != Some(conn));
             if let Some(process) = self.process(leader) {
-                process.lags.on_disconnected(follower);
+                process.lags.on_disconnected(follower, &Timing::REAL);
             }
             self.step(leader, Input::Disconnected(conn), &[]);
             self.step(follower, Input::Disconnected(conn), &[]);

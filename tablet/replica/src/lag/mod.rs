@@ -127,14 +127,17 @@ impl Lags {
         }
     }
 
-    /// Records a closed connection. It counts like being late, so that a flapping connection does not make the meta
-    /// group change the in-sync sets many times per second.
-    pub fn on_disconnected(&mut self, tablet: TabletId) {
+    /// Records a closed connection. If the follower was responding, that counts like being late, so that a flapping
+    /// connection does not make the meta group change the in-sync sets many times per second. A connection that was
+    /// closed for its silence adds nothing to what the lag has shown.
+    pub fn on_disconnected(&mut self, tablet: TabletId, timing: &Timing) {
         let Some(follower) = self.followers.get_mut(&tablet) else { return };
+        let granted_at = follower.granted_at.take();
         follower.round_trip = None;
-        follower.granted_at = None;
         follower.lag.awaited = None;
-        if !follower.lag.is_late {
+
+        let was_responding = granted_at.is_none_or(|time| self.clock < time + timing.read_lease);
+        if was_responding && !follower.lag.is_late {
             follower.lag.penalty.record(Offense::Late);
         }
     }

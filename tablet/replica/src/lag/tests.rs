@@ -84,7 +84,7 @@ fn a_follower_is_late_before_its_last_permit_expires() {
 #[test]
 fn the_only_follower_is_judged_too() {
     let mut leader = Leader::new();
-    leader.lags.on_disconnected(STEADY);
+    leader.lags.on_disconnected(STEADY, &Timing::REAL);
     for _ in 0..3 {
         leader.run(700, &[]);
         leader.run(1300, &[SUSPECT]);
@@ -163,13 +163,24 @@ fn one_long_stall_and_rare_ones_make_nobody_slow() {
 fn a_flapping_connection_makes_a_follower_slow_until_it_restarts() {
     let mut leader = Leader::new();
     for _ in 0..10 {
-        leader.lags.on_disconnected(SUSPECT);
+        leader.lags.on_disconnected(SUSPECT, &Timing::REAL);
         leader.lags.on_connected(SUSPECT, Incarnation(1));
         leader.run(300, BOTH);
     }
     assert_eq!(leader.slow(), [(SUSPECT, Verdict::Flapping)]);
 
     leader.lags.on_connected(SUSPECT, Incarnation(2));
+    assert_eq!(leader.slow(), []);
+}
+
+#[test]
+fn followers_that_pause_together_are_not_flapping_although_their_connections_are_closed() {
+    let mut leader = Leader::new();
+    for _ in 0..10 {
+        leader.run(1000, &[]);
+        BOTH.iter().for_each(|tablet| leader.lags.on_disconnected(*tablet, &Timing::REAL));
+        leader.run(2000, BOTH);
+    }
     assert_eq!(leader.slow(), []);
 }
 
@@ -224,7 +235,7 @@ fn a_limit_of_zero_disables_the_rule() {
     let mut leader = Leader::with_timing(Timing { slow_follower: Duration::ZERO, ..Timing::REAL });
     for _ in 0..10 {
         leader.stall_suspect();
-        leader.lags.on_disconnected(SUSPECT);
+        leader.lags.on_disconnected(SUSPECT, &Timing::REAL);
     }
     assert_eq!((leader.lags.standing(SUSPECT), leader.slow()), (Standing::Prompt, vec![]));
 }
