@@ -21,7 +21,7 @@ pub struct Args {
     /// Print each step of the run (for one seed)
     #[arg(long)]
     trace: bool,
-    /// Run with one rule broken on purpose (B1 ... B36); the simulation must detect it
+    /// Run with one rule broken on purpose (B1 ... B37); the simulation must detect it
     #[arg(long)]
     mistake: Option<String>,
     /// Run with each rule broken on purpose in turn; the simulation must detect all of them

@@ -141,6 +141,11 @@ pub trait Mutations: 'static {
         false
     }
 
+    /// B37: the commit offset does not wait for a follower that is about to join (violates R8).
+    fn outrun_candidates() -> bool {
+        false
+    }
+
     /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     fn keep_joined() -> bool {
         false

@@ -5,6 +5,8 @@
 //! member has acknowledged in this epoch is kept separately, to detect data loss when it rejoins (R6). After the
 //! follower has sent `Left`, its handshake no longer counts (R11).
 
+use std::time::Duration;
+
 use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
 use stela_types::wire::Member;
@@ -57,6 +59,8 @@ pub(crate) struct FollowerProgress {
     pub(crate) removed_at: Option<Millis>,
     /// An offset that the follower lacks, and the time since which it has lacked it.
     behind: Option<(Offset, Millis)>,
+    /// How long the follower took to reach the previous such offset on this connection.
+    last_delay: Option<Duration>,
 }
 
 impl FollowerProgress {
@@ -71,6 +75,7 @@ impl FollowerProgress {
             is_incomplete: false,
             removed_at: None,
             behind: Some((last, now)),
+            last_delay: None,
         }
     }
 
@@ -104,6 +109,7 @@ impl FollowerProgress {
             left: false,
         });
         self.disconnected_at = None;
+        self.last_delay = None;
     }
 
     /// Records that the connection has closed.
@@ -141,6 +147,12 @@ impl FollowerProgress {
     pub(crate) fn update_lag(&mut self, counted: Option<Offset>, last: Offset, now: Millis) {
         invariant!(counted <= Some(last), "a follower cannot be ahead of its leader");
 
+        if let Some((awaited_offset, since)) = self.behind
+            && counted >= Some(awaited_offset)
+        {
+            self.last_delay = Some(now.since(since));
+        }
+
         match (counted, self.behind) {
             (Some(acked), _) if acked >= last => self.behind = None,
             // The follower has reached the awaited offset, so its lag is now measured against the current end.
@@ -155,6 +167,12 @@ impl FollowerProgress {
     /// Returns the time since which the follower has lagged.
     pub(crate) fn behind_since(&self) -> Option<Millis> {
         self.behind.map(|(_, since)| since)
+    }
+
+    /// Returns whether the follower has lately stored every entry within `max_delay`.
+    pub(crate) fn trails_by_at_most(&self, max_delay: Duration, now: Millis) -> bool {
+        self.last_delay.is_some_and(|delay| delay <= max_delay)
+            && self.behind_since().is_none_or(|since| now.since(since) <= max_delay)
     }
 
     /// Clears the state that only applies to members of the commit set.

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
-use stela_types::ids::{TabletId, Version};
+use stela_types::ids::{Offset, TabletId, Version};
 use stela_types::wire::{Member, View};
 
 use super::base::{CommonState, StepContext};
@@ -436,10 +436,46 @@ impl Leader {
             return None;
         }
 
+        self.is_wanted(follower, view, base, ctx).then_some(member)
+    }
+
+    /// Returns whether the set is better with a follower than without it.
+    fn is_wanted(
+        &self,
+        follower: &FollowerProgress,
+        view: &View,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> bool {
         // A new replica is added once even if it is slow, because an operation waits for that.
         let worst = if follower.removed_at.is_some() { Standing::Prompt } else { Standing::Slow };
-        let keeps_up = ctx.env.lags.standing(member.tablet) <= worst;
-        (keeps_up || !self.is_sufficient(&view.in_sync, view, base)).then_some(member)
+        ctx.env.lags.standing(follower.tablet) <= worst
+            || !self.is_sufficient(&view.in_sync, view, base)
+    }
+
+    /// Returns the lowest offset of the followers that are about to join. Under steady writes, a distant follower always
+    /// lacks the entries of its last round trip, so it can reach the commit offset only if that waits for it. Writes will
+    /// wait just as long once the follower is a member (R8).
+    pub(super) fn joining_offset(
+        &self,
+        base: &CommonState,
+        ctx: StepContext<'_>,
+    ) -> Option<Offset> {
+        // This runs for every acknowledgement, and usually all followers are members.
+        if self.followers.len() == self.commit_set.others().len() {
+            return None;
+        }
+
+        let view = base.view.as_ref()?;
+        let is_joining = |follower: &&FollowerProgress| {
+            let max_delay =
+                ctx.env.lags.round_trip(follower.tablet) + base.me.timing.permit_interval();
+            may_be_added(follower.tablet, view)
+                && follower.trails_by_at_most(max_delay, ctx.now)
+                && Self::is_responsive(follower, base, ctx)
+                && self.is_wanted(follower, view, base, ctx)
+        };
+        self.followers.iter().filter(is_joining).filter_map(FollowerProgress::acked).min()
     }
 
     /// Returns the member for a follower outside the set that has every committed entry and responds (R8).

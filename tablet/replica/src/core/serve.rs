@@ -101,7 +101,11 @@ impl Leader {
         if let Some(replicated) = replicated
             && self.may_commit(base, ctx.now)
         {
-            self.commit::<V>(replicated.min(base.max_commit::<V>()), base, ctx.now, out);
+            let joining = self
+                .joining_offset(base, ctx)
+                .filter(|_| !V::outrun_candidates() && !V::forget_candidate());
+            let to = replicated.min(base.max_commit::<V>()).min(joining.unwrap_or(replicated));
+            self.commit::<V>(to, base, ctx.now, out);
         }
 
         // The set may have shrunk since a write was admitted. An acknowledgement promises copies, so it trails the

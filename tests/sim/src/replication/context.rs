@@ -183,6 +183,8 @@ pub struct Context {
     pub roles: BTreeMap<(usize, PartitionKey), Role>,
     /// The maximum extra delay of messages to and from each slow node, in microseconds.
     pub extra_latency: BTreeMap<usize, u64>,
+    /// The constant delay of messages between a distant node and the other tablets, in microseconds.
+    pub distances: BTreeMap<usize, u64>,
     seeded_triggers: Vec<SeededTrigger>,
     last_id: u64,
     traced: bool,
@@ -215,6 +217,7 @@ impl Context {
             live_partitions: Vec::new(),
             roles: BTreeMap::new(),
             extra_latency: BTreeMap::new(),
+            distances: BTreeMap::new(),
             seeded_triggers,
             last_id: 0,
             traced,
@@ -316,7 +319,8 @@ impl Context {
     /// Returns a random latency for a message between two tablets, including the extra delay of the slower one.
     fn latency_between(&mut self, tablets: [usize; 2]) -> u64 {
         let lag = tablets.iter().filter_map(|node| self.extra_latency.get(node)).max().copied();
-        self.latency() + lag.map_or(0, |max_extra| self.random.below(max_extra))
+        let distance: u64 = tablets.iter().filter_map(|node| self.distances.get(node)).sum();
+        self.latency() + distance + lag.map_or(0, |max_extra| self.random.below(max_extra))
     }
 
     /// Returns whether the network route from `from` to `to` is blocked.

@@ -354,6 +354,7 @@ impl World {
         self.context.healed = true;
         self.context.blocked.clear();
         self.context.extra_latency.clear();
+        self.context.distances.clear();
         self.nameserver.paused_until = 0;
         self.context.lasting_blocks.clear();
         self.nameserver.set_auto_failover(!self.context.is_recovering_manually, &mut self.context);

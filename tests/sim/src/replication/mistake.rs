@@ -134,6 +134,7 @@ mistakes! {
         B34: ignore_own_stalls, "a leader removes followers that stall no more than it does", profile::SLOW_SERVERS;
         B35: forget_offenses, "a server that keeps lagging never becomes slow", profile::SLOW_SERVERS;
         B36: delay_every_return, "a follower stays out after a single pause", profile::SLOW_SERVERS;
+        B37: outrun_candidates, "a leader commits without a follower that is about to join", profile::SLOW_SERVERS;
     }
     metadata {
         B2: elect_outside, "elects outside the in-sync set", profile::PROPOSALS;

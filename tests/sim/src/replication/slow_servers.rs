@@ -11,6 +11,10 @@ use super::world::World;
 
 /// The time within which a follower must be in sync again after a pause, in milliseconds.
 const RETURN_LIMIT_MS: u64 = 250;
+/// A distant follower may also take this many round trips.
+const RETURN_ROUND_TRIPS: u64 = 5;
+/// The time after which a server that was slow has no penalty left, in milliseconds.
+const FORGET_MS: u64 = 40_000;
 /// The time within which a slow server must have left the in-sync sets, even if it has to give up its leaders first, in
 /// milliseconds.
 const REMOVAL_LIMIT_MS: u64 = 14_000;
@@ -26,6 +30,8 @@ const STEP_MS: u64 = 5;
 pub enum Slowness {
     /// A follower pauses twice. It must be back in sync right after each pause.
     Hiccups,
+    /// The same happens to a distant follower, which needs a few round trips more.
+    DistantHiccups,
     /// A minority of the tablets, in any role, keeps stalling. They must end up outside every in-sync set.
     Stalls,
     /// A minority has slow disks, with the same consequence.
@@ -37,7 +43,8 @@ pub enum Slowness {
 
 impl Slowness {
     /// All kinds of slowness.
-    pub const ALL: &[Self] = &[Self::Hiccups, Self::Stalls, Self::SlowDisk, Self::Overload];
+    pub const ALL: &[Self] =
+        &[Self::Hiccups, Self::DistantHiccups, Self::Stalls, Self::SlowDisk, Self::Overload];
 }
 
 /// The stalls of some tablets.
@@ -70,7 +77,11 @@ impl World {
         }
 
         let violation = match slowness {
-            Slowness::Hiccups => self.check_hiccups(),
+            Slowness::Hiccups => self.check_hiccups(0),
+            Slowness::DistantHiccups => {
+                let round_trip_ms = self.context.random.between(30, 180);
+                self.check_hiccups(round_trip_ms)
+            }
             Slowness::Stalls | Slowness::SlowDisk => self.check_slow_tablets(slowness),
             Slowness::Overload => self.check_overload(),
         };
@@ -78,15 +89,20 @@ impl World {
         violation.filter(|_| self.context.oracle.violation().is_none())
     }
 
-    fn check_hiccups(&mut self) -> Option<String> {
+    fn check_hiccups(&mut self, round_trip_ms: u64) -> Option<String> {
         let victim = (self.first_leader() + 1) % self.machines.len();
+        // The leader takes a sudden distance for lag at first, and must forget that.
+        self.context.distances.insert(victim, round_trip_ms * MS / 2);
+        self.run_until(self.context.now + FORGET_MS * MS * u64::from(round_trip_ms > 0));
+
+        let limit_ms = RETURN_LIMIT_MS + RETURN_ROUND_TRIPS * round_trip_ms;
         for _ in 0..2 {
             let healthy_ms = self.context.random.between(300, 3000);
             self.run_until(self.context.now + healthy_ms * MS);
 
             let pause_ms = self.context.random.between(100, 400);
             self.machines[victim].paused_until = self.context.now + pause_ms * MS;
-            self.run_until(self.context.now + (pause_ms + RETURN_LIMIT_MS) * MS);
+            self.run_until(self.context.now + (pause_ms + limit_ms) * MS);
             if !self.is_member(victim) {
                 return Some(format!(
                     "{victim} is still out of sync after a pause of {pause_ms} ms"

@@ -167,4 +167,5 @@ noticed! {
     b34_ignore_own_stalls: "B34", 1;
     b35_forget_offenses: "B35", 1;
     b36_delay_every_return: "B36", 1;
+    b37_outrun_candidates: "B37", 1;
 }

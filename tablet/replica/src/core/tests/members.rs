@@ -213,7 +213,8 @@ fn a_late_rejection_of_another_set_does_not_close_an_addition() {
     b.ack(3, 2, 1, 1);
     assert_eq!(verdict(&mut b, 5, &[1], false), []);
     b.write();
-    assert_eq!(acknowledged(&b.ack(2, 2, 1, 2)), None, "3 counts");
+    b.ack(2, 2, 1, 2);
+    assert_eq!(acknowledged(&b.elapse_with_permits(200, &[2, 3])), None, "3 counts");
     assert_eq!(
         acknowledged(&verdict(&mut b, 5, &[1, 2, 3], false)),
         Some(2),
@@ -290,6 +291,28 @@ fn nobody_is_added_before_the_barrier() {
     assert_eq!(b.ack(3, 2, 1, 1), []);
     b.hello(2, 2, 1, &[1]);
     assert_eq!(proposed(&b.ack(2, 2, 1, 1)), [vec![1, 2, 3]]);
+}
+
+/// The follower is always one entry behind, as a distant one would be.
+#[test]
+fn commits_wait_for_a_follower_that_is_about_to_join_but_not_for_long() {
+    for responds in [true, false] {
+        let mut b = leader(&[1, 2]);
+        b.write();
+        b.ack(2, 2, 1, 2);
+        b.connect(3);
+        b.permit(3);
+        b.hello(3, 2, 1, &[1]);
+        b.ack(3, 2, 1, 1);
+
+        b.write();
+        assert_eq!(acknowledged(&b.ack(2, 2, 1, 3)), None);
+        if responds {
+            assert_eq!(proposed(&b.ack(3, 2, 1, 2)), [vec![1, 2, 3]]);
+        } else {
+            assert_eq!(acknowledged(&b.elapse_with_permits(150, &[2, 3])), Some(3));
+        }
+    }
 }
 
 /// If a follower knows of a higher epoch, no proposal in this one can succeed.
