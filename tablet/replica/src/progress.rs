@@ -57,6 +57,8 @@ pub(crate) struct FollowerProgress {
     pub(crate) is_incomplete: bool,
     /// The time of the follower's last removal from the in-sync set.
     pub(crate) removed_at: Option<Millis>,
+    /// Whether that removal was for being late or slow, and the connection has lasted since.
+    pub(crate) was_late: bool,
     /// An offset that the follower lacks, and the time since which it has lacked it.
     behind: Option<(Offset, Millis)>,
     /// How long the follower took to reach the previous such offset on this connection.
@@ -74,6 +76,7 @@ impl FollowerProgress {
             untrusted: false,
             is_incomplete: false,
             removed_at: None,
+            was_late: false,
             behind: Some((last, now)),
             last_delay: None,
         }
@@ -110,6 +113,7 @@ impl FollowerProgress {
         });
         self.disconnected_at = None;
         self.last_delay = None;
+        self.was_late = false;
     }
 
     /// Records that the connection has closed.

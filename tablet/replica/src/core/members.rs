@@ -111,8 +111,12 @@ impl Leader {
 
         if let Some(view) = &base.view {
             for (tablet, standing) in removals.unwrap_or_default() {
-                if view.in_sync.iter().all(|member| member.tablet != tablet) {
-                    out.push(Output::Removed(standing));
+                if view.in_sync.iter().any(|member| member.tablet == tablet) {
+                    continue;
+                }
+                out.push(Output::Removed(standing));
+                for follower in self.followers.iter_mut().filter(|other| other.tablet == tablet) {
+                    follower.was_late = standing != Standing::Failed;
                 }
             }
 

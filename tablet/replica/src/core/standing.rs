@@ -47,10 +47,11 @@ impl Leader {
     }
 
     /// Returns whether the follower's entries are timed. A replica that is catching up lags without being slow, so one
-    /// outside the set is timed only to learn when it has stopped being slow.
+    /// outside the set is timed only if its lag keeps it out. It may otherwise never catch up, nor be found slow.
     pub(super) fn is_timed(&self, follower: &FollowerProgress, lags: &Lags) -> bool {
         let is_member = self.commit_set.member(follower.tablet).is_some();
-        let is_kept_out = follower.removed_at.is_some() && lags.is_slow(follower.tablet);
+        let is_kept_out =
+            follower.was_late || (follower.removed_at.is_some() && lags.is_slow(follower.tablet));
         follower.acked().is_some() && (is_member || is_kept_out)
     }
 

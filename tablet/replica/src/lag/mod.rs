@@ -99,7 +99,7 @@ struct ServerLag {
     average: Duration,
     /// Whether an entry has been timed in this period.
     has_samples: bool,
-    /// The longest recent lag. It halves after each period.
+    /// The longest recent lag. It falls by a third after each period.
     peak: Duration,
     is_late: bool,
     /// When becoming late last counted as an offense.
@@ -149,9 +149,10 @@ impl Lags {
             return;
         }
 
-        // The estimate falls immediately, but rises slowly, because a stall is not distance.
+        // The estimate falls immediately, but rises only step by step, because a stall is not distance. It follows a
+        // longer route within a second, before the follower would be found slow.
         let follower = self.followers.entry(tablet).or_default();
-        let highest = follower.round_trip.map_or(sample, |estimate| estimate * 17 / 16 + ms(1));
+        let highest = follower.round_trip.map_or(sample, |estimate| estimate * 3 / 2 + ms(5));
         follower.round_trip = Some(sample.min(highest));
     }
 
@@ -374,7 +375,7 @@ impl ServerLag {
         if self.penalty.end_period::<V>() {
             self.disk_lag = (self.average > limit).then_some(self.average);
         }
-        self.peak /= 2;
+        self.peak = self.peak * 2 / 3;
     }
 
     fn standing(&self) -> Standing {

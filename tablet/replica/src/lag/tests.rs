@@ -124,8 +124,17 @@ fn a_stall_is_not_distance() {
         for sample_ms in samples_ms {
             lags.record_round_trip(SUSPECT, ms(sample_ms), &Timing::REAL);
         }
-        assert!(lags.round_trip(SUSPECT) < ms(3), "{samples_ms:?}");
+        assert!(lags.round_trip(SUSPECT) < ms(10), "{samples_ms:?}");
     }
+}
+
+#[test]
+fn a_longer_route_is_distance_within_a_second() {
+    let mut lags = Lags::default();
+    for sample_ms in [0].into_iter().chain([200; 10]) {
+        lags.record_round_trip(SUSPECT, ms(sample_ms), &Timing::REAL);
+    }
+    assert_eq!(lags.round_trip(SUSPECT), ms(200));
 }
 
 #[test]

@@ -13,8 +13,8 @@ use super::world::World;
 const RETURN_LIMIT_MS: u64 = 250;
 /// A distant follower may also take this many round trips.
 const RETURN_ROUND_TRIPS: u64 = 5;
-/// The time after which a server that was slow has no penalty left, in milliseconds.
-const FORGET_MS: u64 = 40_000;
+/// The time after which two offenses leave no penalty, in milliseconds.
+const FORGET_MS: u64 = 20_000;
 /// The time within which a slow server must have left the in-sync sets, even if it has to give up its leaders first, in
 /// milliseconds.
 const REMOVAL_LIMIT_MS: u64 = 14_000;
@@ -91,7 +91,7 @@ impl World {
 
     fn check_hiccups(&mut self, round_trip_ms: u64) -> Option<String> {
         let victim = (self.first_leader() + 1) % self.machines.len();
-        // The leader takes a sudden distance for lag at first, and must forget that.
+        // The leader takes a sudden distance for lag at first, which must not count together with the pauses.
         self.context.distances.insert(victim, round_trip_ms * MS / 2);
         self.run_until(self.context.now + FORGET_MS * MS * u64::from(round_trip_ms > 0));
 

@@ -53,6 +53,14 @@ fn a_replica_that_cannot_lead_does_not_confirm_the_last_entries() {
     }
 }
 
+/// With these seeds, a follower with a slow disk is removed before it is found slow, and then trails for a long time.
+#[test]
+fn a_follower_is_still_judged_after_its_removal() {
+    for seed in [8746, 11716] {
+        assert_eq!(run(seed, profile::SLOW_SERVERS, None, false).violation, None);
+    }
+}
+
 /// With this seed, the deletion of a move's target is queued behind the move.
 #[test]
 fn a_move_does_not_wait_for_a_target_that_is_taken_away() {
