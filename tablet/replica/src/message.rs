@@ -9,7 +9,6 @@ use stela_types::schema::Options;
 use stela_types::wire::{Member, View};
 
 use crate::epochs::Epochs;
-use crate::lag::Standing;
 
 /// The round trips until a follower's first acknowledgement: one each for TCP, TLS, the link upgrade and opening the
 /// stream, and up to two each for peer authentication and the partition's handshake.
@@ -32,6 +31,20 @@ pub struct FollowerStatus {
     pub acked: Offset,
     /// Whether the commit offset waits for the follower.
     pub in_sync: bool,
+}
+
+/// How well a follower keeps up, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Standing {
+    /// The follower keeps up.
+    Prompt,
+    /// The follower keeps up at the moment, but has often failed to.
+    Slow,
+    /// Requests are waiting for the follower.
+    Late,
+    /// The follower is disconnected or untrusted, or has lagged for `--replica-lag-ms`. This is decided for each
+    /// partition.
+    Failed,
 }
 
 /// The timeouts of the protocol. Their ratios matter more than their values.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use stela_replica::core::Env;
-use stela_replica::lag::{Lags, Standing};
+use stela_replica::lag::Lags;
 use stela_replica::lease::{Grants, Permits};
-use stela_replica::message::{Conn, Write};
+use stela_replica::message::{Conn, Standing, Write};
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_common::fs;
 use stela_common::metrics::{Histogram, Labels, MetricsText};
-use stela_replica::lag::{Standing, Verdict};
-use stela_replica::message::Refusal;
+use stela_replica::lag::Verdict;
+use stela_replica::message::{Refusal, Standing};
 use stela_types::schema::Hidden;
 
 use super::read_latency::READ_KIND_NAMES;

@@ -27,8 +27,7 @@ use super::base::{CommonState, StepContext};
 use super::leader::Leader;
 use crate::commit::ProposedSet;
 use crate::invariant::invariant;
-use crate::lag::Standing;
-use crate::message::Output;
+use crate::message::{Output, Standing};
 use crate::mutations::Mutations;
 use crate::progress::FollowerProgress;
 

@@ -14,8 +14,8 @@ use stela_types::wire::Member;
 use super::base::{CommonState, StepContext};
 use super::leader::Leader;
 use crate::invariant::invariant;
-use crate::lag::{Lags, Server, Standing};
-use crate::message::JOIN_ROUND_TRIPS;
+use crate::lag::{Lags, Server};
+use crate::message::{JOIN_ROUND_TRIPS, Standing};
 use crate::mutations::Mutations;
 use crate::progress::FollowerProgress;
 

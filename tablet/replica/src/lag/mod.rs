@@ -25,7 +25,7 @@ use stela_types::clock::{Millis, ms};
 use stela_types::ids::{Incarnation, Offset, PartitionKey, TabletId};
 
 use self::penalty::{Offense, Penalty};
-use crate::message::Timing;
+use crate::message::{Standing, Timing};
 use crate::mutations::Mutations;
 
 /// Each sample replaces this fraction (1/n) of a moving average.
@@ -40,20 +40,6 @@ pub enum Server {
     Leader,
     /// One of its followers.
     Follower(TabletId),
-}
-
-/// How well a follower keeps up, from best to worst.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Standing {
-    /// The follower keeps up.
-    Prompt,
-    /// The follower keeps up at the moment, but has often failed to.
-    Slow,
-    /// Requests are waiting for the follower.
-    Late,
-    /// The follower is disconnected or untrusted, or has lagged for `--replica-lag-ms`. This is decided for each
-    /// partition.
-    Failed,
 }
 
 /// What a tablet reports about a server, from best to worst.

@@ -27,10 +27,10 @@ use stela_types::wire::{Member, View};
 
 use super::{Accepted, Env, Replica};
 use crate::epochs::Epochs;
-use crate::lag::{Lags, Standing};
+use crate::lag::Lags;
 use crate::lease::{Grants, Permits};
 use crate::message::{
-    Conn, Identity, Input, Output, Refusal, Stored, Timing, ToFollower, ToLeader, Write,
+    Conn, Identity, Input, Output, Refusal, Standing, Stored, Timing, ToFollower, ToLeader, Write,
 };
 use crate::mutations::{Mutations, NoMutations};
 
