@@ -16,6 +16,7 @@ mod admin;
 mod bench;
 mod default_cluster;
 mod demo;
+mod drill;
 mod environment;
 mod flags;
 #[cfg(any(test, feature = "fuzz"))]

@@ -12,6 +12,7 @@ use stela_common::clock::wall_ms;
 use stela_common::fs;
 use tokio::sync::watch;
 
+use crate::drill::load::Sample;
 use crate::local::cluster::{Processes, RunningProcess};
 
 /// A metric and its value.
@@ -24,14 +25,6 @@ pub(super) const SAMPLES_PER_SECOND: u64 = 50;
 const TICK_SECS: f64 = 0.01;
 /// The sector size in `/proc/diskstats`, which does not depend on the disk.
 const SECTOR_BYTES: f64 = 512.0;
-
-/// The values of all metrics at one point in time.
-#[derive(Debug)]
-pub(super) struct Sample {
-    /// The time in ms since 1970, strictly increasing from sample to sample.
-    pub(super) time_ms: u64,
-    pub(super) values: Vec<Metric>,
-}
 
 /// Samples the machine until the receiver is dropped. The first sample is ready when this returns.
 pub(super) fn sample(

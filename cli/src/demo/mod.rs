@@ -1,8 +1,8 @@
 //! `stela demo`: a cluster on loopback that stores this machine's own metrics. The demo kills the busiest tablet under
 //! load, checks that no acknowledged row is lost, and lets the cluster recover.
 //!
-//! [`scenario`] has the steps, in order. [`load`] writes the samples of [`metrics`] and records each write in the
-//! [`ledger`]. [`check`] compares the stored rows with it, and [`outcome`] summarizes the result.
+//! [`scenario`] has the steps, in order. The [load](crate::drill::load) of the drills writes the samples of [`metrics`]
+//! and reads them back, and [`outcome`] summarizes the result.
 //!
 //! Invariants:
 //! * No process outlives the demo unless `--keep` is given, also after Ctrl-C and SIGTERM.
@@ -11,11 +11,7 @@
 //!
 //! It uses the client and the commands that users have, and no internals of the servers.
 
-mod check;
 mod commands;
-mod leader_changes;
-mod ledger;
-mod load;
 mod metrics;
 mod outcome;
 mod scenario;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stela_types::plural::pluralize;
 
-use super::check::ReadBackResult;
+use crate::drill::load::check::ReadBackResult;
 use crate::local::screen::{Screen, count, seconds};
 
 /// The result of the demo.

@@ -9,12 +9,12 @@ use stela_client::{Client, TableHandle};
 use stela_types::plural::pluralize;
 use stela_types::schema::{Column, ColumnType, Index, Table};
 
-use super::check::{self, ReadBackResult, ReadSource};
 use super::commands::ns_client;
-use super::load::{Load, WRITERS_PER_PARTITION};
 use super::metrics::{self, SAMPLES_PER_SECOND};
 use super::outcome::Outcome;
 use super::{DB, TABLE};
+use crate::drill::load::check::{self, ReadBackResult, ReadSource};
+use crate::drill::load::{Load, WRITERS_PER_PARTITION};
 use crate::local::cluster::Cluster;
 use crate::local::replication::{self, ReplicationGoal};
 use crate::local::screen::{self, Screen, count, seconds, table};

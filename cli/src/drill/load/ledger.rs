@@ -12,57 +12,57 @@ use super::leader_changes::Acks;
 
 /// One row of a metric.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DataPoint {
+pub(crate) struct DataPoint {
     /// The time in milliseconds since 1970.
-    pub(super) time: u64,
-    pub(super) value: f64,
+    pub(crate) time: u64,
+    pub(crate) value: f64,
 }
 
 /// The rows of one metric.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Series {
+pub(crate) struct Series {
     /// Acknowledged rows, which must exist.
-    pub(super) acked: Vec<DataPoint>,
+    pub(crate) acked: Vec<DataPoint>,
     /// Rows with an unknown outcome, which may exist.
-    pub(super) indeterminate: Vec<DataPoint>,
+    pub(crate) indeterminate: Vec<DataPoint>,
     /// Every row up to this time is recorded.
-    pub(super) until: u64,
+    pub(crate) until: u64,
 }
 
 /// The outcomes of all writes.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// The rows by metric.
-    pub(super) series: BTreeMap<String, Series>,
+    pub(crate) series: BTreeMap<String, Series>,
     /// The acknowledgements by partition.
-    pub(super) partitions: Vec<Acks>,
+    pub(crate) partitions: Vec<Acks>,
     /// The number of acknowledged rows.
-    pub(super) acked: u64,
+    pub(crate) acked: u64,
     /// The number of rows with an unknown outcome.
-    pub(super) indeterminate: u64,
+    pub(crate) indeterminate: u64,
     /// The errors of rows that were not acknowledged, and how often each occurred.
-    pub(super) errors: BTreeMap<String, u64>,
+    pub(crate) errors: BTreeMap<String, u64>,
 }
 
 /// The ledger that all writers share.
 #[derive(Clone, Default)]
-pub(super) struct SharedLedger(Arc<Mutex<Ledger>>);
+pub(crate) struct SharedLedger(Arc<Mutex<Ledger>>);
 
 impl SharedLedger {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Ledger> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Ledger> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Ledger {
     /// Creates a ledger for a number of partitions.
-    pub(super) fn new_shared(partitions: u32) -> SharedLedger {
+    pub(crate) fn new_shared(partitions: u32) -> SharedLedger {
         let ledger =
             Self { partitions: vec![Acks::default(); partitions as usize], ..Self::default() };
         SharedLedger(Arc::new(Mutex::new(ledger)))
     }
 
-    pub(super) fn acknowledged(
+    pub(crate) fn acknowledged(
         &mut self,
         metric: &str,
         row: DataPoint,
@@ -78,7 +78,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn failed(&mut self, metric: &str, row: DataPoint, error: &WriteError) {
+    pub(crate) fn failed(&mut self, metric: &str, row: DataPoint, error: &WriteError) {
         let series = self.series(metric, row.time);
         if matches!(error, WriteError::Unknown(_)) {
             series.indeterminate.push(row);
@@ -88,14 +88,14 @@ impl Ledger {
     }
 
     /// Starts measuring pauses.
-    pub(super) fn reset_pauses(&mut self) {
+    pub(crate) fn reset_pauses(&mut self) {
         for acks in &mut self.partitions {
             acks.reset_pause();
         }
     }
 
     /// The number of metrics per family. The family is the part of the name before the first dot.
-    pub(super) fn families(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn families(&self) -> BTreeMap<String, u64> {
         let mut families: BTreeMap<&str, u64> = BTreeMap::new();
         for metric in self.series.keys() {
             *families.entry(metric.split('.').next().unwrap_or(metric)).or_default() += 1;

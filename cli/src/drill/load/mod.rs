@@ -3,6 +3,10 @@
 //! Each partition has two dedicated writers, so that a partition without a leader does not block the others. A writer
 //! that falls behind skips samples and always writes the newest one.
 
+pub(crate) mod check;
+mod leader_changes;
+pub(crate) mod ledger;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,17 +18,24 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{DataPoint, Ledger, SharedLedger};
-use super::metrics::Sample;
+use self::ledger::{DataPoint, Ledger, SharedLedger};
 use crate::local::screen::{Screen, count};
 
 /// The number of writers per partition.
-pub(super) const WRITERS_PER_PARTITION: u32 = 2;
+pub(crate) const WRITERS_PER_PARTITION: u32 = 2;
+
+/// The values of all metrics at one point in time.
+#[derive(Debug)]
+pub(crate) struct Sample {
+    /// The time in ms since 1970, strictly increasing from sample to sample.
+    pub(crate) time_ms: u64,
+    pub(crate) values: Vec<(String, f64)>,
+}
 
 /// A running load.
-pub(super) struct Load {
-    pub(super) ledger: SharedLedger,
-    pub(super) started: Instant,
+pub(crate) struct Load {
+    pub(crate) ledger: SharedLedger,
+    pub(crate) started: Instant,
     stop: CancellationToken,
     writers: JoinSet<Result<()>>,
 }
@@ -41,7 +52,7 @@ struct Writer {
 
 impl Load {
     /// Starts the writers.
-    pub(super) fn start(
+    pub(crate) fn start(
         client: &Client,
         table: &Arc<TableHandle>,
         samples: &watch::Receiver<Arc<Sample>>,
@@ -68,12 +79,12 @@ impl Load {
     }
 
     /// The number of acknowledged rows.
-    pub(super) fn acked(&self) -> u64 {
+    pub(crate) fn acked(&self) -> u64 {
         self.ledger.lock().acked
     }
 
     /// Runs the load for a time and shows the progress.
-    pub(super) async fn run_for(&self, time: Duration, screen: &mut Screen) -> Result<()> {
+    pub(crate) async fn run_for(&self, time: Duration, screen: &mut Screen) -> Result<()> {
         let started_at = Instant::now();
         let until = started_at + time;
         let acked_before = self.acked();
@@ -89,7 +100,7 @@ impl Load {
     }
 
     /// Stops the writers and waits for their last rows.
-    pub(super) async fn finish(&mut self) -> Result<()> {
+    pub(crate) async fn finish(&mut self) -> Result<()> {
         self.stop.cancel();
         while let Some(joined) = self.writers.join_next().await {
             let outcome = joined?;

@@ -14,7 +14,7 @@ const READ_CONCURRENCY: usize = 16;
 
 /// The replicas from which rows are read.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ReadSource<'a> {
+pub(crate) enum ReadSource<'a> {
     /// The leader of each partition. These reads are linearizable.
     Leaders,
     /// The replica on one tablet, which may lag.
@@ -23,17 +23,17 @@ pub(super) enum ReadSource<'a> {
 
 /// The result of reading back.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct ReadBackResult {
+pub(crate) struct ReadBackResult {
     /// The number of acknowledged rows that were checked.
-    pub(super) rows: u64,
+    pub(crate) rows: u64,
     /// Acknowledged rows that are missing or have another value.
-    pub(super) lost: Vec<String>,
+    pub(crate) lost: Vec<String>,
     /// Rows that are duplicated or were never written.
-    pub(super) unexpected: Vec<String>,
+    pub(crate) unexpected: Vec<String>,
 }
 
 impl ReadBackResult {
-    pub(super) fn add(&mut self, other: Self) {
+    pub(crate) fn add(&mut self, other: Self) {
         self.rows += other.rows;
         self.lost.extend(other.lost);
         self.unexpected.extend(other.unexpected);
@@ -41,7 +41,7 @@ impl ReadBackResult {
 }
 
 /// Reads back every row of the ledger. Writers may continue: rows that are newer than the ledger are ignored.
-pub(super) async fn read_back(
+pub(crate) async fn read_back(
     client: &Client,
     table: &TableHandle,
     ledger: &Ledger,
@@ -153,7 +153,7 @@ async fn scan(
 }
 
 /// Returns the newest row of a metric, read from its leader.
-pub(super) async fn newest(
+pub(crate) async fn newest(
     client: &Client,
     table: &TableHandle,
     metric: &str,

@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 
 /// A change from one epoch to a later one, as a writer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct LeaderChange {
+pub(crate) struct LeaderChange {
     /// The old epoch.
-    pub(super) from: u64,
+    pub(crate) from: u64,
     /// The new epoch.
-    pub(super) to: u64,
+    pub(crate) to: u64,
     /// The last acknowledgement of the old epoch.
-    pub(super) last: Instant,
+    pub(crate) last: Instant,
     /// The first acknowledgement of the new epoch.
-    pub(super) first: Instant,
+    pub(crate) first: Instant,
 }
 
 impl LeaderChange {
-    pub(super) fn gap(&self) -> Duration {
+    pub(crate) fn gap(&self) -> Duration {
         self.first.saturating_duration_since(self.last)
     }
 }
 
 /// The acknowledgements of one partition, in their order.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Acks {
+pub(crate) struct Acks {
     /// The number of acknowledgements.
-    pub(super) rows: u64,
+    pub(crate) rows: u64,
     /// The highest epoch seen so far.
-    pub(super) epoch: u64,
+    pub(crate) epoch: u64,
     last: Option<Instant>,
     pause: Duration,
     leader_changes: Vec<LeaderChange>,
@@ -38,7 +38,7 @@ pub(super) struct Acks {
 
 impl Acks {
     /// Records an acknowledgement from `epoch`.
-    pub(super) fn record_ack(&mut self, epoch: u64, acked_at: Instant) {
+    pub(crate) fn record_ack(&mut self, epoch: u64, acked_at: Instant) {
         self.rows += 1;
         let Some(last) = self.last else {
             self.epoch = epoch;
@@ -60,23 +60,23 @@ impl Acks {
     }
 
     /// Starts measuring pauses.
-    pub(super) fn reset_pause(&mut self) {
+    pub(crate) fn reset_pause(&mut self) {
         self.pause = Duration::ZERO;
     }
 
     /// The longest time between two acknowledgements of which the second arrived after
     /// [`reset_pause`](Self::reset_pause).
-    pub(super) fn longest_pause(&self) -> Duration {
+    pub(crate) fn longest_pause(&self) -> Duration {
         self.pause
     }
 
     /// Returns the first leader change that completed after `time`.
-    pub(super) fn leader_change_since(&self, time: Instant) -> Option<LeaderChange> {
+    pub(crate) fn leader_change_since(&self, time: Instant) -> Option<LeaderChange> {
         self.leader_changes.iter().copied().find(|change| change.first > time)
     }
 
     /// Returns whether an acknowledgement arrived after `time`.
-    pub(super) fn has_ack_since(&self, time: Instant) -> bool {
+    pub(crate) fn has_ack_since(&self, time: Instant) -> bool {
         self.last.is_some_and(|last| last > time)
     }
 }

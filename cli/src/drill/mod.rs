@@ -1,0 +1,3 @@
+//! Restart drills.
+
+pub(crate) mod load;
