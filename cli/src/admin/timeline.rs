@@ -27,7 +27,7 @@ pub(crate) struct TimelineArgs {
     /// Show events up to this time
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<u64>,
-    /// Show only these kinds: election, in-sync, server, move, setting, switchover, table
+    /// Show only these kinds: election, in-sync, server, move, setting, switchover, table, drill
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     kind: Vec<String>,
     /// Show only the events of this table, which may have been dropped

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use stela_types::access::{Role, Token, User};
 use stela_types::defaults::{DEFAULTS_LEVEL, MIN_INSYNC};
+use stela_types::drill::{DRILL, DRILL_LEVEL};
 use stela_types::eligibility::{ELIGIBILITY_LEVEL, EligibilityChange};
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
@@ -437,6 +438,7 @@ impl Command {
             Self::Replication(change) => change.level(),
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,
+            Self::SetConfig { key, .. } if key == DRILL => DRILL_LEVEL,
             Self::SetConfig { key, .. } if key == DEFAULT_MIN_INSYNC => Level(5),
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
             // `SetLevel` is proposed only when every process supports the new level, and any such version understands

@@ -36,11 +36,13 @@ pub enum EventKind {
     Switchover,
     /// A table or a database was created, altered or dropped.
     Table,
+    /// A drill has started or ended. Recorded from level 6 on.
+    Drill,
 }
 
 impl EventKind {
     /// All kinds.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Election,
         Self::InSync,
         Self::Server,
@@ -48,6 +50,7 @@ impl EventKind {
         Self::Setting,
         Self::Switchover,
         Self::Table,
+        Self::Drill,
     ];
 
     /// Returns the name that users see and filter by.
@@ -61,6 +64,7 @@ impl EventKind {
             Self::Setting => "setting",
             Self::Switchover => "switchover",
             Self::Table => "table",
+            Self::Drill => "drill",
         }
     }
 }

@@ -7,6 +7,7 @@ mod columns;
 mod consolidate;
 mod defaults;
 mod degraded;
+mod drills;
 mod election;
 mod eligibility;
 mod hidden;

@@ -7,6 +7,7 @@ pub mod clock;
 pub mod code;
 mod date;
 pub mod defaults;
+pub mod drill;
 pub mod eligibility;
 pub mod endpoint;
 pub mod float_sum;

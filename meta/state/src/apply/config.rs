@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use stela_types::code::{Code, Refusal};
+use stela_types::drill::{DRILL, DRILL_LEVEL};
 use stela_types::ids::{NodeId, OpId, PartitionKey};
 use stela_types::level::Level;
 
@@ -47,6 +48,9 @@ impl Step<'_> {
         }
         if is_one_of(&[CLUSTER_ID], Level(4)) {
             return self.set_cluster_id(value, by);
+        }
+        if is_one_of(&[DRILL], DRILL_LEVEL) {
+            return self.record_drill(value);
         }
 
         let value = value.to_ascii_lowercase();

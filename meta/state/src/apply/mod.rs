@@ -18,6 +18,7 @@ mod catalog;
 mod config;
 mod defaults;
 mod divergence;
+mod drill;
 mod elect;
 mod eligibility;
 mod evidence;

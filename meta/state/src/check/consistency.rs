@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stela_types::drill::{DRILL, DRILL_LEVEL};
 use stela_types::eligibility::ELIGIBILITY_LEVEL;
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::schema::Sync;
@@ -374,6 +375,10 @@ fn settings(state: &State) -> Result<(), InvariantViolation> {
     for (key, setting) in &state.config {
         if key == ROSTER {
             holds!(state.level >= TIMELINE_LEVEL, "level {} has a roster", state.level);
+            continue;
+        }
+        if key == DRILL {
+            holds!(state.level >= DRILL_LEVEL, "level {} has the record of a drill", state.level);
             continue;
         }
         if let Some(db) = key.strip_prefix(DEFAULTS_PREFIX) {

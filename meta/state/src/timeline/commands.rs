@@ -1,9 +1,10 @@
 //! Derives the events of each command. The matches have no wildcard, so a new command must be classified here.
 
+use stela_types::drill::DRILL;
 use stela_types::ids::{JobId, PartitionKey, TableId};
 use stela_types::wire::Member;
 
-use super::{REQUESTED, partitions, servers, settings, standbys};
+use super::{REQUESTED, drills, partitions, servers, settings, standbys};
 use crate::command::{ChangeInSync, Command, Elect, SplitPartition};
 use crate::event::{ATTRIBUTION_LEVEL, Event, EventKind, Partitions, TIMELINE_LEVEL};
 use crate::object::{Changed, Key};
@@ -117,6 +118,7 @@ fn command_events(state: &State, command: &Command, cause: Option<&str>, now: u6
             Some(servers::quorum_loss(endpoint, *duration_ms, cause, now))
         }
 
+        Command::SetConfig { key, value, .. } if key == DRILL => drills::start_or_end(state, value),
         Command::SetConfig { key, value, by } => settings::config(state, key, value, by),
         Command::SetTable { db, name, changes } => {
             settings::table_options(state, db, name, changes)

@@ -2,9 +2,9 @@
 //!
 //! The state machine derives events from the commands that it accepts, so they are replicated and stored like all other
 //! metadata, and need no Raft entries of their own. [`commands`] classifies every command, with the help of
-//! [`partitions`], [`servers`], [`settings`] and [`standbys`]. [`causes`] finds the reasons that only the controller
-//! can observe, which it attaches with [`Command::Explained`](crate::command::Command::Explained). [`store`] groups and
-//! evicts events, and [`query`] selects them.
+//! [`partitions`], [`servers`], [`settings`], [`standbys`] and [`drills`]. [`causes`] finds the reasons that only the
+//! controller can observe, which it attaches with [`Command::Explained`](crate::command::Command::Explained). [`store`]
+//! groups and evicts events, and [`query`] selects them.
 //!
 //! **Invariants**
 //! * No decision depends on the timeline.
@@ -17,6 +17,7 @@
 
 mod causes;
 mod commands;
+mod drills;
 mod partitions;
 mod query;
 mod servers;

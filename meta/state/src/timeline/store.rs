@@ -79,7 +79,7 @@ impl State {
 
     /// Returns the ID of the open group to which an event belongs because it keeps repeating.
     fn find_flapping_group(&self, event: &Event) -> Option<u64> {
-        if event.kind == EventKind::Setting {
+        if matches!(event.kind, EventKind::Setting | EventKind::Drill) {
             return None;
         }
 

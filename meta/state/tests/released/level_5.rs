@@ -72,7 +72,8 @@ pub(super) fn objects() -> Vec<(&'static str, Key, Object)> {
             .with_partition(key());
         (kind.name(), Key::Event(id), Object::Event(event))
     };
-    EventKind::ALL.into_iter().zip(1..).map(sample).collect()
+    let kinds = EventKind::ALL.into_iter().filter(|kind| *kind != EventKind::Drill);
+    kinds.zip(1..).map(sample).collect()
 }
 
 pub(super) fn commands() -> Vec<(&'static str, Command)> {

@@ -4,12 +4,14 @@ use stela_meta_state::command::Command;
 use stela_meta_state::job::JobKind;
 use stela_meta_state::order::Order;
 use stela_meta_state::plan::plan;
+use stela_types::drill::Verdict;
 use stela_types::schema::Table;
 
 use super::super::random::all_reported;
 use super::super::{World, table};
 use super::history::world_at;
 use super::key;
+use crate::drills::record;
 use crate::replica_count::set_table;
 
 fn by_user(command: Command) -> Command {
@@ -24,7 +26,7 @@ pub(super) fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// A cluster in which a table gets its declared replicas, is changed by a user, and has a planned restart.
+/// A cluster in which a table gets its declared replicas, is changed by a user, and has a drill and a planned restart.
 pub(super) fn history() -> World {
     let mut world = world_at(6);
     let [first, second, _] = ["a:1", "b:1", "c:1"].map(|endpoint| world.register(endpoint));
@@ -32,6 +34,9 @@ pub(super) fn history() -> World {
 
     world.done(Command::CompleteReplicas { tid, replicas: 2 });
     world.done(by_user(set_table(&["replicas=3", "min_insync=majority"])));
+
+    world.done(record(1, 0, None));
+    world.done(record(1, 1, Some(Verdict::Passed)));
 
     world.auto_failover("false");
     let endpoints = vec!["b:1".to_owned()];
