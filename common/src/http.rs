@@ -5,7 +5,7 @@
 //!
 //! **Invariant**: a call to an unknown gRPC method gets a gRPC error.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -119,6 +119,14 @@ fn cors_layer(origins: &[HeaderValue]) -> CorsLayer {
         .allow_methods([Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE])
         .allow_headers([AUTHORIZATION, CONTENT_TYPE].into_iter().chain(headers).collect::<Vec<_>>())
         .max_age(Duration::from_secs(600))
+}
+
+/// Returns a random identifier of this process, by which a health check can tell that a server has restarted. The
+/// process ID does not show that, because it is always 1 in a container.
+#[must_use]
+pub fn run_id() -> &'static str {
+    static RUN_ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
+    &RUN_ID
 }
 
 /// Builds the response to a readiness probe: `ok`, or status 503 with the reason.

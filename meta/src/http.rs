@@ -139,6 +139,7 @@ async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -
         // Tablets use this field to extend their leases while the nameservers have no quorum (R17b).
         ("majority".into(), json!(service.group().has_majority())),
         ("pid".into(), json!(std::process::id())),
+        ("run_id".into(), json!(http::run_id())),
         ("version".into(), json!(reply.version)),
     ]))
 }

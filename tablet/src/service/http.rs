@@ -80,6 +80,7 @@ async fn health(State(service): State<Service>) -> Response {
         ("cluster".into(), json!(identity.cluster)),
         ("registered".into(), json!(identity.tablet != 0)),
         ("pid".into(), json!(std::process::id())),
+        ("run_id".into(), json!(http::run_id())),
         ("version".into(), json!(env!("CARGO_PKG_VERSION"))),
     ]))
 }
