@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use stela_common::version;
 use stela_doctor::diagnosis::Verdict;
+use stela_meta_state::event::EventKind;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_types::ids::TabletId;
@@ -61,9 +62,18 @@ pub(super) struct ConsoleData {
     failed: Operations,
     /// The age of the newest backup of the whole cluster in seconds, or `null` if there is none.
     backup_s: Option<u64>,
+    /// The newest event of a drill, or `null` if there is none.
+    drill: Option<DrillSummary>,
     standbys: Vec<StandbySummary>,
     /// The alias of the primary, or `null` unless this cluster is a standby.
     standby_of: Option<String>,
+}
+
+#[derive(Serialize, Debug)]
+struct DrillSummary {
+    /// The text of the event, such as `drill kill-all passed`.
+    text: String,
+    age_s: u64,
 }
 
 /// A list that may have been truncated.
@@ -181,10 +191,16 @@ pub(super) fn answer(
         partitions: totals,
         running,
         failed,
+        drill: last_drill(state, local.now),
         standbys: standbys::standbys(&live.replication),
         standby_of: role.and_then(stela_doctor::standbys::standby_of),
         backup_s: backups::newest_ms(state).map(|time| local.now.saturating_sub(time) / 1000),
     }
+}
+
+fn last_drill(state: &State, now: u64) -> Option<DrillSummary> {
+    let event = state.timeline.values().rfind(|event| event.kind == EventKind::Drill)?;
+    Some(DrillSummary { text: event.text.clone(), age_s: now.saturating_sub(event.time) / 1000 })
 }
 
 /// Returns the index of the worst condition that any partition is in.

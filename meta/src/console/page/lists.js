@@ -101,7 +101,13 @@ function standbyLag({ alias, is_self: isSelf, lag_ms: lagMs, lag_bytes: lagBytes
   return [name, lagMs < 1000 ? `${lagMs} ms` : duration(Math.round(lagMs / 1000)), `${backlog} to send`];
 }
 
-function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup, standbys }) {
+// Splits an event such as "drill kill-all passed" into the outcome, and a note with the scenario and the age.
+function drillResult({ text, age_s: age }) {
+  const [, scenario, ...outcome] = text.split(" ");
+  return [outcome.join(" "), `${scenario}, ${duration(age)} ago`];
+}
+
+function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backup, drill, standbys }) {
   const reported = tables.rows.filter((row) => row.rows !== null);
   const sum = (field) => reported.reduce((total, row) => total + row[field], 0);
   const partitionCount = partitions.reduce((total, n) => total + n, 0);
@@ -123,6 +129,7 @@ function drawMetrics({ tablets, tables, nameservers, partitions, backup_s: backu
     metric("Nameservers", reachable === null ? "–" : number(reachable), `of ${nameservers.length} answer`),
     reachable === null ? metric("Zones", "–", "not known") : metric("Zones", ...zones(tablets.rows)),
     backup === null ? metric("Last backup", "–", "none yet") : metric("Last backup", duration(backup), "ago"),
+    drill ? metric("Last drill", ...drillResult(drill)) : null,
     ...standbys.map((row) => metric(...standbyLag(row))));
 }
 
