@@ -3,8 +3,8 @@
 //! [`invocation`] dispatches the command line to one of these:
 //! * A [`server`], or one of the clients [`ns`], [`tablet`] and [`sql`]. They take gflags-style [`flags`], and the
 //!   clients read their commands through the [`shell`].
-//! * A subcommand that clap parses, such as those of [`admin`], [`demo`] and [`mod@bench`]. The last two can start a
-//!   [`local`] cluster.
+//! * A subcommand that clap parses, such as those of [`admin`], [`demo`], [`drill`] and [`mod@bench`]. The last three
+//!   can start a [`local`] cluster.
 //!
 //! Invariants:
 //! * Servers and Stela's own subcommands report an error as one line on standard error, `stela: cause; remedy`, and
@@ -14,6 +14,7 @@
 
 mod admin;
 mod bench;
+mod confirm;
 mod default_cluster;
 mod demo;
 mod drill;

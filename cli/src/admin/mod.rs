@@ -42,19 +42,19 @@ mod time;
 mod timeline;
 pub(crate) mod user;
 
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::num::ParseIntError;
 use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow};
 use stela_client::{Client, Options};
 use stela_doctor::quoting::quoted;
 use stela_proto::nameserver::SiteRow;
 use stela_terminal::table_name::{QualifiedName, Scope, TableName};
 use stela_types::code::Refusal;
 
+use crate::confirm::confirm;
 use crate::print::{Answer, Style, write};
 
 /// Parses seconds, and limits them so that computing a deadline cannot overflow.
@@ -147,22 +147,4 @@ async fn resolve_new_table<'a>(client: &Client, name: TableName<'a>) -> Result<Q
 
 fn with_prefix(prefix: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
     move |refusal| anyhow!("{prefix}: {}", refusal.text)
-}
-
-/// Asks for confirmation, unless `--yes` was given. Fails if standard input is not a terminal.
-fn confirm(prompt: &str, yes: bool) -> Result<bool> {
-    if yes {
-        return Ok(true);
-    }
-    if !std::io::stdin().is_terminal() {
-        bail!("cannot ask for confirmation without a terminal; give --yes to confirm");
-    }
-
-    let mut out = std::io::stderr();
-    write!(out, "{prompt} Type yes to continue: ")?;
-    out.flush()?;
-
-    let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line)?;
-    Ok(line.trim() == "yes")
 }
