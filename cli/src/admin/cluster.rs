@@ -17,6 +17,7 @@ use super::{
     Cluster, block_on, members, metadata, placement, recover, replace_machine, timeline,
     with_prefix,
 };
+use crate::drill::restart;
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
 /// The subcommands.
@@ -70,6 +71,19 @@ Examples:
   stela cluster timeline --since 12h --nameservers 10.0.0.1:6527
   stela cluster timeline --kind election,in-sync --table shop/orders --nameservers 10.0.0.1:6527")]
     Timeline(timeline::TimelineArgs),
+    /// Restart one server at a time, for an upgrade or a changed flag, while the cluster keeps serving
+    #[command(after_help = "\
+The nameservers restart first. Each server hands over its leadership, stops once ok-to-stop agrees, and gets its leaders \
+back when it is in sync again. Servers that are down are started first, so the command can be repeated after an \
+interruption.
+
+Example: stela cluster restart --hook /usr/share/stela/hooks/systemd --nameservers 10.0.0.1:6527")]
+    Restart {
+        #[command(flatten)]
+        args: restart::Args,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
     /// Add a nameserver: wait until it has joined and caught up, then promote it to voter
     #[command(after_help = "\
 Start the new nameserver with an empty directory, with --nameservers naming all nameservers and itself, and without \
@@ -203,6 +217,10 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Members { cluster } => members::show(&cluster),
         Command::Placement { cluster } => placement::show(&cluster),
         Command::Timeline(args) => timeline::show(args),
+        Command::Restart { args, cluster } => block_on(async {
+            let result = restart::run(&args, cluster.connect().await?).await?;
+            cluster.print_answer(&Answer::done(result))
+        }),
         Command::Add { endpoint, cluster } => {
             let wait_for_catch_up = true;
             members::change(Change::Promote, &endpoint, "", wait_for_catch_up, &cluster)

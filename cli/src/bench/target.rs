@@ -4,11 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use stela_client::{Client, Options};
-use stela_proto::nameserver::ShowLevelReply;
-use stela_types::level::Level;
 
 use super::Args;
-use crate::local::cluster::Cluster;
+use crate::local::cluster::{Cluster, Shape, await_format_level};
 use crate::local::data_dir::ClusterDir;
 use crate::local::server::Role;
 
@@ -34,7 +32,8 @@ impl Target {
             });
         }
 
-        let cluster = Cluster::plan(ClusterDir::prepare("bench", args.dir.as_deref())?, false)?;
+        let home = ClusterDir::prepare("bench", args.dir.as_deref())?;
+        let cluster = Cluster::plan(home, Shape::default(), false)?;
         let nameservers = cluster.endpoints(Role::Nameserver);
         Ok(Self { nameservers, local_cluster: Some(cluster), table: None })
     }
@@ -48,19 +47,8 @@ impl Target {
         let client = self.client().await?;
         let admin = client.admin();
 
-        // Wait for the format level, which a new cluster raises immediately, because the tablets reconnect to each
-        // other when it rises.
-        tokio::time::timeout(REQUEST_TIMEOUT, async {
-            let is_raised = |replies: Vec<(String, Result<_, _>)>| {
-                let is_latest = |reply: ShowLevelReply| reply.level == Level::KNOWN.0;
-                replies.into_iter().any(|(_, answer)| answer.is_ok_and(is_latest))
-            };
-            while !is_raised(admin.show_level().await) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await
-        .context("the new cluster does not reach its format level")?;
+        // The tablets reconnect to each other when the level rises.
+        await_format_level(&client).await?;
 
         if leaders_together {
             admin.conf_set("leaders_together", "true").await?;

@@ -15,11 +15,11 @@ use crate::local::server::Role;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs an `ns_client` command against the cluster, using this binary, and prints the command and its output.
-pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &str) -> Result<()> {
-    let mut command = tokio::process::Command::new(cluster.program());
+pub(super) async fn ns_client(screen: &mut Screen, nameservers: &str, words: &str) -> Result<()> {
+    let mut command = tokio::process::Command::new(std::env::current_exe()?);
     command
         .args(["--role=ns_client", "--interactive=false"])
-        .arg(format!("--zk_cluster={}", cluster.nameservers()))
+        .arg(format!("--zk_cluster={nameservers}"))
         .arg(format!("--database={DB}"))
         .arg(format!("--cmd={words}"))
         .stdin(Stdio::null())

@@ -1,8 +1,8 @@
 //! `stela demo`: a cluster on loopback that stores this machine's own metrics. The demo kills the busiest tablet under
 //! load, checks that no acknowledged row is lost, and lets the cluster recover.
 //!
-//! [`scenario`] has the steps, in order. The [load](crate::drill::load) of the drills writes the samples of [`metrics`]
-//! and reads them back, and [`outcome`] summarizes the result.
+//! It is one step of the [drill](crate::drill) `kill-tablet`, with the samples of [`metrics`] as its load. [`scenario`]
+//! narrates that step, and [`outcome`] summarizes the result.
 //!
 //! Invariants:
 //! * No process outlives the demo unless `--keep` is given, also after Ctrl-C and SIGTERM.
@@ -25,7 +25,7 @@ use anyhow::{Context, Result};
 
 use self::outcome::Outcome;
 use crate::local::child;
-use crate::local::cluster::Cluster;
+use crate::local::cluster::{Cluster, Shape};
 use crate::local::data_dir::ClusterDir;
 use crate::local::screen::Screen;
 use stela_terminal::signals::{CaughtSignal, Signals};
@@ -83,7 +83,7 @@ enum DemoExit {
 async fn perform(args: &Args) -> Result<ExitCode> {
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let home = ClusterDir::prepare("demo", args.dir.as_deref())?;
-    let mut cluster = Cluster::plan(home, args.keep)?;
+    let mut cluster = Cluster::plan(home, Shape::default(), args.keep)?;
     let mut screen = Screen::new();
 
     let exit = tokio::select! {

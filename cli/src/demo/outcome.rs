@@ -1,6 +1,5 @@
 //! The result of the demo, and its summary.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -32,10 +31,7 @@ pub(super) struct Outcome {
 impl Outcome {
     /// Returns whether rows were written, none was lost or unexpected, and no server panicked.
     pub(super) fn is_success(&self) -> bool {
-        self.acked > 0
-            && self.finding.lost.is_empty()
-            && self.finding.unexpected.is_empty()
-            && self.panics.is_empty()
+        self.acked > 0 && self.finding.problem().is_none() && self.panics.is_empty()
     }
 
     /// Prints the summary.
@@ -76,14 +72,8 @@ impl Outcome {
         screen.lines(&format!(
             "\n{} acknowledged rows, {} rows lost\n",
             count(self.acked),
-            self.lost()
+            self.finding.lost_rows()
         ))
-    }
-
-    /// The number of lost rows. A row that is missing at two replicas counts once.
-    fn lost(&self) -> usize {
-        let row = |line: &str| line.split(": ").next().unwrap_or(line).to_owned();
-        self.finding.lost.iter().map(|line| row(line)).collect::<BTreeSet<_>>().len()
     }
 }
 
@@ -131,7 +121,7 @@ mod tests {
             .map(Into::into)
             .to_vec();
         let outcome = outcome(ReadBackResult { lost, ..ReadBackResult::default() });
-        assert_eq!(outcome.lost(), 2);
+        assert_eq!(outcome.finding.lost_rows(), 2);
         assert!(!outcome.is_success());
     }
 }

@@ -18,8 +18,8 @@ use stela_openmldb::migrate as openmldb;
 
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
-    COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, default_cluster, demo, environment,
-    eprint_status, fail, ns, print_stdout, server, spelling, sql, tablet,
+    COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, default_cluster, demo, drill,
+    environment, eprint_status, fail, ns, print_stdout, server, spelling, sql, tablet,
 };
 
 /// A command of `stela`.
@@ -80,6 +80,12 @@ pub(crate) const COMMANDS: &[Command] = &[
         "run a local cluster, kill a leader under load, and verify that no write is lost",
         demo::Args::augment_args,
         |matches| Ok(demo::run(read(matches)?)),
+    ),
+    clap_command(
+        "drill",
+        "stop and kill servers under load, measure the pauses, and verify every row",
+        drill::Args::augment_args,
+        |matches| Ok(Ok(drill::run(&read(matches)?))),
     ),
     clap_command(
         "bench",
@@ -397,13 +403,14 @@ fn run_clap_command(name: &str, args: &[OsString]) -> Option<ExitCode> {
     let CommandKind::Clap(define_args, run) = command.start else { return None };
     let mut parser = build_parser(command, define_args);
 
-    // Flags that the command line lacks may come from the environment.
-    let variable = |name: &str| std::env::var_os(name);
-    let completed =
-        match environment::complete(&parser, args, variable, default_cluster::nameservers) {
-            Ok(completed) => completed,
-            Err(error) => return Some(fail(&format!("{error:#}"), EXIT_USAGE)),
-        };
+    // Flags that the command line lacks may come from the environment. A drill stops servers, so a forgotten variable
+    // must neither choose its cluster nor confirm it.
+    let variable = |variable: &str| std::env::var_os(variable).filter(|_| name != "drill");
+    let nameservers = || if name == "drill" { Ok(None) } else { default_cluster::nameservers() };
+    let completed = match environment::complete(&parser, args, variable, nameservers) {
+        Ok(completed) => completed,
+        Err(error) => return Some(fail(&format!("{error:#}"), EXIT_USAGE)),
+    };
     if !completed.variables.is_empty() {
         eprint_status(&format!("using {} from the environment", completed.variables.join(", ")));
     }

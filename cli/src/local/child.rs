@@ -26,6 +26,15 @@ pub(crate) fn command(program: &Path, arguments: &[OsString], bound: bool) -> Co
     command
 }
 
+/// Hides the variables from a command that it would read as flags.
+pub(crate) fn clear_settings(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"STELA_") {
+            command.env_remove(name);
+        }
+    }
+}
+
 /// Asks the kernel to kill this process when `parent` exits. Returns the path of the binary to execute.
 fn bind_to_parent(parent: i32) -> Result<std::path::PathBuf, Error> {
     set_parent_process_death_signal(Some(Signal::KILL))?;

@@ -1,11 +1,14 @@
 //! Starts and stops the servers of a local cluster, and reports those that failed.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use stela_client::{Client, Options};
 use stela_common::fs;
+use stela_proto::nameserver::ShowLevelReply;
+use stela_types::level::Level;
 use tokio::sync::watch;
 
 use super::address::{self, NAMESERVER_PORTS, TABLET_PORTS};
@@ -29,10 +32,34 @@ pub(crate) struct RunningProcess {
 /// All running server processes.
 pub(crate) type Processes = Vec<RunningProcess>;
 
-/// Three nameservers and three tablets.
+/// The servers of a local cluster, and their settings.
+pub(crate) struct Shape {
+    pub(crate) nameservers: u16,
+    pub(crate) tablets: u16,
+    /// Further flags of the servers. They cannot override the addresses and directories.
+    pub(crate) nameserver_flags: Vec<OsString>,
+    pub(crate) tablet_flags: Vec<OsString>,
+    /// Whether the servers get no `STELA_*` variables, which may belong to another cluster.
+    pub(crate) ignores_environment: bool,
+}
+
+impl Default for Shape {
+    fn default() -> Self {
+        Self {
+            nameservers: 3,
+            tablets: 3,
+            nameserver_flags: Vec::new(),
+            tablet_flags: Vec::new(),
+            ignores_environment: false,
+        }
+    }
+}
+
+/// The nameservers and tablets of a local cluster.
 pub(crate) struct Cluster {
     home: ClusterDir,
     program: PathBuf,
+    pub(crate) shape: Shape,
     /// Whether the kernel kills the servers when this process exits.
     bound: bool,
     /// The nameservers come first.
@@ -42,21 +69,23 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Chooses addresses and directories, without starting anything. With `keep`, the servers may outlive this process.
-    pub(crate) fn plan(home: ClusterDir, keep: bool) -> Result<Self> {
+    pub(crate) fn plan(home: ClusterDir, shape: Shape, keep: bool) -> Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of this executable")?;
         let ip = address::find_free_address(keep)?;
 
-        let server =
-            |role, i: usize, port| Server::new(role, i + 1, format!("{ip}:{port}"), home.path());
-        let nameservers = NAMESERVER_PORTS
-            .into_iter()
-            .enumerate()
-            .map(|(i, port)| server(Role::Nameserver, i, port));
-        let tablets =
-            TABLET_PORTS.into_iter().enumerate().map(|(i, port)| server(Role::Tablet, i, port));
-        let servers = nameservers.chain(tablets).collect();
+        let mut servers = Vec::new();
+        for (role, count, first_port) in [
+            (Role::Nameserver, shape.nameservers, NAMESERVER_PORTS[0]),
+            (Role::Tablet, shape.tablets, TABLET_PORTS[0]),
+        ] {
+            for index in 0..count {
+                let endpoint = format!("{ip}:{}", first_port + index);
+                servers.push(Server::new(role, usize::from(index) + 1, endpoint, home.path()));
+            }
+        }
 
-        Ok(Self { home, program, bound: !keep, servers, processes: watch::Sender::new(Vec::new()) })
+        let processes = watch::Sender::new(Vec::new());
+        Ok(Self { home, program, shape, bound: !keep, servers, processes })
     }
 
     pub(crate) fn home(&self) -> &ClusterDir {
@@ -105,7 +134,7 @@ impl Cluster {
     /// Starts a server.
     pub(crate) fn launch(&mut self, index: usize) -> Result<()> {
         let nameservers = self.nameservers();
-        self.servers[index].launch(&self.program, &nameservers, self.bound)?;
+        self.servers[index].launch(&self.program, &nameservers, &self.shape, self.bound)?;
         self.publish_processes();
         Ok(())
     }
@@ -132,6 +161,27 @@ impl Cluster {
         pid
     }
 
+    /// Stops a server with SIGTERM, and waits until it has exited.
+    pub(crate) async fn stop_server(&mut self, index: usize, timeout: Duration) -> Result<()> {
+        let server = &mut self.servers[index];
+        server.terminate();
+
+        let deadline = Instant::now() + timeout;
+        while server.is_running() {
+            ensure!(
+                Instant::now() < deadline,
+                "{} still runs {} s after SIGTERM",
+                server.name(),
+                timeout.as_secs()
+            );
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+
+        // The process has exited, so this only discards its handle.
+        self.kill(index);
+        Ok(())
+    }
+
     /// Connects a client to the cluster.
     pub(crate) async fn client(&self) -> Result<Client> {
         let options =
@@ -146,9 +196,7 @@ impl Cluster {
         }
 
         let deadline = Instant::now() + STOP_TIMEOUT;
-        let is_running =
-            |server: &mut Server| server.pid().is_some() && server.exit_status().is_none();
-        while Instant::now() < deadline && self.servers.iter_mut().any(is_running) {
+        while Instant::now() < deadline && self.servers.iter_mut().any(Server::is_running) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
 
@@ -205,4 +253,22 @@ impl Cluster {
         };
         self.processes.send_replace(self.servers.iter().filter_map(running).collect());
     }
+}
+
+/// Waits until a new cluster has raised its format level, which it does as soon as all servers have reported.
+pub(crate) async fn await_format_level(client: &Client) -> Result<()> {
+    let admin = client.admin();
+    let is_raised = |replies: Vec<(String, Result<_, _>)>| {
+        let is_latest = |reply: ShowLevelReply| reply.level == Level::KNOWN.0;
+        replies.into_iter().any(|(_, answer)| answer.is_ok_and(is_latest))
+    };
+
+    let raised = async {
+        while !is_raised(admin.show_level().await) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(REQUEST_TIMEOUT, raised)
+        .await
+        .context("the new cluster does not reach its format level")
 }

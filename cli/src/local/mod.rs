@@ -1,4 +1,4 @@
-//! A cluster of child processes on loopback, for `stela demo` and `stela bench`: three nameservers and three tablets.
+//! A cluster of child processes on loopback, for `stela demo`, `stela drill` and `stela bench`.
 //!
 //! Invariant: no server outlives this process unless it is [released](cluster::Cluster::release). Servers are stopped
 //! by process id. If this process is killed, the kernel kills them (see [`child`]).

@@ -1,10 +1,11 @@
-//! The output of the demo and the benchmark: titles, one line per step with the elapsed time, tables, and one live
-//! line.
+//! The output of the demo, the drills and the benchmark: titles, one line per step with the elapsed time, tables, and one
+//! live line.
 //!
 //! On a terminal the live line is overwritten in place. Otherwise it is printed periodically as a normal line, so that
 //! a log shows progress. All output is flushed immediately.
 
-use std::io::{self, IsTerminal as _, Stdout, Write as _};
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 pub(crate) use stela_types::units::count;
@@ -14,9 +15,13 @@ const LIVE_LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// The terminal sequence that moves the cursor to the start of the line and erases the line.
 const ERASE_LINE: &str = "\r\x1b[K";
 
-/// Writes progress to standard output.
+/// Standard output or standard error.
+trait Stream: Write + AsFd {}
+impl<T: Write + AsFd> Stream for T {}
+
+/// Writes progress to a standard stream.
 pub(crate) struct Screen {
-    out: Stdout,
+    out: Box<dyn Stream>,
     started: Instant,
     terminal: bool,
     /// Whether the cursor is in the live line.
@@ -33,11 +38,19 @@ pub(crate) struct Screen {
 
 impl Screen {
     pub(crate) fn new() -> Self {
-        let out = io::stdout();
+        Self::on(io::stdout())
+    }
+
+    /// Returns a screen that leaves standard output to a result for scripts.
+    pub(crate) fn on_stderr() -> Self {
+        Self::on(io::stderr())
+    }
+
+    fn on(out: impl Stream + IsTerminal + 'static) -> Self {
         let now = Instant::now();
         let terminal = out.is_terminal();
         Self {
-            out,
+            out: Box::new(out),
             started: now,
             terminal,
             live: false,
@@ -94,7 +107,7 @@ impl Screen {
 
         if self.terminal {
             // A line that wraps could not be overwritten in place.
-            let width = rustix::termios::tcgetwinsize(&self.out)
+            let width = rustix::termios::tcgetwinsize(self.out.as_fd())
                 .map_or(80, |size| usize::from(size.ws_col))
                 .max(20);
             let line: String = line.chars().take(width - 1).collect();

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 
-use super::address::TABLET_PORTS;
 use super::child;
+use super::cluster::Shape;
 use super::process::Process;
 pub(crate) use super::process::Role;
 
@@ -53,27 +53,44 @@ impl Server {
     }
 
     /// Starts the server. If `bound` is set, it does not outlive this process.
-    pub(crate) fn launch(&mut self, program: &Path, nameservers: &str, bound: bool) -> Result<()> {
-        let mut directory = OsString::from("--db_root_path=");
-        directory.push(&self.dir);
-        let mut arguments: Vec<OsString> = vec![
-            format!("--role={}", self.role.word()).into(),
-            format!("--endpoint={}", self.endpoint).into(),
-            format!("--nameservers={nameservers}").into(),
-            directory,
-        ];
-
+    pub(crate) fn launch(
+        &mut self,
+        program: &Path,
+        nameservers: &str,
+        shape: &Shape,
+        bound: bool,
+    ) -> Result<()> {
+        let mut arguments: Vec<OsString> = vec![format!("--role={}", self.role.word()).into()];
         match self.role {
-            Role::Nameserver => arguments.push("--bootstrap".into()),
+            Role::Nameserver => {
+                arguments.push("--bootstrap".into());
+                arguments.extend_from_slice(&shape.nameserver_flags);
+            }
             // The tablets share this machine's CPU cores.
             Role::Tablet => {
                 let cores = std::thread::available_parallelism().map_or(1, usize::from);
-                let threads = (cores / TABLET_PORTS.len()).max(1);
+                let threads = (cores / usize::from(shape.tablets)).max(1);
                 arguments.push(format!("--threads={threads}").into());
+                arguments.extend_from_slice(&shape.tablet_flags);
             }
         }
 
-        self.process.launch(child::command(program, &arguments, bound))
+        // The last occurrence of a flag wins.
+        let mut directory = OsString::from("--db_root_path=");
+        directory.push(&self.dir);
+        arguments.push(format!("--endpoint={}", self.endpoint).into());
+        arguments.push(format!("--nameservers={nameservers}").into());
+        arguments.push(directory);
+
+        let mut command = child::command(program, &arguments, bound);
+        if shape.ignores_environment {
+            child::clear_settings(&mut command);
+        }
+        self.process.launch(command)
+    }
+
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.pid().is_some() && self.exit_status().is_none()
     }
 
     /// Waits until the server reports that it is ready.

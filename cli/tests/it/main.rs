@@ -11,6 +11,7 @@ mod credentials;
 mod defaults;
 mod degraded_tables;
 mod deployment;
+mod drill;
 mod environment;
 mod health;
 mod http;

@@ -1,24 +1,35 @@
 //! Reads every acknowledged row back, by key, time and value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Result, bail};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use anyhow::{Result, bail};
+use futures::{StreamExt as _, stream};
 use stela_client::{Client, Range, ReadFrom, TableHandle};
+use stela_proto::nameserver::PartitionRow;
+use stela_types::route::partition_of;
 use stela_types::row::Value;
 
-use super::ledger::{DataPoint, Ledger, Series};
+use super::ledger::{DataPoint, Series};
 
 /// The number of series that are read concurrently.
 const READ_CONCURRENCY: usize = 16;
 
 /// The replicas from which rows are read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum ReadSource<'a> {
+enum ReadSource<'a> {
     /// The leader of each partition. These reads are linearizable.
     Leaders,
     /// The replica on one tablet, which may lag.
     Replica(&'a str),
+}
+
+impl<'a> ReadSource<'a> {
+    fn name(self) -> &'a str {
+        match self {
+            Self::Leaders => "the leader",
+            Self::Replica(endpoint) => endpoint,
+        }
+    }
 }
 
 /// The result of reading back.
@@ -30,6 +41,17 @@ pub(crate) struct ReadBackResult {
     pub(crate) lost: Vec<String>,
     /// Rows that are duplicated or were never written.
     pub(crate) unexpected: Vec<String>,
+    /// The reads that failed, and whose rows are therefore unchecked.
+    pub(crate) failed_reads: Vec<FailedRead>,
+}
+
+/// A metric that could not be read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct FailedRead {
+    pub(crate) pid: u32,
+    /// The number of its acknowledged rows.
+    pub(crate) rows: u64,
+    pub(crate) error: String,
 }
 
 impl ReadBackResult {
@@ -37,39 +59,85 @@ impl ReadBackResult {
         self.rows += other.rows;
         self.lost.extend(other.lost);
         self.unexpected.extend(other.unexpected);
+        self.failed_reads.extend(other.failed_reads);
+    }
+
+    /// The number of lost rows. A row that is missing at two replicas counts once.
+    pub(crate) fn lost_rows(&self) -> u64 {
+        let rows = self.lost.iter().map(|line| line.split(": ").next());
+        rows.collect::<BTreeSet<_>>().len() as u64
+    }
+
+    /// Describes the worst problem, if there is one.
+    pub(crate) fn problem(&self) -> Option<String> {
+        if let Some(example) = self.lost.first() {
+            return Some(format!(
+                "{} acknowledged rows are lost, such as {example}",
+                self.lost_rows()
+            ));
+        }
+        if let Some(example) = self.unexpected.first() {
+            return Some(format!("{} rows are wrong, such as {example}", self.unexpected.len()));
+        }
+        self.failed_reads.first().map(|read| read.error.clone())
     }
 }
 
-/// Reads back every row of the ledger. Writers may continue: rows that are newer than the ledger are ignored.
-pub(crate) async fn read_back(
-    client: &Client,
-    table: &TableHandle,
-    ledger: &Ledger,
-    source: ReadSource<'_>,
-) -> Result<ReadBackResult> {
-    let fold = |mut total: ReadBackResult, result| async move {
-        total.add(result);
-        Ok(total)
-    };
-    stream::iter(&ledger.series)
-        .map(|(metric, series)| read_series(client, table, metric, series, source))
-        .buffer_unordered(READ_CONCURRENCY)
-        .try_fold(ReadBackResult::default(), fold)
-        .await
+/// The rows that are read back. Writers may continue, because rows that are newer than these are ignored.
+pub(crate) struct ReadBack<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) table: &'a TableHandle,
+    pub(crate) series: BTreeMap<String, Series>,
 }
 
-async fn read_series(
-    client: &Client,
-    table: &TableHandle,
-    metric: &str,
-    series: &Series,
-    source: ReadSource<'_>,
-) -> Result<ReadBackResult> {
-    let points = scan(client, table, metric, source).await.with_context(|| match source {
-        ReadSource::Leaders => format!("{metric} cannot be read from its leader"),
-        ReadSource::Replica(endpoint) => format!("{metric} cannot be read from {endpoint}"),
-    })?;
-    Ok(compare_series(metric, series, &points, source))
+impl ReadBack<'_> {
+    pub(crate) async fn read_leaders(&self) -> ReadBackResult {
+        self.read(|_| vec![ReadSource::Leaders]).await
+    }
+
+    /// Reads each row from every replica of its partition.
+    pub(crate) async fn read_replicas(&self, partitions: &[PartitionRow]) -> ReadBackResult {
+        self.read(|pid| {
+            let own = partitions.iter().filter(|partition| partition.pid == pid);
+            let replicas = own.flat_map(|partition| &partition.replicas);
+            replicas.map(|replica| ReadSource::Replica(&replica.endpoint)).collect()
+        })
+        .await
+    }
+
+    async fn read<'s>(&self, sources: impl Fn(u32) -> Vec<ReadSource<'s>>) -> ReadBackResult {
+        let mut reads = Vec::new();
+        for (metric, series) in &self.series {
+            let pid = partition_of(metric.as_bytes(), self.table.schema().partition_num).0;
+            for source in sources(pid) {
+                reads.push(self.read_series(pid, metric, series, source));
+            }
+        }
+
+        let mut total = ReadBackResult::default();
+        let mut results = stream::iter(reads).buffer_unordered(READ_CONCURRENCY);
+        while let Some(result) = results.next().await {
+            total.add(result);
+        }
+        total
+    }
+
+    async fn read_series(
+        &self,
+        pid: u32,
+        metric: &str,
+        series: &Series,
+        source: ReadSource<'_>,
+    ) -> ReadBackResult {
+        let cause = match Box::pin(scan(self.client, self.table, metric, source)).await {
+            Ok(points) => return compare_series(metric, series, &points, source),
+            Err(cause) => cause,
+        };
+
+        let error = format!("partition {pid} cannot be read from {}: {cause:#}", source.name());
+        let failed_read = FailedRead { pid, rows: series.acked.len() as u64, error };
+        ReadBackResult { failed_reads: vec![failed_read], ..ReadBackResult::default() }
+    }
 }
 
 fn compare_series(
@@ -78,10 +146,7 @@ fn compare_series(
     points: &[DataPoint],
     source: ReadSource<'_>,
 ) -> ReadBackResult {
-    let source = match source {
-        ReadSource::Leaders => "the leader",
-        ReadSource::Replica(endpoint) => endpoint,
-    };
+    let source = source.name();
     let mut result =
         ReadBackResult { rows: series.acked.len() as u64, ..ReadBackResult::default() };
 

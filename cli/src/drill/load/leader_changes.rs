@@ -1,4 +1,4 @@
-//! Tracks the acknowledgements of one partition and its leader changes.
+//! Tracks the successful requests of one partition, their pauses, and its leader changes.
 //!
 //! The *gap* of a leader change is the time between the last acknowledgement of the old epoch and the first one of the
 //! new epoch. It is the unavailability that a writer observes, whatever the cause.
@@ -27,26 +27,21 @@ impl LeaderChange {
 /// The acknowledgements of one partition, in their order.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Acks {
-    /// The number of acknowledgements.
-    pub(crate) rows: u64,
     /// The highest epoch seen so far.
     pub(crate) epoch: u64,
-    last: Option<Instant>,
-    pause: Duration,
+    times: Vec<Instant>,
     leader_changes: Vec<LeaderChange>,
 }
 
 impl Acks {
     /// Records an acknowledgement from `epoch`.
     pub(crate) fn record_ack(&mut self, epoch: u64, acked_at: Instant) {
-        self.rows += 1;
-        let Some(last) = self.last else {
+        let Some(&last) = self.times.last() else {
             self.epoch = epoch;
-            self.last = Some(acked_at);
+            self.times.push(acked_at);
             return;
         };
 
-        self.pause = self.pause.max(acked_at.saturating_duration_since(last));
         if epoch > self.epoch {
             self.leader_changes.push(LeaderChange {
                 from: self.epoch,
@@ -56,18 +51,26 @@ impl Acks {
             });
             self.epoch = epoch;
         }
-        self.last = Some(acked_at.max(last));
+        self.times.push(acked_at.max(last));
     }
 
-    /// Starts measuring pauses.
-    pub(crate) fn reset_pause(&mut self) {
-        self.pause = Duration::ZERO;
+    /// The number of acknowledgements.
+    pub(crate) fn count(&self) -> usize {
+        self.times.len()
     }
 
-    /// The longest time between two acknowledgements of which the second arrived after
-    /// [`reset_pause`](Self::reset_pause).
-    pub(crate) fn longest_pause(&self) -> Duration {
-        self.pause
+    /// Returns the longest part of a period that has no acknowledgement, including a pause that has not ended.
+    pub(crate) fn longest_pause(&self, start: Instant, end: Instant) -> Duration {
+        let first = self.times.partition_point(|time| *time <= start);
+        let within = self.times[first..].iter().take_while(|time| **time < end);
+
+        let mut longest = Duration::ZERO;
+        let mut previous = start;
+        for &time in within.chain([&end]) {
+            longest = longest.max(time.saturating_duration_since(previous));
+            previous = time;
+        }
+        longest
     }
 
     /// Returns the first leader change that completed after `time`.
@@ -77,7 +80,7 @@ impl Acks {
 
     /// Returns whether an acknowledgement arrived after `time`.
     pub(crate) fn has_ack_since(&self, time: Instant) -> bool {
-        self.last.is_some_and(|last| last > time)
+        self.times.last().is_some_and(|last| *last > time)
     }
 }
 
@@ -104,7 +107,7 @@ mod tests {
         acks.record_ack(4, at(t, 411));
         let change = acks.leader_change_since(killed).unwrap();
         assert_eq!((change.from, change.to, change.gap()), (3, 4, Duration::from_millis(400)));
-        assert_eq!((acks.rows, acks.epoch), (6, 4));
+        assert_eq!((acks.count(), acks.epoch), (6, 4));
     }
 
     #[test]
@@ -122,16 +125,19 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_measured_across_a_reset() {
+    fn pause_is_limited_to_the_period_and_need_not_have_ended() {
         let mut acks = Acks::default();
         let t = Instant::now();
-        acks.record_ack(1, at(t, 0));
-        acks.record_ack(1, at(t, 500));
-        acks.reset_pause();
-        assert_eq!(acks.longest_pause(), Duration::ZERO);
-        acks.record_ack(1, at(t, 530));
-        acks.record_ack(1, at(t, 531));
-        assert_eq!(acks.longest_pause(), Duration::from_millis(30));
+        for ms in [0, 500, 530, 531] {
+            acks.record_ack(1, at(t, ms));
+        }
+
+        let pause = |start, end| acks.longest_pause(at(t, start), at(t, end)).as_millis();
+        assert_eq!(pause(0, 540), 500);
+        assert_eq!(pause(400, 540), 100);
+        assert_eq!(pause(500, 540), 30);
+        assert_eq!(pause(500, 2531), 2000);
+        assert_eq!(pause(100, 200), 100);
     }
 
     #[test]
@@ -144,6 +150,6 @@ mod tests {
         acks.record_ack(2, at(t, 101));
         assert_eq!(acks.leader_changes.len(), 1);
         assert_eq!(acks.epoch, 2);
-        assert_eq!(acks.longest_pause(), Duration::from_millis(100));
+        assert_eq!(acks.longest_pause(t, at(t, 101)), Duration::from_millis(100));
     }
 }

@@ -1,14 +1,19 @@
-//! Records the outcome of every write: the rows that were acknowledged, and those with an unknown outcome.
+//! Records the outcome of every request: the rows that were acknowledged, those with an unknown outcome, and the reads.
 //!
 //! Invariant: a metric and a time identify one row, and the rows of a metric are recorded in the order of their times.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use stela_client::WriteError;
 
 use super::leader_changes::Acks;
+
+/// The resolution of the history of latencies and errors.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
+/// The number of wrong reads that are described.
+const MAX_WRONG_READS: usize = 20;
 
 /// One row of a metric.
 #[derive(Clone, Copy, Debug)]
@@ -29,23 +34,86 @@ pub(crate) struct Series {
     pub(crate) until: u64,
 }
 
-/// The outcomes of all writes.
-#[derive(Clone, Default, Debug)]
+/// The requests of one [`INTERVAL`].
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Interval {
+    /// The highest latency of the requests that began in it, or `None` if none did.
+    pub(crate) max_latency: Option<Duration>,
+    /// The number of requests that failed in it.
+    pub(crate) errors: u64,
+}
+
+/// The timing of all writes, or of all reads.
+#[derive(Clone, Debug)]
+pub(crate) struct Requests {
+    /// The successful requests by partition.
+    pub(crate) partitions: Vec<Acks>,
+    /// The consecutive intervals since the start of the load.
+    pub(crate) history: Vec<Interval>,
+    /// The number of requests that failed.
+    pub(crate) failed: u64,
+    origin: Instant,
+}
+
+impl Requests {
+    fn new(partitions: u32, origin: Instant) -> Self {
+        let partitions = vec![Acks::default(); partitions as usize];
+        Self { partitions, history: Vec::new(), failed: 0, origin }
+    }
+
+    /// Records a request that has just ended. `epoch` is `None` if it has failed.
+    fn record(&mut self, pid: u32, began: Instant, epoch: Option<u64>) {
+        let now = Instant::now();
+        let interval = self.interval_at(began);
+        interval.max_latency = interval.max_latency.max(Some(now - began));
+
+        match epoch {
+            Some(epoch) => self.partitions[pid as usize].record_ack(epoch, now),
+            None => {
+                self.failed += 1;
+                self.interval_at(now).errors += 1;
+            }
+        }
+    }
+
+    fn interval_at(&mut self, time: Instant) -> &mut Interval {
+        let index = (time - self.origin).div_duration_f64(INTERVAL) as usize;
+        if index >= self.history.len() {
+            self.history.resize(index + 1, Interval::default());
+        }
+        &mut self.history[index]
+    }
+
+    /// Returns the longest time since `start` in which one of these partitions had no successful request.
+    pub(crate) fn longest_pause(&self, pids: &[u32], start: Instant) -> Duration {
+        let now = Instant::now();
+        let pauses =
+            pids.iter().map(|pid| self.partitions[*pid as usize].longest_pause(start, now));
+        pauses.max().unwrap_or_default()
+    }
+}
+
+/// The outcomes of all requests.
+#[derive(Debug)]
 pub(crate) struct Ledger {
     /// The rows by metric.
     pub(crate) series: BTreeMap<String, Series>,
-    /// The acknowledgements by partition.
-    pub(crate) partitions: Vec<Acks>,
+    /// The metric and the row that each partition has acknowledged last.
+    pub(crate) newest: BTreeMap<u32, (String, DataPoint)>,
+    pub(crate) writes: Requests,
+    pub(crate) reads: Requests,
     /// The number of acknowledged rows.
     pub(crate) acked: u64,
     /// The number of rows with an unknown outcome.
     pub(crate) indeterminate: u64,
-    /// The errors of rows that were not acknowledged, and how often each occurred.
-    pub(crate) errors: BTreeMap<String, u64>,
+    /// The error of the last request that failed.
+    pub(crate) last_error: Option<String>,
+    /// The first reads that succeeded, but did not return an acknowledged row.
+    pub(crate) wrong_reads: Vec<String>,
 }
 
-/// The ledger that all writers share.
-#[derive(Clone, Default)]
+/// The ledger that all writers and readers share.
+#[derive(Clone)]
 pub(crate) struct SharedLedger(Arc<Mutex<Ledger>>);
 
 impl SharedLedger {
@@ -55,43 +123,74 @@ impl SharedLedger {
 }
 
 impl Ledger {
-    /// Creates a ledger for a number of partitions.
-    pub(crate) fn new_shared(partitions: u32) -> SharedLedger {
-        let ledger =
-            Self { partitions: vec![Acks::default(); partitions as usize], ..Self::default() };
+    /// Creates a ledger for a load that starts at `origin`.
+    pub(crate) fn new_shared(partitions: u32, origin: Instant) -> SharedLedger {
+        let ledger = Self {
+            series: BTreeMap::new(),
+            newest: BTreeMap::new(),
+            writes: Requests::new(partitions, origin),
+            reads: Requests::new(partitions, origin),
+            acked: 0,
+            indeterminate: 0,
+            last_error: None,
+            wrong_reads: Vec::new(),
+        };
         SharedLedger(Arc::new(Mutex::new(ledger)))
     }
 
-    pub(crate) fn acknowledged(
+    /// Records a write that has just ended, with the epoch that has acknowledged it or with its error.
+    pub(crate) fn record_write(
         &mut self,
+        pid: u32,
         metric: &str,
         row: DataPoint,
-        pid: u32,
-        epoch: u64,
-        acked_at: Instant,
+        began: Instant,
+        outcome: Result<u64, WriteError>,
     ) {
-        let series = self.series(metric, row.time);
-        series.acked.push(row);
-        self.acked += 1;
-        if let Some(acks) = self.partitions.get_mut(pid as usize) {
-            acks.record_ack(epoch, acked_at);
+        self.writes.record(pid, began, outcome.as_ref().ok().copied());
+        let series = self.series.entry(metric.to_owned()).or_default();
+        series.until = series.until.max(row.time);
+
+        match outcome {
+            Ok(_) => {
+                series.acked.push(row);
+                self.acked += 1;
+                self.newest.insert(pid, (metric.to_owned(), row));
+            }
+            Err(error) => {
+                if matches!(error, WriteError::Unknown(_)) {
+                    series.indeterminate.push(row);
+                    self.indeterminate += 1;
+                }
+                self.last_error = Some(error.to_string());
+            }
         }
     }
 
-    pub(crate) fn failed(&mut self, metric: &str, row: DataPoint, error: &WriteError) {
-        let series = self.series(metric, row.time);
-        if matches!(error, WriteError::Unknown(_)) {
-            series.indeterminate.push(row);
-            self.indeterminate += 1;
+    /// Records a read that has just ended.
+    pub(crate) fn record_read(&mut self, pid: u32, began: Instant, error: Option<String>) {
+        // A read does not tell its epoch.
+        self.reads.record(pid, began, error.is_none().then_some(0));
+        if error.is_some() {
+            self.last_error = error;
         }
-        *self.errors.entry(error.to_string()).or_default() += 1;
     }
 
-    /// Starts measuring pauses.
-    pub(crate) fn reset_pauses(&mut self) {
-        for acks in &mut self.partitions {
-            acks.reset_pause();
+    pub(crate) fn record_wrong_read(&mut self, description: String) {
+        if self.wrong_reads.len() < MAX_WRONG_READS {
+            self.wrong_reads.push(description);
         }
+    }
+
+    /// Describes the first of these partitions that has not served both a write and a read since `time`.
+    pub(crate) fn unserved_since(&self, pids: &[u32], time: Instant) -> Option<String> {
+        pids.iter().find_map(|pid| {
+            let kinds = [("writes", &self.writes), ("reads", &self.reads)];
+            let is_paused =
+                |requests: &Requests| !requests.partitions[*pid as usize].has_ack_since(time);
+            let (kind, _) = kinds.into_iter().find(|(_, requests)| is_paused(requests))?;
+            Some(format!("partition {pid} serves no {kind}"))
+        })
     }
 
     /// The number of metrics per family. The family is the part of the name before the first dot.
@@ -101,11 +200,5 @@ impl Ledger {
             *families.entry(metric.split('.').next().unwrap_or(metric)).or_default() += 1;
         }
         families.into_iter().map(|(family, count)| (family.to_owned(), count)).collect()
-    }
-
-    fn series(&mut self, metric: &str, time: u64) -> &mut Series {
-        let series = self.series.entry(metric.to_owned()).or_default();
-        series.until = series.until.max(time);
-        series
     }
 }

@@ -1,9 +1,12 @@
-//! The writers: each writes the newest samples of the machine's metrics to the table, row by row.
+//! The load of a drill: writers store the newest samples of some metrics row by row, and readers check them.
 //!
-//! Each partition has two dedicated writers, so that a partition without a leader does not block the others. A writer
-//! that falls behind skips samples and always writes the newest one.
+//! Each partition has its own writers and its own reader, so that a partition without a leader does not block the
+//! others. A writer that falls behind skips samples and always writes the newest one. Every request is recorded in the
+//! [`ledger`], with which [`check`] compares the stored rows. [`counter`] supplies samples for a drill, and the demo has
+//! real ones.
 
 pub(crate) mod check;
+pub(crate) mod counter;
 mod leader_changes;
 pub(crate) mod ledger;
 
@@ -11,9 +14,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use stela_client::{Client, TableHandle};
+use stela_client::{Client, ReadFrom, TableHandle};
 use stela_types::route::{murmur64, partition_of};
 use stela_types::row::Value;
+use stela_types::schema::{Column, ColumnType, Index, Table};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +27,27 @@ use crate::local::screen::{Screen, count};
 
 /// The number of writers per partition.
 pub(crate) const WRITERS_PER_PARTITION: u32 = 2;
+
+/// Returns the definition of a table that the load can write to.
+pub(crate) fn table_definition(db: &str, name: &str, partitions: u32, replicas: u32) -> Table {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: true };
+    Table {
+        db: db.into(),
+        columns: vec![
+            column("metric", ColumnType::Varchar),
+            column("ts", ColumnType::Timestamp),
+            column("value", ColumnType::Double),
+        ],
+        indexes: vec![Index { ts: Some("ts".into()), ..Index::new("metric", &["metric"]) }],
+        ..Table::new(name, partitions, replicas)
+    }
+}
+
+/// Returns the pause between the requests of one reader, and between the samples of a counter. It limits the load on a
+/// large cluster, and is also the resolution with which pauses are measured.
+pub(crate) fn request_interval(partitions: u32) -> Duration {
+    Duration::from_millis(u64::from(partitions).saturating_mul(2).clamp(50, 100))
+}
 
 /// The values of all metrics at one point in time.
 #[derive(Debug)]
@@ -37,45 +62,47 @@ pub(crate) struct Load {
     pub(crate) ledger: SharedLedger,
     pub(crate) started: Instant,
     stop: CancellationToken,
-    writers: JoinSet<Result<()>>,
+    workers: JoinSet<Result<()>>,
 }
 
-/// A writer and its metrics.
-struct Writer {
+/// A writer or the reader of one partition.
+#[derive(Clone)]
+struct Worker {
     client: Client,
     table: Arc<TableHandle>,
     ledger: SharedLedger,
+    stop: CancellationToken,
     pid: u32,
-    /// The writer's number among those of its partition.
-    lane: u32,
 }
 
 impl Load {
-    /// Starts the writers.
+    /// Starts the writers and the readers. Dropping the load ends them.
     pub(crate) fn start(
         client: &Client,
         table: &Arc<TableHandle>,
         samples: &watch::Receiver<Arc<Sample>>,
     ) -> Self {
         let partitions = table.schema().partition_num;
-        let ledger = Ledger::new_shared(partitions);
+        let started = Instant::now();
+        let ledger = Ledger::new_shared(partitions, started);
         let stop = CancellationToken::new();
 
-        let mut writers = JoinSet::new();
+        let mut workers = JoinSet::new();
         for pid in 0..partitions {
+            let worker = Worker {
+                client: client.clone(),
+                table: table.clone(),
+                ledger: ledger.clone(),
+                stop: stop.clone(),
+                pid,
+            };
             for lane in 0..WRITERS_PER_PARTITION {
-                let writer = Writer {
-                    client: client.clone(),
-                    table: table.clone(),
-                    ledger: ledger.clone(),
-                    pid,
-                    lane,
-                };
-                writers.spawn(writer.run(samples.clone(), stop.clone()));
+                workers.spawn(worker.clone().write_samples(lane, samples.clone()));
             }
+            workers.spawn(worker.read_newest_rows(request_interval(partitions)));
         }
 
-        Self { ledger, started: Instant::now(), stop, writers }
+        Self { ledger, started, stop, workers }
     }
 
     /// The number of acknowledged rows.
@@ -99,10 +126,10 @@ impl Load {
         Ok(())
     }
 
-    /// Stops the writers and waits for their last rows.
+    /// Stops the load and waits for its last requests.
     pub(crate) async fn finish(&mut self) -> Result<()> {
         self.stop.cancel();
-        while let Some(joined) = self.writers.join_next().await {
+        while let Some(joined) = self.workers.join_next().await {
             let outcome = joined?;
             outcome?;
         }
@@ -110,63 +137,71 @@ impl Load {
     }
 }
 
-impl Writer {
-    async fn run(
+impl Worker {
+    /// Writes the metrics of one lane, which is the writer's number among those of its partition.
+    async fn write_samples(
         self,
+        lane: u32,
         mut samples: watch::Receiver<Arc<Sample>>,
-        stop: CancellationToken,
     ) -> Result<()> {
         loop {
             let sample = samples.borrow_and_update().clone();
-            for (metric, value) in sample.values.iter().filter(|(metric, _)| self.owns(metric)) {
-                if stop.is_cancelled() {
+            for (metric, value) in
+                sample.values.iter().filter(|(metric, _)| self.owns(lane, metric))
+            {
+                if self.stop.is_cancelled() {
                     return Ok(());
                 }
-                self.write(metric, sample.time_ms, *value).await?;
+                self.write(metric, DataPoint { time: sample.time_ms, value: *value }).await?;
             }
 
             tokio::select! {
-                () = stop.cancelled() => return Ok(()),
+                () = self.stop.cancelled() => return Ok(()),
                 changed = samples.changed() => ensure!(changed.is_ok(), "the metrics are not read any more"),
             }
         }
     }
 
-    async fn write(&self, metric: &str, time_ms: u64, value: f64) -> Result<()> {
-        let time = Value::Timestamp(i64::try_from(time_ms).unwrap_or(i64::MAX));
-        let row = self
-            .table
-            .row(&[Value::Varchar(metric.to_owned()), time, Value::Double(value)], time_ms)?;
-        let outcome = self.client.put(&self.table, vec![row]).await;
-        let now = Instant::now();
+    async fn write(&self, metric: &str, point: DataPoint) -> Result<()> {
+        let time = Value::Timestamp(i64::try_from(point.time).unwrap_or(i64::MAX));
+        let values = [Value::Varchar(metric.to_owned()), time, Value::Double(point.value)];
+        let row = self.table.row(&values, point.time)?;
 
-        let mut ledger = self.ledger.lock();
-        match outcome {
-            Ok(stored) => {
-                let epoch = stored
-                    .parts
-                    .iter()
-                    .find(|part| part.pid == self.pid)
-                    .map_or(0, |part| part.epoch);
-                ledger.acknowledged(
-                    metric,
-                    DataPoint { time: time_ms, value },
-                    self.pid,
-                    epoch,
-                    now,
-                );
-            }
-            Err(error) => ledger.failed(metric, DataPoint { time: time_ms, value }, &error),
-        }
+        let began = Instant::now();
+        let outcome = self.client.put(&self.table, vec![row]).await;
+        let epoch = outcome.map(|stored| {
+            let part = stored.parts.iter().find(|part| part.pid == self.pid);
+            part.map_or(0, |part| part.epoch)
+        });
+        self.ledger.lock().record_write(self.pid, metric, point, began, epoch);
         Ok(())
     }
 
-    /// Returns whether this writer is responsible for a metric. Each metric has exactly one writer, so that its rows
-    /// reach the ledger in the order of their times.
-    fn owns(&self, metric: &str) -> bool {
-        let lane = murmur64(metric.as_bytes(), 1) % u64::from(WRITERS_PER_PARTITION);
+    /// Returns whether a lane is responsible for a metric. Each metric has exactly one writer, so that its rows reach
+    /// the ledger in the order of their times.
+    fn owns(&self, lane: u32, metric: &str) -> bool {
+        let own_lane = murmur64(metric.as_bytes(), 1) % u64::from(WRITERS_PER_PARTITION);
         // The writers keep their metrics if the table splits, because the handle's count does not change.
         let pid = partition_of(metric.as_bytes(), self.table.schema().partition_num);
-        pid.0 == self.pid && lane == u64::from(self.lane)
+        pid.0 == self.pid && own_lane == u64::from(lane)
+    }
+
+    /// Repeatedly reads the row that the partition has acknowledged last. A read may fail, but must never miss the row.
+    async fn read_newest_rows(self, interval: Duration) -> Result<()> {
+        while self.stop.run_until_cancelled(tokio::time::sleep(interval)).await.is_some() {
+            let newest = self.ledger.lock().newest.get(&self.pid).cloned();
+            let Some((metric, point)) = newest else { continue };
+
+            let began = Instant::now();
+            let key = metric.as_bytes();
+            let outcome = self.client.get(&self.table, 0, key, point.time, ReadFrom::Leader).await;
+
+            let mut ledger = self.ledger.lock();
+            if matches!(outcome, Ok(None)) {
+                ledger.record_wrong_read(format!("{metric} at {}", point.time));
+            }
+            ledger.record_read(self.pid, began, outcome.err().map(|refusal| refusal.text));
+        }
+        Ok(())
     }
 }
