@@ -10,6 +10,7 @@ use stela_common::clock::wall_ms;
 use stela_common::code::Refusal;
 use stela_proto::nameserver as pb;
 use stela_types::defaults::{MIN_INSYNC, TableDefaults};
+use stela_types::drill::{DRILL, DrillRecord};
 use tokio::sync::Notify;
 
 use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
@@ -131,6 +132,8 @@ pub struct Facts {
     pub default_min_insync: String,
     /// The default for `min_insync` of each database that has one.
     pub database_min_insync: BTreeMap<String, String>,
+    /// The record of the latest drill or rolling restart, if there has been one.
+    pub drill: Option<DrillRecord>,
     /// The time of the snapshot, in seconds since 1970.
     pub now_secs: u64,
     /// The reason why the format level cannot be raised, or empty.
@@ -264,6 +267,7 @@ impl Facts {
             replication,
             minimum,
             databases,
+            drill,
         ) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
@@ -276,6 +280,7 @@ impl Facts {
             Box::pin(admin.show_replication()),
             Box::pin(admin.conf_get("default_min_insync")),
             Box::pin(admin.show_db()),
+            Box::pin(admin.conf_get(DRILL)),
         );
 
         if let Err(error) = &tablets
@@ -309,6 +314,9 @@ impl Facts {
                 .map(|(_, value)| value.to_owned());
             facts.database_min_insync.extend(minimum.map(|value| (db, value)));
         }
+
+        let drill = drill.ok().and_then(|reply| reply.rows.into_iter().next());
+        facts.drill = drill.and_then(|row| serde_json::from_str(&row.value).ok());
 
         let placement_error =
             placement.as_ref().err().filter(|error| error.code != Code::LevelTooLow);

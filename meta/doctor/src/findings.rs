@@ -6,13 +6,14 @@
 //! [`network`] finds tablets that are cut off, and [`repairs`] finds rows that only another cluster has. [`leaderless`]
 //! chooses the remedies for partitions that are not served, and [`start`] suggests how to start a server.
 //! [`splits`] finds tables that need more partitions, and stalled splits. [`replica_counts`] finds tables that are
-//! weaker than the defaults.
+//! weaker than the defaults, and [`drills`] finds what a drill has left behind.
 //!
 //! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
 //! `docs/operate/troubleshooting.md`. The `runbook` drill causes these problems and runs the commands.
 
 mod capacity;
 mod cluster;
+mod drills;
 mod leaderless;
 mod links;
 mod network;
@@ -112,7 +113,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 68] = [
+const ROWS: [&str; 69] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -124,6 +125,7 @@ const ROWS: [&str; 68] = [
     "copy-damaged",
     "disk-full",
     "disk-nearly-full",
+    "drill",
     "failed-operations",
     "few-domains",
     "few-files",
@@ -246,6 +248,7 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
     replica_counts::check(facts, &mut findings);
     repairs::check(facts, &mut findings);
     replication::check(facts, &mut findings);
+    drills::check(facts, &mut findings);
     cluster::cluster(facts, &mut findings);
 
     findings.0.sort_by_key(|finding| finding.level);

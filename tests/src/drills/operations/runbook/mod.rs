@@ -45,7 +45,8 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 48] = [
+const COVERED_ELSEWHERE: [(&str, &str); 49] = [
+    ("drill", "tests, hooks"),
     ("few-replicas", "cli, doctor/findings"),
     ("weak-min-insync", "cli, replica_counts"),
     ("leaders-unreachable", "cli, doctor/findings"),
