@@ -136,6 +136,19 @@ server() {
     return "$status"
 }
 
+# launch INDEX FLAG...: starts the server at this index unless it runs, without waiting. Needs `bin` and `nameservers`.
+launch() {
+    local at=$1 flags=()
+    shift
+    # The flags are passed as arguments, so that other hosts need no file. Those of the script come last and take
+    # precedence.
+    if [[ -r $stela_conf/${roles[at]}.flags ]]; then
+        mapfile -t flags < <(flags_of "$stela_conf/${roles[at]}.flags")
+    fi
+    server "$at" launch "$bin" "${flags[@]}" "--nameservers=$nameservers" "--zk_root_path=$zk_root_path" "$@" \
+        ${zones[at]:+"--zone=${zones[at]}"} || die "${endpoints[at]} was not started"
+}
+
 # Waits until the chosen servers are ready. Fails as soon as one of them has failed.
 await_ready() {
     local command at pids=()

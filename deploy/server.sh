@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Manages one server on the host where it runs. start-all.sh and stop-all.sh pass this file to bash, locally or through
-# ssh:
+# Manages one server on the host where it runs. The other scripts pass this file to bash, locally or through ssh:
 #
-#   bash -s -- launch|ready|stop|state|used ROLE HOST:PORT DIRECTORY [BINARY FLAG...]
+#   bash -s -- launch|ready|stop|kill|state|used ROLE HOST:PORT DIRECTORY [BINARY FLAG...]
 #
 # DIRECTORY.pid contains the process id. A marker line in DIRECTORY.log records the start of each process, but log
 # rotation may have removed it.
@@ -120,6 +119,16 @@ case $action in
         done
         rm -f "$dir.pid"
         echo "$role $endpoint is stopped"
+        ;;
+    kill)
+        is_running || die "does not run, or was not started by start-all.sh"
+        kill -KILL "$pid"
+        deadline=$((SECONDS + timeout_s))
+        until has_exited; do
+            ((SECONDS < deadline)) || die "still runs $timeout_s s after SIGKILL: check its disk"
+            sleep 0.02
+        done
+        echo "$role $endpoint is killed"
         ;;
     state)
         if is_running; then echo "$pid"; fi

@@ -42,21 +42,15 @@ subset_has_data() {
 
 # start ROLE FLAG...: starts the chosen servers of a role, and waits until they are ready.
 start() {
-    local role=$1 at flags=() of_role=()
+    local role=$1 at of_role=()
     shift
     for at in "${picked[@]}"; do
         [[ ${roles[at]} != "$role" ]] || of_role+=("$at")
     done
     chosen=("${of_role[@]}")
     ((${#chosen[@]})) || return 0
-    # The flags are passed as arguments, so that other hosts need no file. Those of this script come last and take
-    # precedence.
-    if [[ -r $stela_conf/$role.flags ]]; then
-        mapfile -t flags < <(flags_of "$stela_conf/$role.flags")
-    fi
     for at in "${chosen[@]}"; do
-        server "$at" launch "$bin" "${flags[@]}" "--nameservers=$nameservers" "--zk_root_path=$zk_root_path" "$@" \
-            ${zones[at]:+"--zone=${zones[at]}"} || die "${endpoints[at]} was not started"
+        launch "$at" "$@"
     done
     await_ready || die "not all servers run: correct the error above and start again; running servers continue"
 }

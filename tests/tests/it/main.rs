@@ -5,6 +5,7 @@ mod compatibility;
 mod docs;
 mod drills;
 mod features;
+mod hooks;
 mod interleavings;
 mod layering;
 mod scripts;

@@ -15,24 +15,24 @@ use tempfile::TempDir;
 use super::slots::ClusterSlots;
 
 /// A temporary deployment: a hosts file for three nameservers and three tablets, and the binary that they run.
-struct Deployment {
+pub(crate) struct Deployment {
     root: TempDir,
     ip: String,
     _slots: ClusterSlots,
 }
 
 /// The exit status and output of a script.
-struct ScriptOutput {
-    status: Option<i32>,
-    out: String,
-    err: String,
+pub(crate) struct ScriptOutput {
+    pub(crate) status: Option<i32>,
+    pub(crate) out: String,
+    pub(crate) err: String,
 }
 
-fn script(name: &str) -> PathBuf {
+pub(crate) fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
 }
 
-fn run_and_capture(command: &mut Command) -> ScriptOutput {
+pub(crate) fn run_and_capture(command: &mut Command) -> ScriptOutput {
     let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (out, err) = (text(&output.stdout), text(&output.stderr));
@@ -41,7 +41,7 @@ fn run_and_capture(command: &mut Command) -> ScriptOutput {
 }
 
 impl Deployment {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let slots = ClusterSlots::acquire(1);
         let root =
             tempfile::Builder::new().prefix("stela-scripts-").tempdir().expect("a directory");
@@ -61,11 +61,11 @@ impl Deployment {
         deployment
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
 
-    fn write(&self, name: &str, text: &str) {
+    pub(crate) fn write(&self, name: &str, text: &str) {
         fs::write(self.path(name), text.as_bytes()).unwrap_or_else(|e| panic!("{name}: {e}"));
     }
 
@@ -86,12 +86,17 @@ impl Deployment {
         format!("# mine\n[nameserver]\n{nameservers}\n[tablet] # all of them\n{tablets}")
     }
 
-    fn endpoint(&self, port: u16) -> String {
+    pub(crate) fn endpoint(&self, port: u16) -> String {
         format!("{}:{port}", self.ip)
     }
 
-    fn command(&self, name: &str) -> Command {
-        let mut command = Command::new(script(name));
+    pub(crate) fn command(&self, name: &str) -> Command {
+        self.program(&script(name))
+    }
+
+    /// Returns a command in whose environment the scripts find this deployment.
+    pub(crate) fn program(&self, path: &Path) -> Command {
+        let mut command = Command::new(path);
         command
             .env("stela_env", self.path("env.sh"))
             .env("openmldb_bin_path", self.path("stela"))
@@ -109,7 +114,7 @@ impl Deployment {
     }
 
     /// Runs a script that must succeed, and returns its standard output.
-    fn run_ok(&self, name: &str, args: &[&str]) -> String {
+    pub(crate) fn run_ok(&self, name: &str, args: &[&str]) -> String {
         let output = self.run(name, args);
         assert_eq!(output.status, Some(0), "{name} {args:?}");
         output.out
@@ -122,7 +127,7 @@ impl Deployment {
         assert!(words.iter().all(|word| output.err.contains(word)), "{words:?}: {}", output.err);
     }
 
-    fn run_ns_client(&self, words: &str) -> String {
+    pub(crate) fn run_ns_client(&self, words: &str) -> String {
         let mut command = Command::new(self.path("stela"));
         command.args(["--role=ns_client", "--interactive=false", "--database=db"]);
         command.arg(format!("--zk_cluster={}", self.endpoint(6528)));
