@@ -34,4 +34,15 @@ part in_memory target/release/stela-tests suite --group failover,correctness,spe
 for script in rolling-restart kill-tablets kill-all manual-failover switchover; do
     part in_memory "deploy/drills/$script.sh" 1
 done
+previous=target/versions/$(git rev-parse "$(awk 'END { print $3 }' tests/released/releases.txt)")
+for auto_failover in true false; do
+    part in_memory tests/upgrade-by-restart "$previous/stela" target/release/stela $auto_failover
+done
+for settings in --min-insync=1 --min-insync=majority --secure; do
+    for scenario in rolling-restart kill-tablet 'kill-tablet --down=3' kill-nameserver kill-all \
+        'manual-failover --manual-recovery'; do
+        # shellcheck disable=SC2086
+        part in_memory target/release/stela drill $scenario $settings --downtime=500ms --max-pause=10s
+    done
+done
 check_parts

@@ -1,26 +1,9 @@
 # shellcheck shell=bash
-# Common functions of the drills: a cluster of three nameservers and three tablets on 127.0.0.1 with a table of three
+# The functions of drills in shell: clusters of three nameservers and three tablets on 127.0.0.1 with a table of three
 # replicas, a writer that records the acknowledged rows, a check that reads all of them back, and the verdict.
-#
-# The last line of a drill begins with PASS (status 0), FAIL (1) or UNKNOWN (2: the writer ended before the drill did).
-#   openmldb_bin_path   the binary to test; default: target/release/stela, target/debug/stela, or that of env.sh
-#   drill_untimed=1     print times without checking them: for a machine that is busy with other work
 
-drill=$(basename "$0" .sh)
-deploy=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-rounds=${1:-2}
-[[ $rounds =~ ^[1-9][0-9]{0,3}$ ]] || { echo "$drill: the number of rounds must be between 1 and 9999" >&2; exit 1; }
-
-preferred_bin=${openmldb_bin_path-}
-unset openmldb_bin_path
-for built in "$deploy"/../target/{release,debug}/stela; do
-    if [[ -z $preferred_bin && -x $built ]]; then preferred_bin=$built; fi
-done
-# shellcheck source=../lib.sh
-source "$deploy/lib.sh"
-export openmldb_bin_path=${preferred_bin:-$openmldb_bin_path}
-# Checks the binary, and sets bin.
-find_binary
+# shellcheck source=common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 # No command may find the operator's own cluster: in env.sh, the environment, or the cluster.conf of the Debian package.
 export stela_env=/dev/null zk_cluster='' zk_root_path=/drill stela_conf=/nonexistent stela_hosts=/nonexistent
@@ -28,9 +11,6 @@ unset "${!STELA_@}"
 export STELA_CLUSTER_CONF=
 
 partitions=4
-tablets=()
-# A drill fails if reads and writes do not recover within this time after a failure.
-recovery_limit_ms=10000
 # A drill continues until this many rows are acknowledged.
 min_rows=200
 # The batch size and the writer's batch limit, which lasts for more than a minute per round.
@@ -57,7 +37,7 @@ clean_up() {
     for stela_hosts in "$work"/*hosts; do
         [[ -e $stela_hosts ]] || continue
         read_hosts
-        for at in "${!endpoints[@]}"; do kill_server "${endpoints[at]}" || true; done
+        for at in "${!endpoints[@]}"; do server "$at" kill &>/dev/null || true; done
     done
     case $verdict in
         PASS | UNKNOWN) rm -rf "$work" ;;
@@ -111,7 +91,6 @@ start_cluster() {
     } >"$stela_hosts"
     read_hosts
     nameservers=$(nameservers_of_hosts)
-    tablets=("${endpoints[@]:3}")
     start
 }
 
@@ -125,34 +104,11 @@ set_up() {
 
 # Starts the servers that do not run, with the operators' script.
 start() { "$deploy/start-all.sh" "$@" >>"$work/scripts.log" 2>&1 || fail "start-all.sh $*: $(tail -n 1 "$work/scripts.log")"; }
-stop() { "$deploy/stop-all.sh" "$@" >>"$work/scripts.log" 2>&1 || fail "stop-all.sh $*: $(tail -n 1 "$work/scripts.log")"; }
-ops() { "$bin" ops "$@" --wait --nameservers "$nameservers" --cluster "$zk_root_path" >>"$work/scripts.log" 2>&1 \
-    || fail "stela ops $*: $(tail -n 1 "$work/scripts.log")"; }
-
-# Sends SIGKILL to servers that this drill has started. Their pid files are in the drill's own directory.
-kill_server() {
-    local wanted at pid pids=()
-    for wanted; do
-        for at in "${!endpoints[@]}"; do
-            [[ ${endpoints[at]} == "$wanted" ]] || continue
-            pid=$(server "$at" state)
-            [[ -z $pid ]] || pids+=("$pid")
-        done
-    done
-    ((${#pids[@]} == 0)) || kill -9 "${pids[@]}"
-}
 
 # Runs a command of ns_client in the drill's database. Fails if the command fails.
 ns() {
     "$bin" --role=ns_client --zk_cluster="$nameservers" --zk_root_path="$zk_root_path" --interactive=false --strict-exit \
         --database=drill --request_timeout_ms="${request_timeout_ms:-20000}" --cmd="$*" 2>>"$work/client.log"
-}
-
-# Runs a command of the tablet client.
-tablet() {
-    local endpoint=$1
-    shift
-    "$bin" --role=client --endpoint="$endpoint" --interactive=false --strict-exit --cmd="$*" 2>>"$work/client.log"
 }
 
 # Prints the rows of showtable. The columns are: name tid pid endpoint role is_alive offset ...
@@ -164,23 +120,6 @@ is_fully_replicated() {
         $6 == "yes" { alive++ } $6 == "yes" && $5 == "leader" { leaders++ }
         END { exit !(NR == 3 * want && alive == 3 * want && leaders == want) }'
 }
-
-# Prints the replicas, and the latest changes of leaders and in-sync sets with their reasons.
-log_replicas() {
-    rows
-    "$bin" cluster timeline --kind election,in-sync --limit 10 --nameservers "$nameservers" --cluster "$zk_root_path" || true
-}
-
-# has_late_follower MS: succeeds if, since this time, a follower has left an in-sync set because it acknowledged too late.
-has_late_follower() {
-    local events
-    events=$("$bin" cluster timeline --kind in-sync --since "$(date -u -d "@$(($1 / 1000))" +%FT%TZ)" \
-        --nameservers "$nameservers" --cluster "$zk_root_path")
-    [[ $events == *'did not acknowledge'* ]]
-}
-
-# Prints the number of partitions that a tablet leads.
-leads() { rows | awk -v at="$1" '$4 == at && $5 == "leader" && $6 == "yes"' | wc -l; }
 
 # --- writes and reads --------------------------------------------------------------------------------------------------
 
