@@ -149,6 +149,10 @@ serviceMonitor:
   # A Secret with any user's token under the key `token`. It is needed if authentication is required.
   tokenSecretName: ""
 
+drills:
+  # Adds a pod for `stela drill` and `stela cluster restart`, which may delete the servers' pods and run commands in them.
+  enabled: false
+
 serviceAccount:
   annotations: {}
 
@@ -165,7 +169,7 @@ containerSecurityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# The hooks and `helm test`. The resources also apply to the `drain` container of each tablet.
+# The hooks, `helm test` and the pod for drills. The resources also apply to the `drain` container of each tablet.
 jobs:
   resources:
     requests: {cpu: 50m, memory: 128Mi}

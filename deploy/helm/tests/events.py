@@ -14,6 +14,8 @@ from shell import apply, expect_error, manifest, run, wait_until
 MAX_UPGRADE_PAUSE_SECONDS = 1.0
 # This outlasts the readiness probe, and the 10 s after which an isolated nameserver rejects users.
 QUORUM_OUTAGE_SECONDS = 30
+# The exit status of a server that a second SIGTERM has ended without a shutdown.
+FORCED_EXIT_STATUS = 130
 NAMESERVERS = [f"{NAME}-nameserver-{ordinal}" for ordinal in range(3)]
 SETTINGS = [
     "tls.secretName=stela-tls",
@@ -91,6 +93,36 @@ def rolling_upgrade(load: Load) -> None:
         release.wait_until_healthy()
     if load.longest_pause_seconds > MAX_UPGRADE_PAUSE_SECONDS:
         raise PauseError(f"writes paused for {load.longest_pause_seconds:.2f} s, above {MAX_UPGRADE_PAUSE_SECONDS} s")
+
+
+def drills(load: Load) -> None:
+    """The drills and a rolling restart pass in the chart's pod. A kill ends a container, and a restart a pod."""
+    release = load.release
+    release.upgrade("drills.enabled=true")
+    release.kubectl("rollout", "status", f"deployment/{NAME}-drills", "--timeout=2m")
+
+    def operate(*arguments: str) -> str:
+        output = release.kubectl("exec", f"deployment/{NAME}-drills", "--", "/stela/operate.sh", *arguments, "--yes")
+        print(f"    {output.splitlines()[-1]}")
+        return output
+
+    with load.running():
+        old_pods = release.pod_ids()
+        assert "PASS kill-tablet" in operate("drill", "kill-tablet")
+        assert old_pods == release.pod_ids()
+        for ordinal in range(3):
+            statuses = release.pods()[f"{NAME}-tablet-{ordinal}"]["status"]["containerStatuses"]
+            server = next(status for status in statuses if status["name"] == "stela")
+            assert server["lastState"]["terminated"]["exitCode"] == FORCED_EXIT_STATUS, server
+
+        assert "PASS rolling-restart" in operate("drill", "rolling-restart")
+        assert not old_pods & release.pod_ids()
+
+        old_pods = release.pod_ids()
+        assert "6 servers restarted" in operate("cluster", "restart")
+        assert not old_pods & release.pod_ids()
+        release.wait_until_healthy()
+    release.upgrade("drills.enabled=false")
 
 
 def delete_one_pod(load: Load) -> None:
@@ -286,6 +318,7 @@ def lose_all_nameservers(load: Load) -> None:
 EVENTS = [
     other_clients,
     rolling_upgrade,
+    drills,
     delete_one_pod,
     delete_all_pods,
     lose_quorum,

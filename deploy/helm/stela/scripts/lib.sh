@@ -21,19 +21,30 @@ retry() {
     done
 }
 
-# kubernetes_api METHOD PATH [BODY]: prints the body of a successful response. PATCH is a server-side apply. The image
-# has no HTTP client, so this uses openssl, and HTTP/1.0 because its responses are not chunked.
-kubernetes_api() {
-    local account=/var/run/secrets/kubernetes.io/serviceaccount name=kubernetes.default.svc
-    local host=$KUBERNETES_SERVICE_HOST body=${3:-} response
+API_ACCOUNT=/var/run/secrets/kubernetes.io/serviceaccount
+API_NAME=kubernetes.default.svc
+
+# Prints the headers that every request to the Kubernetes API needs, without a final line break.
+api_headers() { printf 'Host: %s\r\nAuthorization: Bearer %s' $API_NAME "$(<$API_ACCOUNT/token)"; }
+
+# Sends standard input to the Kubernetes API, and prints the response. The image has no HTTP client.
+connect_to_api() {
+    local host=$KUBERNETES_SERVICE_HOST
     [[ $host != *:* ]] || host=[$host]
+    timeout 10 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile $API_ACCOUNT/ca.crt \
+        -servername $API_NAME -verify_hostname $API_NAME -connect "$host:$KUBERNETES_SERVICE_PORT"
+}
+
+# kubernetes_api METHOD PATH [BODY]: prints the body of a successful response. PATCH is a server-side apply. This uses
+# HTTP/1.0, because its responses are not chunked.
+kubernetes_api() {
+    local body=${3:-} response
     response=$(
         {
-            printf '%s\r\n' "$1 $2 HTTP/1.0" "Host: $name" "Authorization: Bearer $(<$account/token)" \
+            printf '%s\r\n' "$1 $2 HTTP/1.0" "$(api_headers)" \
                 "Accept: application/json" "Content-Type: application/apply-patch+yaml" "Content-Length: ${#body}" ""
             printf %s "$body"
-        } | timeout 10 openssl s_client -quiet -verify_quiet -verify_return_error -CAfile $account/ca.crt \
-            -servername $name -verify_hostname $name -connect "$host:$KUBERNETES_SERVICE_PORT"
+        } | connect_to_api
     ) || true
     if [[ $response != HTTP/1.?\ 20[01]\ * ]]; then
         echo "The Kubernetes API request $1 $2 failed: ${response##*$'\r\n\r\n'}" >&2
