@@ -1,12 +1,16 @@
 //! Compares the output of commands with the output on a page, ignoring only what varies between runs.
 
 /// The phrases that vary between runs. `#` stands for a number or an IP address, and `%` for hexadecimal digits.
-const VARIABLE_PHRASES: [&str; 9] = [
+const VARIABLE_PHRASES: [&str; 12] = [
     // The demo's timings, its choice of tablet, and its row count.
     "# s killed tablet # at #:# (process #): it led # of",
     "# s every partition",
     "acknowledged row: # s",
     "# acknowledged rows",
+    // The figures of a drill.
+    "servers # s # s # s # #",
+    "# rows acknowledged",
+    "the writer # ms",
     // The time that the server assigns to a row.
     "\"time\":#",
     // The port of the leading nameserver.
