@@ -182,7 +182,8 @@ impl Drill<'_, '_> {
         ordered_at: Instant,
     ) -> Result<Duration> {
         self.operator.request_recovery(tablets).await?;
-        self.operator.await_health(self.limits.max_recovery).await?;
+        let outcome = self.operator.await_health(self.limits.max_recovery).await;
+        outcome.map_err(|error| self.explain_late_recovery(error, ordered_at))?;
         let recovery = ordered_at.elapsed();
         self.operator.print_step(&format!(
             "every replica was in sync {} after {command}",

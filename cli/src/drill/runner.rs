@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Error, Result, bail, ensure};
 use stela_client::TableHandle;
 use stela_proto::nameserver::{PartitionRow, TableName};
 use stela_types::plural::pluralize;
@@ -225,7 +225,8 @@ impl<'o, 'a> Drill<'o, 'a> {
     /// Starts servers, and waits for full replication and for the service of all partitions.
     pub(crate) async fn bring_back(&mut self, servers: &[Server]) -> Result<Duration> {
         let began = Instant::now();
-        let recovery = self.operator.bring_back(servers, self.limits.max_recovery).await?;
+        let recovery = self.operator.bring_back(servers, self.limits.max_recovery).await;
+        let recovery = recovery.map_err(|error| self.explain_late_recovery(error, began))?;
         self.operator.print_step(&format!(
             "started {}; every replica was in sync after {}",
             describe(servers),
@@ -234,6 +235,14 @@ impl<'o, 'a> Drill<'o, 'a> {
 
         self.expect_service(&self.all_pids(), began).await?;
         Ok(recovery)
+    }
+
+    /// Names `--max-recovery` in the error of a recovery that has exceeded it.
+    pub(crate) fn explain_late_recovery(&self, error: Error, began: Instant) -> Error {
+        match self.limits.max_recovery.filter(|limit| began.elapsed() >= *limit) {
+            Some(limit) => error.context(format!("the recovery exceeds the --max-recovery of {limit:?}")),
+            None => error,
+        }
     }
 
     /// Returns the partitions that should serve while these servers are down.

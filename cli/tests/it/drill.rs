@@ -49,7 +49,7 @@ fn a_limit_fails_a_drill() {
     let verdict = text.lines().last().unwrap();
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(
-        verdict.starts_with("FAIL kill-all: ") && verdict.ends_with("--max-pause is 1ms"),
+        verdict.starts_with("FAIL kill-all: ") && verdict.contains("--max-pause is 1ms"),
         "{text}"
     );
 }

@@ -37,7 +37,7 @@ pub(crate) struct Series {
 /// The requests of one [`INTERVAL`].
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Interval {
-    /// The highest latency of the requests that began in it, or `None` if none did.
+    /// The highest latency of the requests that were open in it, or `None` if none was.
     pub(crate) max_latency: Option<Duration>,
     /// The number of requests that failed in it.
     pub(crate) errors: u64,
@@ -64,24 +64,26 @@ impl Requests {
     /// Records a request that has just ended. `epoch` is `None` if it has failed.
     fn record(&mut self, pid: u32, began: Instant, epoch: Option<u64>) {
         let now = Instant::now();
-        let interval = self.interval_at(began);
-        interval.max_latency = interval.max_latency.max(Some(now - began));
+        let first = self.interval_at(began);
+        let last = self.interval_at(now);
+        if last >= self.history.len() {
+            self.history.resize(last + 1, Interval::default());
+        }
+        for interval in &mut self.history[first..=last] {
+            interval.max_latency = interval.max_latency.max(Some(now - began));
+        }
 
         match epoch {
             Some(epoch) => self.partitions[pid as usize].record_ack(epoch, now),
             None => {
                 self.failed += 1;
-                self.interval_at(now).errors += 1;
+                self.history[last].errors += 1;
             }
         }
     }
 
-    fn interval_at(&mut self, time: Instant) -> &mut Interval {
-        let index = (time - self.origin).div_duration_f64(INTERVAL) as usize;
-        if index >= self.history.len() {
-            self.history.resize(index + 1, Interval::default());
-        }
-        &mut self.history[index]
+    fn interval_at(&self, time: Instant) -> usize {
+        (time - self.origin).div_duration_f64(INTERVAL) as usize
     }
 
     /// Returns the longest time since `start` in which one of these partitions had no successful request.

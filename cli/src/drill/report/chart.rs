@@ -77,12 +77,12 @@ pub(super) fn draw(report: &Report) -> String {
     )
 }
 
-/// Merges each `group` consecutive intervals, and returns them with their start times.
+/// Merges each `group` consecutive intervals, and returns them with the times of their middles.
 fn merge(history: &[Interval], group: usize) -> Vec<(Duration, Interval)> {
     let merged = history.chunks(group).enumerate().map(|(index, chunk)| {
         let max_latency = chunk.iter().filter_map(|interval| interval.max_latency).max();
         let errors = chunk.iter().map(|interval| interval.errors).sum();
-        (INTERVAL.mul_f64((index * group) as f64), Interval { max_latency, errors })
+        (INTERVAL.mul_f64((index as f64 + 0.5) * group as f64), Interval { max_latency, errors })
     });
     merged.collect()
 }
@@ -144,20 +144,13 @@ fn grid(axes: &Axes) -> String {
     svg
 }
 
-/// Draws the highest latency by the start time of the requests. The line has a gap where no request began.
+/// Draws the highest latency of the open requests, so that a pause is a plateau of its own length.
 fn line(class: &str, intervals: &[(Duration, Interval)], axes: &Axes) -> String {
-    let mut path = String::new();
-    let mut is_connected = false;
-    for (time, interval) in intervals {
-        if let Some(latency) = interval.max_latency {
-            let command = if is_connected { 'L' } else { 'M' };
-            // The segment of length 0 makes an isolated point visible.
-            path +=
-                &format!("{command}{:.1} {:.1}h0", axes.x(*time), axes.y(latency.as_secs_f64()));
-        }
-        is_connected = interval.max_latency.is_some();
-    }
-    format!("<path class=\"{class}\" d=\"{path}\"/>\n")
+    let points = intervals.iter().filter_map(|(time, interval)| {
+        Some(format!("{:.1},{:.1}", axes.x(*time), axes.y(interval.max_latency?.as_secs_f64())))
+    });
+    let points = points.collect::<Vec<_>>().join(" ");
+    format!("<polyline class=\"{class}\" points=\"{points}\"/>\n")
 }
 
 /// Draws a bar for each period with failed requests.

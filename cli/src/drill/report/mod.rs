@@ -224,7 +224,11 @@ impl Report {
                 self.rows_unreadable
             ));
         }
+        let has_all_rows = parts.is_empty() && acknowledged > 0 && self.verdict == Verdict::Failed;
         parts.push(self.cause.clone());
+        if has_all_rows {
+            parts.push(format!("the leaders have all {acknowledged} acknowledged rows"));
+        }
         parts.join("; ")
     }
 
