@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use stela_client::secure::{Credentials, Security};
@@ -18,6 +19,8 @@ use crate::local::server::Role;
 
 /// The name of the cluster. No server of another cluster accepts a connection from one with this name.
 pub(crate) const NAME: &str = "stela-drill";
+/// The time limit for a server of the new cluster to become ready. It is generous, because a drill may run in a busy CI.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Chooses the addresses and the directory, without starting anything.
 pub(crate) fn plan(args: &TemporaryCluster) -> Result<Cluster> {
@@ -31,6 +34,7 @@ pub(crate) fn plan(args: &TemporaryCluster) -> Result<Cluster> {
         nameserver_flags: flags(&args.nameserver_flag),
         tablet_flags: flags(&args.tablet_flag),
         ignores_environment: true,
+        start_timeout: START_TIMEOUT,
     };
     Cluster::plan(ClusterDir::prepare("drill", args.dir.as_deref())?, shape, false)
 }

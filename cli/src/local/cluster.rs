@@ -41,6 +41,8 @@ pub(crate) struct Shape {
     pub(crate) tablet_flags: Vec<OsString>,
     /// Whether the servers get no `STELA_*` variables, which may belong to another cluster.
     pub(crate) ignores_environment: bool,
+    /// The time limit for a server of the new cluster to become ready.
+    pub(crate) start_timeout: Duration,
 }
 
 impl Default for Shape {
@@ -51,6 +53,7 @@ impl Default for Shape {
             nameserver_flags: Vec::new(),
             tablet_flags: Vec::new(),
             ignores_environment: false,
+            start_timeout: Duration::from_secs(20),
         }
     }
 }
@@ -149,7 +152,7 @@ impl Cluster {
             self.launch(*index)?;
         }
         for index in indexes {
-            self.servers[index].ready().await?;
+            self.servers[index].ready(self.shape.start_timeout).await?;
         }
         Ok(())
     }

@@ -13,9 +13,6 @@ use super::cluster::Shape;
 use super::process::Process;
 pub(crate) use super::process::Role;
 
-/// The time limit for a server to become ready.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// One server.
 pub(crate) struct Server {
     pub(crate) role: Role,
@@ -94,9 +91,9 @@ impl Server {
     }
 
     /// Waits until the server reports that it is ready.
-    pub(crate) async fn ready(&mut self) -> Result<()> {
+    pub(crate) async fn ready(&mut self, timeout: Duration) -> Result<()> {
         let name = self.name();
-        self.process.ready(START_TIMEOUT).await.context(name)
+        self.process.ready(timeout).await.context(name)
     }
 
     /// Sends SIGTERM: the server stops cleanly.
