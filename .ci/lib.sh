@@ -165,7 +165,7 @@ need_package_tools() {
 # saves making a second root.
 with_package_root() {
     local root
-    root=$(as_root deploy/package/root systemd curl python3-venv)
+    root=$(as_root deploy/package/root systemd curl python3-venv openssh-server)
     as_root env "BASE_ROOT=$root" "$@"
 }
 

@@ -13,7 +13,7 @@ for n in 12 13; do
     expect_success $n "mkdir -p /root/.ssh; echo '$public_key' >/root/.ssh/authorized_keys"
     await_output 11 "ssh -o BatchMode=yes 10.0.0.$n echo connected" connected
 done
-await_output 11 'stela doctor' 'All is well: 6 servers'
+await_output 11 'curl --fail-early -fsS 10.0.0.{11,12,13}:{6527,9527}/readyz' ok
 await_output 11 'stela ns-client --strict-exit --cmd="confset default_min_insync majority"' ok
 expect_success 11 'printf "create own 0 3 3\nput own roof 1 21.5\n" | stela ns-client --strict-exit'
 
