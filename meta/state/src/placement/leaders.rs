@@ -126,7 +126,8 @@ impl Layout<'_> {
 
         for index in led {
             let partition = &self.partitions[index];
-            if self.planned() >= limit || partition.busy {
+            let is_dropped = self.conditions.state.is_dropped(partition.key.tid);
+            if self.planned() >= limit || partition.busy || is_dropped {
                 continue;
             }
 

@@ -193,9 +193,11 @@ impl Pass<'_> {
                 partitions.map(|(_, partition)| replicas_to_move(partition)).sum::<usize>()
                     + dropping
             }
-            JobKind::PreUpgrade => {
-                partitions.filter(|(_, partition)| self.needs_handover(job, partition)).count()
-            }
+            // A dropped table serves nobody, and may have lost a partition for good.
+            JobKind::PreUpgrade => partitions
+                .filter(|(key, _)| !self.state.is_dropped(key.tid))
+                .filter(|(_, partition)| self.needs_handover(job, partition))
+                .count(),
             JobKind::PostUpgrade => {
                 let awaits_handback = |moved: &&MovedLeader| {
                     self.state.partitions.get(&moved.key).is_some_and(|partition| {
@@ -203,6 +205,7 @@ impl Pass<'_> {
                     })
                 };
                 let handbacks = job.moved.iter().filter(awaits_handback).map(|moved| moved.key);
+                let handbacks = handbacks.filter(|key| !self.state.is_dropped(key.tid));
                 let recoveries = self.unrecovered_on(job).map(|(key, ..)| key);
                 handbacks.chain(recoveries).collect::<BTreeSet<_>>().len()
             }
@@ -315,6 +318,10 @@ impl Pass<'_> {
     fn handback_work(&self, job: &Job, moved: &MovedLeader) -> Option<Vec<Work>> {
         let partition = self.state.partitions.get(&moved.key)?;
         let home = *job.tablets.first()?;
+        if self.state.is_dropped(moved.key.tid) {
+            return None;
+        }
+
         // A switch would time out while the replica is still catching up.
         if !self.needs_handback(partition, moved, home) || !self.state.is_electable(partition, home)
         {
