@@ -1,12 +1,16 @@
 //! The record of a drill: its lock, and its events in the timeline.
 
+use std::collections::BTreeSet;
+
 use stela_meta_state::command::Command;
 use stela_meta_state::event::EventKind;
+use stela_meta_state::plan::expired;
 use stela_types::code::Code;
-use stela_types::drill::{DRILL, DRILL_LEASE_MS, DrillRecord, Verdict};
+use stela_types::drill::{DRILL, DRILL_LEASE_MS, DrillRecord, Verdict, table_name};
 use stela_types::level::Level;
+use stela_types::schema::Table;
 
-use super::{World, set};
+use super::{World, set, table};
 
 pub(super) fn record(owner: u64, revision: u64, verdict: Option<Verdict>) -> Command {
     let scenario = Some("kill-all".to_owned());
@@ -51,4 +55,18 @@ fn an_abandoned_drill_is_taken_over_and_cannot_return() {
     world.done(record(2, 1, Some(Verdict::CouldNotRun)));
     world.refused(record(1, 1, None), Code::OpExists);
     assert_eq!(events(&world), ["drill kill-all started", "drill kill-all could not run"]);
+}
+
+#[test]
+fn only_the_table_of_a_drill_is_purged_as_soon_as_it_is_dropped() {
+    let mut world = World::new();
+    world.done(Command::SetLevel { level: Level(6) });
+    let tablet = world.register("a:1");
+
+    let tids = [table_name(7), "stela_drill_notes".to_owned()].map(|name| {
+        let tid = world.create_as(Table { db: String::new(), ..table(&name, 1, 1) }, &[&[tablet]]);
+        world.done(Command::DropTable { db: String::new(), name });
+        tid
+    });
+    assert_eq!(expired(&world.state, world.now, 60_000, &BTreeSet::new()), [tids[0]].into());
 }

@@ -15,6 +15,23 @@ pub const DRILL_LEVEL: Level = Level(6);
 /// A procedure counts as abandoned if it has not renewed its record for this long.
 pub const DRILL_LEASE_MS: u64 = 15_000;
 
+/// The start of the name of a drill's table, which eight hexadecimal digits follow.
+const TABLE_PREFIX: &str = "stela_drill_";
+
+/// Returns the name of a drill's temporary table.
+#[must_use]
+pub fn table_name(number: u32) -> String {
+    format!("{TABLE_PREFIX}{number:08x}")
+}
+
+/// Returns whether a table is the temporary one of a drill.
+#[must_use]
+pub fn is_temporary_table(db: &str, name: &str) -> bool {
+    let digits = name.strip_prefix(TABLE_PREFIX);
+    let number = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok());
+    db.is_empty() && number.is_some_and(|number| table_name(number) == name)
+}
+
 /// The result of a drill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -1,8 +1,9 @@
 //! Purges dropped tables when their retention has expired, when their tablets need the space, or when there are too
-//! many of them.
+//! many of them. The table of a drill is not retained at all.
 
 use std::collections::BTreeSet;
 
+use stela_types::drill::is_temporary_table;
 use stela_types::ids::{TableId, TabletId};
 use stela_types::schema::Hidden;
 
@@ -28,6 +29,7 @@ pub fn expired(
     let mut dropped = Vec::new();
     let mut expired = BTreeSet::new();
     for table in state.tables.values() {
+        let retention = if is_temporary_table(&table.db, &table.name) { 0 } else { retention };
         match table.hidden {
             Some(Hidden::Dropped(dropped_at)) if now.saturating_sub(dropped_at) < retention => {
                 dropped.push((dropped_at, table.tid, table.partition_num as usize));
