@@ -113,7 +113,7 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 69] = [
+const ROWS: [&str; 70] = [
     "auto-failover-off",
     "backup-here",
     "backup-late",
@@ -177,6 +177,7 @@ const ROWS: [&str; 69] = [
     "tablet-offline",
     "tablet-unreachable",
     "tablets-cut-off",
+    "upgrade-unfinished",
     "versions",
     "weak-min-insync",
     "writes-less-safe",

@@ -21,3 +21,4 @@ pub mod report;
 pub mod round_trip;
 pub mod standbys;
 pub mod survival;
+pub mod upgrades;

@@ -1,10 +1,38 @@
 //! Reports a drill or a rolling restart that is running, or that has ended without undoing its changes.
 
-use super::{Facts, Findings, Level, list_names};
+use stela_types::drill::DrillRecord;
+
+use super::{Facts, Findings, Level, list_names, quoted};
+use crate::upgrades::unfinished_upgrades;
 
 pub(super) fn check(facts: &Facts, findings: &mut Findings) {
-    let Some(record) = facts.drill.as_ref().filter(|record| !record.is_closed()) else { return };
+    match facts.drill.as_ref().filter(|record| !record.is_closed()) {
+        Some(record) => check_record(facts, record, findings),
+        None => check_upgrades(facts, findings),
+    }
+}
 
+/// A restart has no record if it is manual, or if the format level is too low for one.
+fn check_upgrades(facts: &Facts, findings: &mut Findings) {
+    let unfinished = unfinished_upgrades(&facts.jobs);
+    let running = facts.tablets.iter().filter(|tablet| tablet.healthy && !tablet.leaving);
+    for tablet in running.filter(|tablet| unfinished.contains(tablet.endpoint.as_str())) {
+        findings
+            .add(
+                "upgrade-unfinished",
+                Level::Note,
+                format!("tablet {} has had a pre-upgrade, but no post-upgrade", tablet.endpoint),
+                "It may lead no partitions, and temporary replicas may remain.",
+                "once it has been restarted, or need not be, return its leaders",
+            )
+            .suggest(facts.command(&format!(
+                "ops post-upgrade --endpoints {} --wait",
+                quoted(&tablet.endpoint)
+            )));
+    }
+}
+
+fn check_record(facts: &Facts, record: &DrillRecord, findings: &mut Findings) {
     if record.is_running(facts.now_secs * 1000) {
         findings.add(
             "drill",
@@ -27,7 +55,7 @@ pub(super) fn check(facts: &Facts, findings: &mut Findings) {
             Level::Warning,
             title,
             "No other drill can run until this one is cleaned up.",
-            "start the servers that are stopped, or add the --hook that starts them to this command",
+            "undo them; if a server is stopped, start it first, or give the command a --hook",
         )
         .suggest(facts.command("drill cleanup"));
 }
