@@ -74,8 +74,8 @@ Examples:
     /// Restart one server at a time, for an upgrade or a changed flag, while the cluster keeps serving
     #[command(after_help = "\
 The nameservers restart first. Each server hands over its leadership, stops once ok-to-stop agrees, and gets its leaders \
-back when it is in sync again. Servers that are down are started first, so the command can be repeated after an \
-interruption.
+back when it is in sync again. Those of them that are down are started first, so the command can be repeated after \
+an interruption.
 
 Example: stela cluster restart --hook /usr/share/stela/hooks/systemd --nameservers 10.0.0.1:6527")]
     Restart {

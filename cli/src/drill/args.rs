@@ -50,7 +50,7 @@ pub(crate) struct Args {
     /// Repeat the scenario this many times
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..10_000))]
     pub(crate) rounds: u16,
-    /// Stop or kill only these servers
+    /// Stop or kill only these servers of an existing cluster
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', requires = "nameservers")]
     pub(crate) servers: Vec<String>,
     /// For kill-tablet: kill this many tablets, one after the other, before starting them again
@@ -143,8 +143,12 @@ pub(crate) struct TemporaryCluster {
 }
 
 impl Args {
-    /// Rejects flags that the scenario would ignore.
+    /// Rejects flags that do not fit the scenario.
     pub(crate) fn check(&self) -> Result<()> {
+        ensure!(
+            self.scenario != Scenario::Cleanup || !self.nameservers.is_empty(),
+            "name the cluster to clean up with --nameservers"
+        );
         ensure!(
             self.down == 1 || self.scenario == Scenario::KillTablet,
             "--down applies only to kill-tablet"
@@ -173,7 +177,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     duration
         .filter(|duration| !duration.is_zero() && *duration <= MAX_DURATION)
-        .context("write a time of up to 168h with its unit, such as 500ms, 1.5s or 2m")
+        .context("write a time above 0 and up to 168h with its unit, such as 500ms, 1.5s or 2m")
 }
 
 fn parse_setting(text: &str) -> Result<(String, String)> {

@@ -44,6 +44,11 @@ impl Action {
     }
 }
 
+/// The error of a hook that was killed because it ran too long.
+#[derive(Debug, thiserror::Error)]
+#[error("it was still running after the --step-timeout of {0:?}")]
+pub(crate) struct HookTimeout(Duration);
+
 /// The means by which servers are controlled.
 pub(crate) enum Control<'a> {
     Local(&'a mut Cluster),
@@ -151,7 +156,7 @@ impl Hook {
                     // The group may have ended in the meantime.
                     let _ = kill_process_group(group, Signal::KILL);
                 }
-                format!("it was still running after the --step-timeout of {timeout:?}")
+                return Err(HookTimeout(timeout)).context(description);
             }
         };
 

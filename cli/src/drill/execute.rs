@@ -2,23 +2,22 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Error, Result, ensure};
 use stela_proto::nameserver::{ShowTimelineRequest, TimelineEvent};
 use stela_types::defaults::{MIN_INSYNC, Unspecified};
-use stela_types::drill::{DrillRecord, Verdict};
+use stela_types::drill::{self, DrillRecord, Verdict};
 use stela_types::options::Options;
 use stela_types::schema::Table;
 
-use super::args::Args;
+use super::args::{Args, Scenario};
 use super::health;
 use super::journal::Journal;
 use super::load::{self, Load, counter};
-use super::operator::{Operator, could_not_run};
+use super::operator::{CouldNotRun, Operator, could_not_run};
 use super::plan::Step;
 use super::report::{ActionReport, EventReport, Report, StepReport, TableReport};
 use super::runner::{Drill, Limits};
 use super::topology::Topology;
-use crate::local::server::Role;
 
 /// The lowest number of partitions of the table. It has at least one for each tablet.
 const MIN_PARTITIONS: u32 = 4;
@@ -35,11 +34,29 @@ pub(crate) fn table_definition(args: &Args, topology: &Topology) -> Result<Table
     let replicas = args.replicas.unwrap_or(tablets.min(DEFAULT_REPLICAS));
     ensure!(replicas <= tablets, "--replicas must be at most {tablets}, the number of tablets");
 
-    let name = format!("stela_drill_{:08x}", rand::random::<u32>());
+    let name = drill::table_name(rand::random());
     let mut table = load::table_definition("", &name, tablets.max(MIN_PARTITIONS), replicas);
     if let Some(minimum) = &args.min_insync {
         table.options = Options::parse(&[format!("{MIN_INSYNC}={minimum}")])?;
     }
+
+    // `ok-to-stop` would refuse these later, and would blame the drill's own table.
+    let minimum = if table.options.min_insync_majority { 1 } else { table.options.min_insync };
+    let stops_one_tablet = matches!(args.scenario, Scenario::RollingRestart | Scenario::KillTablet);
+    ensure!(minimum <= replicas, "--min-insync must be at most {replicas}, the number of replicas");
+    ensure!(
+        !stops_one_tablet || replicas == 1 || minimum < replicas,
+        "the drill's table would reject writes without one tablet: --min-insync must be below {replicas}"
+    );
+    let is_unreplicated = match args.scenario {
+        Scenario::KillTablet => replicas == 1 && args.down == 1,
+        Scenario::RollingRestart => tablets == 1,
+        _ => false,
+    };
+    ensure!(
+        !is_unreplicated || args.allow_single_replica,
+        "the drill's table would have a single replica: give --allow-single-replica to accept its pause"
+    );
     Ok(table)
 }
 
@@ -168,6 +185,13 @@ async fn run_steps(drill: &mut Drill<'_, '_>, steps: &[Step], report: &mut Repor
 
         step_report.passed = outcome.is_ok();
         if step_report.write_pause.is_some() {
+            // The pauses of a step that was cut short would look better than they were.
+            if step_report.recovery.is_none()
+                && outcome.as_ref().is_err_and(Error::is::<CouldNotRun>)
+            {
+                step_report.write_pause = None;
+                step_report.read_pause = None;
+            }
             report.steps.push(step_report);
         }
         outcome.with_context(|| format!("step {number} ({step})"))?;
@@ -230,18 +254,22 @@ pub(crate) async fn check_preconditions(operator: &mut Operator<'_>, steps: &[St
     operator.require_health().await?;
     health::read_all_tables(&operator.client).await?;
 
-    // A tablet's restart moves its leaders first, so `ok-to-stop` does not tell yet whether it may stop.
-    let mut checked = Vec::new();
+    let mut restarted = Vec::new();
+    let mut killed = Vec::new();
     for step in steps {
-        let server = match step {
-            Step::Kill(servers) => servers.first(),
-            Step::Restart(server) if server.role == Role::Nameserver => Some(server),
-            _ => None,
+        let (list, server) = match step {
+            Step::Restart(server) => (&mut restarted, server),
+            Step::Kill(servers) => (&mut killed, &servers[0]),
+            Step::KillAll(_) | Step::ManualFailover(_) | Step::ManualRecovery(_) => continue,
         };
-        if let Some(server) = server.filter(|server| !checked.contains(server)) {
-            operator.require_ok_to_stop(server).await?;
-            checked.push(server);
+        if !list.contains(server) {
+            list.push(server.clone());
         }
+    }
+
+    operator.require_restartable(&restarted).await?;
+    for server in &killed {
+        operator.require_ok_to_stop(server).await?;
     }
     Ok(())
 }

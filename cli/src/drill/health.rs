@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
 use stela_client::secure::Security;
 use stela_client::{Client, Code};
-use stela_doctor::names::ALL_JOBS;
+use stela_doctor::names::{self, ALL_JOBS};
 use stela_proto::nameserver::TableRow;
 
 use super::topology::Server;
@@ -35,8 +35,13 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(crate) fn is_same_process(&self, other: &Self) -> bool {
+    pub(crate) fn may_be_same_process(&self, other: &Self) -> bool {
         self.pid == other.pid && self.run_id == other.run_id
+    }
+
+    /// Without a `run_id`, the processes of a container cannot be told apart, because each has the ID 1.
+    pub(crate) fn is_same_process(&self, other: &Self) -> bool {
+        self.may_be_same_process(other) && (!self.run_id.is_empty() || self.pid > 1)
     }
 
     /// Returns whether the server has contact with the nameservers, so that commands about it can succeed.
@@ -113,11 +118,7 @@ pub(crate) async fn all_tables(client: &Client) -> Result<Vec<TableRow>> {
 }
 
 pub(crate) fn table_name(row: &TableRow) -> String {
-    match &row.table {
-        Some(table) if !table.db.is_empty() => format!("{}/{}", table.db, table.name),
-        Some(table) => table.name.clone(),
-        None => String::new(),
-    }
+    row.table.as_ref().map(|table| names::table_name(&table.db, &table.name)).unwrap_or_default()
 }
 
 /// Reads one row from every partition of every table. Returns the number of tables.

@@ -217,12 +217,16 @@ async fn drill_existing_cluster(
 
 /// Undoes the changes of a procedure whose process has ended.
 async fn clean_up(args: &Args, screen: &mut Screen) -> Result<()> {
-    ensure!(!args.nameservers.is_empty(), "name the cluster to clean up with --nameservers");
     let hook = args.hook.as_deref().map(Hook::open).transpose()?;
     let mut operator = connect(args, hook.map_or(Control::Manual, Control::Hook), screen).await?;
 
     let Some(open) = journal::read_open(&operator.client).await? else {
-        operator.print_title("No drill has left anything behind.");
+        operator.print_title("No drill or rolling restart is on record as unfinished.");
+        for tablet in operator.tablets_without_leaders().await? {
+            operator.print_step(&format!(
+                "{tablet} has had no post-upgrade: run stela ops post-upgrade, or repeat stela cluster restart"
+            ));
+        }
         return Ok(());
     };
     operator.print_title(&format!("Cleaning up after {}", open.title()));

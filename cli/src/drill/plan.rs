@@ -67,6 +67,16 @@ pub(crate) fn steps(args: &Args, topology: &Topology) -> Result<Vec<Step>> {
         Scenario::Cleanup => bail!("cleanup has no steps"),
     };
     let mut targets = select(candidates, &args.servers)?;
+    let nameservers = topology.with_role(Role::Nameserver).len();
+    let stops_one_nameserver = args.scenario != Scenario::KillAll
+        && targets.iter().any(|server| server.role == Role::Nameserver);
+    ensure!(
+        !stops_one_nameserver
+            || nameservers >= 3
+            || (nameservers == 1 && args.allow_single_replica),
+        "the nameservers would lose their quorum: use three, or a single one with --allow-single-replica"
+    );
+
     let down = usize::from(args.down);
     ensure!(
         down <= targets.len(),
@@ -129,10 +139,10 @@ mod tests {
     fn scenarios_have_their_steps_and_declare_outages() {
         for (line, expected) in [
             ("kill-tablet", &["kill tablet a:1", "kill tablet b:1"][..]),
-            ("kill-nameserver", &["kill nameserver n:1"]),
+            ("kill-nameserver --allow-single-replica", &["kill nameserver n:1"]),
             ("kill-all", &["kill all 4 servers!"]),
             (
-                "rolling-restart --servers old:1,n:1",
+                "rolling-restart --servers old:1,n:1 --allow-single-replica",
                 &["restart nameserver n:1", "restart tablet old:1"],
             ),
             (
@@ -155,6 +165,7 @@ mod tests {
     fn impossible_plans_are_refused_with_a_remedy() {
         for (line, auto_failover, remedy) in [
             ("kill-tablet", false, "run manual-failover"),
+            ("kill-nameserver", true, "--allow-single-replica"),
             ("kill-tablet --down 3", true, "at most 2"),
             ("kill-tablet --servers n:1", true, "some of these: a:1, b:1"),
         ] {

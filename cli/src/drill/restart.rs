@@ -3,6 +3,9 @@
 //! Invariant: it works with every released version of the servers, because it is the means to upgrade them. It holds
 //! the drills' lock only if the format level has one.
 
+use std::io::ErrorKind;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +15,7 @@ use stela_client::secure::Security;
 use stela_common::clock::wall_ms;
 use stela_types::drill::{DrillRecord, Verdict};
 use stela_types::plural::pluralize;
+use stela_types::route::murmur64;
 
 use super::args::parse_duration;
 use super::control::{Control, Hook};
@@ -87,9 +91,14 @@ async fn plan_and_restart(args: &Args, client: Client, screen: &mut Screen) -> R
 
     if unfinished.is_empty() {
         operator.require_health().await?;
-        for nameserver in servers.iter().filter(|server| server.role == Role::Nameserver) {
-            operator.require_ok_to_stop(nameserver).await?;
-        }
+        operator.require_restartable(&servers).await?;
+    }
+
+    let has_record = journal::is_supported(&operator.client).await?;
+    if !has_record {
+        let _ = operator.screen.lines(
+            "At this format level, the cluster cannot refuse a second restart from another machine. Run only one.\n",
+        );
     }
     let count = pluralize(servers.len(), "server", "servers");
     if args.dry_run {
@@ -99,7 +108,8 @@ async fn plan_and_restart(args: &Args, client: Client, screen: &mut Screen) -> R
     operator.screen.clear_live();
     let prompt = format!("This restarts {count} of the cluster {}.", operator.client.cluster());
     ensure!(confirm(&escaped(&prompt), args.yes)?, "nothing was restarted");
-    if journal::is_supported(&operator.client).await? {
+    let _local_lock = lock_on_this_machine(&operator)?;
+    if has_record {
         let changes = open.as_ref().map(|record| record.changes.clone()).unwrap_or_default();
         let record = DrillRecord { changes, ..DrillRecord::default() };
         operator.journal = Journal::acquire(&operator.client, record, open.as_ref()).await?;
@@ -110,6 +120,22 @@ async fn plan_and_restart(args: &Args, client: Client, screen: &mut Screen) -> R
     let outcome = Box::pin(restart_all(&mut operator, &unfinished, &servers)).await;
     Box::pin(finish(&mut operator, outcome, &summary)).await?;
     Ok(summary)
+}
+
+/// Keeps a second restart of this cluster from running on the same machine, also below the format level of the record.
+/// The lock is the name of an abstract socket, which needs no file and ends with the process.
+fn lock_on_this_machine(operator: &Operator<'_>) -> Result<UnixListener> {
+    let nameservers = operator.topology.with_role(Role::Nameserver);
+    let first =
+        nameservers.iter().map(|server| &server.endpoint).min().cloned().unwrap_or_default();
+    let name = format!("stela-restart-{:016x}", murmur64(first.as_bytes(), 0));
+
+    match UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?) {
+        Err(error) if error.kind() == ErrorKind::AddrInUse => {
+            bail!("rolling restart is running: wait until it has ended")
+        }
+        outcome => outcome.context("cannot lock the cluster on this machine"),
+    }
 }
 
 /// Returns the servers that an earlier run may have left stopped, or without their leaders. Below the format level of

@@ -240,7 +240,9 @@ impl<'o, 'a> Drill<'o, 'a> {
     /// Names `--max-recovery` in the error of a recovery that has exceeded it.
     pub(crate) fn explain_late_recovery(&self, error: Error, began: Instant) -> Error {
         match self.limits.max_recovery.filter(|limit| began.elapsed() >= *limit) {
-            Some(limit) => error.context(format!("the recovery exceeds the --max-recovery of {limit:?}")),
+            Some(limit) => {
+                error.context(format!("the recovery exceeds the --max-recovery of {limit:?}"))
+            }
             None => error,
         }
     }

@@ -234,7 +234,10 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     let takes_credentials = |name: &str| {
         COMMANDS.iter().any(|command| command.name == name && command.takes_credentials())
     };
+    // A drill's temporary cluster has its own credentials.
+    let names_cluster = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--nameservers"));
     if first.to_str().is_some_and(takes_credentials)
+        && (first != "drill" || names_cluster)
         && let Err(error) = credentials::extract_and_apply(&mut args)
     {
         return fail(&format!("{error:#}"), EXIT_USAGE);

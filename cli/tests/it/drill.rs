@@ -16,6 +16,7 @@ fn a_drill_ignores_the_environment_and_reports_its_steps() {
         ("STELA_NAMESERVERS", "127.0.0.1:1"),
         ("STELA_CLUSTER", "other"),
         ("STELA_HOOK", "/bin/false"),
+        ("STELA_TOKEN_FILE", "/nonexistent"),
         ("STELA_YES", "true"),
         ("STELA_LISTEN", "127.0.0.1:1"),
     ] {
@@ -64,6 +65,8 @@ fn a_drill_that_cannot_run_says_why() {
         ("kill-all --down=2", "only to kill-tablet"),
         ("kill-all --max-pause=5", "with its unit"),
         ("kill-all --report=/nonexistent/report.html", "cannot write --report"),
+        ("rolling-restart --min-insync=3", "must be below 3"),
+        ("kill-tablet --tablet-count=1", "--allow-single-replica"),
         ("kill-tablet --replicas=4", "at most 3"),
         ("kill-tablet --set=auto_failover=false", "run manual-failover"),
     ] {

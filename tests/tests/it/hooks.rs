@@ -107,6 +107,10 @@ fn a_drill_fails_if_a_hook_does_nothing_or_a_row_is_lost() {
 
     site.set_hook("exit 0");
     assert_ends(&site.drill(&drill), 1, "is still running, although the hook");
+    site.set_hook(
+        "[ $1 = kill ] && signal=STOP || signal=CONT; kill -$signal $(<tablet9527.pid); exit",
+    );
+    assert_ends(&site.drill(&drill), 1, "is the same process as before");
     site.set_hook("echo no access; exit 7");
     assert_ends(&site.drill(&drill), 2, "printed: no access");
 
@@ -123,6 +127,9 @@ fn a_drill_fails_if_a_hook_does_nothing_or_a_row_is_lost() {
     let report: Value = serde_json::from_str(&output.out).unwrap();
     assert_ends(&output, 1, "acknowledged rows are lost");
     assert!(report["rows_lost"].as_u64().unwrap() > 0);
+    stela_test_support::until("the drills' tables are purged", || {
+        !site.stela("ns-client --cmd=showdropped").out.contains("stela_drill")
+    });
 }
 
 #[test]
@@ -166,6 +173,10 @@ fn a_killed_rolling_restart_can_be_repeated_without_auto_failover() {
     };
     let before = leaders();
     assert_eq!(before.len(), 3);
+
+    assert_eq!(site.stela("table set db/own min_insync=3").status, Some(0));
+    assert_ends(&site.stela("cluster restart --hook=hook --dry-run"), 1, "lower its min_insync");
+    assert_eq!(site.stela("table set db/own min_insync=2").status, Some(0));
 
     let tablet = site.0.endpoint(9527);
     site.set_hook("[[ $* != 'start tablet '* ]] || { kill -KILL $PPID; exit; }");

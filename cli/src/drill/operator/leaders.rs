@@ -2,8 +2,9 @@
 
 use anyhow::{Context as _, Result, bail};
 use stela_doctor::names::ALL_JOBS;
+use stela_doctor::upgrades::unfinished_upgrades;
+use stela_proto::nameserver::ChangeMembersRequest;
 use stela_proto::nameserver::change_members_request::Change;
-use stela_proto::nameserver::{ChangeMembersRequest, JobRow};
 
 use super::Operator;
 use super::wait::Wait;
@@ -64,14 +65,9 @@ impl Operator<'_> {
         let reply = self.client.admin().show_jobs(ALL_JOBS).await;
         let jobs = reply.context("cannot list the jobs")?.jobs;
 
+        let unfinished = unfinished_upgrades(&jobs);
         let mut tablets = self.topology.with_role(Role::Tablet);
-        tablets.retain(|tablet| {
-            let newest = |kind: &str, is_wanted: fn(&JobRow) -> bool| {
-                let own = jobs.iter().filter(|job| job.endpoints == [tablet.endpoint.as_str()]);
-                own.filter(|job| job.kind == kind && is_wanted(job)).map(|job| job.id).max()
-            };
-            newest(PRE_UPGRADE, |_| true) > newest(POST_UPGRADE, |job| job.status == DONE)
-        });
+        tablets.retain(|tablet| unfinished.contains(tablet.endpoint.as_str()));
         Ok(tablets)
     }
 
@@ -93,6 +89,7 @@ impl Operator<'_> {
         let id = started.with_context(|| format!("the {kind} of {tablet} was not started"))?.job;
 
         let mut wait = Wait::new(format!("the {kind} of {tablet} has not ended"));
+        let mut progress = (0, String::new());
         loop {
             let jobs = admin.show_jobs(id).await.with_context(|| format!("job {id}"))?.jobs;
             let job = jobs.first().with_context(|| format!("job {id} is no longer recorded"))?;
@@ -101,8 +98,13 @@ impl Operator<'_> {
                 status if job.end_time != 0 => {
                     bail!("the {kind} of {tablet} is {status}: {}", job.why)
                 }
-                // The nameservers end a job that stalls.
-                _ => wait.note_progress(),
+                _ => {}
+            }
+
+            // The reason of an open job shows how far its copies are.
+            if (job.done, &job.why) != (progress.0, &progress.1) {
+                progress = (job.done, job.why.clone());
+                wait.note_progress();
             }
 
             if let Err(error) = self.pause(&wait, &format!("{kind}: {}", job.why)).await {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: each change is undone even if another one cannot be, and stays in the journal until it is.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use stela_client::Code;
 use tokio_util::sync::CancellationToken;
 
@@ -51,6 +51,9 @@ impl Operator<'_> {
         if !servers.is_empty() {
             self.await_health(None).await?;
             self.return_leaders(&servers).await?;
+        }
+        if let Some(server) = &self.may_still_stop {
+            bail!("{server} may still stop, because its hook has timed out: check it");
         }
         self.record_recovery().await?;
         dropped

@@ -12,6 +12,9 @@ use crate::print::escaped;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time after which a wait shows what is missing.
+const MIN_VISIBLE_WAIT: Duration = Duration::from_millis(300);
+
 /// A wait that fails after a period without progress.
 pub(crate) struct Wait {
     /// The statement that is true if the wait fails.
@@ -49,7 +52,10 @@ impl Operator<'_> {
             bail!("{} after {:.1} s: {missing}", wait.failure, waited.as_secs_f64());
         }
 
-        let _ = self.screen.live(&escaped(&format!("waiting: {missing}")));
+        // The first polls of a wait say nothing about the cluster.
+        if waited >= MIN_VISIBLE_WAIT {
+            let _ = self.screen.live(&escaped(&format!("waiting: {missing}")));
+        }
         tokio::time::sleep((waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
         Ok(())
     }

@@ -108,8 +108,13 @@ pub(crate) struct EventReport {
     pub(crate) reason: String,
 }
 
+/// Rounds as the table of the steps does.
+fn rounded_ms(time: Duration) -> u64 {
+    (time.as_secs_f64() * 1000.0).round() as u64
+}
+
 fn ms<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    serializer.serialize_u64(rounded_ms(*time))
 }
 
 fn optional_ms<S: Serializer>(time: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -210,7 +215,7 @@ impl Report {
             return format!(
                 "{}, {acknowledged} rows acknowledged, 0 lost, longest pause of the writer {} ms",
                 pluralize(self.steps.len(), "step", "steps"),
-                pause.as_millis()
+                rounded_ms(pause)
             );
         }
 
