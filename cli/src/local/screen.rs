@@ -1,5 +1,5 @@
-//! The output of the demo, the drills and the benchmark: titles, one line per step with the elapsed time, tables, and one
-//! live line.
+//! The output of the demo, the drills and the benchmark: titles, one line per step with the elapsed time, tables, and
+//! one live line.
 //!
 //! On a terminal the live line is overwritten in place. Otherwise it is printed periodically as a normal line, so that
 //! a log shows progress. All output is flushed immediately.

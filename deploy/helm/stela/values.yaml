@@ -150,7 +150,7 @@ serviceMonitor:
   tokenSecretName: ""
 
 drills:
-  # Adds a pod for `stela drill` and `stela cluster restart`, which may delete the servers' pods and run commands in them.
+  # Adds a pod for `stela drill` and `stela cluster restart`. It may delete the servers' pods, and exec in them.
   enabled: false
 
 serviceAccount:

@@ -5,7 +5,8 @@ step "three machines for drills"
 for n in 11 12 13; do
     new_machine $n
     expect_success $n 'apt-get install -y /packages/first/*.deb
-        echo NAMESERVERS=10.0.0.11:6527,10.0.0.12:6527,10.0.0.13:6527 >/etc/stela/cluster.conf; stela-bootstrap --no-wait'
+        echo NAMESERVERS=10.0.0.11:6527,10.0.0.12:6527,10.0.0.13:6527 >/etc/stela/cluster.conf
+        stela-bootstrap --no-wait'
 done
 public_key=$(on 11 'mkdir -p /root/.ssh; cd /root/.ssh; echo StrictHostKeyChecking accept-new >config
     ssh-keygen -q -t ed25519 -N "" -f id_ed25519; cat id_ed25519.pub')

@@ -76,8 +76,8 @@ impl Operator<'_> {
         }
     }
 
-    /// Refuses a restart that would fail at one of these servers. For a tablet that has leaders, `ok-to-stop` cannot tell
-    /// that yet.
+    /// Refuses a restart that would fail at one of these servers. For a tablet that has leaders, `ok-to-stop` cannot
+    /// tell that yet.
     pub(crate) async fn require_restartable(&mut self, servers: &[Server]) -> Result<()> {
         let tables = health::all_tables(&self.client).await?;
         for server in servers {
