@@ -321,6 +321,13 @@ impl State {
         self.tables.get(&tid).is_some_and(|table| matches!(table.hidden, Some(Hidden::Dropped(_))))
     }
 
+    /// Returns whether a partition belongs to a dropped table and has no running leader. It may have lost its last
+    /// replica, which no command can repair, so a planned restart does not wait for it.
+    pub(crate) fn is_dropped_without_leader(&self, key: PartitionKey) -> bool {
+        let partition = self.partitions.get(&key);
+        self.is_dropped(key.tid) && partition.is_some_and(|it| !self.is_leader_running(it))
+    }
+
     /// Returns the visible table with the given name.
     #[must_use]
     pub fn table(&self, db: &str, name: &str) -> Option<&Table> {

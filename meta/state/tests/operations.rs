@@ -759,24 +759,27 @@ fn pre_upgrade_moves_leaders_and_post_upgrade_moves_them_back() {
 }
 
 #[test]
-fn an_upgrade_does_not_wait_for_dropped_tables() {
+fn an_upgrade_skips_only_those_dropped_tables_that_have_no_leader() {
     let mut w = World::new();
     w.done(Command::SetLevel { level: stela_types::level::Level(6) });
     let [a, b, c] = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
-    w.create("before", &[&[a]]);
-    let between = w.create("between", &[&[a, b, c]]);
-    let drop = |name: &str| Command::DropTable { db: "db".into(), name: name.into() };
+    w.auto_failover("false");
+    w.create("leaderless", &[&[a]]);
+    w.restart(a);
+    let intact = w.create("intact", &[&[a, b, c]]);
+    for name in ["leaderless", "intact"] {
+        w.done(Command::DropTable { db: "db".into(), name: name.into() });
+    }
 
-    w.done(drop("before"));
+    // The intact table must still have a leader if it is undropped.
     let id = job(&mut w, JobKind::PreUpgrade, &["a:1"]);
     settle(&mut w);
     let moved: Vec<_> = w.state.jobs[&id].moved.iter().map(|moved| moved.key.tid).collect();
-    assert_eq!((w.state.jobs[&id].status, moved), (OpStatus::Done, vec![between]));
+    assert_eq!((w.state.jobs[&id].status, moved), (OpStatus::Done, vec![intact]));
 
-    w.done(drop("between"));
     let id = job(&mut w, JobKind::PostUpgrade, &["a:1"]);
     settle(&mut w);
-    assert_eq!((w.state.jobs[&id].status, w.state.jobs[&id].done), (OpStatus::Done, 0));
+    assert_eq!((w.state.jobs[&id].status, w.state.jobs[&id].done), (OpStatus::Done, 1));
 }
 
 #[test]

@@ -126,8 +126,8 @@ impl Layout<'_> {
 
         for index in led {
             let partition = &self.partitions[index];
-            let is_dropped = self.conditions.state.is_dropped(partition.key.tid);
-            if self.planned() >= limit || partition.busy || is_dropped {
+            let is_ignored = self.conditions.state.is_dropped_without_leader(partition.key);
+            if self.planned() >= limit || partition.busy || is_ignored {
                 continue;
             }
 

@@ -193,9 +193,8 @@ impl Pass<'_> {
                 partitions.map(|(_, partition)| replicas_to_move(partition)).sum::<usize>()
                     + dropping
             }
-            // A dropped table serves nobody, and may have lost a partition for good.
             JobKind::PreUpgrade => partitions
-                .filter(|(key, _)| !self.state.is_dropped(key.tid))
+                .filter(|(key, _)| !self.state.is_dropped_without_leader(**key))
                 .filter(|(_, partition)| self.needs_handover(job, partition))
                 .count(),
             JobKind::PostUpgrade => {
@@ -205,7 +204,7 @@ impl Pass<'_> {
                     })
                 };
                 let handbacks = job.moved.iter().filter(awaits_handback).map(|moved| moved.key);
-                let handbacks = handbacks.filter(|key| !self.state.is_dropped(key.tid));
+                let handbacks = handbacks.filter(|key| !self.state.is_dropped_without_leader(*key));
                 let recoveries = self.unrecovered_on(job).map(|(key, ..)| key);
                 handbacks.chain(recoveries).collect::<BTreeSet<_>>().len()
             }
@@ -318,7 +317,7 @@ impl Pass<'_> {
     fn handback_work(&self, job: &Job, moved: &MovedLeader) -> Option<Vec<Work>> {
         let partition = self.state.partitions.get(&moved.key)?;
         let home = *job.tablets.first()?;
-        if self.state.is_dropped(moved.key.tid) {
+        if self.state.is_dropped_without_leader(moved.key) {
             return None;
         }
 
