@@ -121,6 +121,15 @@ pub(crate) async fn read_open(client: &Client) -> Result<Option<DrillRecord>> {
     Ok(record.filter(|record| !record.is_closed()))
 }
 
+/// Fails unless the user may take the lock, so that a dry run notices a missing role. The nameservers reject the empty
+/// value, but only after they have checked the role.
+pub(crate) async fn require_permission(client: &Client) -> Result<()> {
+    match client.admin().conf_set(DRILL, "").await {
+        Err(refusal) if refusal.code == Code::NotAllowed => Err(refusal.into()),
+        _ => Ok(()),
+    }
+}
+
 /// Returns whether the cluster's format level can store a record.
 pub(crate) async fn is_supported(client: &Client) -> Result<bool> {
     let replies = client.admin().show_level().await;

@@ -33,6 +33,7 @@ use stela_client::secure::Security;
 use stela_client::{Client, Options};
 use stela_common::clock::wall_ms;
 use stela_common::fs;
+use stela_doctor::standbys::standby_of;
 use stela_terminal::signals::{CaughtSignal, Signals};
 use stela_types::drill::{DRILL_LEVEL, Verdict};
 use tokio_util::sync::CancellationToken;
@@ -173,6 +174,10 @@ async fn drill_existing_cluster(
         journal::is_supported(&operator.client).await?,
         "a drill needs format level {DRILL_LEVEL}: upgrade all servers, and see stela cluster level"
     );
+    let role = operator.client.admin().cluster().await?.role;
+    if let Some(primary) = role.and_then(standby_of) {
+        bail!("this cluster is a standby and rejects writes: drill its primary, {primary}");
+    }
     if let Some(open) = journal::read_open(&operator.client).await? {
         ensure!(
             !open.is_running(wall_ms()),
@@ -256,6 +261,7 @@ async fn connect<'a>(
 
     let client =
         Client::connect(Options { cluster, ..Options::new(args.nameservers.clone()) }).await?;
+    journal::require_permission(&client).await?;
     Operator::new(client, Security::process_default(), control, screen, args.step_timeout).await
 }
 

@@ -63,6 +63,7 @@ pub(crate) async fn run(args: &Args, client: Client) -> Result<String> {
 
 async fn plan_and_restart(args: &Args, client: Client, screen: &mut Screen) -> Result<String> {
     let hook = Hook::open(&args.hook)?;
+    journal::require_permission(&client).await?;
     let title = format!(
         "Rolling restart of the cluster {} with {}",
         client.cluster(),
@@ -208,7 +209,7 @@ async fn finish(operator: &mut Operator<'_>, outcome: Result<()>, summary: &str)
     let undone = operator.undo().await;
     let closed = operator.journal.close(Verdict::Failed, &cause).await;
     match undone.and(closed) {
-        Ok(()) => bail!("{cause}; all servers are running, and the command can be repeated"),
+        Ok(()) => bail!("{cause}; what it had stopped is running again, and it can be repeated"),
         Err(error) => bail!(
             "{cause}; the cleanup has failed too: {error:#}; correct that, and repeat the command"
         ),

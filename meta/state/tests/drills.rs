@@ -63,7 +63,7 @@ fn only_the_table_of_a_drill_is_purged_as_soon_as_it_is_dropped() {
     world.done(Command::SetLevel { level: Level(6) });
     let tablet = world.register("a:1");
 
-    let tids = [table_name(7), "stela_drill_notes".to_owned()].map(|name| {
+    let tids = [table_name(7), "stela_drill_20270105".to_owned()].map(|name| {
         let tid = world.create_as(Table { db: String::new(), ..table(&name, 1, 1) }, &[&[tablet]]);
         world.done(Command::DropTable { db: String::new(), name });
         tid

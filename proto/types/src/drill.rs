@@ -16,7 +16,7 @@ pub const DRILL_LEVEL: Level = Level(6);
 pub const DRILL_LEASE_MS: u64 = 15_000;
 
 /// The start of the name of a drill's table, which eight hexadecimal digits follow.
-const TABLE_PREFIX: &str = "stela_drill_";
+const TABLE_PREFIX: &str = "stela_drill_temporary_";
 
 /// Returns the name of a drill's temporary table.
 #[must_use]

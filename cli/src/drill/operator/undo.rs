@@ -3,7 +3,6 @@
 //! Invariant: each change is undone even if another one cannot be, and stays in the journal until it is.
 
 use anyhow::{Context as _, Result, bail};
-use stela_client::Code;
 use tokio_util::sync::CancellationToken;
 
 use super::Operator;
@@ -61,10 +60,12 @@ impl Operator<'_> {
 
     async fn drop_table(&mut self) -> Result<()> {
         let Some(table) = self.journal.changes().table.clone() else { return Ok(()) };
-        match self.client.admin().drop_table("", &table).await {
-            // The table is recorded before it is created.
-            Err(refusal) if refusal.code == Code::TableNotFound => {}
-            outcome => drop(outcome.with_context(|| format!("cannot drop the table {table}"))?),
+
+        // The table is recorded before it is created. After a switchover, only the new primary can drop it.
+        let tables = health::all_tables(&self.client).await?;
+        if tables.iter().any(|row| health::table_name(row) == table) {
+            let dropped = self.client.admin().drop_table("", &table).await;
+            dropped.with_context(|| format!("cannot drop the table {table}"))?;
         }
         self.journal.update(|changes| changes.table = None).await
     }
