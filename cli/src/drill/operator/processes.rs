@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 
 use super::wait::Wait;
 use super::{Operator, could_not_run};
@@ -17,12 +17,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 impl Operator<'_> {
     /// Stops or kills servers, and confirms that their processes have ended. A supervisor may have started new ones.
     pub(crate) async fn take_down(&mut self, action: Action, servers: &[Server]) -> Result<()> {
-        for (server, answer) in servers.iter().zip(health::probe(&self.security, servers).await) {
-            let process =
-                answer.map_err(|error| anyhow!("{server} has failed on its own: {error}"))?;
-            self.ended_processes.insert(server.endpoint.clone(), process);
-        }
-
+        self.identify_processes(servers).await?;
         self.record_stop(servers).await?;
         let applied = self.apply(action, servers).await;
 
@@ -41,6 +36,26 @@ impl Operator<'_> {
                 self.may_still_stop = survivor.filter(|_| error.is::<HookTimeout>());
                 Err(could_not_run(error))
             }
+        }
+    }
+
+    /// Notes the processes that are about to be ended. A busy server may miss a health check.
+    async fn identify_processes(&mut self, servers: &[Server]) -> Result<()> {
+        let wait = Wait::new("a server has failed on its own");
+        loop {
+            let mut problem = None;
+            for (server, answer) in servers.iter().zip(health::probe(&self.security, servers).await)
+            {
+                match answer {
+                    Ok(process) => {
+                        _ = self.ended_processes.insert(server.endpoint.clone(), process)
+                    }
+                    Err(error) => problem = Some(format!("{server} does not answer: {error}")),
+                }
+            }
+
+            let Some(problem) = problem else { return Ok(()) };
+            self.pause(&wait, &problem).await?;
         }
     }
 
