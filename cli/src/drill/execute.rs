@@ -203,6 +203,7 @@ async fn run_steps(drill: &mut Drill<'_, '_>, steps: &[Step], report: &mut Repor
 async fn count_lost_rows(drill: &mut Drill<'_, '_>, do_all_servers_run: bool, report: &mut Report) {
     let _ = drill.operator.screen.live("reading every row back from the leaders");
     let result = drill.read_back().read_leaders().await;
+    report.rows_audited = result.rows;
     report.rows_lost = result.lost_rows();
 
     // If every server runs and the nameservers still cannot elect a leader, no complete copy is left.

@@ -293,8 +293,12 @@ impl<'o, 'a> Drill<'o, 'a> {
         ReadBack { client: &self.operator.client, table: &self.table, series }
     }
 
-    /// Reads every acknowledged row from its leader and from each replica.
+    /// Reads every acknowledged row from its leader and from each replica. Fails if the load's readers have missed one.
     pub(crate) async fn read_back_everywhere(&mut self) -> Result<ReadBackResult> {
+        if let Some(row) = self.load.ledger.lock().wrong_reads.first() {
+            bail!("a read has succeeded without the acknowledged row {row}");
+        }
+
         let _ = self
             .operator
             .screen
@@ -319,9 +323,6 @@ impl<'o, 'a> Drill<'o, 'a> {
         let rows = self.load.acked();
         if let Some(problem) = self.read_back_everywhere().await?.problem() {
             bail!("{problem}");
-        }
-        if let Some(row) = self.load.ledger.lock().wrong_reads.first() {
-            bail!("a read has succeeded without the acknowledged row {row}");
         }
 
         let other_tables = health::read_all_tables(&self.operator.client).await?.saturating_sub(1);

@@ -50,7 +50,8 @@ fn a_limit_fails_a_drill() {
     let verdict = text.lines().last().unwrap();
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(
-        verdict.starts_with("FAIL kill-all: ") && verdict.contains("--max-pause is 1ms"),
+        verdict.starts_with("FAIL kill-all: ")
+            && verdict.contains("--max-pause is 1ms; the leaders returned all"),
         "{text}"
     );
 }

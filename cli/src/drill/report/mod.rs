@@ -42,6 +42,9 @@ pub(crate) struct Report {
     pub(crate) rows_lost: u64,
     /// The rows that could not be checked after a failure, because their partitions did not serve.
     pub(crate) rows_unreadable: u64,
+    /// The acknowledged rows that were looked up at the leaders after a failure. The load may have written more since.
+    #[serde(skip)]
+    pub(crate) rows_audited: u64,
     /// What the cleanup could not undo, and why.
     cleanup_error: Option<String>,
     /// The directory with the logs of a temporary cluster that has failed.
@@ -161,6 +164,7 @@ impl Report {
             rows_acknowledged: 0,
             rows_lost: 0,
             rows_unreadable: 0,
+            rows_audited: 0,
             cleanup_error: None,
             logs: None,
             actions: Vec::new(),
@@ -229,10 +233,13 @@ impl Report {
                 self.rows_unreadable
             ));
         }
-        let has_all_rows = parts.is_empty() && acknowledged > 0 && self.verdict == Verdict::Failed;
+        let has_all_rows = parts.is_empty() && self.rows_audited > 0;
         parts.push(self.cause.clone());
         if has_all_rows {
-            parts.push(format!("the leaders have all {acknowledged} acknowledged rows"));
+            parts.push(format!(
+                "the leaders returned all {} rows that were read back",
+                self.rows_audited
+            ));
         }
         parts.join("; ")
     }
