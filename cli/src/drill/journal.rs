@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use stela_client::{Client, Code};
+use stela_common::clock::wall_ms;
 use stela_types::code::Refusal;
 use stela_types::drill::{Changes, DRILL, DRILL_LEASE_MS, DRILL_LEVEL, DrillRecord, Verdict};
 use tokio::sync::Mutex;
@@ -119,6 +120,15 @@ pub(crate) async fn read_open(client: &Client) -> Result<Option<DrillRecord>> {
 
     let record = rows.first().and_then(|row| serde_json::from_str::<DrillRecord>(&row.value).ok());
     Ok(record.filter(|record| !record.is_closed()))
+}
+
+/// Returns the error of a procedure that cannot start because of this open record.
+pub(crate) fn blocked_by(open: &DrillRecord) -> Error {
+    if open.is_running(wall_ms()) {
+        anyhow!("{} is running: wait until it has ended", open.title())
+    } else {
+        anyhow!("{} was not cleaned up: run stela drill cleanup", open.title())
+    }
 }
 
 /// Fails unless the user may take the lock, so that a dry run notices a missing role. The nameservers reject the empty

@@ -3,7 +3,7 @@
 //!
 //! [`plan`] turns a scenario into steps, and [`execute`] runs them with the [`runner`], under a [`load`]. The
 //! [`operator`] stops and starts servers through a [`control`], and keeps its changes in the [`journal`]. The
-//! [`report`] has the figures and the verdict.
+//! [`report`] has the measurements and the verdict.
 //!
 //! **Invariants**
 //! * Only the command line can name an existing cluster. Otherwise the drill runs on a [`temporary`] one.
@@ -31,7 +31,6 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::secure::Security;
 use stela_client::{Client, Options};
-use stela_common::clock::wall_ms;
 use stela_common::fs;
 use stela_doctor::standbys::standby_of;
 use stela_terminal::signals::{CaughtSignal, Signals};
@@ -179,12 +178,7 @@ async fn drill_existing_cluster(
         bail!("this cluster is a standby and rejects writes: drill its primary, {primary}");
     }
     if let Some(open) = journal::read_open(&operator.client).await? {
-        ensure!(
-            !open.is_running(wall_ms()),
-            "{} is running: wait until it has ended",
-            open.title()
-        );
-        bail!("{} was not cleaned up: run stela drill cleanup", open.title());
+        return Err(journal::blocked_by(&open));
     }
 
     let steps = plan::steps(args, &operator.topology)?;

@@ -12,7 +12,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use stela_client::Client;
 use stela_client::secure::Security;
-use stela_common::clock::wall_ms;
 use stela_types::drill::{DrillRecord, Verdict};
 use stela_types::plural::pluralize;
 use stela_types::route::murmur64;
@@ -76,12 +75,7 @@ async fn plan_and_restart(args: &Args, client: Client, screen: &mut Screen) -> R
 
     let open = journal::read_open(&operator.client).await?;
     if let Some(drill) = open.as_ref().filter(|record| record.scenario.is_some()) {
-        ensure!(
-            !drill.is_running(wall_ms()),
-            "{} is running: wait until it has ended",
-            drill.title()
-        );
-        bail!("{} was not cleaned up: run stela drill cleanup", drill.title());
+        return Err(journal::blocked_by(drill));
     }
 
     let servers = select(operator.topology.servers.clone(), &args.servers)?;

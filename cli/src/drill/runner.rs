@@ -74,23 +74,23 @@ impl<'o, 'a> Drill<'o, 'a> {
         TableName { db: table.db.clone(), name: table.name.clone(), tid: 0 }
     }
 
-    /// Runs a step. The report has the figures that were measured, even if the step fails.
+    /// Runs a step. The report has the measurements so far, even if the step fails.
     pub(crate) async fn run_step(&mut self, step: &Step, report: &mut StepReport) -> Result<()> {
         Box::pin(self.prepare(step)).await.map_err(could_not_run)?;
 
         let began = Instant::now();
-        let failed_before = self.failed_requests();
+        let failed_writes_before = self.load.ledger.lock().writes.failed;
+        let failed_reads_before = self.load.ledger.lock().reads.failed;
         self.unplanned_pause = Duration::ZERO;
         let recovery = Box::pin(self.inject_and_recover(step)).await;
 
         let pids = self.all_pids();
-        let (failed_writes, failed_reads) = self.failed_requests();
         report.start = began - self.load.started;
         report.end = self.load.started.elapsed();
         report.write_pause = Some(self.load.ledger.lock().writes.longest_pause(&pids, began));
         report.read_pause = Some(self.load.ledger.lock().reads.longest_pause(&pids, began));
-        report.failed_writes = failed_writes - failed_before.0;
-        report.failed_reads = failed_reads - failed_before.1;
+        report.failed_writes = self.load.ledger.lock().writes.failed - failed_writes_before;
+        report.failed_reads = self.load.ledger.lock().reads.failed - failed_reads_before;
 
         let recovery = recovery?;
         report.recovery = Some(recovery);
@@ -99,12 +99,6 @@ impl<'o, 'a> Drill<'o, 'a> {
 
         report.rows_checked = Box::pin(self.check_rows()).await?;
         self.judge(step, report, recovery)
-    }
-
-    /// Returns the numbers of failed writes and failed reads.
-    fn failed_requests(&self) -> (u64, u64) {
-        let ledger = self.load.ledger.lock();
-        (ledger.writes.failed, ledger.reads.failed)
     }
 
     /// Makes the first victim a leader, and checks that the fault is safe.
@@ -337,7 +331,7 @@ impl<'o, 'a> Drill<'o, 'a> {
         Ok(rows)
     }
 
-    /// Compares the figures of a completed step with the limits.
+    /// Compares the measurements of a completed step with the limits.
     fn judge(&self, step: &Step, report: &StepReport, recovery: Duration) -> Result<()> {
         if let Some(limit) = self.limits.max_pause {
             let pause = self.unplanned_pause;

@@ -1,4 +1,4 @@
-//! The figures and the verdict of a drill, as text, as JSON and as an [`html`] page with a [`chart`].
+//! The measurements and the verdict of a drill, as text, as JSON and as an [`html`] page with a [`chart`].
 
 mod chart;
 mod html;
@@ -18,7 +18,7 @@ use super::plan::Step;
 use crate::local::screen::{self, count, seconds};
 use crate::print::escaped;
 
-/// The titles of the figures that [`StepReport::cells`] returns.
+/// The titles of the measurements that [`StepReport::cells`] returns.
 const COLUMNS: [&str; 6] =
     ["step", "writes paused", "reads paused", "recovery", "failed requests", "rows checked"];
 
@@ -65,7 +65,7 @@ pub(crate) struct TableReport {
     pub(crate) min_insync: u32,
 }
 
-/// The figures of a step. One is `None` if the step has failed before it was measured.
+/// The measurements of a step. One is `None` if the step has failed before it was measured.
 #[derive(Default, Serialize)]
 pub(crate) struct StepReport {
     pub(crate) step: String,
@@ -210,7 +210,7 @@ impl Report {
         self.dry_run && self.cause.is_empty()
     }
 
-    /// Returns the line that explains the verdict. Released scripts print the figures of a pass in these words.
+    /// Returns the line that explains the verdict. Released scripts report a pass in these words.
     pub(crate) fn summary(&self) -> String {
         let acknowledged = self.rows_acknowledged;
         if self.verdict == Verdict::Passed {
