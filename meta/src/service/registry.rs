@@ -208,6 +208,7 @@ fn decode_change(request: &pb::ChangeInSyncRequest, level: Level) -> ChangeInSyn
         by: TabletId(request.tablet),
         by_incarnation: Incarnation(request.incarnation),
         eligibility,
+        silent: Vec::new(),
     }
 }
 
@@ -275,9 +276,14 @@ impl Registry for RegistryService {
         // The request is itself the first proposal, and carries the others in `batched`. The reply has the same shape.
         let level = self.group.store().read(|state| state.level);
         let requests = std::iter::once(&request).chain(&request.batched);
-        let changes: Vec<ChangeInSync> =
+        let mut changes: Vec<ChangeInSync> =
             requests.map(|request| decode_change(request, level)).collect();
         self.probe_removed_members(&changes).await;
+        self.control.read_state(|volatile, state| {
+            for change in &mut changes {
+                change.silent = volatile.silent_members(state, change);
+            }
+        });
 
         let mut replies = self.propose_changes(changes).await.into_iter();
         let first = replies.next().unwrap_or_default();

@@ -29,6 +29,8 @@ use crate::state::{AUTO_BALANCE, DEFAULT_MIN_INSYNC};
 
 /// The format level from which a table can be created while some of its tablets are unavailable.
 pub const DEGRADED_CREATION_LEVEL: Level = Level(5);
+/// The format level from which a proposal for an in-sync set names the members that the nameserver has found silent.
+pub const SILENT_MEMBERS_LEVEL: Level = Level(6);
 
 /// The commands of one Raft entry. Each gets its own reply. A rejected command changes nothing and does not affect the
 /// others.
@@ -436,6 +438,7 @@ impl Command {
             Self::CompleteReplicas { .. } => REPLICA_COUNT_LEVEL,
             Self::ByUser { command, .. } => ATTRIBUTION_LEVEL.max(command.level()),
             Self::Replication(change) => change.level(),
+            Self::ChangeInSync(change) if !change.silent.is_empty() => SILENT_MEMBERS_LEVEL,
             Self::ChangeInSync(change) if !change.eligibility.is_empty() => ELIGIBILITY_LEVEL,
             Self::ConfirmEligible { .. } | Self::ConfirmFenced { .. } => ELIGIBILITY_LEVEL,
             Self::SetConfig { key, .. } if key == DRILL => DRILL_LEVEL,
@@ -633,4 +636,7 @@ pub struct ChangeInSync {
     /// The change to the eligible replicas (R47, R48). Set from level 5 on.
     #[serde(default, skip_serializing_if = "EligibilityChange::is_empty")]
     pub eligibility: EligibilityChange,
+    /// The removed members whose heartbeats the proposing nameserver has missed too (R20b). Set from level 6 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub silent: Vec<TabletId>,
 }

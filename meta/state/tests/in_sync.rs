@@ -1,7 +1,7 @@
 //! The outcome of a leader's proposal for a new in-sync set, and what the leader may conclude from it (R7, R8, R20b).
 
 use stela_meta_state::apply::{SHRINK_REJECTION_DURATION_MS, SHRINK_REJECTION_INTERVAL_MS};
-use stela_meta_state::command::{ChangeInSync, Command};
+use stela_meta_state::command::{ChangeInSync, Command, SILENT_MEMBERS_LEVEL};
 use stela_meta_state::reply::Verdict;
 use stela_meta_state::state::Doubt;
 use stela_types::code::Code;
@@ -135,6 +135,18 @@ fn removing_all_healthy_followers_is_rejected_once() {
     // No other replica was elected, so the leader succeeds now.
     w.now += 1;
     w.done(Command::ChangeInSync(alone));
+    assert_eq!((w.in_sync(key), w.of(key).refused_shrink_epoch.0), (vec![a], 0));
+}
+
+#[test]
+fn followers_that_the_nameserver_has_missed_too_do_not_depose_their_leader() {
+    let (mut w, key, [a, b, c]) = three();
+    w.done(Command::SetLevel { level: SILENT_MEMBERS_LEVEL });
+    let one_silent = ChangeInSync { silent: vec![b], ..w.change(key, &[b, c], &[]) };
+    assert_eq!(w.apply(Command::ChangeInSync(one_silent)).verdict(), Verdict::Rejected);
+
+    let both_silent = ChangeInSync { silent: vec![b, c], ..w.change(key, &[b, c], &[]) };
+    w.done(Command::ChangeInSync(both_silent));
     assert_eq!((w.in_sync(key), w.of(key).refused_shrink_epoch.0), (vec![a], 0));
 }
 

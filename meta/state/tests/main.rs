@@ -227,6 +227,7 @@ impl World {
             by: partition.leader,
             by_incarnation: partition.leader_incarnation,
             eligibility: Default::default(),
+            silent: Vec::new(),
         }
     }
 

@@ -411,6 +411,7 @@ impl Cluster {
                     by: id,
                     by_incarnation: incarnation,
                     eligibility,
+                    silent: Vec::new(),
                 };
                 // A retry replaces the proposal that is still on its way.
                 self.in_flight.retain(|message| (message.from, message.to) != (me, Node::Meta));

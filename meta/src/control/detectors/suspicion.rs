@@ -35,6 +35,8 @@ const MAX_TICK_GAP: Duration = TICK_INTERVAL.saturating_mul(2);
 #[derive(Debug, Default)]
 struct Evidence {
     last_heartbeat: Option<Millis>,
+    /// When the last gap between heartbeats that reached the minimum timeout ended.
+    returned_at: Option<Millis>,
     /// The longest gaps between heartbeats in the current and the previous jitter period.
     longest_gaps: [Duration; 2],
     /// The silence of each peer, as of the last heartbeat.
@@ -120,6 +122,10 @@ impl Suspicions {
     /// Adapts the timeouts to a gap between two heartbeats, unless it was a real outage. A suspicion was false if the
     /// tablet returned so soon that the failover saved little time.
     fn record_gap(&mut self, evidence: &mut Evidence, gap: Duration, now: Millis) {
+        if gap >= self.timing.silence {
+            evidence.returned_at = Some(now);
+        }
+
         let outage_after = if evidence.is_suspected {
             self.timeout_of(evidence) + self.timing.silence
         } else {
@@ -214,6 +220,16 @@ impl Suspicions {
         let unknown = Evidence::default();
         self.silence_of(self.tablets.get(&tablet).unwrap_or(&unknown))
             > self.timing.heartbeat + self.timing.heartbeat / 4
+    }
+
+    /// Returns whether an incarnation is silent, or has been within the last lease, even if it was not suspected because
+    /// of jitter or because most tablets were silent.
+    #[must_use]
+    pub fn was_silent(&self, tablet: (TabletId, Incarnation)) -> bool {
+        let Some(evidence) = self.tablets.get(&tablet) else { return false };
+        let is_recent = |returned_at: Millis| self.last_tick.since(returned_at) < self.timing.lease;
+        self.silence_of(evidence) >= self.timing.silence
+            || evidence.returned_at.is_some_and(is_recent)
     }
 
     /// Returns whether an incarnation has been suspected since its last heartbeat.
@@ -390,6 +406,22 @@ mod tests {
         assert!(fixture.suspected().is_empty(), "the late tick has not run yet");
         assert_eq!(fixture.freeze(1, 5000), Some(600));
         assert_eq!(fixture.freeze(2, 5000), Some(500));
+    }
+
+    #[test]
+    fn tablets_that_pause_together_are_not_suspected_but_were_silent_for_a_lease() {
+        let mut fixture = Fixture::new(TIMING);
+        let was_silent =
+            |fixture: &Fixture| fixture.suspicions.was_silent((TabletId(1), Incarnation(0)));
+        fixture.run(400, &[], &[]);
+        assert!(!was_silent(&fixture));
+        assert_eq!(fixture.run(700, &[], &[]), None);
+        assert!(was_silent(&fixture));
+
+        fixture.run(2000, &ALL, &ALL);
+        assert!(was_silent(&fixture));
+        fixture.run(100, &ALL, &ALL);
+        assert!(!was_silent(&fixture));
     }
 
     #[test]

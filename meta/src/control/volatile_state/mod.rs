@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::command::Command;
+use stela_meta_state::command::{ChangeInSync, Command, SILENT_MEMBERS_LEVEL};
 use stela_meta_state::job::Job;
 use stela_meta_state::observed::{Observed, Phase};
 use stela_meta_state::order::Order;
@@ -274,6 +274,22 @@ impl VolatileState {
     ) -> bool {
         self.suspicions.is_suspected((tablet, incarnation))
             && self.detector.liveness_of(tablet, incarnation, now).may_hold_lease()
+    }
+
+    /// Returns the members that a proposal removes and that this nameserver has found silent too. Their lag does not
+    /// suggest that the leader is isolated (R20b).
+    #[must_use]
+    pub fn silent_members(&self, state: &State, change: &ChangeInSync) -> Vec<TabletId> {
+        if state.level < SILENT_MEMBERS_LEVEL {
+            return Vec::new();
+        }
+        let Some(partition) = state.partitions.get(&change.key) else { return Vec::new() };
+
+        let is_kept = |tablet| change.in_sync.iter().any(|member| member.tablet == tablet);
+        let removed = partition.in_sync.iter().filter(|member| !is_kept(member.tablet));
+        let silent = removed
+            .filter(|member| self.suspicions.was_silent((member.tablet, member.incarnation)));
+        silent.map(|member| member.tablet).collect()
     }
 
     /// Returns whether the tablet's registered incarnation has an open stream and a recent heartbeat.

@@ -189,7 +189,9 @@ impl Step<'_> {
         let partition = self.partition(change.key)?;
         let are_healthy = diff.removed.iter().all(|id| self.state.is_healthy(*id));
         let has_successor = diff.removed.iter().any(|id| {
-            self.state.is_electable(partition, *id) && !self.has_just_returned(change.key, *id)
+            let has_failed_itself =
+                change.silent.contains(id) || self.has_just_returned(change.key, *id);
+            self.state.is_electable(partition, *id) && !has_failed_itself
         });
         let leaves_leader_alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
         let is_suspicious = leaves_leader_alone && are_healthy && has_successor;

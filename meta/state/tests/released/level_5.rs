@@ -89,6 +89,7 @@ pub(super) fn commands() -> Vec<(&'static str, Command)> {
             revoked: vec![tablet(2)],
             commit_limit: Some(COMMIT_LIMIT),
         },
+        silent: Vec::new(),
     };
 
     vec![

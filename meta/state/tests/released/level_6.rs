@@ -1,10 +1,11 @@
 //! The commands of level 6, and a history that applies them.
 
-use stela_meta_state::command::Command;
+use stela_meta_state::command::{ChangeInSync, Command};
 use stela_meta_state::job::JobKind;
 use stela_meta_state::order::Order;
 use stela_meta_state::plan::plan;
 use stela_types::drill::Verdict;
+use stela_types::ids::{Epoch, Incarnation, TabletId, Version};
 use stela_types::schema::Table;
 
 use super::super::random::all_reported;
@@ -19,7 +20,19 @@ fn by_user(command: Command) -> Command {
 }
 
 pub(super) fn commands() -> Vec<(&'static str, Command)> {
+    let removal = ChangeInSync {
+        key: key(),
+        epoch: Epoch(4),
+        expected: Version(400),
+        in_sync: Vec::new(),
+        by: TabletId(1),
+        by_incarnation: Incarnation(1 << 40),
+        eligibility: Default::default(),
+        silent: vec![TabletId(2)],
+    };
+
     vec![
+        ("silent", Command::ChangeInSync(removal)),
         ("replicas", set_table(&["replicas=5", "min_insync=majority"])),
         ("", Command::CompleteReplicas { tid: key().tid, replicas: 3 }),
         ("", by_user(Command::CreateDatabase { name: "db1".into() })),

@@ -146,6 +146,7 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
                 by: tablet(1),
                 by_incarnation: Incarnation(1 << 40),
                 eligibility: Default::default(),
+                silent: Vec::new(),
             }),
         ),
         ("", Command::Started { key: key(), epoch: Epoch(4), start: Offset(1 << 33) }),

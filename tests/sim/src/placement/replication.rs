@@ -136,6 +136,7 @@ impl Cluster {
             by: partition.leader,
             by_incarnation: partition.leader_incarnation,
             eligibility: Default::default(),
+            silent: Vec::new(),
         })
     }
 

@@ -264,6 +264,8 @@ impl Nameserver {
             }
             MetaEvent::Propose(sender, change, extra_delay, deliver_reply) => {
                 let origin = ProposalOrigin::Change(sender, change.clone(), deliver_reply);
+                let silent = self.volatile.silent_members(&self.state, &change);
+                let change = ChangeInSync { silent, ..change };
                 self.propose(vec![Command::ChangeInSync(change)], origin, extra_delay, context);
             }
             MetaEvent::StreamEnded(stream_id, port_closed) => {

@@ -467,7 +467,13 @@ pub const SLOW_SERVERS: Profile = Profile {
     triggers: &[],
     seeded_triggers: 0,
     slow_switch_per_mille: 0,
-    slowness: Slowness::ALL,
+    slowness: &[
+        Slowness::Hiccups,
+        Slowness::DistantHiccups,
+        Slowness::Stalls,
+        Slowness::SlowDisk,
+        Slowness::Overload,
+    ],
     writers: 2,
     readers: 1,
     fault_phase_ms: 0,
@@ -477,6 +483,10 @@ pub const SLOW_SERVERS: Profile = Profile {
 /// Five replicas, of which two become slow at once.
 pub const SLOW_PAIRS: Profile =
     Profile { name: "slow pairs", tablets: 5, replicas: 5, ..SLOW_SERVERS };
+
+/// Five replicas, whose followers all pause together (R20b).
+pub const PAUSED_FOLLOWERS: Profile =
+    Profile { name: "paused followers", slowness: &[Slowness::PausedFollowers], ..SLOW_PAIRS };
 
 /// Outages during copies and jobs, from which an operator recovers with the documented procedures (R22b).
 pub const MANUAL: Profile = Profile {

@@ -338,6 +338,7 @@ impl World {
                 } else {
                     EligibilityChange::default()
                 },
+                silent: Vec::new(),
             };
             self.send_proposal((node, generation), &change);
         }

@@ -39,12 +39,8 @@ pub enum Slowness {
     /// All tablets keep stalling, together or in turn. No member may leave and no leader may change, because neither
     /// would help.
     Overload,
-}
-
-impl Slowness {
-    /// All kinds of slowness.
-    pub const ALL: &[Self] =
-        &[Self::Hiccups, Self::DistantHiccups, Self::Stalls, Self::SlowDisk, Self::Overload];
+    /// All followers pause together, twice, for long enough to fail. The healthy leader must stay.
+    PausedFollowers,
 }
 
 /// The stalls of some tablets.
@@ -84,6 +80,7 @@ impl World {
             }
             Slowness::Stalls | Slowness::SlowDisk => self.check_slow_tablets(slowness),
             Slowness::Overload => self.check_overload(),
+            Slowness::PausedFollowers => self.check_paused_followers(),
         };
         self.context.keeps_load = false;
         violation.filter(|_| self.context.oracle.violation().is_none())
@@ -160,6 +157,29 @@ impl World {
             }
         });
         violation.map(str::to_owned)
+    }
+
+    fn check_paused_followers(&mut self) -> Option<String> {
+        let leader = self.first_leader();
+        let replica_lag_ms = self.context.timeouts.replica_lag_ms();
+
+        // The first pause lengthens the nameserver's timeouts, so that it suspects no tablet during the second.
+        for bounds_ms in
+            [(replica_lag_ms / 2, replica_lag_ms), (replica_lag_ms, 2 * replica_lag_ms)]
+        {
+            let pause_ms = self.context.random.between(bounds_ms.0, bounds_ms.1);
+            for node in (0..self.machines.len()).filter(|node| *node != leader) {
+                self.machines[node].paused_until = self.context.now + pause_ms * MS;
+            }
+
+            self.run_until(self.context.now + (pause_ms + WARM_UP_MS) * MS);
+            if self.first_leader() != leader {
+                return Some(format!(
+                    "a pause of all followers for {pause_ms} ms has moved the leader"
+                ));
+            }
+        }
+        None
     }
 
     /// Runs for `length_ms` while tablets stall, and calls `inspect` after each step.

@@ -61,6 +61,19 @@ fn a_follower_is_still_judged_after_its_removal() {
     }
 }
 
+/// Level 5 cannot record that the nameserver has missed the followers too, so it shows that the oracle notices.
+#[test]
+fn a_pause_of_all_followers_does_not_depose_the_leader() {
+    for count in [3, 5] {
+        let profile = Profile { tablets: count, replicas: count, ..profile::PAUSED_FOLLOWERS };
+        let first_violation = |level| {
+            (1..=20).find_map(|seed| run(seed, Profile { level, ..profile }, None, false).violation)
+        };
+        assert_eq!(first_violation(Level(6)), None);
+        assert!(first_violation(Level(5)).is_some(), "{count} replicas");
+    }
+}
+
 /// With this seed, the deletion of a move's target is queued behind the move.
 #[test]
 fn a_move_does_not_wait_for_a_target_that_is_taken_away() {
