@@ -26,6 +26,7 @@ mod spread;
 mod temporary;
 pub(crate) mod topology;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -104,8 +105,8 @@ fn publish(args: &Args, screen: &mut Screen, report: &Report) -> ExitCode {
 }
 
 async fn run_scenario(args: &Args, screen: &mut Screen, report: &mut Report) -> Result<()> {
-    if let Some(path) = args.report.as_ref().filter(|_| !args.dry_run) {
-        fs::open_append(path)
+    if let Some(path) = &args.report {
+        check_writable(path)
             .with_context(|| format!("cannot write --report {}", path.display()))?;
     }
     if !args.nameservers.is_empty() {
@@ -131,6 +132,13 @@ async fn run_scenario(args: &Args, screen: &mut Screen, report: &mut Report) -> 
     outcome.and(cluster.remove())
 }
 
+/// Checks that a file can be written, and leaves it as it was.
+fn check_writable(path: &Path) -> std::io::Result<()> {
+    let existed = path.exists();
+    fs::open_append(path)?;
+    if existed { Ok(()) } else { fs::remove_file(path) }
+}
+
 async fn drill_temporary_cluster(
     args: &Args,
     cluster: &mut Cluster,
@@ -144,12 +152,17 @@ async fn drill_temporary_cluster(
 
     let place = format!("a temporary cluster in {}", cluster.home().path().display());
     print_plan(screen, &format!("Drill {} on {place}", args.scenario.name()), &steps);
-    if args.dry_run {
+    // Only the servers can check the settings.
+    if args.dry_run && args.temporary.settings.is_empty() {
         return Ok(());
     }
 
     let _ = screen.live("starting the servers");
     let (client, security) = temporary::start(cluster, &args.temporary).await?;
+    if args.dry_run {
+        return Ok(());
+    }
+
     let mut operator =
         Operator::new(client, security, Control::Local(cluster), screen, args.step_timeout).await?;
     operator.allows_single_replica = args.allow_single_replica || steps.iter().any(Step::is_outage);

@@ -66,6 +66,8 @@ fn a_drill_that_cannot_run_says_why() {
         ("kill-all --down=2", "only to kill-tablet"),
         ("kill-all --max-pause=5", "with its unit"),
         ("kill-all --report=/nonexistent/report.html", "cannot write --report"),
+        ("kill-all --report=/nonexistent/report.html --dry-run", "cannot write --report"),
+        ("kill-all --set=unknown=1 --dry-run", "cannot apply --set unknown=1"),
         ("rolling-restart --min-insync=3", "must be below 3"),
         ("kill-tablet --tablet-count=1", "--allow-single-replica"),
         ("kill-tablet --replicas=4", "at most 3"),
