@@ -98,6 +98,10 @@ impl Suspicions {
         let mut evidence = self.tablets.remove(&sender).unwrap_or_default();
         let previous = evidence.last_heartbeat.replace(now);
 
+        if previous.is_some_and(|previous| now.since(previous) >= self.timing.silence) {
+            evidence.returned_at = Some(now);
+        }
+
         // A gap during which this nameserver was stalled says nothing about the tablet.
         if let Some(previous) = previous
             && previous >= self.running_since
@@ -122,10 +126,6 @@ impl Suspicions {
     /// Adapts the timeouts to a gap between two heartbeats, unless it was a real outage. A suspicion was false if the
     /// tablet returned so soon that the failover saved little time.
     fn record_gap(&mut self, evidence: &mut Evidence, gap: Duration, now: Millis) {
-        if gap >= self.timing.silence {
-            evidence.returned_at = Some(now);
-        }
-
         let outage_after = if evidence.is_suspected {
             self.timeout_of(evidence) + self.timing.silence
         } else {
@@ -223,13 +223,13 @@ impl Suspicions {
     }
 
     /// Returns whether an incarnation is silent, or has been within the last lease, even if it was not suspected because
-    /// of jitter or because most tablets were silent.
+    /// of jitter, because most tablets were silent, or because this nameserver has stalled meanwhile.
     #[must_use]
     pub fn was_silent(&self, tablet: (TabletId, Incarnation)) -> bool {
         let Some(evidence) = self.tablets.get(&tablet) else { return false };
         let is_recent = |returned_at: Millis| self.last_tick.since(returned_at) < self.timing.lease;
-        self.silence_of(evidence) >= self.timing.silence
-            || evidence.returned_at.is_some_and(is_recent)
+        let silence = self.last_tick.since(evidence.last_heartbeat.unwrap_or_default());
+        silence >= self.timing.silence || evidence.returned_at.is_some_and(is_recent)
     }
 
     /// Returns whether an incarnation has been suspected since its last heartbeat.
@@ -422,6 +422,15 @@ mod tests {
         assert!(was_silent(&fixture));
         fixture.run(100, &ALL, &ALL);
         assert!(!was_silent(&fixture));
+    }
+
+    #[test]
+    fn a_stall_of_the_nameserver_does_not_hide_that_a_tablet_was_silent() {
+        let mut fixture = Fixture::new(TIMING);
+        fixture.run(600, &[], &[]);
+        fixture.now += 300;
+        fixture.run(200, &ALL, &ALL);
+        assert!(fixture.suspicions.was_silent((TabletId(1), Incarnation(0))));
     }
 
     #[test]
