@@ -3,6 +3,7 @@
 //! Invariant: each change is undone even if another one cannot be, and stays in the journal until it is.
 
 use anyhow::{Context as _, Result, bail};
+use stela_client::Code;
 use tokio_util::sync::CancellationToken;
 
 use super::Operator;
@@ -65,7 +66,10 @@ impl Operator<'_> {
         let tables = health::all_tables(&self.client).await?;
         if tables.iter().any(|row| health::table_name(row) == table) {
             let dropped = self.client.admin().drop_table("", &table).await;
-            dropped.with_context(|| format!("cannot drop the table {table}"))?;
+            let is_standby = dropped.as_ref().is_err_and(|error| error.code == Code::Standby);
+            let remedy =
+                if is_standby { " here: drop it on the primary, and repeat this" } else { "" };
+            dropped.with_context(|| format!("cannot drop the table {table}{remedy}"))?;
         }
         self.journal.update(|changes| changes.table = None).await
     }
