@@ -142,7 +142,13 @@ fn target_of(table: &Table, pid: u32, key: &str) -> Result<pb::Target, Refusal> 
     if partitioning.has_split() && partitioning.partition_of(key.as_bytes()).0 != pid {
         return Err(Code::WrongPartition.into());
     }
-    Ok(pb::Target { tid: table.tid.0, pid, epoch: 0, partition_num: table.partition_num })
+    Ok(pb::Target {
+        tid: table.tid.0,
+        pid,
+        epoch: 0,
+        partition_num: table.partition_num,
+        created: table.created,
+    })
 }
 
 /// Returns the number of the index with this name, or of the default index.

@@ -212,8 +212,10 @@ impl<'a> Attempts<'a> {
             target.pid = self.pid;
             target.partition_num = self.stated_count;
             // The table has another ID in each cluster.
-            if let Some((_, tid)) = self.route.as_ref().and_then(|route| route.location.as_ref()) {
-                target.tid = *tid;
+            if let Some((_, table)) = self.route.as_ref().and_then(|route| route.location.as_ref())
+            {
+                target.tid = table.tid;
+                target.created = table.created;
             }
         }
 

@@ -53,11 +53,25 @@ impl Replica {
     }
 }
 
+/// Identifies a table in one cluster. After a rollback of the disks, another table may have the same ID.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TableIdentity {
+    pub(crate) tid: u32,
+    /// The creation time, or 0 for a table from below format level 3.
+    pub(crate) created: u64,
+}
+
+impl TableIdentity {
+    fn of(table: &common::Table) -> Self {
+        Self { tid: table.tid, created: table.created }
+    }
+}
+
 /// The last known route of one partition.
 #[derive(Clone, Default)]
 pub(crate) struct Route {
-    /// The cluster of the replicas, and the table's ID there.
-    pub(crate) location: Option<(Arc<Site>, u32)>,
+    /// The cluster of the replicas, and the table's identity there.
+    pub(crate) location: Option<(Arc<Site>, TableIdentity)>,
     pub(crate) leader: Option<Arc<TabletConnection>>,
     /// The leader's epoch, or 0 if it is unknown.
     pub(crate) epoch: u64,
@@ -69,8 +83,8 @@ pub(crate) struct Route {
 
 impl Route {
     /// Returns the route of a partition whose replicas are not known yet.
-    fn unknown(site: &Arc<Site>, tid: u32) -> Arc<Self> {
-        Arc::new(Self { location: Some((site.clone(), tid)), ..Self::default() })
+    fn unknown(site: &Arc<Site>, table: TableIdentity) -> Arc<Self> {
+        Arc::new(Self { location: Some((site.clone(), table)), ..Self::default() })
     }
 
     /// Returns whether the replicas belong to this cluster.
@@ -132,10 +146,11 @@ pub(crate) struct Routes {
 impl Routes {
     pub(crate) fn new(site: &Arc<Site>, row: &pb::TableRow, table: &Table) -> Self {
         let count = table.partitioning().count();
+        let identity = TableIdentity { tid: table.tid.0, created: table.created };
         let routes = Self {
             db: table.db.clone(),
             name: table.name.clone(),
-            routes: Mutex::new(vec![Route::unknown(site, table.tid.0); count as usize]),
+            routes: Mutex::new(vec![Route::unknown(site, identity); count as usize]),
             first_partitioning: table.partitioning(),
             partition_count: AtomicU32::new(count),
             definition: Mutex::new(Arc::new(table.clone())),
@@ -238,7 +253,7 @@ impl Routes {
 
         let count = self.first_partitioning.with_count(table.partition_num).count();
         if count as usize > routes.len() {
-            routes.resize(count as usize, Route::unknown(site, table.tid));
+            routes.resize(count as usize, Route::unknown(site, TableIdentity::of(table)));
             self.partition_count.store(count, Ordering::Release);
             changed = true;
         }
@@ -370,11 +385,11 @@ impl Routes {
         }
         self.record_level(Level(reply.level));
 
-        // The name may belong to a new table by now. Ours has the same ID, or in another cluster the same stream.
+        // The name may belong to a new table by now. Ours has the same identity, or in another cluster the same stream.
         let route = self.route(0);
         let stream = self.definition().stream;
         let is_ours = |table: &common::Table| match &route.location {
-            Some((_, tid)) if route.is_in(&site) => table.tid == *tid,
+            Some((_, identity)) if route.is_in(&site) => TableIdentity::of(table) == *identity,
             // The table may have been opened before it was replicated.
             _ => table.stream != 0 && stream.is_none_or(|stream| stream.0 == table.stream),
         };

@@ -30,7 +30,7 @@ fn build_request(
     again: bool,
     continuation: bool,
 ) -> pb::call::Kind {
-    let target = Some(pb::Target { tid: table.tid(), pid, epoch, partition_num: 0 });
+    let target = Some(pb::Target { tid: table.tid(), pid, epoch, partition_num: 0, created: 0 });
     let (session, seq) = id.session_and_seq();
 
     match part {

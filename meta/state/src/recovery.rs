@@ -25,7 +25,7 @@ use crate::state::{Doubt, Leadership, MAX_HISTORY_EPOCHS, Partition, State};
 /// An upper bound on the epochs that the lost nameservers may have assigned since the last known one.
 pub(crate) const RECOVERY_EPOCH_GAP: u64 = 1 << 20;
 /// The corresponding bound for the ids of tables, tablets, operations and jobs.
-const RECOVERY_ID_GAP: u32 = 1 << 12;
+pub(crate) const RECOVERY_ID_GAP: u32 = 1 << 12;
 /// The placeholder incarnation of every tablet until it registers again, since its last registration may be among the
 /// lost changes.
 pub const UNKNOWN_INCARNATION: Incarnation = Incarnation(1);

@@ -80,6 +80,9 @@ pub struct Counters {
     /// The number of unclean elections in partitions that no longer exist. Counted from level 3 on.
     #[serde(skip_serializing_if = "is_zero")]
     pub uncleans: u64,
+    /// The controller epoch in which the last table was created (R37). Set from level 6 on.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub table_epoch: u64,
 }
 
 /// The nameserver that acts as controller. Every call to a tablet carries `epoch`, and tablets reject lower epochs.

@@ -35,6 +35,7 @@ mod replica_safety;
 mod replication;
 mod split;
 mod stale_replicas;
+mod table_ids;
 mod timeline;
 
 use stela_meta_state::check;

@@ -165,6 +165,12 @@ impl LocalReplica {
         self.store.table().hidden.is_none()
     }
 
+    /// Returns whether a request means this table, rather than one that had its ID before a rollback (R37).
+    #[must_use]
+    pub(crate) fn is_target(&self, target: pb::Target) -> bool {
+        target.created == 0 || target.created == self.store.table().created
+    }
+
     /// Creates a replica, with an empty store, from the state recovered from the log.
     #[must_use]
     pub fn new(

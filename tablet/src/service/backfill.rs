@@ -87,6 +87,7 @@ pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> R
         pid: request.pid,
         epoch: epoch.0,
         partition_num: table.partition_num,
+        created: 0,
     };
     copy_rows(reads, target, &table, index, |rows| client.fill(&handle, rows)).await
 }

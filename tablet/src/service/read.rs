@@ -137,7 +137,8 @@ fn visible_replica<'a, R: Read>(
     shard: &'a Shard,
     key: PartitionKey,
 ) -> Option<&'a LocalReplica> {
-    let replica = shard.partitions.get(&key)?;
+    let replica =
+        shard.partitions.get(&key).filter(|replica| replica.is_target(request.target()))?;
     let dropped = || matches!(replica.store.table().hidden, Some(schema::Hidden::Dropped(_)));
     (replica.is_table_visible() || (request.sees_dropped() && dropped())).then_some(replica)
 }

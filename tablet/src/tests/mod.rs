@@ -195,8 +195,13 @@ impl Running {
     }
 
     async fn request(&self, key: PartitionKey, id: (u64, u64), rows: Vec<pb::Row>) -> u64 {
-        let target =
-            Some(pb::Target { tid: key.tid.0, pid: key.pid.0, epoch: 0, partition_num: 0 });
+        let target = Some(pb::Target {
+            tid: key.tid.0,
+            pid: key.pid.0,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+        });
         let put = pb::PutRequest { target, session: id.0, seq: id.1, rows, ..Default::default() };
         let reply = self.submit(Request::Put(put)).await;
         assert_eq!(reply.status.unwrap().code, 0);
@@ -208,8 +213,13 @@ impl Running {
     }
 
     async fn delete(&self, key: &str) {
-        let target =
-            Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
+        let target = Some(pb::Target {
+            tid: KEY.tid.0,
+            pid: KEY.pid.0,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+        });
         let dimensions =
             vec![pb::Dimension { index: 0, key: Bytes::copy_from_slice(key.as_bytes()) }];
         let delete = pb::DeleteRequest { target, dimensions, ..Default::default() };

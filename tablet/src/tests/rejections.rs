@@ -6,6 +6,7 @@ use stela_common::fs::Recorder;
 use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::code::Code;
 use stela_types::schema::{Options, limits};
+use stela_types::wire;
 
 use super::*;
 use crate::admission::{Admission, MAX_INBOX_BYTES};
@@ -13,7 +14,8 @@ use crate::service::MAX_PARKED_READS;
 use crate::write::MAX_WAITING_WRITES;
 
 fn put(key: &str, value: Bytes) -> Request {
-    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
+    let target =
+        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
     Request::Put(pb::PutRequest { target, rows: vec![row(key, 1, &value)], ..Default::default() })
 }
 
@@ -40,6 +42,27 @@ async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
     assert_eq!((seen.rows, seen.last), (vec![], Offset(0)));
 }
 
+/// After a rollback of the disks, a client may mean a table whose ID another one has now (R37).
+#[tokio::test]
+async fn a_request_for_another_table_with_the_same_id_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead_table(KEY, 1, Table { created: 2000, ..schemaless_table() }).await;
+
+    for (created, error) in [(1000, Some(Code::TableNotFound)), (2000, None), (0, None)] {
+        let target =
+            Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, created, ..Default::default() });
+        let put = pb::PutRequest { target, rows: vec![row("k", 1, b"v")], ..Default::default() };
+        let reply = running.submit(Request::Put(put)).await;
+        assert_eq!(wire::outcome(reply.status.as_ref()).err().map(|refusal| refusal.code), error);
+
+        let get = pb::GetRequest { target, key: "k".into(), ..Default::default() };
+        let reply = running.service().get(tonic::Request::new(get)).await.unwrap().into_inner();
+        assert_eq!(wire::outcome(reply.status.as_ref()).err().map(|refusal| refusal.code), error);
+    }
+    assert_eq!(observe(&running.node, KEY, &["k"]).last, Offset(2));
+}
+
 /// A leader that cannot serve reads for a long time does not queue an unbounded number of them.
 #[tokio::test]
 async fn reads_beyond_the_queue_limit_get_busy() {
@@ -52,8 +75,13 @@ async fn reads_beyond_the_queue_limit_get_busy() {
 
     let service = running.service();
     let get = || {
-        let target =
-            Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
+        let target = Some(pb::Target {
+            tid: KEY.tid.0,
+            pid: KEY.pid.0,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+        });
         let request = pb::GetRequest { target, key: "k".into(), ..Default::default() };
         let service = service.clone();
         async move { service.get(tonic::Request::new(request)).await }
@@ -90,8 +118,13 @@ async fn full_inbox_rejects_the_newest_write_of_the_largest_table() {
     let value = Bytes::from(vec![7; limits::VALUE]);
     let fitting = MAX_INBOX_BYTES / value.len() - 1;
     let mut bulk: Vec<_> = (0..fitting).map(|_| offer(&inbox, put("k", value.clone()))).collect();
-    let target =
-        Some(pb::Target { tid: KEY.tid.0 + 1, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0 + 1,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+    });
     let other = pb::PutRequest { target, rows: vec![row("k", 1, &value)], ..Default::default() };
     let mut other = offer(&inbox, other.into());
     assert_eq!(code(&bulk.pop().unwrap().try_recv().unwrap()), Some(Code::Busy));
@@ -133,7 +166,8 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
 async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
+    let target =
+        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
     let key = Bytes::from_static(b"k");
     let count =
         pb::CountRequest { target, key, from: pb::ReadFrom::Any.into(), ..Default::default() };
@@ -192,7 +226,8 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
     let rows = || vec![row("k", 1, b"v")];
     let offset = running.request(KEY, (7, 1), rows()).await;
 
-    let target = Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 });
+    let target =
+        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
     // Nothing drains this inbox.
     let admission = Admission::new(1);
     let retry = |seq| {

@@ -457,7 +457,13 @@ async fn deletion_through_dropped_index_persists() {
     }
 
     let delete = pb::DeleteRequest {
-        target: Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 }),
+        target: Some(pb::Target {
+            tid: KEY.tid.0,
+            pid: KEY.pid.0,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+        }),
         dimensions: vec![pb::Dimension { index: 1, key: "a1".into() }],
         ..Default::default()
     };
@@ -498,7 +504,13 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
     let put = async |index| {
         let dimensions = vec![pb::Dimension { index, key: "a".into() }];
         let put = pb::PutRequest {
-            target: Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0 }),
+            target: Some(pb::Target {
+                tid: KEY.tid.0,
+                pid: KEY.pid.0,
+                epoch: 0,
+                partition_num: 0,
+                created: 0,
+            }),
             rows: vec![pb::Row { time: 1, dimensions, value: value.clone() }],
             table_version: 1,
             if_absent: true,

@@ -113,8 +113,8 @@ fn enqueue_or_answer(
     let ClientWrite { id, bytes, accepted_at, .. } = *write;
     let key = write.key();
     let hint = leader_hint(node, shard, write);
-    let Some(replica) = shard.partitions.get_mut(&key).filter(|replica| replica.is_table_visible())
-    else {
+    let replica = shard.partitions.get_mut(&key).filter(|replica| replica.is_target(write.target));
+    let Some(replica) = replica.filter(|replica| replica.is_table_visible()) else {
         let code =
             if node.splits.awaits_seed(key) { Code::NotServing } else { Code::TableNotFound };
         return caller.answer(&rejected_write_reply(&code.into(), "", Epoch(0)));

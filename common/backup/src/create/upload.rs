@@ -205,6 +205,7 @@ impl BackupCoordinator<'_> {
                 pid: task.pid,
                 epoch: 0,
                 partition_num: task.table.partition_num,
+                created: 0,
             }),
             place: Some(location),
             after: task.stored.last,

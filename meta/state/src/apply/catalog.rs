@@ -76,16 +76,13 @@ impl Step<'_> {
         self.check_new_table_name(table)?;
         let table = self.new_definition(table)?;
         let in_sync_sets = self.initial_members(&table, placement, unavailable)?;
-        let next_id = self.state.counters.table.checked_add(1);
-        let tid = next_id
-            .map(TableId)
-            .ok_or_else(|| Refusal::new(Code::InvalidParameter, "allocate table id failed!"))?;
+        let tid = self.next_table_id()?;
 
         // All checks have passed, so the state may change from here on.
         if table.hidden.is_some() {
             self.abandon_previous_restore(&table);
         }
-        self.state.counters.table = tid.0;
+        self.record_table_id(tid);
         self.state.tables.insert(tid, Table { tid, created_index: self.index, ..table.clone() });
         self.changed.insert(Key::Table(tid));
 

@@ -38,6 +38,7 @@ mod session;
 mod split;
 mod standby;
 mod switch;
+mod table_ids;
 mod tablet;
 
 use stela_types::code::{Code, Refusal};

@@ -6,7 +6,7 @@
 //! is gone (R1).
 
 use stela_types::code::{Code, Refusal};
-use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId};
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use stela_types::level::Level;
 use stela_types::locality::Locality;
 use stela_types::schema::limits;
@@ -18,9 +18,6 @@ use crate::object::Key;
 use crate::recovery::UNKNOWN_INCARNATION;
 use crate::reply::Reply;
 use crate::state::{DISPLACED_PREFIX, Doubt, MAX_PAST_INCARNATIONS, Tablet};
-
-/// A higher table id cannot come from a real catalog. It is ignored so that it does not exhaust the remaining ids.
-const MAX_PLAUSIBLE_TABLE_ID: u32 = u32::MAX / 2;
 
 /// What a registration proves about the replicas on the tablet's disk.
 struct DiskEvidence<'a> {
@@ -73,14 +70,6 @@ impl Step<'_> {
         let reply = self.register_incarnation::<R>(register, incarnation)?;
         self.reserve_table_ids(register.highest);
         Ok(reply)
-    }
-
-    /// Advances the table id counter, so that a recreated or restored catalog never assigns an id for which replicas
-    /// still exist (R37, H26).
-    fn reserve_table_ids(&mut self, highest: TableId) {
-        if highest.0 <= MAX_PLAUSIBLE_TABLE_ID {
-            self.state.counters.table = self.state.counters.table.max(highest.0);
-        }
     }
 
     /// Handles the registration of a new tablet, of the current incarnation, or of a restarted tablet.

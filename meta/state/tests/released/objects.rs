@@ -242,6 +242,7 @@ pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
             job: 2,
             session: 9,
             uncleans: if level >= 3 { 4 } else { 0 },
+            table_epoch: if level >= 6 { 6 } else { 0 },
         },
         controller: Controller { epoch: 6, node: node() },
         applied: 1 << 33,

@@ -118,7 +118,13 @@ async fn write_until_rejected(
         let dimension = pb::Dimension { index: 0, key: key.clone().into() };
         let row = pb::Row { time: n, dimensions: vec![dimension], value: "asked".into() };
         let mut request = tonic::Request::new(pb::PutRequest {
-            target: Some(pb::Target { tid: table.tid(), pid, epoch: 0, partition_num: 0 }),
+            target: Some(pb::Target {
+                tid: table.tid(),
+                pid,
+                epoch: 0,
+                partition_num: 0,
+                created: 0,
+            }),
             session: rand::random(),
             seq: 1,
             rows: vec![row],

@@ -439,6 +439,7 @@ async fn rows_on_tablet(
                     pid,
                     epoch: 0,
                     partition_num: 0,
+                    created: 0,
                 }),
                 key: key.clone().into(),
                 index,
