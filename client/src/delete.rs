@@ -25,7 +25,7 @@ use crate::key::ExactKeyMatcher;
 use crate::metering::{Pacer, Reserved};
 use crate::read::ScanOptions;
 use crate::table::destination::Destination;
-use crate::write::{PartitionWrite, needs_rerouting};
+use crate::write::{IdempotencyKey, PartitionWrite, needs_rerouting};
 use crate::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 
 /// The format level from which a delete can have an idempotency key.
@@ -89,7 +89,7 @@ impl Client {
             return self.delete_matching(table, index, key, matcher, deletion, None).await;
         }
 
-        let id = format!("delete {id}");
+        let id = IdempotencyKey::of_deletion(format!("delete {id}"), index, key, deletion);
 
         // This delete has an empty time range. It only looks up the id if `probe` is set, and records it otherwise.
         let empty_delete = |probe| {
@@ -136,7 +136,7 @@ impl Client {
         key: &[u8],
         matcher: Option<&ExactKeyMatcher>,
         deletion: Deletion,
-        id: Option<&str>,
+        id: Option<&IdempotencyKey>,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
         let mut tries = 0;
@@ -176,7 +176,7 @@ impl Client {
         &self,
         table: &TableHandle,
         plan: &DeletePlan<'_>,
-        id: Option<&str>,
+        id: Option<&IdempotencyKey>,
     ) -> Result<PutOutcome, WriteError> {
         let DeletePlan { definition, index, key, own, deletion, .. } = *plan;
         if !deletion.only_there {

@@ -186,7 +186,7 @@ impl Client {
         table: &TableHandle,
         rows: Vec<Row>,
     ) -> Result<PutOutcome, WriteError> {
-        self.put_rows(table, rows, PutMode::Backfill.into()).await
+        Ok(self.put_rows(table, rows, PutMode::Backfill.into()).await?.outcome)
     }
 
     /// Like [`get`](Self::get), but reads without retries from the replica at `endpoint` (`host:port`), which may lag.

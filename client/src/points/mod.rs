@@ -33,6 +33,7 @@ use tokio::sync::Semaphore;
 
 use self::lookup::StoredPoint;
 use self::send::Outcome;
+use crate::write::PutMode;
 use crate::{Row, TableHandle, WriteError};
 
 /// The limits under which points are written.
@@ -44,6 +45,15 @@ pub struct Throttling<'a> {
     pub wait_until: Instant,
     /// Whether to read all points before writing them. A retry then spends no quota on those that are stored already.
     pub reads_first: bool,
+}
+
+/// The rows of a write that cannot be read afterwards.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DroppedPoints {
+    /// The rows whose merged point would be too large.
+    pub oversized: usize,
+    /// The points that are too old for the TTL of every index.
+    pub expired: usize,
 }
 
 /// A row in one index.
@@ -70,7 +80,7 @@ impl TableHandle {
         self.format_level() >= MERGE_LEVEL && point::layout_of(self.schema()).is_some()
     }
 
-    /// Merges the rows into their points, in order. Returns how many were dropped because the result is too large.
+    /// Merges the rows into their points, in order.
     ///
     /// Unless the table [merges points](Self::merges_points), this stores the rows that are absent.
     ///
@@ -80,14 +90,14 @@ impl TableHandle {
         &self,
         rows: Vec<Row>,
         throttling: Throttling<'_>,
-    ) -> Result<usize, Refusal> {
+    ) -> Result<DroppedPoints, Refusal> {
         let mut write = PointWrite::new(self, throttling);
         if write.layout.is_some() {
             write.merge_all(rows).await?;
         } else {
             write.put_absent(rows).await?;
         }
-        write.error.map_or(Ok(write.oversized), Err)
+        write.error.map_or(Ok(write.dropped), Err)
     }
 }
 
@@ -101,8 +111,7 @@ struct PointWrite<'a> {
     throttling: Throttling<'a>,
     /// The time after which conflicts are no longer retried.
     deadline: Instant,
-    /// The number of patches that were dropped because the merged row would be too large.
-    oversized: usize,
+    dropped: DroppedPoints,
     /// The first error of a partition. The write continues in the others.
     error: Option<Refusal>,
 }
@@ -118,7 +127,7 @@ impl<'a> PointWrite<'a> {
             layout: layout.map(Bytes::from),
             throttling,
             deadline: Instant::now() + table.client.0.timeout,
-            oversized: 0,
+            dropped: DroppedPoints::default(),
             error: None,
         }
     }
@@ -209,7 +218,7 @@ impl<'a> PointWrite<'a> {
                 .collect();
             let merged = self.merge(&patches[first].value, &later)?;
             if merged.len() > limits::VALUE {
-                self.oversized += later.len();
+                self.dropped.oversized += later.len();
             } else {
                 patches[first].value = merged;
             }
@@ -242,7 +251,7 @@ impl<'a> PointWrite<'a> {
             }
 
             if point.value.len() > limits::VALUE {
-                self.oversized += 1;
+                self.dropped.oversized += 1;
             } else {
                 merged.push(point);
                 origins.push((patch, stored.as_ref()));
@@ -280,7 +289,7 @@ impl<'a> PointWrite<'a> {
     }
 
     /// Stores the rows that no stored row equals.
-    async fn put_absent(&self, mut rows: Vec<Row>) -> Result<(), Refusal> {
+    async fn put_absent(&mut self, mut rows: Vec<Row>) -> Result<(), Refusal> {
         if self.throttling.reads_first {
             let points = self.to_points(rows.clone())?;
             let mut absent = HashSet::new();
@@ -303,8 +312,10 @@ impl<'a> PointWrite<'a> {
             rows = rows.into_iter().zip(points).filter(is_needed).map(|(row, _)| row).collect();
         }
 
-        let outcome = self.table.client.put_if_absent(self.table, rows).await;
-        outcome.map(drop).map_err(WriteError::refusal)
+        let put = self.table.client.put_rows(self.table, rows, PutMode::IfAbsent.into());
+        let report = put.await.map_err(WriteError::refusal)?;
+        self.dropped.expired += report.counts.map_or(0, |counts| counts.expired);
+        Ok(())
     }
 }
 

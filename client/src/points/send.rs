@@ -37,6 +37,13 @@ impl Outcome {
     }
 }
 
+/// The reply of a partition.
+struct PartitionReply {
+    /// The start and the end of each range of skipped rows.
+    skipped: Vec<u32>,
+    expired: usize,
+}
+
 /// Records the ranges that a partition has skipped. They index its own request, whose points have these `positions`.
 fn mark_skipped(outcomes: &mut [Outcome], positions: &[usize], skipped: &[u32]) {
     for [start, end] in skipped.as_chunks().0 {
@@ -64,7 +71,10 @@ impl PointWrite<'_> {
 
             for (positions, result) in results {
                 match result {
-                    Ok(skipped) => mark_skipped(&mut outcomes, &positions, &skipped),
+                    Ok(PartitionReply { skipped, expired }) => {
+                        mark_skipped(&mut outcomes, &positions, &skipped);
+                        self.dropped.expired += expired;
+                    }
                     Err(error) if error.code == Code::PartitionSplit => unsent.extend(positions),
                     Err(error) => {
                         for position in positions {
@@ -86,7 +96,7 @@ impl PointWrite<'_> {
         mode: MergeMode,
         expected: &[u64],
         selected: &[usize],
-    ) -> Vec<(Vec<usize>, Result<Vec<u32>, Refusal>)> {
+    ) -> Vec<(Vec<usize>, Result<PartitionReply, Refusal>)> {
         let partitioning = self.table.routes.partitioning();
         let mut by_partition: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         for &position in selected {
@@ -117,14 +127,13 @@ impl PointWrite<'_> {
         by_partition.into_values().zip(results).collect()
     }
 
-    /// Returns the start and the end of each range of skipped rows.
     async fn send_to_partition(
         &self,
         destination: Destination,
         index: u32,
         rows: Vec<pb::Row>,
         merge: pb::Merge,
-    ) -> Result<Vec<u32>, Refusal> {
+    ) -> Result<PartitionReply, Refusal> {
         let size = rows
             .iter()
             .map(|row| row.value.len() + row.dimensions[0].key.len() + ROW_OVERHEAD_BYTES)
@@ -156,7 +165,11 @@ impl PointWrite<'_> {
                 return Err(Code::Busy.into());
             };
             let error = match result {
-                Ok(_) => return Ok(std::mem::take(&mut pending[0].skipped_rows)),
+                Ok(acknowledgement) => {
+                    let skipped = std::mem::take(&mut pending[0].skipped_rows);
+                    let expired = acknowledgement.counts.map_or(0, |counts| counts.expired);
+                    return Ok(PartitionReply { skipped, expired });
+                }
                 Err(error) => error.refusal(),
             };
 

@@ -10,7 +10,7 @@ use crate::clock::now;
 use crate::fields::{self, Fields};
 use crate::key::ExactKeyMatcher;
 use crate::read::{Get, ReadFrom};
-use crate::write::{PutMode, PutOptions};
+use crate::write::{IdempotencyKey, PutMode, PutOptions};
 use crate::{TableHandle, WriteError};
 
 /// Returns whether two values are equal, treating NaN as equal to itself.
@@ -47,12 +47,14 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
     let expected = expected.map_err(rejected_write)?;
     let (mut new_fields, time) =
         fields::serialize_new_row(table.schema(), new).map_err(rejected_write)?;
+    let has_own_time = time.is_some();
     let time = time.unwrap_or_else(now);
     let new = encode_row(table, (new_fields.clone(), None), time).map_err(WriteError::Refused)?;
     let Some((index, key)) = new.dimensions.first() else {
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
     let once = id.map(|id| format!("exchange {id} {key:?}"));
+    let once = once.map(|id| IdempotencyKey::of_put(id, table.schema(), [(&new, has_own_time)]));
 
     // Read the stored bytes, because the cluster compares those, and they depend on the schema version that wrote them.
     let client = &table.client;
@@ -88,7 +90,7 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
         let random_row = pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() };
         let newest = Some(Some(random_row));
         let options = PutOptions { newest, once, ..PutMode::Always.into() };
-        return Ok(!client.put_rows(table, vec![new], options).await?.existed);
+        return Ok(!client.put_rows(table, vec![new], options).await?.outcome.existed);
     }
     if !is_expected {
         return Ok(false);

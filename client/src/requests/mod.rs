@@ -66,7 +66,14 @@ impl TableHandle {
         rows: impl IntoIterator<Item = &'r T>,
     ) -> PutRows<'_> {
         let rows = fields::serialize_rows(self.schema(), rows);
-        PutRows { table: self, rows, time: None, options: PutMode::Always.into(), stop: None }
+        PutRows {
+            table: self,
+            rows,
+            time: None,
+            options: PutMode::Always.into(),
+            once: None,
+            stop: None,
+        }
     }
 
     /// Reads the newest row of a key. The result is `None` if the key has no rows.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::future::IntoFuture;
 use std::iter::Peekable;
 
+use futures::TryFutureExt as _;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Ack;
 use tokio_util::sync::CancellationToken;
@@ -14,8 +15,8 @@ use crate::clock::now;
 use crate::fields::{self, ConversionError, Fields};
 use crate::metering::Reserved;
 use crate::sending::Sending;
-use crate::write::{PutMode, PutOptions, check_row_limits};
-use crate::{Deletion, PutOutcome, Row, TableHandle, WriteError};
+use crate::write::{IdempotencyKey, PutMode, PutOptions, check_row_limits};
+use crate::{Deletion, PutOutcome, PutReport, Row, RowCounts, TableHandle, WriteError};
 
 /// The approximate size of the batches in which rows are sent.
 const BATCH_BYTES: usize = 1 << 20;
@@ -37,6 +38,8 @@ pub struct PutRows<'a> {
     pub(super) rows: Result<Vec<(Fields, Option<u64>)>, ConversionError>,
     pub(super) time: Option<u64>,
     pub(super) options: PutOptions,
+    /// The idempotency key, from which each batch derives its own.
+    pub(super) once: Option<String>,
     /// No further batch is sent once this is cancelled.
     pub(crate) stop: Option<CancellationToken>,
 }
@@ -59,15 +62,18 @@ impl PutRows<'_> {
     }
 
     /// Sets an idempotency key, such as the name of the file that the rows come from. If any process retries the put
-    /// with the same id and the same rows in the same order, nothing is stored twice. Different rows with an id that
-    /// was already used are acknowledged but not stored. A partition remembers an id until 65,536 other requests have
-    /// followed it.
+    /// with the same id and the same rows in the same order, nothing is stored twice.
+    /// A partition remembers an id until 65,536 other requests have followed it. Until then, it rejects other rows
+    /// with that id with [`Code::IdempotencyKeyReused`].
     pub fn once(self, id: impl Into<String>) -> Self {
-        Self { options: PutOptions { once: Some(id.into()), ..self.options }, ..self }
+        Self { once: Some(id.into()), ..self }
     }
 
-    /// Encodes and checks all rows before any is sent.
-    async fn send(self) -> Result<PutOutcome, WriteError> {
+    /// Stores the rows, and reports how many were added, have replaced others, were skipped or had expired.
+    ///
+    /// # Errors
+    /// See [`Client::put`](crate::Client::put). All rows are checked before any is sent.
+    pub async fn with_report(self) -> Result<PutReport, WriteError> {
         if let Some(time) = self.time {
             fields::check_time(time).map_err(rejected_write)?;
         }
@@ -96,30 +102,38 @@ impl PutRows<'_> {
         let rows = encoded.map_err(WriteError::Refused)?;
         check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
 
-        send_batches(table, rows, &self.options, self.stop.as_ref()).await
+        let once = self.once.as_deref().map(|id| (id, &untimed[..]));
+        send_batches(table, rows, &self.options, once, self.stop.as_ref()).await
     }
 }
 
-/// Sends rows one batch at a time, until all are stored, a batch fails, or `stop` is cancelled.
+/// Sends rows one batch at a time, until all are stored, a batch fails, or `stop` is cancelled. `once` has the
+/// idempotency key, and marks the rows that have no time of their own.
 async fn send_batches(
     table: &TableHandle,
     rows: Vec<Row>,
     options: &PutOptions,
+    once: Option<(&str, &[bool])>,
     stop: Option<&CancellationToken>,
-) -> Result<PutOutcome, WriteError> {
+) -> Result<PutReport, WriteError> {
     let total = rows.len();
     let mut stored = 0;
     let mut batch_number = 0;
-    let mut outcome = PutOutcome { parts: Vec::new(), existed: total > 0 };
+    let mut report = PutReport::empty();
+    report.outcome.existed = total > 0;
 
     let mut rows = rows.into_iter().peekable();
     while rows.peek().is_some() {
-        let batch = take_batch(&mut rows, options.once.is_some());
+        let batch = take_batch(&mut rows, once.is_some());
         let count = batch.len();
         batch_number += 1;
 
         // Each batch has its own id.
-        let once = options.once.as_ref().map(|id| format!("{batch_number} {id}"));
+        let once = once.map(|(id, untimed)| {
+            let rows =
+                batch.iter().zip(&untimed[stored..]).map(|(row, is_untimed)| (row, !is_untimed));
+            IdempotencyKey::of_put(format!("{batch_number} {id}"), table.schema(), rows)
+        });
         let options = PutOptions { once, is_continuation: stored > 0, ..options.clone() };
         let result = match stop {
             Some(stop) if stop.is_cancelled() => Err(disconnected_error()),
@@ -127,7 +141,10 @@ async fn send_batches(
         };
 
         match result {
-            Ok(batch_outcome) => outcome.add(batch_outcome),
+            Ok(PutReport { outcome, counts }) => {
+                report.outcome.add(outcome);
+                report.counts = RowCounts::sum(report.counts, counts);
+            }
             Err(error) if stored == 0 => return Err(error),
             // Earlier batches are stored, so the put as a whole was not refused.
             Err(error) => {
@@ -143,7 +160,7 @@ async fn send_batches(
         }
         stored += count;
     }
-    Ok(outcome)
+    Ok(report)
 }
 
 /// Takes the rows of the next request: a fixed number if the put has an idempotency key, and otherwise by size.
@@ -170,7 +187,7 @@ impl<'a> IntoFuture for PutRows<'a> {
     type IntoFuture = Sending<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
+        Box::pin(self.with_report().map_ok(|report| report.outcome))
     }
 }
 

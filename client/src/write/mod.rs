@@ -8,7 +8,9 @@
 //! A future is as large as the largest one that it awaits, and each put allocates and copies one. The futures of rare
 //! cases are therefore boxed.
 
+mod counts;
 mod divide;
+mod idempotency;
 mod limits;
 mod partition;
 mod rows;
@@ -23,13 +25,15 @@ use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Ack, Table};
 
 use self::limits::check_request_limits;
-use self::send::{IdempotentIds, Stored};
+use self::send::{IdempotentIds, SingleRequestId, Stored};
 use self::split::split_by_partition;
 use crate::sending::Sending;
 use crate::table::added_since;
 use crate::table::destination::Destination;
 use crate::{Client, Row, TableHandle, WriteError};
 
+pub use self::counts::RowCounts;
+pub(crate) use self::idempotency::IdempotencyKey;
 pub(crate) use self::limits::check_row_limits;
 pub(crate) use self::partition::needs_rerouting;
 pub(crate) use self::rows::PartRows;
@@ -57,6 +61,32 @@ pub struct PutOutcome {
     pub existed: bool,
 }
 
+/// An acknowledged put, and what it has done with its rows.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PutReport {
+    /// The acknowledgement.
+    pub outcome: PutOutcome,
+    /// `None` if a tablet is older than version 0.6, or has answered a retry without knowing the first attempt's counts.
+    pub counts: Option<RowCounts>,
+}
+
+impl PutReport {
+    /// Returns the report of a put that has sent nothing yet.
+    pub(crate) fn empty() -> Self {
+        Self { outcome: PutOutcome::default(), counts: Some(RowCounts::default()) }
+    }
+}
+
+/// The acknowledgement of one partition.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Acknowledgement {
+    token: WriteToken,
+    /// Whether all rows existed.
+    existed: bool,
+    pub(crate) counts: Option<RowCounts>,
+}
+
 /// The options of a put.
 #[derive(Clone, Debug)]
 pub(crate) struct PutOptions {
@@ -64,7 +94,7 @@ pub(crate) struct PutOptions {
     pub(crate) ack: Option<Ack>,
     pub(crate) mode: PutMode,
     /// The idempotency key, which identifies the request even if another process retries it.
-    pub(crate) once: Option<String>,
+    pub(crate) once: Option<IdempotencyKey>,
     /// For a compare-and-put of a single row, the expected newest row of its first key. `Some(None)` expects no row.
     pub(crate) newest: Option<Option<pb::ScanRow>>,
     /// Whether earlier batches of the same request are stored.
@@ -108,6 +138,12 @@ impl PartitionWrite {
     fn has_index(&self, index: Option<u32>) -> bool {
         let Self::Rows { rows, .. } = self else { return false };
         rows.iter().flat_map(|row| row.dimensions).any(|dimension| Some(dimension.index) == index)
+    }
+
+    /// Returns the number of rows that have a key in the given index.
+    fn count_rows(&self, index: u32) -> usize {
+        let Self::Rows { rows, .. } = self else { return 0 };
+        rows.iter().filter(|row| row.dimensions.clone().any(|key| key.index == index)).count()
     }
 
     /// Makes the write conditional on `row` being the newest row of its first key.
@@ -154,7 +190,19 @@ impl Client {
         rows: Vec<Row>,
         ack: Option<Ack>,
     ) -> Result<PutOutcome, WriteError> {
-        self.put_rows(table, rows, PutOptions { ack, ..PutMode::Always.into() }).await
+        Ok(self.put_rows(table, rows, PutOptions { ack, ..PutMode::Always.into() }).await?.outcome)
+    }
+
+    /// Like [`put`](Self::put), but also reports how many rows were added, have replaced others, or had expired.
+    ///
+    /// # Errors
+    /// See [`put`](Self::put).
+    pub async fn put_with_report(
+        &self,
+        table: &TableHandle,
+        rows: Vec<Row>,
+    ) -> Result<PutReport, WriteError> {
+        self.put_rows(table, rows, PutMode::Always.into()).await
     }
 
     /// Like [`put`](Self::put), with an idempotency key. If any process retries with the same `id` and the same rows in
@@ -168,8 +216,10 @@ impl Client {
         rows: Vec<Row>,
         id: impl Into<String>,
     ) -> Result<PutOutcome, WriteError> {
-        let options = PutOptions { once: Some(id.into()), ..PutMode::Always.into() };
-        self.put_rows(table, rows, options).await
+        let key =
+            IdempotencyKey::of_put(id.into(), table.schema(), rows.iter().map(|row| (row, true)));
+        let options = PutOptions { once: Some(key), ..PutMode::Always.into() };
+        Ok(self.put_rows(table, rows, options).await?.outcome)
     }
 
     /// Stores the rows that do not exist yet. A row exists if the same bytes are stored with the same time under the
@@ -182,7 +232,7 @@ impl Client {
         table: &TableHandle,
         rows: Vec<Row>,
     ) -> Result<PutOutcome, WriteError> {
-        self.put_rows(table, rows, PutMode::IfAbsent.into()).await
+        Ok(self.put_rows(table, rows, PutMode::IfAbsent.into()).await?.outcome)
     }
 
     /// Stores each row in all indexes that the table has at the time of the acknowledgement.
@@ -191,7 +241,7 @@ impl Client {
         table: &'a TableHandle,
         rows: Vec<Row>,
         options: PutOptions,
-    ) -> Sending<'a, Result<PutOutcome, WriteError>> {
+    ) -> Sending<'a, Result<PutReport, WriteError>> {
         if options.newest.is_some() {
             return Box::pin(self.compare_and_store(table, rows, options));
         }
@@ -204,7 +254,7 @@ impl Client {
         table: &TableHandle,
         rows: Vec<Row>,
         options: PutOptions,
-    ) -> Result<PutOutcome, WriteError> {
+    ) -> Result<PutReport, WriteError> {
         loop {
             let outcome = self.store(table, rows.clone(), options.clone()).await;
             if !needs_rerouting(&outcome) {
@@ -219,7 +269,7 @@ impl Client {
         table: &TableHandle,
         mut rows: Vec<Row>,
         options: PutOptions,
-    ) -> Result<PutOutcome, WriteError> {
+    ) -> Result<PutReport, WriteError> {
         let mode = options.mode;
         let once = options.once.map(|id| Box::new(IdempotentIds::new(id)));
         let once = once.as_deref();
@@ -248,19 +298,19 @@ impl Client {
         let first_index = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
         let mut parts = split_by_partition(table, &definition, rows, ack, mode_for_index);
 
-        let mut outcome = PutOutcome::default();
+        let mut report = PutReport::empty();
         if let Some(newest) = options.newest {
             let deciding = vec![take_deciding_part(&mut parts, first_index, newest)];
-            outcome = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
+            report = Box::pin(self.write_partitions(table, deciding, size, once, Stored::Nothing))
                 .await?;
             // For a compare-and-put, `existed` means that the comparison has failed.
-            if outcome.existed {
-                return Ok(outcome);
+            if report.outcome.existed {
+                return Ok(report);
             }
         }
 
         if !parts.is_empty() {
-            let before = if !outcome.parts.is_empty() {
+            let before = if !report.outcome.parts.is_empty() {
                 Stored::OtherParts
             } else if options.is_continuation {
                 Stored::EarlierBatches
@@ -268,19 +318,19 @@ impl Client {
                 Stored::Nothing
             };
             let stored = self.write_partitions(table, parts, size, once, before).await;
-            outcome = if outcome.parts.is_empty() {
+            report = if report.outcome.parts.is_empty() {
                 stored?
             } else {
-                join_with_deciding_part(outcome, stored)?
+                join_with_deciding_part(report, stored)?
             };
         }
 
         if table.routes.version() > definition.version() {
             let write =
                 Box::pin(self.write_to_added_indexes(table, definition, &values, ack, size, once));
-            outcome.parts.extend(write.await?);
+            report.outcome.parts.extend(write.await?);
         }
-        Ok(outcome)
+        Ok(report)
     }
 
     /// Writes stored rows, given as times and values, to the indexes that were added after `definition`.
@@ -321,7 +371,7 @@ impl Client {
             // Write them only if they are absent, because the backfill job may write them too.
             let parts = split_by_partition(table, &newest, rows, ack, |_| PutMode::IfAbsent);
             let stored = self.write_partitions(table, parts, size, once, Stored::OtherParts).await;
-            tokens.extend(stored.map_err(partly_stored)?.parts);
+            tokens.extend(stored.map_err(partly_stored)?.outcome.parts);
             definition = newest;
         }
     }
@@ -347,7 +397,7 @@ impl Client {
         table: &TableHandle,
         row: Row,
         newest: Option<(u64, Bytes)>,
-        once: Option<String>,
+        once: Option<IdempotencyKey>,
     ) -> Result<PutOutcome, WriteError> {
         if newest.as_ref().is_some_and(|(ts, _)| table.time_in_first_index(&row) < *ts) {
             let text = "the row is older than the one that it should replace";
@@ -355,7 +405,8 @@ impl Client {
         }
 
         let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
-        self.put_rows(table, vec![row], PutOptions { newest, once, ..PutMode::Always.into() }).await
+        let options = PutOptions { newest, once, ..PutMode::Always.into() };
+        Ok(self.put_rows(table, vec![row], options).await?.outcome)
     }
 }
 
@@ -384,12 +435,13 @@ fn take_deciding_part(
 
 /// Returns the outcome of a compare-and-put whose deciding part is stored, given the result of its other parts.
 fn join_with_deciding_part(
-    deciding: PutOutcome,
-    others: Result<PutOutcome, WriteError>,
-) -> Result<PutOutcome, WriteError> {
+    mut deciding: PutReport,
+    others: Result<PutReport, WriteError>,
+) -> Result<PutReport, WriteError> {
     match others {
         Ok(others) => {
-            Ok(PutOutcome { parts: [deciding.parts, others.parts].concat(), existed: false })
+            deciding.outcome.parts.extend(others.outcome.parts);
+            Ok(deciding)
         }
         Err(error) => {
             let text = format!("{error} (the row is stored, but may be missing in some indexes)");
@@ -403,7 +455,7 @@ pub(crate) struct PendingWrite {
     pub(crate) destination: Destination,
     pub(crate) part: PartitionWrite,
     /// The request id that is derived from the idempotency key, if there is one.
-    pub(crate) once: Option<u64>,
+    pub(crate) once: Option<SingleRequestId>,
     /// Whether other parts of the write are stored, so that quotas should prefer this one to new puts.
     pub(crate) is_continuation: bool,
     /// The bounds of the ranges of rows that the acknowledgement reports as skipped.

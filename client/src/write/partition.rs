@@ -6,10 +6,13 @@ use std::time::Instant;
 
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::idempotency::{FINGERPRINT_LEVEL, seq_of};
+use stela_types::level::Level;
 use stela_types::quota::retry_after;
 use stela_types::wire;
 
-use super::{PartitionWrite, PendingWrite, PutMode, WriteToken};
+use super::send::SingleRequestId;
+use super::{Acknowledgement, PartitionWrite, PendingWrite, PutMode, RowCounts, WriteToken};
 use crate::retry::attempts::{Attempts, RetryAction, missing_split_error};
 use crate::retry::rate_limit::RateLimitRetries;
 use crate::table::destination::{Destination, KeySpaceState};
@@ -31,7 +34,7 @@ fn build_request(
     continuation: bool,
 ) -> pb::call::Kind {
     let target = Some(pb::Target { tid: table.tid(), pid, epoch, partition_num: 0, created: 0 });
-    let (session, seq) = id.session_and_seq();
+    let (session, seq) = id.session_and_seq(table.routes.reported_level());
 
     match part {
         PartitionWrite::Rows { rows, ack, mode, version, newest, merge } => {
@@ -81,14 +84,15 @@ enum WriteId<'a> {
     /// An id from the client's session with the partition.
     Slot(Slot<'a>),
     /// An id derived from an idempotency key.
-    Once(u64),
+    Once(SingleRequestId),
 }
 
 impl WriteId<'_> {
-    fn session_and_seq(&self) -> (u64, u64) {
+    fn session_and_seq(&self, level: Level) -> (u64, u64) {
         match self {
             Self::Slot(slot) => (slot.session, slot.seq),
-            Self::Once(session) => (*session, 0),
+            Self::Once(id) if level >= FINGERPRINT_LEVEL => (id.session, seq_of(id.fingerprint)),
+            Self::Once(id) => (id.session, 0),
         }
     }
 }
@@ -105,7 +109,7 @@ pub(crate) fn needs_rerouting<T>(result: &Result<T, WriteError>) -> bool {
     matches!(result, Err(WriteError::Refused(refusal)) if refusal.code == Code::PartitionSplit)
 }
 
-/// Retries the write to one partition until its outcome is known. Returns its token, and whether all rows existed.
+/// Retries the write to one partition until its outcome is known.
 pub(super) async fn write_part(
     shared: &Arc<Shared>,
     table: &TableHandle,
@@ -113,7 +117,7 @@ pub(super) async fn write_part(
     size: usize,
     is_bulk: bool,
     deadline: Instant,
-) -> Result<(WriteToken, bool), WriteError> {
+) -> Result<Acknowledgement, WriteError> {
     let PendingWrite { destination, ref mut part, once, is_continuation, ref mut skipped_rows } =
         *pending;
     let pid = destination.pid;
@@ -167,7 +171,8 @@ pub(super) async fn write_part(
         };
 
         let Err(refusal) = wire::outcome(reply.status.as_ref()) else {
-            let acknowledgement = write.on_acknowledgement(pid, &reply);
+            let acknowledgement =
+                write.on_acknowledgement(pid, &reply, part.count_rows(table.first_index()));
             *skipped_rows = reply.skipped_rows;
             return Ok(acknowledgement);
         };
@@ -231,8 +236,13 @@ impl<'a> WriteState<'a> {
         }
     }
 
-    /// Records the acknowledgement. Returns the token of the write, and whether all rows existed.
-    fn on_acknowledgement(&mut self, pid: u32, reply: &pb::PutReply) -> (WriteToken, bool) {
+    /// Records the acknowledgement. The write has `rows` rows in the table's first index.
+    fn on_acknowledgement(
+        &mut self,
+        pid: u32,
+        reply: &pb::PutReply,
+        rows: usize,
+    ) -> Acknowledgement {
         if let WriteId::Slot(slot) = &mut self.id {
             slot.mark_acknowledged();
         }
@@ -241,7 +251,8 @@ impl<'a> WriteState<'a> {
         let existed = reply.existed
             || reply.status.as_ref().is_some_and(|status| status.msg == wire::EXISTED);
         let pb::PutReply { offset, epoch, uncleans, .. } = *reply;
-        (WriteToken { pid, offset, epoch, uncleans }, existed)
+        let token = WriteToken { pid, offset, epoch, uncleans };
+        Acknowledgement { token, existed, counts: RowCounts::of_reply(reply, rows) }
     }
 
     /// Prepares the next attempt, or fails if the rejection is final. Returns `false` once `attempts` gives up.

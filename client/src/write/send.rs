@@ -7,30 +7,40 @@ use std::time::Instant;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use stela_types::code::Code;
+use stela_types::idempotency::Fingerprint;
 use stela_types::route::murmur64;
 
 use super::partition::{needs_rerouting, write_part};
-use super::{PartitionWrite, PendingWrite, PutOutcome, WriteToken};
+use super::{
+    Acknowledgement, IdempotencyKey, PartitionWrite, PendingWrite, PutOutcome, PutReport, RowCounts,
+};
 use crate::retry::rate_limit::{RateLimitRetries, longest_delay};
 use crate::sending::Sending;
 use crate::table::destination::Destination;
 use crate::{Client, TableHandle, WriteError};
 
+/// The request id of one part of a write that has an idempotency key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SingleRequestId {
+    pub(super) session: u64,
+    pub(super) fingerprint: Fingerprint,
+}
+
 /// Derives request ids from an idempotency key, so that a retry by another process uses the same ids. Each id depends
 /// on the key and on the number of earlier requests to the same partition or its ancestors, whose ids it inherits.
 #[derive(Debug)]
 pub(super) struct IdempotentIds {
-    id: String,
+    key: IdempotencyKey,
     /// The number of requests by partition and modulus.
     sent: Mutex<HashMap<(u32, u32), u64>>,
 }
 
 impl IdempotentIds {
-    pub(super) fn new(id: String) -> Self {
-        Self { id, sent: Mutex::default() }
+    pub(super) fn new(key: IdempotencyKey) -> Self {
+        Self { key, sent: Mutex::default() }
     }
 
-    fn next(&self, destination: Destination) -> u64 {
+    fn next(&self, destination: Destination) -> SingleRequestId {
         let pid = destination.pid;
         let mut modulus = destination.key_space().modulus;
         let mut sent = self.sent.lock();
@@ -43,7 +53,8 @@ impl IdempotentIds {
         }
 
         // 0 is "no request id" on the wire.
-        murmur64(self.id.as_bytes(), number).max(1)
+        let session = murmur64(self.key.id.as_bytes(), number).max(1);
+        SingleRequestId { session, fingerprint: self.key.fingerprint }
     }
 }
 
@@ -64,7 +75,9 @@ impl Client {
         parts: Vec<(Destination, PartitionWrite)>,
         size: usize,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
-        Box::pin(self.write_partitions(table, parts, size, None, Stored::Nothing))
+        Box::pin(async move {
+            Ok(self.write_partitions(table, parts, size, None, Stored::Nothing).await?.outcome)
+        })
     }
 
     /// Writes to one partition, with a request id derived from the idempotency key `id` if there is one.
@@ -73,11 +86,11 @@ impl Client {
         table: &TableHandle,
         part: (Destination, PartitionWrite),
         size: usize,
-        id: Option<&str>,
+        id: Option<&IdempotencyKey>,
     ) -> Result<PutOutcome, WriteError> {
-        let once = id.map(|id| IdempotentIds::new(id.to_owned()));
-        Box::pin(self.write_partitions(table, vec![part], size, once.as_ref(), Stored::Nothing))
-            .await
+        let once = id.map(|id| IdempotentIds::new(id.clone()));
+        let write = self.write_partitions(table, vec![part], size, once.as_ref(), Stored::Nothing);
+        Ok(Box::pin(write).await?.outcome)
     }
 
     /// Writes all parts, and sends those again that a quota has rejected. While it waits, the write holds neither
@@ -89,7 +102,7 @@ impl Client {
         size: usize,
         once: Option<&IdempotentIds>,
         before: Stored,
-    ) -> Result<PutOutcome, WriteError> {
+    ) -> Result<PutReport, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
         let to_pending = |(destination, part)| PendingWrite {
             destination,
@@ -150,7 +163,7 @@ impl Client {
         &self,
         table: &TableHandle,
         parts: &mut Vec<PendingWrite>,
-        results: &mut Vec<Result<(WriteToken, bool), WriteError>>,
+        results: &mut Vec<Result<Acknowledgement, WriteError>>,
         size: usize,
         deadline: Instant,
     ) {
@@ -185,7 +198,7 @@ impl Client {
         parts: &mut [PendingWrite],
         size: usize,
         deadline: Instant,
-    ) -> Option<Vec<Result<(WriteToken, bool), WriteError>>> {
+    ) -> Option<Vec<Result<Acknowledgement, WriteError>>> {
         let reservation = self.0.driver.reserve_for_write(&table.in_flight, size, deadline).await?;
         let write = |part| write_part(&self.0, table, part, size, reservation.is_bulk, deadline);
         Some(match parts {
@@ -209,17 +222,19 @@ fn is_split_by_storage_quota<T>(results: &[Result<T, WriteError>]) -> bool {
 
 /// Combines the results of all partitions. The write counts as refused only if no part can have been applied.
 fn merge_outcomes(
-    results: Vec<Result<(WriteToken, bool), WriteError>>,
-) -> Result<PutOutcome, WriteError> {
+    results: Vec<Result<Acknowledgement, WriteError>>,
+) -> Result<PutReport, WriteError> {
     let is_split = results.len() > 1;
     let mut parts = Vec::with_capacity(results.len());
     let mut errors = Vec::new();
     let mut all_existed = !results.is_empty();
+    let mut counts = Some(RowCounts::default());
     for result in results {
         match result {
-            Ok((stored, existed)) => {
-                parts.push(stored);
-                all_existed &= existed;
+            Ok(acknowledgement) => {
+                parts.push(acknowledgement.token);
+                all_existed &= acknowledgement.existed;
+                counts = RowCounts::sum(counts, acknowledgement.counts);
             }
             Err(error) => errors.push(error),
         }
@@ -228,7 +243,9 @@ fn merge_outcomes(
     // An unknown outcome takes precedence over a rejection.
     let is_unknown = |error: &WriteError| matches!(error, WriteError::Unknown(_));
     let gravest_error = errors.into_iter().reduce(|a, b| if is_unknown(&a) { a } else { b });
-    let Some(error) = gravest_error else { return Ok(PutOutcome { parts, existed: all_existed }) };
+    let Some(error) = gravest_error else {
+        return Ok(PutReport { outcome: PutOutcome { parts, existed: all_existed }, counts });
+    };
     let are_all_refused = parts.is_empty() && !is_unknown(&error);
     if !is_split || are_all_refused {
         return Err(error);
@@ -251,12 +268,13 @@ mod tests {
     fn a_child_continues_the_ids_of_its_parent() {
         let destination =
             |pid, count| Destination { pid, partitioning: Partitioning::new(3, count) };
-        let ids = IdempotentIds::new("id".into());
+        let ids =
+            IdempotentIds::new(IdempotencyKey { id: "id".into(), fingerprint: Fingerprint::MAX });
         let [first, second] = [1, 2].map(|number| murmur64(b"id", number));
 
-        assert_eq!(ids.next(destination(1, 3)), first);
-        assert_eq!(ids.next(destination(1, 12)), second);
-        assert_eq!(ids.next(destination(10, 12)), second);
-        assert_eq!(ids.next(destination(11, 12)), first);
+        assert_eq!(ids.next(destination(1, 3)).session, first);
+        assert_eq!(ids.next(destination(1, 12)).session, second);
+        assert_eq!(ids.next(destination(10, 12)).session, second);
+        assert_eq!(ids.next(destination(11, 12)).session, first);
     }
 }

@@ -94,6 +94,7 @@ pub(crate) fn status(code: Code) -> StatusCode {
         }
         Code::TableExists | Code::DatabaseExists | Code::DatabaseNotEmpty => StatusCode::CONFLICT,
         Code::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        Code::IdempotencyKeyReused => StatusCode::UNPROCESSABLE_ENTITY,
         Code::HistoryGone => StatusCode::GONE,
         Code::UnknownOutcome | Code::SetFailed | Code::WriteDataFailed => {
             StatusCode::GATEWAY_TIMEOUT

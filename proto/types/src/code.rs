@@ -135,6 +135,8 @@ codes! {
     /// The partition has split since the caller read the table's definition. The request was not applied, and neither
     /// was an earlier attempt with the same request ID.
     PartitionSplit = 192, "the partition has split: open the table again";
+    /// An earlier write with other content had the same idempotency key. The partition has not applied this one.
+    IdempotencyKeyReused = 193, "the idempotency key was used for a different write: give each write its own key";
     /// The nameserver is not the leader and cannot reach the leader.
     NotLeader = 300, "nameserver is not leader";
     /// A manual command is rejected because `auto_failover` is enabled.

@@ -13,6 +13,7 @@ pub mod endpoint;
 pub mod float_sum;
 pub mod histogram;
 pub mod history;
+pub mod idempotency;
 pub mod ids;
 pub mod key;
 pub mod level;

@@ -6,7 +6,7 @@
 //! * For each session, the last [`REMEMBERED_SEQUENCES`] sequence numbers are remembered with their offsets. For each
 //!   partition, the [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never
 //!   time.
-//! * Sequence number 0 marks a single-request session. These are remembered separately, for the last
+//! * [Single-request sessions](stela_types::idempotency) are remembered separately, with their fingerprints, for the last
 //!   [`SINGLE_REQUEST_LIFETIME`] entries.
 //! * Truncation reverts every effect of the removed entries, including evictions. The undo information is dropped on
 //!   commit, because committed entries are never truncated.
@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use serde::{Deserialize, Serialize};
+use stela_types::idempotency::{Fingerprint, fingerprint_in, is_single_request};
 use stela_types::ids::Offset;
 
 /// The number of sequence numbers that are remembered per session.
@@ -58,12 +59,22 @@ pub struct Dedup {
 struct SingleRequests {
     offsets: HashMap<u64, Offset, BuildHasherDefault<SessionHasher>>,
     order: VecDeque<(Offset, u64)>,
+    /// The fingerprints of the entries that have one, in log order.
+    fingerprints: VecDeque<(Offset, Fingerprint)>,
 }
 
 impl SingleRequests {
-    fn appended(&mut self, offset: Offset, session: u64) {
+    fn appended(&mut self, offset: Offset, session: u64, fingerprint: Option<Fingerprint>) {
         self.offsets.insert(session, offset);
         self.order.push_back((offset, session));
+        self.fingerprints.extend(fingerprint.map(|fingerprint| (offset, fingerprint)));
+    }
+
+    fn fingerprint_of(&self, session: u64) -> Option<Fingerprint> {
+        let offset = self.offsets.get(&session)?;
+        let position =
+            self.fingerprints.binary_search_by_key(offset, |(offset, _)| *offset).ok()?;
+        Some(self.fingerprints[position].1)
     }
 
     fn truncated(&mut self, to: Offset) {
@@ -71,6 +82,9 @@ impl SingleRequests {
             && offset > to
         {
             self.order.pop_back();
+            if self.fingerprints.back().is_some_and(|(last, _)| *last == offset) {
+                self.fingerprints.pop_back();
+            }
             self.forget(offset, session);
         }
     }
@@ -80,6 +94,9 @@ impl SingleRequests {
             && offset.0 + SINGLE_REQUEST_LIFETIME <= to.0
         {
             self.order.pop_front();
+            if self.fingerprints.front().is_some_and(|(first, _)| *first == offset) {
+                self.fingerprints.pop_front();
+            }
             self.forget(offset, session);
         }
     }
@@ -126,6 +143,9 @@ pub struct DedupSnapshot {
     /// The single-request sessions as `(offset, session)`. This is empty below format level 2.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     once: Vec<(Offset, u64)>,
+    /// The fingerprints of those that have one. This is empty below format level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    fingerprints: Vec<(Offset, Fingerprint)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -214,7 +234,8 @@ impl DedupSnapshot {
             return Err("the request ids are not in order");
         }
 
-        let in_order = self.once.is_sorted_by(|a, b| a.0 < b.0);
+        let in_order = self.once.is_sorted_by(|a, b| a.0 < b.0)
+            && self.fingerprints.is_sorted_by(|a, b| a.0 < b.0);
         if !in_order || self.once.last().is_some_and(|(last, _)| *last > offset) {
             return Err("the ids of single requests are not in order");
         }
@@ -225,11 +246,13 @@ impl DedupSnapshot {
 
 impl From<&DedupSnapshot> for Dedup {
     fn from(snapshot: &DedupSnapshot) -> Self {
-        let DedupSnapshot { sessions, forgotten, committed, once } = snapshot;
+        let DedupSnapshot { sessions, forgotten, committed, once, fingerprints } = snapshot;
         let offsets = once.iter().map(|(offset, session)| (*session, *offset)).collect();
+        let order = once.iter().copied().collect();
+        let fingerprints = fingerprints.iter().copied().collect();
 
         Self {
-            single_requests: SingleRequests { offsets, order: once.iter().copied().collect() },
+            single_requests: SingleRequests { offsets, order, fingerprints },
             sessions: sessions.clone().into_iter().collect(),
             undo: VecDeque::new(),
             forgotten: *forgotten,
@@ -252,7 +275,15 @@ impl Dedup {
             forgotten: self.forgotten,
             committed: self.committed,
             once: self.single_requests.order.iter().copied().collect(),
+            fingerprints: self.single_requests.fingerprints.iter().copied().collect(),
         }
+    }
+
+    /// Returns whether the log has a request with this ID but another fingerprint.
+    #[must_use]
+    pub fn is_reused(&self, session: u64, seq: u64) -> bool {
+        let Some(fingerprint) = fingerprint_in(seq) else { return false };
+        self.single_requests.fingerprint_of(session).is_some_and(|first| first != fingerprint)
     }
 
     /// Looks up a request. `is_retry` is whether the client may have sent it before. Session 0 disables deduplication,
@@ -263,7 +294,7 @@ impl Dedup {
             return RequestStatus::New;
         }
 
-        if seq == 0 {
+        if is_single_request(seq) {
             return match self.single_requests.offsets.get(&session) {
                 None => RequestStatus::New,
                 Some(offset) if *offset <= self.committed => RequestStatus::Committed(*offset),
@@ -293,8 +324,8 @@ impl Dedup {
         if session == 0 {
             return;
         }
-        if seq == 0 {
-            return self.single_requests.appended(offset, session);
+        if is_single_request(seq) {
+            return self.single_requests.appended(offset, session, fingerprint_in(seq));
         }
 
         // The session becomes the most recent one. A new session may displace the least recent one.
@@ -387,7 +418,29 @@ impl Dedup {
 mod tests {
     use proptest::prelude::*;
 
+    use stela_types::idempotency::seq_of;
+
     use super::*;
+
+    #[test]
+    fn a_fingerprint_lasts_as_long_as_its_request_id() {
+        let [first, other] = [1, 2].map(|number| seq_of(Fingerprint::new(number).unwrap()));
+        let mut dedup = Dedup::default();
+        dedup.appended(Offset(1), 7, first);
+        dedup.appended(Offset(2), 8, 0);
+        dedup.appended(Offset(3), 9, first);
+        assert_eq!([first, other, 0].map(|seq| dedup.is_reused(7, seq)), [false, true, false]);
+        assert_eq!(dedup.lookup(7, 0, false), RequestStatus::Pending(Offset(1)));
+        assert!(!dedup.is_reused(8, other), "a released client sends no fingerprint");
+
+        dedup.truncated(Offset(2));
+        dedup.committed(Offset(2));
+        let mut dedup = Dedup::from(&dedup.to_snapshot());
+        assert_eq!([7, 9].map(|session| dedup.is_reused(session, other)), [true, false]);
+
+        dedup.committed(Offset(1 + SINGLE_REQUEST_LIFETIME));
+        assert!(dedup.to_snapshot().fingerprints.is_empty());
+    }
 
     /// The reference model, which recomputes the state from the entire log.
     #[derive(Default)]

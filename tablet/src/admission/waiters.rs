@@ -165,6 +165,8 @@ pub struct Waiter {
     pub caller: Caller,
     /// Whether the write has a request ID, which makes it safe to retry.
     pub retryable: bool,
+    /// Whether the write only repeats an earlier call with the same idempotency key.
+    pub is_repeated: bool,
     /// The acknowledgement level that the write requires.
     pub level: Ack,
     /// When the write was admitted.

@@ -295,6 +295,8 @@ impl Host for ShardContext<'_> {
         for (offset, waiter) in waiters {
             reply.offset = offset.0;
             reply.skipped_rows = replica.skipped_puts.bounds_of_skipped_rows(offset);
+            reply.counts = replica.row_counts.get(offset);
+            reply.repeated = waiter.is_repeated;
             let Some(was_skipped) = replica.skipped_puts.was_skipped(offset) else {
                 fail_waiters([waiter], &Code::UnknownOutcome.into(), "", replica.core.epoch());
                 continue;

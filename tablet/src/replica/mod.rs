@@ -16,6 +16,7 @@ pub(crate) mod creation;
 mod disk_wait;
 pub(crate) mod partition_load;
 pub(crate) mod remote_state;
+mod row_counts;
 pub(crate) mod snapshots;
 pub(crate) mod split;
 pub(crate) mod split_assignments;
@@ -51,6 +52,7 @@ use self::appended_rules::AppendedRules;
 use self::disk_wait::DiskWait;
 use self::partition_load::WorkCounter;
 use self::remote_state::RemoteState;
+use self::row_counts::RecentRowCounts;
 use self::snapshots::SnapshotState;
 use self::split::SplitPreparation;
 use self::split_assignments::SplitAssignments;
@@ -69,6 +71,8 @@ pub struct LocalReplica {
     pub entries: ReplicaLog,
     /// Conditional puts that stored nothing.
     pub skipped_puts: SkippedPuts,
+    /// What the last puts have done with their rows.
+    pub(crate) row_counts: RecentRowCounts,
     /// The disk read for which the next entry is waiting.
     pub disk_wait: DiskWait,
     /// The state of snapshot creation.
@@ -193,6 +197,7 @@ impl LocalReplica {
             store: Store::new(table),
             entries: ReplicaLog::new(&mut recovered),
             skipped_puts: SkippedPuts::default(),
+            row_counts: RecentRowCounts::default(),
             disk_wait: DiskWait::default(),
             snapshots: SnapshotState::default(),
             reported: ReportState::default(),
@@ -264,6 +269,7 @@ impl LocalReplica {
         self.dedup = dedup;
         self.applied = applied;
         self.skipped_puts = skipped_puts;
+        self.row_counts = RecentRowCounts::default();
         self.appended_rules = None;
         self.loading = None;
 
@@ -287,10 +293,11 @@ impl LocalReplica {
         until: Instant,
     ) -> Result<(), ApplyError> {
         let were_reads_blocked = self.are_reads_blocked();
-        let Self { state, store, entries, skipped_puts, disk_wait, .. } = self;
+        let Self { state, store, entries, skipped_puts, row_counts, disk_wait, .. } = self;
         if disk_wait.is_waiting() {
             return Ok(());
         }
+        row_counts.evict_oldest();
 
         let is_waiting = Cell::new(false);
         let untimed_bytes_left = Cell::new(0_usize);
@@ -326,6 +333,9 @@ impl LocalReplica {
             match &applied {
                 Ok(applied @ (Applied::Done | Applied::Existed | Applied::Partly)) => {
                     skipped_puts.record(offset, *applied, store);
+                    if *applied != Applied::Partly {
+                        row_counts.record(offset, store.take_row_counts());
+                    }
                     disk_wait.on_step(store.take_pending_read());
                     is_waiting.set(disk_wait.is_waiting());
                 }

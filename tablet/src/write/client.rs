@@ -133,7 +133,9 @@ fn enqueue_or_answer(
 
     // A retry adds nothing to the log, and its latency says nothing about the pipeline.
     let permit = permit.filter(|_| status == RequestStatus::New);
-    let waiter = Waiter { caller, retryable: id.session != 0, level, accepted_at, permit };
+    let is_repeated = status != RequestStatus::New && !write.request.is_retry();
+    let waiter =
+        Waiter { caller, retryable: id.session != 0, is_repeated, level, accepted_at, permit };
 
     match writes::enqueue(context, key, (id, status), body, waiter) {
         WriteStatus::Waits => {
@@ -154,7 +156,9 @@ fn enqueue_or_answer(
         WriteStatus::Done(offset, waiter) => {
             let Some(replica) = context.shard.partitions.get(&key) else { return };
             match reply_to_retry(context.node, replica, write, offset) {
-                Some(reply) => waiter.caller.answer(&reply),
+                Some(reply) => {
+                    waiter.caller.answer(&pb::PutReply { repeated: is_repeated, ..reply })
+                }
                 None => refuse(waiter.caller, &Code::UnknownOutcome.into()),
             }
         }
@@ -195,6 +199,7 @@ fn reply_to_retry(
     let reply = pb::PutReply {
         offset: offset.0,
         skipped_rows: replica.skipped_puts.bounds_of_skipped_rows(offset),
+        counts: replica.row_counts.get(offset),
         ..replica.ack_reply()
     };
     Some(if was_skipped { condition_unmet_reply(&reply) } else { reply })

@@ -107,7 +107,8 @@ pub(super) fn append_without_caller(
     // Every new record has a waiter. The reply to this one is discarded.
     let caller = Caller::Unary(oneshot::channel().0);
     let accepted_at = Instant::now();
-    let waiter = Waiter { caller, retryable: false, level, accepted_at, permit: None };
+    let waiter =
+        Waiter { caller, retryable: false, is_repeated: false, level, accepted_at, permit: None };
     work.write(key, Record::New { accepted, body, waiter });
     Ok(accepted.offset)
 }

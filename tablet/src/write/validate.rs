@@ -13,6 +13,7 @@ use stela_shard::batch::PendingWork;
 use stela_shard::dedup::RequestStatus;
 use stela_shard::replica::RequestId;
 use stela_types::code::{Code, Refusal};
+use stela_types::idempotency::{FINGERPRINT_LEVEL, fingerprint_in};
 use stela_types::ids::{Epoch, PartitionKey};
 use stela_types::level::Level;
 use stela_types::put_rows::{Row, Rows};
@@ -112,6 +113,8 @@ pub(super) fn validate_write(
         expiry_rules::lift_before_write(node, replica, write.key(), work)?;
     } else if is_in_log && !replicated_leader::may_answer_retry(node, replica) {
         return Err(Code::NotServing.into());
+    } else if replica.dedup.is_reused(id.session, id.seq) {
+        return Err(Code::IdempotencyKeyReused.into());
     }
 
     Ok(ValidWrite { body, level, status, metered_table })
@@ -170,9 +173,13 @@ fn check_format_level(node: &Node, request: &Request) -> Result<(), Refusal> {
     if request.put().is_some_and(|put| put.once) && node.level() < SINGLE_REQUEST_LEVEL {
         return Err(level_too_low(node.level()));
     }
+
+    // In these cases, the client learned of the new format level before this tablet did.
+    if fingerprint_in(request.id().seq).is_some() && node.level() < FINGERPRINT_LEVEL {
+        return Err(Code::NotServing.into());
+    }
     if matches!(request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE_LEVEL
     {
-        // The client learned of the new format level before this tablet did.
         return Err(Code::NotServing.into());
     }
     Ok(())

@@ -47,7 +47,7 @@ public final class Table<R extends Record> {
 
     /**
      * Stores rows with {@code id} as the idempotency key: if any process retries the call with the same rows in the
-     * same order, no row is stored twice. Different rows with a used ID are acknowledged but <b>not stored</b>.
+     * same order, no row is stored twice. Different rows with a used ID are rejected.
      */
     public void putAll(Collection<R> rows, String id) {
         if (!VALID_ID.matcher(id).matches()) {

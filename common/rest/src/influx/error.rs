@@ -80,6 +80,11 @@ pub(super) enum DropReason {
     TooManyColumns(Excerpt),
     #[error("this line or a later one of its measurement would make its point larger than 8 MiB")]
     PointTooLarge,
+    /// Telegraf recognizes the first words, and discards the batch.
+    #[error(
+        "points beyond retention policy: this line or a later one of its measurement is older than the table's TTL; check the parameter 'precision'"
+    )]
+    Expired,
     #[error(
         "field type conflict: {name} is a {}, which does not fit its {} column",
         type_name(*.given),

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use stela_client::metering::Reserved;
-use stela_client::{Code, Refusal, Row, Throttling};
+use stela_client::{Code, DroppedPoints, Refusal, Row, Throttling};
 use stela_types::quota::is_rate_limited;
 use tokio::sync::Semaphore;
 use tokio::task::coop::consume_budget;
@@ -252,14 +252,15 @@ impl Ingestion<'_> {
         let mut report = self.report.lock();
         report.is_throttled |= !table.merges_points() && self.disconnected.0.is_cancelled();
         match outcome {
-            Ok(0) => report.stored += count,
-            Ok(oversized) => {
-                report.stored += count - oversized;
-                report.drop_lines(
-                    measurement.first_pending_line,
-                    oversized,
-                    DropReason::PointTooLarge,
-                );
+            Ok(DroppedPoints { oversized, expired }) => {
+                let first_line = measurement.first_pending_line;
+                report.stored += count.saturating_sub(oversized + expired);
+                if expired > 0 {
+                    report.drop_lines(first_line, expired, DropReason::Expired);
+                }
+                if oversized > 0 {
+                    report.drop_lines(first_line, oversized, DropReason::PointTooLarge);
+                }
             }
             Err(error) if is_permanent(&error) => report.drop_lines(
                 measurement.first_pending_line,

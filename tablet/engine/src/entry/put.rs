@@ -81,6 +81,11 @@ impl<'a> Rows<'a> {
         self.when
     }
 
+    /// Returns the wall-clock time (ms) at which the leader accepted the put, or 0 if the entry does not record it.
+    pub(crate) fn accepted_at(&self) -> u64 {
+        super::accepted_at(self.cursor.body)
+    }
+
     /// Returns the place of the next row.
     pub(crate) fn bookmark(&self) -> Bookmark {
         self.cursor.bookmark()

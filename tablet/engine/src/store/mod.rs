@@ -42,6 +42,7 @@ pub mod unlogged_rules;
 
 use std::sync::Arc;
 
+use stela_proto::tablet::RowCounts;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
 use stela_types::schema::{Table, Ttl, TtlKind};
@@ -106,6 +107,10 @@ pub struct Store {
     pub(crate) pending_read: Option<Box<PendingRead>>,
     /// The rows that the last entry skipped.
     pub(crate) skipped_rows: Vec<std::ops::Range<u32>>,
+    /// What the last entry has done with its rows.
+    pub(crate) row_counts: RowCounts,
+    /// Whether the row that a put is about to store has replaced another.
+    pub(crate) has_replaced_row: bool,
 }
 
 impl Store {
@@ -135,6 +140,8 @@ impl Store {
             same_time_rows: None,
             pending_read: None,
             skipped_rows: Vec::new(),
+            row_counts: RowCounts::default(),
+            has_replaced_row: false,
         };
         store.set_table(table);
         store

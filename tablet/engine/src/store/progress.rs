@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use stela_proto::tablet::RowCounts;
 use stela_shard::replica::Applied;
 use stela_types::time_unit::Retention;
 
@@ -32,6 +33,8 @@ pub(crate) struct EntryProgress {
     pub(crate) skipped_rows: Vec<Range<u32>>,
     /// Whether one of them was skipped because its point has another version.
     pub(crate) has_conflicts: bool,
+    /// What the put has done with its finished rows.
+    pub(crate) row_counts: RowCounts,
     /// The last finished key of the current item.
     pub(crate) key: Option<Vec<u8>>,
     /// The hash at which a split continues in the memtable of the current index, once that has begun.

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use stela_proto::tablet::RowCounts;
 use stela_runs::DiskAccess;
 use stela_shard::replica::{Applied, ApplyError};
 use stela_storage::log::{Log, Position, RECORD_HEADER};
@@ -179,6 +180,7 @@ impl Store {
 
         let finished = |is_done| if is_done { Applied::Done } else { Applied::Partly };
         self.skipped_rows.clear();
+        self.row_counts = RowCounts::default();
         progress.is_put_interrupted = false;
         let outcome = match entry.content() {
             Content::Rows(rows) => self.put_rows(step, position, rows, &mut progress),
@@ -262,6 +264,7 @@ impl Store {
         }
         progress.step_end = progress.items + limit;
 
+        let counter = self.row_counter(rows.accepted_at());
         let mut values_read = 0;
         for step_rows in 0usize.. {
             progress.next_item = Some(remaining.bookmark());
@@ -285,6 +288,7 @@ impl Store {
                 return Ok(Applied::Partly);
             };
             self.finish_same_time_lookups();
+            self.count_row(counter, &row, outcome, &mut progress.row_counts);
 
             // A put-if-absent reports the rows that it skips, as ranges.
             if outcome == RowOutcome::Stored {
@@ -300,6 +304,8 @@ impl Store {
             progress.has_conflicts |= outcome == RowOutcome::Conflict;
             progress.items += 1;
         }
+
+        self.row_counts = progress.row_counts;
 
         // A put with conflicts does not count as existing, because its writer must learn which rows to merge.
         let skipped = std::mem::take(&mut progress.skipped_rows);

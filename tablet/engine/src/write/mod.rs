@@ -14,6 +14,7 @@ mod apply;
 mod apply_rules;
 pub(crate) mod bulk;
 mod condition;
+mod counts;
 mod delete;
 mod duplicates;
 mod encode;

@@ -83,6 +83,7 @@ impl Store {
             self.remove(*index, key, removal);
         }
         self.remove(IDENTITY_INDEX, first.key, removal);
+        self.has_replaced_row = true;
         Ok(Some(true))
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::idempotency::is_single_request;
 use stela_types::level::Level;
 use stela_types::point::Layout;
 use stela_types::put_rows::{Dimension, Row, Rows};
@@ -496,9 +497,9 @@ fn measure_rows(request: &pb::PutRequest) -> Result<(usize, usize), Refusal> {
     Ok((row_count, content_bytes + row_count * ROW_FIELD_BYTES + key_count * DIMENSION_FIELD_BYTES))
 }
 
-/// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which uses 0 (R32).
+/// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which has 0 or a fingerprint (R32).
 fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
-    let is_single_request_id = session != 0 && seq == 0;
+    let is_single_request_id = session != 0 && is_single_request(seq);
     if once && !is_single_request_id {
         return Err(Malformed("session").into());
     }

@@ -217,7 +217,7 @@ impl Target {
         let merge = || async {
             self.handle.merge_points(rows.to_vec(), throttling).await.map_err(WriteError::Refused)
         };
-        let oversized = retry_rate_limited(merge).await?;
+        let oversized = retry_rate_limited(merge).await?.oversized;
         ensure!(oversized == 0, "{oversized} points would become too large: use stela lost export");
         Ok(())
     }
