@@ -356,7 +356,12 @@ impl Client {
     /// Fails if no nameserver responds within the client's timeout.
     pub async fn tables(&self, db: &str) -> Result<Vec<TableInfo>, Refusal> {
         let rows = self.admin().show_table(db, "", false).await?.tables;
-        rows.into_iter().map(TableInfo::try_from).collect()
+        let mut tables: Vec<TableInfo> =
+            rows.into_iter().map(TableInfo::try_from).collect::<Result<_, _>>()?;
+
+        // For OpenMLDB's `showtable`, the reply also has the tables that belong to no database.
+        tables.retain(|table| table.definition.db == db);
+        Ok(tables)
     }
 
     /// Returns the tablets of the cluster.
