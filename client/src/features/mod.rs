@@ -27,7 +27,6 @@ use stela_types::row::Value;
 use stela_types::schema::Table;
 use tokio::sync::watch;
 
-use crate::clock::now;
 use crate::fields::{self, Fields};
 use crate::metering::{Pacer, Reserved};
 use crate::turn::Turn;
@@ -286,7 +285,7 @@ impl Features {
         &self,
         entities: impl IntoIterator<Item = &'e E>,
     ) -> Result<Vec<Entity>, Refusal> {
-        let now = Duration::from_millis(now());
+        let now = stela_types::clock::wall_time();
         let max_entities =
             MAX_ENTITIES.min(MAX_RESULT_BYTES / FIELD_BYTES / self.plan.input.columns.len());
         let mut converted = Vec::new();
@@ -314,9 +313,10 @@ impl Features {
         for value in &mut values {
             nan_to_null(value);
         }
-        self.plan.set_missing_time(&mut values, now);
 
+        // The entity's field has the main table's unit, in which `now` would lose the newest rows of other tables.
         let time = self.plan.time_of(&values)?.unwrap_or(now);
+        self.plan.set_missing_time(&mut values, now);
         let event = self.plan.event_of(&values);
         Ok(Entity { values, time, event })
     }
