@@ -392,11 +392,14 @@ impl Account {
     ) -> impl Future<Output = Result<T, Refusal>> {
         Box::pin(async {
             let _waiting = WaitGuard::begin(self);
-            timeout(WAIT_TIMEOUT, granted).await.map_err(|_| {
-                self.user.budget.rejected.fetch_add(1, Relaxed);
-                self.busy_error()
-            })
+            timeout(WAIT_TIMEOUT, granted).await.map_err(|_| self.reject())
         })
+    }
+
+    /// Counts a request that gets no capacity, and returns its error.
+    fn reject(&self) -> Refusal {
+        self.user.budget.rejected.fetch_add(1, Relaxed);
+        self.busy_error()
     }
 
     fn busy_error(&self) -> Refusal {

@@ -81,20 +81,26 @@ pub async fn collect(
             return Err(BodyError::TooLong);
         }
 
-        // The length was not declared. Double the reservation while there is capacity, and otherwise wait for a
-        // reservation of the full limit.
+        // The length was not declared, so the reservation doubles. A body may wait only while it is small, because it
+        // gives up its charge meanwhile. It becomes large once there is room for the longest permitted body.
         let doubled = (2 * length).min(limit) * copies;
-        let exceeds_charge = length * copies > charge.bytes();
-        if exceeds_charge && account.has_capacity(doubled) {
-            charge.resize(doubled);
-        } else if exceeds_charge {
-            let reserved_bytes =
-                if length * copies <= SMALL_BYTES { SMALL_BYTES } else { limit * copies };
-            charge.resize(0);
-            charge =
-                account.reserve(reserved_bytes).await.map_err(BodyError::Failed)?.in_transfer(true);
-            has_passed_large_queue = reserved_bytes > SMALL_BYTES;
-            deadline = Instant::now() + BODY_TIMEOUT;
+        if length * copies > charge.bytes() {
+            let is_small = doubled <= SMALL_BYTES;
+            if (is_small || has_passed_large_queue)
+                && account.has_capacity(doubled - charge.bytes())
+            {
+                charge.resize(doubled);
+            } else if has_passed_large_queue {
+                return Err(BodyError::Failed(account.reject()));
+            } else {
+                charge.resize(0);
+                let reserved =
+                    account.reserve(if is_small { doubled } else { limit * copies }).await;
+                charge = reserved.map_err(BodyError::Failed)?.in_transfer(true);
+                charge.resize(doubled);
+                has_passed_large_queue = !is_small;
+                deadline = Instant::now() + BODY_TIMEOUT;
+            }
         }
 
         // Each byte extends the deadline by the time that it would take at the minimum rate.

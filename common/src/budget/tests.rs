@@ -146,6 +146,32 @@ async fn queued_bodies_are_not_read_while_a_complete_one_needs_more_memory() {
     futures::future::join_all((0..4).map(|_| handle())).await;
 }
 
+#[tokio::test]
+async fn a_chunked_body_never_waits_with_a_large_buffer() {
+    const CHUNK_BYTES: usize = 64 << 10;
+    let account = budget().account("ada", None).for_http();
+    let (chunks, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let body = Body::from_stream(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+    let send = |count| {
+        for _ in 0..count {
+            chunks.send(Ok::<_, std::io::Error>(vec![0_u8; CHUNK_BYTES])).unwrap();
+        }
+    };
+
+    let mut collecting = std::pin::pin!(collect(body, 16 * MIB, &account, 3, |_| 0));
+    send(16);
+    assert!(futures::poll!(&mut collecting).is_pending());
+    assert!(account.user.used.load(SeqCst) >= 3 * MIB);
+
+    let _others = exhaust(&account);
+    send(48);
+    let std::task::Poll::Ready(Err(BodyError::Failed(refusal))) = futures::poll!(&mut collecting)
+    else {
+        panic!("the body waits");
+    };
+    assert_eq!(refusal.code, Code::Busy);
+}
+
 #[test]
 fn a_request_larger_than_the_budget_leaves_room_for_others() {
     let budget = budget();

@@ -1,9 +1,11 @@
 //! A request as bytes, which can be sent many times without being built again.
 
+use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
 use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -22,7 +24,7 @@ const OUTCOME_BYTES: usize = 300;
 const STREAM_BYTES: usize = 12 << 20;
 const GRPC_PREFIX_BYTES: usize = 5;
 
-pub(super) type Connections = Client<HttpConnector, Full<Bytes>>;
+pub(super) type Connections = Client<HttpConnector, UnsyncBoxBody<Bytes, Infallible>>;
 
 /// The addresses of the servers.
 #[derive(Clone)]
@@ -76,6 +78,8 @@ pub(super) struct Call {
     path: String,
     body: Bytes,
     encoding: Option<&'static str>,
+    /// Whether the body is sent without `Content-Length`.
+    is_chunked: bool,
     stream_bytes: usize,
 }
 
@@ -89,6 +93,7 @@ impl Call {
             path,
             body,
             encoding: None,
+            is_chunked: false,
             stream_bytes: STREAM_BYTES,
         }
     }
@@ -103,6 +108,7 @@ impl Call {
             path: path.to_owned(),
             body,
             encoding: None,
+            is_chunked: false,
             stream_bytes: STREAM_BYTES,
         }
     }
@@ -113,6 +119,10 @@ impl Call {
 
     pub(super) fn with_encoding(self, encoding: &'static str) -> Self {
         Self { encoding: Some(encoding), ..self }
+    }
+
+    pub(super) fn chunked(self) -> Self {
+        Self { is_chunked: true, ..self }
     }
 
     /// Makes a stream succeed with its first event.
@@ -180,7 +190,14 @@ impl Call {
             request = request.header("content-encoding", encoding);
         }
 
-        let response = connections.request(request.body(Full::new(self.body.clone()))?).await?;
+        // A mapped body does not know its length.
+        let body = Full::new(self.body.clone());
+        let body = if self.is_chunked {
+            body.map_frame(|frame| frame).boxed_unsync()
+        } else {
+            body.boxed_unsync()
+        };
+        let response = connections.request(request.body(body)?).await?;
         let (head, mut body) = response.into_parts();
 
         let mut headers = head.headers;

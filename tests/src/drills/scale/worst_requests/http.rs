@@ -50,6 +50,10 @@ pub(super) const CASES: &[Case] = &[
     Case { name: "http largest compare-and-put", build: |_| vec![largest_compare_and_put()] },
     Case { name: "http deletion in most indexes", build: |_| vec![deletion_in_most_indexes()] },
     Case { name: "http most lines", build: |_| most_lines() },
+    Case {
+        name: "http chunked bodies",
+        build: |_| most_lines().into_iter().map(Call::chunked).collect(),
+    },
     Case { name: "http densest other bodies", build: |_| densest_other_bodies() },
 ];
 
