@@ -14,6 +14,7 @@ use super::body::RequestBody;
 use super::manage::{Column, Index, empty_success, without_stored};
 use super::reply::{Failure, Result, ok};
 use super::threads::Lane;
+use super::unused::NoParameters;
 use super::{Gateway, TablePath, body};
 
 /// The requested changes, applied in field order. The first failure aborts the rest.
@@ -50,6 +51,7 @@ pub(super) async fn alter_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
     Extension(lane): Extension<Lane>,
+    _: NoParameters,
     request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {

@@ -10,6 +10,7 @@ use super::body::RequestBody;
 use super::manage::{empty_success, without_stored};
 use super::reply::{Failure, Result, ok};
 use super::threads::Lane;
+use super::unused::NoParameters;
 use super::{Gateway, TablePath, body};
 
 /// The size limit of a body, which has room for all defaults many times over.
@@ -41,6 +42,7 @@ pub(super) async fn change(
     State(gateway): State<Arc<Gateway>>,
     Path(path): Path<TablePath>,
     Extension(lane): Extension<Lane>,
+    _: NoParameters,
     request: RequestBody,
 ) -> Result {
     let parsed = body::read(request, async |bytes| {

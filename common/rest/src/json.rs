@@ -11,6 +11,7 @@ use serde::ser::{Error as _, Serialize, SerializeMap as _, SerializeSeq as _, Se
 use serde_json::{Value, json};
 use stela_types::row;
 use stela_types::schema::{Column, ColumnType, Table};
+use stela_types::time_unit::sub_millisecond_nanos;
 
 const BASE64: &str = "base64";
 
@@ -30,6 +31,20 @@ struct Field<'a>(&'a Value, Option<ColumnType>);
 impl<'a> InputRow<'a> {
     pub(crate) fn new(row: &'a Value, table: &'a Table) -> Self {
         Self { row, table }
+    }
+
+    /// Returns whether one of the row's times in RFC 3339 has digits beyond the millisecond.
+    pub(crate) fn has_rounded_time(&self) -> bool {
+        let table = self.table;
+        let is_rounded = |value: Option<&Value>| {
+            value.and_then(Value::as_str).is_some_and(|text| sub_millisecond_nanos(text) > 0)
+        };
+
+        let columns = table.columns.iter().enumerate();
+        let mut times = columns.filter(|(_, column)| column.kind == ColumnType::Timestamp);
+        times.any(|(position, column)| {
+            is_rounded(self.row.get(&column.name).or(self.row.get(position)))
+        }) || (is_rounded(self.row.get("time")) && table.column("time").is_none())
     }
 }
 

@@ -12,6 +12,7 @@
 //!   elections nor small requests.
 //! * The response to a write reports whether anything was stored: `"stored"` is the number of rows, or `null` if the
 //!   outcome is unknown.
+//! * A body or a parameter that a route does not use is [rejected](unused) wherever it could be meant to select rows.
 
 mod body;
 mod bulk_pacing;
@@ -31,6 +32,7 @@ mod reply;
 mod row_writer;
 mod rows;
 mod threads;
+mod unused;
 mod upstream;
 mod watch;
 

@@ -10,6 +10,7 @@ use stela_client::{Code, ColumnType, NewTable, Refusal, Replace, TableOption, Ti
 use super::body::RequestBody;
 use super::reply::{Failure, Result, ok};
 use super::threads::Lane;
+use super::unused::{NoBody, NoParameters};
 use super::{Gateway, TablePath, body};
 
 #[derive(Deserialize)]
@@ -145,6 +146,7 @@ pub(super) async fn create_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
     Extension(lane): Extension<Lane>,
+    _: NoParameters,
     request: RequestBody,
 ) -> Result {
     body::read(request, async |bytes| {
@@ -162,6 +164,8 @@ pub(super) async fn create_table(
 pub(super) async fn drop_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
+    _: NoParameters,
+    _: NoBody,
 ) -> Result {
     gateway.regular.client().await?.drop_table(&name.db, &name.table).await?;
     gateway.clear_table_cache();
@@ -172,6 +176,7 @@ pub(super) async fn drop_table(
 pub(super) async fn create_db(
     State(gateway): State<Arc<Gateway>>,
     Extension(lane): Extension<Lane>,
+    _: NoParameters,
     request: RequestBody,
 ) -> Result {
     #[derive(Deserialize)]
@@ -194,6 +199,8 @@ pub(super) async fn create_db(
 pub(super) async fn drop_db(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
+    _: NoParameters,
+    _: NoBody,
 ) -> Result {
     gateway.regular.client().await?.drop_db(&name.db).await?;
     empty_success()

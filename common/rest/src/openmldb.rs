@@ -14,6 +14,7 @@ use stela_types::schema::{Column, Index, Table};
 use super::body::RequestBody;
 use super::reply::{Failure, Result, Stored, ok, response, with_retry_after};
 use super::threads::{Disconnected, Lane};
+use super::unused::NoParameters;
 use super::{Gateway, TablePath, body, rows};
 
 fn openmldb_response(result: Result) -> Response {
@@ -65,8 +66,6 @@ pub(super) async fn tables(
         let client = gateway.regular.client().await?;
         check_db(&gateway, &name.db).await?;
         let tables = client.tables(&name.db).await?;
-
-        // The listing for a database also includes tables that belong to no database.
         let visible = tables.iter().map(|table| &table.definition);
         let visible = visible.filter(|table| may_read(caller.as_deref(), &table.db));
         let tables: Vec<Value> = visible.map(describe_table).collect();
@@ -110,15 +109,18 @@ pub(super) async fn put(
     headers: HeaderMap,
     Extension(disconnected): Extension<Disconnected>,
     Extension(lane): Extension<Lane>,
+    parameters: Result<NoParameters>,
     request: RequestBody,
 ) -> Response {
     #[derive(serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
     struct Put {
         value: Vec<Value>,
     }
 
     let upstream = gateway.upstream(lane);
     let put = async || {
+        parameters.map_err(Failure::for_write)?;
         upstream.table(&name).await.map_err(Failure::nothing_stored)?;
         body::read(request, async |bytes| {
             // The closure may run more than once, so its futures capture references.

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::Value;
 use stela_client::metering::Reserved;
-use stela_client::{CountRows, Key as _, ScanRows, TableHandle};
+use stela_client::{CountRows, Key as _, PutReport, RowCounts, ScanRows, TableHandle};
 use stela_types::ids::PartitionId;
 use stela_types::split::Partitioning;
+use stela_types::time_unit::ROUNDED_TIMES;
 
 pub(super) use self::params::RowParams;
 use self::params::{AGGREGATE_MARKER, EndBound, RANGE_PARAMETERS};
@@ -24,6 +25,7 @@ use super::json::{self, InputRow, OutputRow};
 use super::reply::{Failure, Result, ok};
 use super::row_writer::{RowWriter, write_result};
 use super::threads::{Disconnected, Lane};
+use super::unused::{NoBody, NoParameters, NoPrecondition};
 use super::{Gateway, TablePath, body, idempotency};
 
 /// The default number of rows per page.
@@ -61,6 +63,7 @@ pub(super) async fn read(
     Path(name): Path<TablePath>,
     Query(pairs): UrlParameters,
     format: Format,
+    _: NoBody,
 ) -> Result {
     let gateway = &gateway;
     let pairs = &pairs;
@@ -280,13 +283,51 @@ async fn read_all_keys(gateway: &Gateway, table: &TableHandle, params: &RowParam
     Ok(writer.finish(next))
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, Default)]
 struct Written {
-    /// The number of rows of the request that are now stored.
+    /// The number of rows of the request that were stored by it or before it, and had not expired.
     stored: usize,
     /// With `if_absent`, whether all rows already existed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     existed: bool,
+    #[serde(flatten)]
+    counts: Option<Counts>,
+    #[serde(flatten)]
+    rounding: Option<Rounding>,
+}
+
+/// The fields of [`RowCounts`].
+#[derive(Serialize)]
+struct Counts {
+    added: usize,
+    replaced: usize,
+    skipped: usize,
+    expired: usize,
+}
+
+/// Reports the rows with a time that is finer than its column.
+#[derive(Serialize)]
+struct Rounding {
+    rounded: usize,
+    warning: &'static str,
+}
+
+impl Written {
+    /// Describes a put of `rows` rows, of which `rounded` had a time that is finer than its column.
+    fn of_put(report: &PutReport, rows: usize, rounded: usize) -> Self {
+        let to_fields = |RowCounts { added, replaced, skipped, expired, .. }| Counts {
+            added,
+            replaced,
+            skipped,
+            expired,
+        };
+        Self {
+            stored: rows.saturating_sub(report.counts.map_or(0, |counts| counts.expired)),
+            existed: report.outcome.existed && rows > 0,
+            counts: report.counts.map(to_fields),
+            rounding: (rounded > 0).then_some(Rounding { rounded, warning: ROUNDED_TIMES }),
+        }
+    }
 }
 
 /// Extracts the rows of a body. Each row is an object or an array, either at the top level or inside an array.
@@ -308,12 +349,17 @@ pub(super) async fn write(
     headers: HeaderMap,
     Extension(disconnected): Extension<Disconnected>,
     Extension(lane): Extension<Lane>,
-    request: RequestBody,
+    (precondition, request): (Result<NoPrecondition>, RequestBody),
 ) -> Result {
+    precondition.map_err(Failure::for_write)?;
     let upstream = gateway.upstream(lane);
     let table = upstream.table(&name).await.map_err(Failure::nothing_stored)?;
     let params = RowParams::parse(&table, &pairs, &["if_absent"])
         .map_err(|e| Failure::nothing_stored(e.refusal))?;
+    if !params.keys.is_empty() {
+        let text = "a put takes no key in its URL: give each row its key columns";
+        return Err(Failure::invalid(text).for_write());
+    }
 
     body::read(request, async |bytes| {
         let bytes = &bytes;
@@ -356,14 +402,15 @@ pub(super) async fn put(
 
     // Freeing the rows costs almost as much as parsing them. If that were left until the response, a thread would parse
     // all queued bodies before it frees any, and their puts would reach the tablets in bursts.
-    let stored = rows.len();
+    let count = rows.len();
+    let rounded = input_rows.iter().filter(|row| row.has_rounded_time()).count();
     drop(input_rows);
     drop(rows);
 
     // The put replaces these values with encoded rows, which it reserves itself.
     drop(reserved);
-    let outcome = put.await?;
-    Ok(ok(Written { stored, existed: outcome.existed && stored > 0 }))
+    let report = Box::pin(put.with_report()).await?;
+    Ok(ok(Written::of_put(&report, count, rounded)))
 }
 
 /// `PUT`: stores `row` if `expected` is the newest row of its key, or if `expected` is `null` and the key has no rows.
@@ -372,6 +419,7 @@ pub(super) async fn replace(
     Path(name): Path<TablePath>,
     headers: HeaderMap,
     Extension(lane): Extension<Lane>,
+    parameters: Result<NoParameters>,
     request: RequestBody,
 ) -> Result {
     #[derive(serde::Deserialize)]
@@ -381,6 +429,7 @@ pub(super) async fn replace(
         row: Value,
     }
 
+    parameters.map_err(Failure::for_write)?;
     let upstream = gateway.upstream(lane);
     upstream.table(&name).await.map_err(Failure::nothing_stored)?;
     // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
@@ -404,7 +453,7 @@ pub(super) async fn replace(
             let row = input_row(row);
 
             let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
-            Ok(ok(Written { stored: stored.into(), existed: false }))
+            Ok(ok(Written { stored: stored.into(), ..Written::default() }))
         };
         upstream.with_table(&name, put).await.map_err(Failure::for_write)
     })
@@ -416,6 +465,7 @@ pub(super) async fn count(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<TablePath>,
     Query(pairs): UrlParameters,
+    _: NoBody,
 ) -> Result {
     #[derive(Serialize)]
     struct Count {
@@ -440,6 +490,8 @@ pub(super) async fn delete(
     Path(name): Path<TablePath>,
     Query(pairs): UrlParameters,
     headers: HeaderMap,
+    _: NoPrecondition,
+    _: NoBody,
 ) -> Result {
     let pairs = &pairs;
     let headers = &headers;

@@ -29,6 +29,7 @@ use super::memory::{CallerAccount, RequestMemory};
 use super::reply::{Result, status};
 use super::rows::RowParams;
 use super::threads::Lane;
+use super::unused::NoBody;
 use super::{Gateway, TablePath};
 
 /// The maximum number of events queued for a slow client.
@@ -51,6 +52,7 @@ pub(super) async fn watch(
     Query(pairs): Query<Vec<(String, String)>>,
     headers: HeaderMap,
     CallerAccount(account): CallerAccount,
+    _: NoBody,
 ) -> Result {
     let start = |table| start_stream(gateway.clone(), table, &pairs, &headers, account.clone());
     gateway.regular.with_table(&name, start).await

@@ -52,6 +52,15 @@ impl InfluxApi {
         name.split('/').next().unwrap_or_default().to_owned()
     }
 
+    /// Returns the retention policy that a write names, or an empty string.
+    #[must_use]
+    pub fn retention_policy(self, uri: &Uri) -> String {
+        let name =
+            parameter(uri, if self == Self::V1 { "db" } else { "bucket" }).unwrap_or_default();
+        let suffix = name.split_once('/').map(|(_, policy)| policy.to_owned());
+        suffix.or_else(|| parameter(uri, "rp")).unwrap_or_default()
+    }
+
     /// Converts InfluxDB's forms of credentials to a standard `Authorization` header: `Token TOKEN`,
     /// `Token USER:PASSWORD`, and the parameters `u` and `p`.
     pub(super) fn normalize_credentials(head: &mut request::Parts) {

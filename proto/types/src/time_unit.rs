@@ -149,6 +149,23 @@ impl From<Ttl> for Retention {
     }
 }
 
+/// The message for times that have lost digits in their column.
+pub const ROUNDED_TIMES: &str = "times were rounded to the unit of their column, so rows that differed only in those digits now have the same time: to keep all digits, use a bigint time column with the unit us or ns";
+
+/// Returns the nanoseconds that a time such as `13:14:15.678901` has beyond its millisecond.
+#[must_use]
+pub fn sub_millisecond_nanos(text: &str) -> u32 {
+    let clock = text.split_once(':').map_or("", |(_, rest)| rest);
+    clock.split_once(['.', ',']).map_or(0, |(_, fraction)| decimals(fraction, 9) % 1_000_000)
+}
+
+/// Returns the number that the first `count` digits of a fraction form, padded with zeros. `count` must be at most 9.
+#[must_use]
+pub fn decimals(fraction: &str, count: usize) -> u32 {
+    let digits = fraction.bytes().take_while(u8::is_ascii_digit).chain(std::iter::repeat(b'0'));
+    digits.take(count).fold(0, |number, digit| number * 10 + u32::from(digit - b'0'))
+}
+
 /// The maximum timestamps of common languages. As the end of a range, they mean that the range is unbounded.
 const UNBOUNDED_SENTINELS: [RangeInclusive<u64>; 6] = [
     // The end of the year 9999 in any time zone, which is the maximum in Python and other languages.

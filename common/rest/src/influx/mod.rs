@@ -68,6 +68,7 @@ pub(super) async fn write(
                 "database is required: give the parameter db, or bucket for /api/v2/write",
             ));
         }
+        check_retention_policy(&api.retention_policy(&uri))?;
         let precision_ns = precision_ns(&parameter(&uri, "precision").unwrap_or_default())?;
 
         let ingestion = Ingestion {
@@ -106,6 +107,17 @@ pub(super) async fn write(
 /// Returns the most memory that the pending rows of a body need.
 fn pending_rows_bytes(body: &[u8]) -> usize {
     ((memchr::memchr_iter(b'\n', body).count() + 1) * ROW_OVERHEAD_BYTES).min(BATCH_BYTES)
+}
+
+/// Rejects all but the default retention policy. The points of two policies would overwrite each other, and share a TTL.
+fn check_retention_policy(name: &str) -> Result<(), Failure> {
+    if ["", "autogen", "default"].contains(&name) {
+        return Ok(());
+    }
+    Err(Failure::invalid(format!(
+        "retention policy not found: {}; a database has only one, so omit the name, or use another database",
+        Excerpt::of(name)
+    )))
 }
 
 fn precision_ns(name: &str) -> Result<u64, Failure> {

@@ -6,6 +6,7 @@
 //! rows. To fetch the next page, pass the response's `next` as `page`. If a column has the same name as a parameter, a
 //! leading slash (`/page`) selects the parameter, because column names cannot contain a slash.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::DateTime;
@@ -53,6 +54,9 @@ impl Instant {
 
 /// The parameters that select rows of a key.
 pub(super) const RANGE_PARAMETERS: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
+/// The parameters whose second value would override the first.
+const SINGLE_PARAMETERS: [&str; 9] =
+    ["index", "from", "to", "limit", "page", "newest", "oldest_first", "if_absent", "after"];
 /// Parameters added after the first release. The error that lists the valid parameters names them last, because
 /// applications may match on the start of its text.
 const LATER_PARAMETERS: [&str; 7] =
@@ -141,6 +145,7 @@ impl RowParams {
         let mut params = Self::default();
         let mut columns: Vec<(&str, &str)> = Vec::new();
         let mut names: Vec<&str> = Vec::new();
+        let mut values: BTreeMap<&str, &str> = BTreeMap::new();
         for (word, value) in pairs {
             let value = value.as_str();
             let name = word.strip_prefix('/').unwrap_or(word);
@@ -155,7 +160,9 @@ impl RowParams {
             if !is_accepted(name, accepted) {
                 return Err(unknown_parameter(name, accepted, table));
             }
-            if ["start", "end"].contains(&name) && names.contains(&name) {
+            let is_overridden = SINGLE_PARAMETERS.contains(&name)
+                && values.insert(name, value).is_some_and(|first| first != value);
+            if is_overridden || (["start", "end"].contains(&name) && names.contains(&name)) {
                 return Err(Failure::invalid(format!("give {name} only once")));
             }
             names.push(name);
