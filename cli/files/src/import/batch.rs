@@ -30,6 +30,8 @@ pub(super) struct Batch {
     pub(super) expired: u64,
     /// The number of rows whose last fields are missing.
     pub(super) short: u64,
+    /// The number of rows with a time that has lost digits.
+    pub(super) rounded: u64,
     /// Whether a row may have the same key and timestamp as one of the last rows of the previous batch. Such rows must
     /// be written in order.
     pub(super) continues_previous: bool,
@@ -57,6 +59,8 @@ pub(super) struct LineRange {
 pub(super) struct BatchOutcome {
     /// The number of stored rows.
     pub(super) stored: u64,
+    /// How many of them have replaced a row with the same key and time.
+    pub(super) replaced: u64,
     /// The rows that the table rejected, as line number and reason.
     pub(super) bad: Vec<(u64, String)>,
     /// The lines that are not known to be stored, and the error.
@@ -173,7 +177,7 @@ fn read_batches<E>(
         };
 
         match validity.map_err(InvalidRow::from).and_then(|()| row(&record)) {
-            Ok(MappedRow { row, time, expired, short }) => {
+            Ok(MappedRow { row, time, expired, short, rounded }) => {
                 let key_and_time = row.dimensions.first().map(|(_, key)| (key.clone(), time));
                 batch.continues_previous |= batch.rows.is_empty() && key_and_time == previous;
                 previous = key_and_time;
@@ -182,6 +186,7 @@ fn read_batches<E>(
                     + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
                 batch.expired += u64::from(expired);
                 batch.short += u64::from(short);
+                batch.rounded += u64::from(rounded);
                 batch.lines.push(line);
                 batch.rows.push(row);
             }
@@ -221,7 +226,7 @@ mod tests {
             let dimensions = vec![(0, b"k".to_vec().into())];
             let time = u64::from(value[0]);
             let row = Row { time, dimensions, value: value.into() };
-            Ok(MappedRow { row, time, expired: false, short: false })
+            Ok(MappedRow { row, time, expired: false, short: false, rounded: false })
         };
         let mut source = text(csv);
         let mut events = Vec::new();

@@ -60,9 +60,15 @@ pub(super) struct Field<'a> {
 }
 
 impl Field<'_> {
-    /// Parses the field as an integer.
+    /// Returns the days or the milliseconds of a typed time.
     pub(super) fn number(&self) -> Option<i64> {
-        std::str::from_utf8(self.bytes).ok()?.parse().ok()
+        std::str::from_utf8(self.bytes).ok()?.split('+').next()?.parse().ok()
+    }
+
+    /// Returns the nanoseconds of a typed timestamp, which follow its milliseconds after a `+` unless they are 0.
+    pub(super) fn sub_millisecond_nanos(&self) -> u32 {
+        let parts = std::str::from_utf8(self.bytes).ok().and_then(|text| text.split_once('+'));
+        parts.and_then(|(_, nanos)| nanos.parse().ok()).unwrap_or(0)
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use stela_client::WriteError;
 use stela_types::plural::pluralize;
+use stela_types::time_unit::ROUNDED_TIMES;
 
 use super::batch::{BatchOutcome, LineRange};
 use stela_terminal::print;
@@ -45,6 +46,10 @@ pub(super) struct Report<W = io::Stderr> {
     stored: u64,
     bad: u64,
     expired: u64,
+    /// The number of stored rows that have replaced another.
+    replaced: u64,
+    /// The number of rows with a time that has lost digits.
+    rounded: u64,
     /// The number of totals rows skipped at the ends of files.
     skipped_totals: u64,
     /// The number of rows that lacked trailing fields.
@@ -77,6 +82,12 @@ impl Report {
                 "{rows} older than the table keeps its rows (ttl): they have expired and cannot be read"
             ))?;
         }
+        if self.rounded > 0 && !self.quiet {
+            self.print_line(&format!(
+                "in {}, {ROUNDED_TIMES}",
+                pluralize(self.rounded, "row", "rows")
+            ))?;
+        }
 
         writeln!(io::stdout(), "{}", self.summary())?;
         if !self.is_success() {
@@ -102,6 +113,8 @@ impl<W: Write> Report<W> {
             stored: 0,
             bad: 0,
             expired: 0,
+            replaced: 0,
+            rounded: 0,
             skipped_totals: 0,
             short: 0,
             failed: false,
@@ -136,6 +149,11 @@ impl<W: Write> Report<W> {
         self.short += rows;
     }
 
+    /// Counts rows with a time that has lost digits.
+    pub(super) fn count_rounded(&mut self, rows: u64) {
+        self.rounded += rows;
+    }
+
     /// Reports a bad row.
     pub(super) fn bad_row(&mut self, line: u64, reason: &str) -> io::Result<()> {
         self.bad += 1;
@@ -155,6 +173,7 @@ impl<W: Write> Report<W> {
     /// Reports the outcome of a batch. Returns `false` if reading must stop.
     pub(super) fn batch_finished(&mut self, outcome: BatchOutcome) -> io::Result<bool> {
         self.stored += outcome.stored;
+        self.replaced += outcome.replaced;
         for (line, reason) in outcome.bad {
             self.bad_row(line, &reason)?;
         }
@@ -237,6 +256,9 @@ impl<W: Write> Report<W> {
         let counts = [
             (self.skipped_totals, "left out as totals"),
             (self.short, "without their last fields"),
+            (self.replaced, "replaced earlier rows"),
+            (self.expired, "already expired"),
+            (self.rounded, "with rounded times"),
         ];
         let nonzero_counts = counts.iter().filter(|(rows, _)| *rows > 0);
         let details: String =
@@ -322,7 +344,7 @@ mod tests {
         let failed =
             Some((LineRange { first: 5, last: 9 }, WriteError::Unknown("no answer".into())));
         assert!(
-            !report.batch_finished(BatchOutcome { stored: 0, bad: Vec::new(), failed }).unwrap()
+            !report.batch_finished(BatchOutcome { failed, ..BatchOutcome::default() }).unwrap()
         );
         assert!(output_lines(&report)[0].starts_with("lines 5-9: it is not known"));
         assert!(!report.is_success());
@@ -335,6 +357,7 @@ mod tests {
         let more = report
             .batch_finished(BatchOutcome {
                 stored: 4,
+                replaced: 0,
                 bad: vec![(6, "no".into())],
                 failed: Some((LineRange { first: 7, last: 7 }, refusal)),
             })

@@ -69,6 +69,7 @@ pub(super) async fn send_batches<W: Write>(
                 Some(ReadEvent::Batch(batch)) => {
                     report.count_expired(batch.expired);
                     report.count_short(batch.short);
+                    report.count_rounded(batch.rounded);
                     // Order matters if a row duplicates or may replace one that is in flight.
                     if batch.continues_previous || !table.schema().options.replace.is_nothing() {
                         deferred = Some(batch);
@@ -105,8 +106,11 @@ async fn send_batch(client: &Client, table: &TableHandle, batch: Batch, rate: u6
         let rows = &batch.rows[next..next + count];
         let first = batch.lines[next];
 
-        match retry_rate_limited(|| client.put(table, rows.to_vec())).await {
-            Ok(_) => outcome.stored += count as u64,
+        match retry_rate_limited(|| client.put_with_report(table, rows.to_vec())).await {
+            Ok(report) => {
+                outcome.stored += count as u64;
+                outcome.replaced += report.counts.map_or(0, |counts| counts.replaced as u64);
+            }
             Err(error) if !is_invalid_row_error(&error) => {
                 outcome.failed = Some((LineRange { first, last }, error));
                 break;

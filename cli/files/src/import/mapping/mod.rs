@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
-use chrono::DateTime;
+use chrono::{DateTime, TimeDelta};
 use stela_client::{Row, TableHandle};
 use stela_types::row::Value;
 use stela_types::schema::{Column, Index, Table, limits};
@@ -117,6 +117,8 @@ pub(super) struct MappedRow {
     pub(super) expired: bool,
     /// Whether the record lacked trailing fields.
     pub(super) short: bool,
+    /// Whether one of its times has digits that its column lacks.
+    pub(super) rounded: bool,
 }
 
 /// The contents of a row before it is encoded.
@@ -318,11 +320,6 @@ impl Mapping {
             let names: Vec<_> = source.fields.iter().map(|field| columns.name(*field)).collect();
             let name = names.join(", ");
             let zone = source.choose_zone(&name, zone, &mut notes);
-            if source.is_truncated {
-                notes.push(format!(
-                    "the timestamps of column {name} are imported with a precision of ms: convert them to integers to keep all digits"
-                ));
-            }
 
             // The flags also decide for any other column whose values leave its format in doubt.
             let inferred_parser = source.stats.infer_parser();
@@ -450,6 +447,8 @@ impl Mapping {
     ) -> Result<MappedRow, InvalidRow> {
         let schema = table.schema();
         let short = record.is_short() || record.len() < self.width;
+        let rounded =
+            self.time_sources.iter().any(|source| source.is_rounded(record, &self.numbers));
 
         let mapped = match self.content(record, now)? {
             Content::Plain { key, value, time } => MappedRow {
@@ -457,6 +456,7 @@ impl Mapping {
                 time,
                 expired: schema.expired(&[], time, now),
                 short,
+                rounded,
             },
             Content::Values { values, time } => {
                 // Without a timestamp of the row to fall back on, each index needs a time in its column.
@@ -475,7 +475,7 @@ impl Mapping {
                 let first_index_time = first_index.and_then(|index| schema.time(index, &values));
                 let expired = schema.expired(&values, time, now);
                 let row = table.row(&values, time)?;
-                MappedRow { row, time: first_index_time.unwrap_or(time), expired, short }
+                MappedRow { row, time: first_index_time.unwrap_or(time), expired, short, rounded }
             }
         };
 
@@ -585,7 +585,7 @@ impl Mapping {
                     Some(ms) => {
                         let source = &self.time_sources[*source_index];
                         let text = source.text(record)?;
-                        Ok(value::time_value(column, source.in_unit(ms, &text), &text)?)
+                        Ok(value::time_value(column, source.in_unit(ms, &text, record), &text)?)
                     }
                 }
             }
@@ -595,7 +595,10 @@ impl Mapping {
 
 /// Returns the text of a field, formatting typed times. `position` is the field's position, for errors.
 fn text(field: Field<'_>, position: usize) -> Result<Cow<'_, str>, InvalidRow> {
-    let time = || DateTime::from_timestamp_millis(field.number()?);
+    let time = || {
+        let nanos = TimeDelta::nanoseconds(field.sub_millisecond_nanos().into());
+        DateTime::from_timestamp_millis(field.number()?)?.checked_add_signed(nanos)
+    };
     let formatted = match field.kind {
         FieldKind::Timestamp => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ").to_string()),
         FieldKind::LocalTimestamp => {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use stela_types::schema::TimeUnit;
+use stela_types::time_unit;
 
 use super::super::record::{FieldKind, Record};
 use super::super::time::{self, ResolvedTime, TimeParser};
@@ -23,9 +24,6 @@ pub(super) struct TimeSource {
     pub(super) unit: TimeUnit,
     /// Whether the format was given by flags rather than inferred.
     pub(super) is_given: bool,
-    /// Whether precision is lost: the column's unit is finer than milliseconds, but the file's typed timestamps are
-    /// read in milliseconds.
-    pub(super) is_truncated: bool,
     /// Whether some value appears to name its own time zone.
     pub(super) has_zone_in_values: bool,
     /// The statistics gathered by the survey, from which the format is inferred.
@@ -42,7 +40,7 @@ impl TimeSource {
 
     /// Converts a time that was parsed from `text` to the unit of its column. An integer that is already in that unit
     /// keeps all its digits.
-    pub(super) fn in_unit(&self, ms: i64, text: &str) -> i64 {
+    pub(super) fn in_unit(&self, ms: i64, text: &str, record: &Record) -> i64 {
         /// The unit of smaller integers cannot be inferred.
         const MIN_INFERABLE: i64 = 1_000_000_000;
 
@@ -59,18 +57,45 @@ impl TimeSource {
                 || (!self.is_given && *number == ms && *number < MIN_INFERABLE)
         };
 
-        // A text such as `13:14:15.678901` has digits beyond the millisecond. As many as the unit holds are restored.
-        let fraction = text
-            .split_once(':')
-            .and_then(|(_, rest)| rest.split_once(['.', ',']))
-            .map_or("", |(_, digits)| digits);
-        let digits =
-            fraction.bytes().take_while(u8::is_ascii_digit).skip(3).chain(std::iter::repeat(b'0'));
-        let sub_millis = digits
-            .take(tolerance.ilog10() as usize)
-            .fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0'));
+        // As many digits beyond the millisecond as the unit holds are restored.
+        let sub_millis =
+            u64::from(self.sub_millisecond_nanos(text, record)) * tolerance / 1_000_000;
+        let exact = converted.saturating_add_unsigned(sub_millis);
+        text.trim().parse().ok().filter(is_in_unit).unwrap_or(exact)
+    }
 
-        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(sub_millis))
+    /// Returns whether the record's time has digits that the unit of its column lacks.
+    pub(super) fn is_rounded(&self, record: &Record, numbers: &NumberFormat) -> bool {
+        if self.is_current_time() || self.is_day {
+            return false;
+        }
+        let Ok(text) = self.text(record) else { return false };
+        let nanos = self.sub_millisecond_nanos(&text, record);
+        if nanos == 0 && self.unit != TimeUnit::Seconds {
+            return false;
+        }
+
+        let Ok(Some(ResolvedTime::Unique(ms) | ResolvedTime::Repeated(ms, _))) =
+            self.read(record, numbers)
+        else {
+            return false;
+        };
+        let has_finer_digits = match self.unit {
+            TimeUnit::Seconds => nanos > 0 || ms % 1000 != 0,
+            TimeUnit::Milliseconds => true,
+            TimeUnit::Microseconds => !nanos.is_multiple_of(1000),
+            TimeUnit::Nanoseconds => false,
+        };
+        has_finer_digits && text.trim().parse() != Ok(self.in_unit(ms, &text, record))
+    }
+
+    /// Returns the nanoseconds that the record's time, which is `text`, has beyond its millisecond.
+    fn sub_millisecond_nanos(&self, text: &str, record: &Record) -> u32 {
+        if self.typed(record).is_some() {
+            time_unit::sub_millisecond_nanos(text)
+        } else {
+            self.parser.sub_millisecond_nanos(text)
+        }
     }
 
     /// Returns the text of the time, with its fields joined by spaces.
@@ -138,10 +163,8 @@ impl TimeSource {
 
     /// Learns from a record how the column formats its times.
     pub(super) fn observe(&mut self, record: &Record) {
-        if self.typed(record).is_some() {
-            self.is_truncated |=
-                matches!(self.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds);
-        } else if let Ok(text) = self.text(record)
+        if self.typed(record).is_none()
+            && let Ok(text) = self.text(record)
             && !text.trim().is_empty()
         {
             self.stats.observe(&text);

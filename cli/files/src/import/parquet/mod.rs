@@ -207,8 +207,12 @@ fn write_field(
             return write!(record, "{ms}").map(|()| time.kind());
         }
         (Field::TimestampMicros(number) | Field::Long(number), Some(time)) => {
-            return write!(record, "{}", number.div_euclid(time.units_per_ms))
-                .map(|()| time.kind());
+            let nanos = number.rem_euclid(time.units_per_ms) * (1_000_000 / time.units_per_ms);
+            write!(record, "{}", number.div_euclid(time.units_per_ms))?;
+            if nanos > 0 {
+                write!(record, "+{nanos}")?;
+            }
+            return Ok(time.kind());
         }
         (Field::Date(days), _) => return write!(record, "{days}").map(|()| FieldKind::Day),
         (Field::Str(text), _) => record.append(text.as_bytes()),

@@ -15,6 +15,7 @@ pub mod zones;
 use chrono::DateTime;
 
 use stela_types::schema::Table;
+use stela_types::time_unit;
 
 pub(crate) use civil::DateOrder;
 use civil::{TimeStyle, Zone};
@@ -142,6 +143,20 @@ impl TimeParser {
             Zone::Offset(offset) => Ok(ResolvedTime::Unique(local - offset)),
             Zone::Named(name) => zones::resolve_named(name, local, self.zone)
                 .ok_or_else(|| to_time_error(text, civil::CivilError::InvalidZone(name.into()))),
+        }
+    }
+
+    /// Returns the nanoseconds by which a time exceeds the millisecond that it is parsed to.
+    pub(super) fn sub_millisecond_nanos(&self, text: &str) -> u32 {
+        let text = text.trim();
+        if let Some(pattern) = &self.pattern {
+            return pattern.sub_millisecond_nanos(text);
+        }
+        match Number::parse(text) {
+            // A negative number is rounded up.
+            Some(number) if number.negative => 0,
+            Some(number) => number.sub_millisecond_nanos(self.unit),
+            None => time_unit::sub_millisecond_nanos(text),
         }
     }
 

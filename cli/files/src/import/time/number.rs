@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use chrono::{DateTime, NaiveDate, NaiveTime, SecondsFormat};
+use stela_types::time_unit::decimals;
 
 /// The unit of a numeric time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, clap::ValueEnum)]
@@ -182,6 +183,21 @@ impl<'a> Number<'a> {
         }?;
 
         start.unwrap_or(0).checked_add(if self.negative { -ms } else { ms })
+    }
+
+    /// Returns the nanoseconds that a time in `unit` has beyond its millisecond. Fractions of hours, days and years are
+    /// not that exact.
+    pub(super) fn sub_millisecond_nanos(&self, unit: Unit) -> u32 {
+        let last_digits = |count: usize| {
+            self.integer[self.integer.len().saturating_sub(count)..].parse::<u32>().unwrap_or(0)
+        };
+        match unit {
+            Unit::Seconds => decimals(&self.fraction, 9) % 1_000_000,
+            Unit::Millis => decimals(&self.fraction, 6),
+            Unit::Micros => last_digits(3) * 1000 + decimals(&self.fraction, 3),
+            Unit::Nanos => last_digits(6),
+            Unit::Days | Unit::Date | Unit::Years | Unit::Hours => 0,
+        }
     }
 
     /// Parses a digit-only date: `2024`, `202402`, `20240229`, `2024022913` and so on up to `20240229131415678`, or
