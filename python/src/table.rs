@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PyString};
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyList, PyString, PyType};
 use stela_client::{
     ColumnType, CountRows, QueryText, ReadFrom, Refusal, TableHandle, Ttl, WatchRows, WatchToken,
     WriteError,
@@ -591,6 +592,7 @@ impl Table {
         let is_checked = self.is_unit_checked.clone();
 
         let put = async move {
+            let rounded = count_rounded_rows(&table, &rows);
             convert_instants(&table, &mut rows, &is_checked).await?;
             let attempt = async || {
                 let mut request = table.put_all(&rows);
@@ -600,7 +602,7 @@ impl Table {
                 if let Some(once) = &once {
                     request = request.once(once);
                 }
-                request.await
+                Box::pin(request.with_report()).await
             };
 
             let column_count = table.schema().columns.len();
@@ -610,16 +612,40 @@ impl Table {
             if is_refused && table.schema().columns.len() > column_count {
                 outcome = attempt().await;
             }
-            Ok((outcome, rows))
+            Ok((outcome, rows, rounded))
         };
 
-        run(py, blocking, put, move |py, (outcome, rows)| match outcome {
-            Ok(_) => object(py, rows.len()),
+        run(py, blocking, put, move |py, (outcome, rows, rounded)| match outcome {
+            Ok(report) => {
+                let counts = report
+                    .counts
+                    .map(|counts| (counts.added, counts.replaced, counts.skipped, counts.expired));
+                let class = PUT_RESULT.import(py, "stela._results", "PutResult")?;
+                Ok(class.call1((rows.len(), counts, rounded))?.unbind())
+            }
             Err(e) => Err(row_or_write_error(py, e, |i| {
                 rows.get(i)?.to_python(py, &field_cache.current(py)).ok()
             })),
         })
     }
+}
+
+/// The class `PutResult`.
+static PUT_RESULT: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+
+/// Returns the number of rows with a time that has digits that its column lacks.
+fn count_rounded_rows(table: &TableHandle, rows: &[InputRow]) -> usize {
+    let schema = table.schema();
+    let mut units = Vec::new();
+    for (_, index) in schema.live_indexes() {
+        if let Some(name) = &index.ts
+            && let Some(position) = schema.column(name)
+            && let Some(unit) = schema.with_declared_unit(index.clone()).time_unit
+        {
+            units.push((name.as_str(), position, unit));
+        }
+    }
+    rows.iter().filter(|row| row.has_rounded_time(&units)).count()
 }
 
 /// Converts the error of a write that failed before it was sent.

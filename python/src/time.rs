@@ -56,6 +56,11 @@ impl Instant {
         Self { nanos, millis: saturate(nanos.div_euclid(1_000_000)) }
     }
 
+    /// Returns whether the instant has digits that `unit` lacks.
+    pub(crate) fn is_finer_than(self, unit: TimeUnit) -> bool {
+        self.nanos % nanos_of(unit) != 0
+    }
+
     /// Converts the instant to a count of `unit`. The value in ms is already rounded, so `rounding` does not affect it.
     pub(crate) fn in_unit(self, unit: TimeUnit, rounding: Rounding) -> i64 {
         match (unit, rounding) {

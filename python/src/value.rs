@@ -13,7 +13,7 @@ use pyo3::types::{
 };
 use serde::de::{Deserialize, Deserializer, Visitor};
 use serde::ser::{Serialize, Serializer};
-use stela_client::{GivenKey, Key as _};
+use stela_client::{GivenKey, Key as _, TimeUnit};
 
 use super::time::{Instant, parse_unit};
 
@@ -74,6 +74,10 @@ impl Value {
             return Ok(Self::Bytes(bytes));
         }
 
+        if object.get_type().name()? == "Decimal" {
+            return Self::from_decimal(object);
+        }
+
         // A numpy scalar converts itself with `item()`. If that returns the same type, the recursion would not end.
         if object.get_type().name()? == "datetime64" {
             return Instant::from_numpy(object).map(Self::Instant);
@@ -86,6 +90,19 @@ impl Value {
 
         let kind = object.get_type().name()?;
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
+    }
+
+    /// Converts a `decimal.Decimal` to an integer if it is one, and otherwise to the nearest float.
+    fn from_decimal(decimal: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let number: f64 = decimal.extract()?;
+        if number.abs() <= i64::MAX as f64
+            && let integer = decimal.call_method0("__int__")?
+            && decimal.eq(&integer)?
+            && let Ok(integer) = integer.extract()
+        {
+            return Ok(Self::Int(integer));
+        }
+        Ok(Self::Float(number))
     }
 
     /// Converts a field of a row. As in a data frame, `pandas.NA` and `pandas.NaT` are null.
@@ -243,6 +260,23 @@ impl InputRow {
                     value.clear_nan();
                 }
             }
+        }
+    }
+
+    /// Returns whether one of the row's times has digits that its column lacks. `units` has the name, the position and
+    /// the unit of each column that does not count in ms.
+    pub(crate) fn has_rounded_time(&self, units: &[(&str, usize, TimeUnit)]) -> bool {
+        let is_rounded = |value: &Value, column: Option<&(&str, usize, TimeUnit)>| {
+            let unit = column.map_or(TimeUnit::Milliseconds, |(_, _, unit)| *unit);
+            matches!(value, Value::Instant(instant) if instant.is_finer_than(unit))
+        };
+        match self {
+            Self::Named(values) => values.iter().any(|(name, value)| {
+                is_rounded(value, units.iter().find(|column| column.0 == name))
+            }),
+            Self::Listed(values) => values.iter().enumerate().any(|(position, value)| {
+                is_rounded(value, units.iter().find(|column| column.1 == position))
+            }),
         }
     }
 

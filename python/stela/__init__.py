@@ -18,11 +18,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from . import _aggregates, _features, _frames
+from . import _aggregates, _features, _frames, _results
 from ._aggregates import Aggregates, Columns
 from ._batches import Batches
 from ._execution import BlockingExecution
 from ._features import Features
+from ._results import PrecisionWarning, PutResult
 from ._stela import (
     Error,
     NotStoredError,
@@ -54,6 +55,8 @@ __all__ = [
     "Index",
     "NewRow",
     "NotStoredError",
+    "PrecisionWarning",
+    "PutResult",
     "QuotaExceededError",
     "RateLimitedError",
     "RowError",
@@ -334,26 +337,27 @@ class Table(BlockingExecution):
         """The name and type of each field of the rows that reads return."""
         return dict(self._table.fields)
 
-    def put(self, row: Row, *, if_absent: bool = False, once: str | None = None) -> int:
+    def put(self, row: Row, *, if_absent: bool = False, once: str | None = None) -> PutResult:
         """Store a row: see :meth:`put_all`."""
-        return self._table.put([row], if_absent, once, self._blocking)
+        return _results.combine([self._table.put([row], if_absent, once, self._blocking)])
 
-    def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> int:
+    def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> PutResult:
         """Store rows from an iterable, a pandas DataFrame or any Arrow-compatible table, and return their number.
 
         ``if_absent`` skips rows that already exist with the same key, time and content. ``once`` is an idempotency key:
-        if any process retries the call with the same rows in the same order, no row is stored twice.
+        if any process retries the call with the same rows in the same order, no row is stored twice. Other rows with
+        the same key are rejected.
 
         Raises :class:`NotStoredError` if nothing was stored (:class:`RowError` if a row is invalid), and
         :class:`UnknownOutcomeError` if some rows may have been stored.
         """
         if not _frames.is_frame(rows):
-            return self._table.put(rows, if_absent, once, self._blocking)
-        stored = 0
+            return _results.combine([self._table.put(rows, if_absent, once, self._blocking)])
+        results: list[PutResult] = []
         for names, columns, request_id in _frames.batches(rows, self.fields, once):
-            with _frames.after_stored_rows(stored):
-                stored += self._table.put_columns(names, columns, if_absent, request_id, self._blocking)
-        return stored
+            with _frames.after_stored_rows(_results.total_rows(results)):
+                results.append(self._table.put_columns(names, columns, if_absent, request_id, self._blocking))
+        return _results.combine(results)
 
     def put_if_newest(self, expected: Row | None, row: Row) -> bool:
         """Compare and set: store ``row`` only if ``expected`` is still the newest row of its key.

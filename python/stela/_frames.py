@@ -54,7 +54,7 @@ def batches(rows: Any, field_types: dict[str, str], request_id: str | None) -> I
         table = pa.table(rows)
     for number, batch in enumerate(table.combine_chunks().to_batches(max_chunksize=ROWS)):
         columns = zip(table.column_names, batch.columns, strict=True)
-        values = [_column_values(pa, column, field_types.get(name)) for name, column in columns]
+        values = [_column_values(pa, name, column, field_types.get(name)) for name, column in columns]
         yield Batch(table.column_names, values, None if request_id is None else f"{number} {request_id}")
 
 
@@ -86,12 +86,15 @@ def _has_named_index(frame: Any) -> bool:
     return all(name is not None for name in frame.index.names)
 
 
-def _column_values(pa: Any, column: Any, kind: str | None) -> Values:
-    column, unit = _cast_for_field(pa, column, kind)
+def _column_values(pa: Any, name: str, column: Any, kind: str | None) -> Values:
+    if pa.types.is_timestamp(column.type) and kind == "timestamp":
+        # The put rounds the times itself, so that it can count the rows that lose digits.
+        return column.cast(pa.int64()).to_pylist(), column.type.unit
+    column, unit = _cast_for_field(pa, name, column, kind)
     return column.to_pylist(), unit
 
 
-def _cast_for_field(pa: Any, column: Any, kind: str | None) -> tuple[Any, str | None]:
+def _cast_for_field(pa: Any, name: str, column: Any, kind: str | None) -> tuple[Any, str | None]:
     """Return an array with values that a field of this type accepts, and their unit if they are times."""
     if kind in _INTEGER_TYPES and pa.types.is_floating(column.type):
         # Pandas stores integers as floats if any is null. Fractions are rejected later, with their row number.
@@ -102,10 +105,35 @@ def _cast_for_field(pa: Any, column: Any, kind: str | None) -> tuple[Any, str | 
     if pa.types.is_timestamp(column.type):
         if kind == "bigint":
             return column.cast(pa.int64()), column.type.unit
+        if kind == "date":
+            return _to_dates(pa, name, column), None
         column = column.cast(pa.timestamp("ms", tz=column.type.tz), safe=False).cast(pa.int64())
     elif pa.types.is_decimal(column.type):
-        column = column.cast(pa.float64())
+        column = _cast_decimals(pa, column, kind)
     return column, None
+
+
+def _to_dates(pa: Any, name: str, times: Any) -> Any:
+    """Convert midnights, as which pandas stores dates."""
+    import pyarrow.compute as pc
+
+    local = pc.local_timestamp(times)
+    dates = local.cast(pa.date32())
+    if pc.any(pc.not_equal(dates.cast(local.type), local)).as_py():
+        raise ValueError(f"column {name} takes dates, but a value has a time of day: remove it with .dt.date")
+    return dates
+
+
+def _cast_decimals(pa: Any, decimals: Any, kind: str | None) -> Any:
+    """Convert decimals directly to the type of their field."""
+    if kind in _INTEGER_TYPES:
+        # Fractions are rejected later, with their row number.
+        with suppress(pa.ArrowInvalid):
+            return decimals.cast(pa.int64())
+
+    # Arrow's direct cast rounds twice, and so turns 0.3 into 0.30000000000000004.
+    texts = decimals.cast(pa.string())
+    return texts if kind == "string" else texts.cast(pa.float32() if kind == "float" else pa.float64())
 
 
 def packed_columns(frame: pandas.DataFrame, field_types: dict[str, str]) -> dict[str, tuple[Any, str | None]]:
@@ -117,7 +145,7 @@ def packed_columns(frame: pandas.DataFrame, field_types: dict[str, str]) -> dict
     for name, column in zip(table.column_names, table.columns, strict=True):
         if pa.types.is_string(column.type):
             column = column.cast(pa.large_string())
-        array, unit = _cast_for_field(pa, column.combine_chunks(), field_types[name])
+        array, unit = _cast_for_field(pa, name, column.combine_chunks(), field_types[name])
         columns[name] = (_pack(pa, array), unit)
     return columns
 

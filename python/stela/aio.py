@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from . import Batches as _BlockingBatches
 from . import Client as _BlockingClient
 from . import Features as _BlockingFeatures
-from . import NewRow, _frames, _split_addresses, _WatchBuffer
+from . import NewRow, PutResult, Row, _frames, _results, _split_addresses, _WatchBuffer
 from . import Table as _BlockingTable
 from ._execution import AsyncExecution, async_iterator_method, async_method
 from ._stela import connect as _connect
@@ -85,7 +85,6 @@ class Table(AsyncExecution):
         """The name and type of each field of the rows that reads return."""
         return dict(self._table.fields)
 
-    put = async_method(_BlockingTable.put)
     put_if_newest = async_method(_BlockingTable.put_if_newest)
     get = async_method(_BlockingTable.get)
     get_all = async_method(_BlockingTable.get_all)
@@ -113,15 +112,19 @@ class Table(AsyncExecution):
     def _wrap_scan(self, scan: _Scan) -> Batches:
         return Batches(scan)
 
-    async def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> int:
+    async def put(self, row: Row, *, if_absent: bool = False, once: str | None = None) -> PutResult:
+        """Store a row: see :meth:`stela.Table.put_all`."""
+        return _results.combine([await self._table.put([row], if_absent, once, False)])
+
+    async def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> PutResult:
         """Store rows: see :meth:`stela.Table.put_all`."""
         if not _frames.is_frame(rows):
-            return await self._table.put(rows, if_absent, once, False)
-        stored = 0
+            return _results.combine([await self._table.put(rows, if_absent, once, False)])
+        results: list[PutResult] = []
         for names, columns, request_id in _frames.batches(rows, self.fields, once):
-            with _frames.after_stored_rows(stored):
-                stored += await self._table.put_columns(names, columns, if_absent, request_id, False)
-        return stored
+            with _frames.after_stored_rows(_results.total_rows(results)):
+                results.append(await self._table.put_columns(names, columns, if_absent, request_id, False))
+        return _results.combine(results)
 
 
 class Features(AsyncExecution):
