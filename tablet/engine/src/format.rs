@@ -29,3 +29,6 @@ pub const RUNS_LEVEL: Level = Level(4);
 
 /// The format level from which the log sets rules by which rows expire, instead of naming their keys.
 pub const EXPIRY_RULES_LEVEL: Level = Level(5);
+
+/// The format level from which a put-if-absent finds a row that was stored before a column was added.
+pub(crate) const CONTENT_COMPARISON_LEVEL: Level = Level(6);

@@ -125,6 +125,25 @@ pub fn columns_of(row: &[u8]) -> Option<usize> {
     }
 }
 
+/// The values of a row, whatever number of columns its table had when it was written.
+#[derive(PartialEq, Eq, Hash, Debug)]
+pub enum Content<'a> {
+    /// The positions of the columns that are not null, and their encoded values.
+    Columns(Vec<usize>, &'a [u8]),
+    /// A row that does not record its number of columns.
+    Legacy(&'a [u8]),
+}
+
+impl<'a> Content<'a> {
+    /// Returns the content of an encoded row.
+    #[must_use]
+    pub fn of(row: &'a [u8]) -> Self {
+        let Some((count, nulls, values)) = split(row) else { return Self::Legacy(row) };
+        let is_present = |position: &usize| nulls[position / 8] & (1 << (position % 8)) == 0;
+        Self::Columns((0..count).filter(is_present).collect(), values)
+    }
+}
+
 /// Returns the number of columns, the null bitmap and the values of a row in the current format.
 #[inline]
 pub(crate) fn split(row: &[u8]) -> Option<(usize, &[u8], &[u8])> {

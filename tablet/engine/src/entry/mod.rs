@@ -15,6 +15,7 @@
 //! expiry rules (kind 11): see `rules`
 //! put of points (kind 13): see `merging`
 //! split of the partition (kind 14): see `split`
+//! put if absent (kind 15): as kind 5, but rows are equal whatever number of trailing nulls they have
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
@@ -79,6 +80,7 @@ const EXPIRY_RULES: u8 = 11;
 const UNIQUE_MARKER: u8 = 12;
 const MERGING: u8 = 13;
 const SPLIT: u8 = 14;
+const PUT_IF_CONTENT_ABSENT: u8 = 15;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 /// The bytes of the header that hold the session and the sequence number.
 const REQUEST_ID_RANGE: std::ops::Range<usize> = 1..17;
@@ -118,6 +120,7 @@ fn is_timed(kind: u8) -> bool {
         kind,
         DELETE
             | PUT_IF_ABSENT
+            | PUT_IF_CONTENT_ABSENT
             | EXPIRY
             | PUT_IF_NEWEST
             | PUT_AT
@@ -141,6 +144,16 @@ pub fn is_conditional_put(body: &[u8]) -> bool {
 #[must_use]
 pub fn only_adds_rows(body: &[u8]) -> bool {
     matches!(body.first().copied(), Some(PLAIN_PUT | PUT | PUT_AT))
+}
+
+/// Makes a put-if-absent ignore the trailing nulls of rows. Any other entry is unchanged.
+pub(crate) fn with_content_comparison(body: Bytes) -> Bytes {
+    if body.first() != Some(&PUT_IF_ABSENT) {
+        return body;
+    }
+    let mut body = Vec::from(body);
+    body[0] = PUT_IF_CONTENT_ABSENT;
+    body.into()
 }
 
 /// Returns a copy of the entry without its request ID.
@@ -222,7 +235,7 @@ impl<'a> Entry<'a> {
                 cursor.u64().ok_or(TRUNCATED)?;
                 Content::Rows(Rows::new(cursor, checksummed, PutCondition::Always))
             }
-            PUT_IF_ABSENT => {
+            PUT_IF_ABSENT | PUT_IF_CONTENT_ABSENT => {
                 let now = cursor.u64().ok_or(TRUNCATED)?;
                 Content::Rows(Rows::new(cursor, checksummed, PutCondition::Absent(now)))
             }

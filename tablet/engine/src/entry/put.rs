@@ -86,6 +86,11 @@ impl<'a> Rows<'a> {
         super::accepted_at(self.cursor.body)
     }
 
+    /// Returns whether a row also counts as present if a stored one differs only in the nulls of added columns.
+    pub(crate) fn compares_content(&self) -> bool {
+        self.cursor.body.first() == Some(&super::PUT_IF_CONTENT_ABSENT)
+    }
+
     /// Returns the place of the next row.
     pub(crate) fn bookmark(&self) -> Bookmark {
         self.cursor.bookmark()

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
 
 use stela_types::point::Layout;
+use stela_types::row::{self, Content};
 
-use crate::entry::{self, Dimension};
+use crate::entry::{self, Dimension, Rows};
 use crate::memtable::list::RowPointer;
 use crate::rows::key_rows::KeyRows;
 
@@ -26,16 +27,27 @@ const INDEXED_ROW_BYTES: usize = 48;
 pub(crate) enum ValueMatch<'a> {
     /// The values that are equal to this one.
     Equal(&'a [u8]),
+    /// The values that are equal to this one, or differ only in the nulls of added columns.
+    SameContent(&'a [u8]),
     /// The values with this [hash](entry::hash).
     Hash(u64),
     /// The values that have the same identity as this one.
     SamePoint(Layout<'a>, &'a [u8]),
 }
 
-impl ValueMatch<'_> {
+impl<'a> ValueMatch<'a> {
+    /// Selects the values for which a put-if-absent skips its row with this value.
+    pub(crate) fn duplicate_of(put: Rows<'_>, value: &'a [u8]) -> Self {
+        if put.compares_content() { Self::SameContent(value) } else { Self::Equal(value) }
+    }
+
     pub(crate) fn matches(self, value: &[u8]) -> bool {
         match self {
             Self::Equal(target) => value == target,
+            Self::SameContent(target) if row::columns_of(value) == row::columns_of(target) => {
+                value == target
+            }
+            Self::SameContent(target) => Content::of(value) == Content::of(target),
             Self::Hash(target) => entry::hash(value) == target,
             Self::SamePoint(layout, target) => layout.identity(value) == layout.identity(target),
         }
@@ -44,6 +56,7 @@ impl ValueMatch<'_> {
     pub(crate) fn hash_kind(self) -> HashKind {
         match self {
             Self::Equal(_) => HashKind::Keyed,
+            Self::SameContent(_) => HashKind::Content,
             Self::Hash(_) => HashKind::Logged,
             Self::SamePoint(..) => HashKind::Identity,
         }
@@ -57,6 +70,8 @@ pub(crate) enum HashKind {
     Logged,
     /// A function with a secret random key, so that no input can provoke collisions.
     Keyed,
+    /// The keyed function, applied to the [`Content`] of a row.
+    Content,
     /// The keyed function, applied to the identity of a point.
     Identity,
 }
@@ -107,6 +122,7 @@ impl SameTimeRows {
         match kind {
             HashKind::Logged => entry::hash(value),
             HashKind::Keyed => self.hashers[0].hash_one(value),
+            HashKind::Content => self.hashers[0].hash_one(Content::of(value)),
             HashKind::Identity => self.hashers[0].hash_one(Layout(&self.layout).identity(value)),
         }
     }
@@ -123,7 +139,7 @@ impl SameTimeRows {
     /// Records that a row has been stored, whose value is at `position`.
     pub(crate) fn on_insert(&mut self, dimension: &Dimension<'_>, value: &[u8], position: u64) {
         let location = self.locate(dimension);
-        for kind in [HashKind::Logged, HashKind::Keyed, HashKind::Identity] {
+        for kind in [HashKind::Logged, HashKind::Keyed, HashKind::Content, HashKind::Identity] {
             let id = (location, kind);
             if !self.groups.contains_key(&id) {
                 continue;
@@ -171,9 +187,9 @@ impl SameTimeRows {
     ) -> Option<Vec<RowPointer>> {
         let id = (self.locate(dimension), target.hash_kind());
         let hash = match target {
-            ValueMatch::Equal(value) | ValueMatch::SamePoint(_, value) => {
-                self.hash(target.hash_kind(), value)
-            }
+            ValueMatch::Equal(value)
+            | ValueMatch::SameContent(value)
+            | ValueMatch::SamePoint(_, value) => self.hash(target.hash_kind(), value),
             ValueMatch::Hash(hash) => hash,
         };
         let group = self.groups.get_mut(&id).filter(|group| group.is_complete)?;

@@ -259,8 +259,8 @@ impl Store {
         let mut duplicates = Vec::new();
         let searches_runs = is_if_absent && merge.is_none() && self.has_runs();
         if searches_runs && progress.items >= progress.step_end {
-            let upcoming = rows.resume(progress.next_item).take(limit);
-            duplicates = self.find_duplicates_in_runs(upcoming, step.access);
+            let upcoming = rows.resume(progress.next_item);
+            duplicates = self.find_duplicates_in_runs(upcoming, limit, step.access);
         }
         progress.step_end = progress.items + limit;
 
@@ -338,7 +338,7 @@ impl Store {
 
             let mut exists = self.has_duplicate(&first, in_runs);
             if exists.is_none() {
-                let copy = ValueMatch::Equal(row.value);
+                let copy = ValueMatch::duplicate_of(put, row.value);
                 let copies = self.find_same_time(step, &first, copy, 1, values_read)?;
                 exists = copies.map(|copies| !copies.is_empty());
             }

@@ -8,9 +8,10 @@ use std::cmp::Reverse;
 use stela_runs::{DiskAccess, RowBuffer, RunError, RunReader, key_hash};
 
 use super::same_time::MAX_COMPARED_ROWS;
-use crate::entry::{Dimension, Row};
+use crate::entry::{Dimension, Rows};
 use crate::snapshot::Layer;
 use crate::store::Store;
+use crate::store::same_time_rows::ValueMatch;
 
 /// Whether the runs have a live row with the same key, timestamp and value as a row of a put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -32,7 +33,7 @@ struct Lookup<'a> {
     position: usize,
     hash: u64,
     dimension: Dimension<'a>,
-    value: &'a [u8],
+    duplicate: ValueMatch<'a>,
 }
 
 /// The reader of one run, and the rows that it decoded last.
@@ -60,7 +61,7 @@ impl<'a> RunSearch<'a> {
             let end = row + adjacent.count().max(1) as u64;
             self.reader.read_rows(row..end, &mut self.values)?;
         }
-        Ok(self.values.get(row) == Some(lookups[0].value))
+        Ok(self.values.get(row).is_some_and(|value| lookups[0].duplicate.matches(value)))
     }
 }
 
@@ -93,10 +94,11 @@ fn find_first(
 }
 
 impl Store {
-    /// Searches the runs for each row under its first key. The results are valid only in the current step.
+    /// Searches the runs for the next `limit` rows, each under its first key. The results are valid only in the current step.
     pub(super) fn find_duplicates_in_runs<'a>(
         &self,
-        rows: impl Iterator<Item = Row<'a>>,
+        put: Rows<'a>,
+        limit: usize,
         access: DiskAccess,
     ) -> Vec<DuplicateInRuns> {
         let is_in_time_range = |dimension: &Dimension<'_>| {
@@ -106,7 +108,7 @@ impl Store {
 
         let mut duplicates = Vec::new();
         let mut lookups = Vec::new();
-        for (position, mut row) in rows.enumerate() {
+        for (position, mut row) in put.take(limit).enumerate() {
             let Some(dimension) = row.dimensions.next().filter(is_in_time_range) else {
                 duplicates.push(DuplicateInRuns::Absent);
                 continue;
@@ -116,7 +118,7 @@ impl Store {
                 position,
                 hash: key_hash(dimension.key),
                 dimension,
-                value: row.value,
+                duplicate: ValueMatch::duplicate_of(put, row.value),
             });
         }
         lookups.sort_unstable_by_key(|lookup| {

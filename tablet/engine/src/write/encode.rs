@@ -10,8 +10,9 @@ use stela_types::schema::{Table, Ttl};
 use stela_types::time_unit::Retention;
 
 use super::validate;
+use crate::entry::with_content_comparison;
 use crate::entry::{self, Expected, RowSelector};
-use crate::format::{Format, TIMED_ENTRIES_LEVEL};
+use crate::format::{CONTENT_COMPARISON_LEVEL, Format, TIMED_ENTRIES_LEVEL};
 use crate::store::Store;
 
 impl Store {
@@ -49,7 +50,7 @@ impl Store {
         level: Level,
     ) -> Result<Bytes, Refusal> {
         let timed = level >= TIMED_ENTRIES_LEVEL;
-        validate::put(
+        let body = validate::put(
             &self.effective_table(),
             &self.ts_columns,
             request,
@@ -57,7 +58,11 @@ impl Store {
             format,
             now,
             timed,
-        )
+        )?;
+
+        let has_rows_of_other_widths =
+            self.table.added_columns > 0 && level >= CONTENT_COMPARISON_LEVEL;
+        Ok(if has_rows_of_other_widths { with_content_comparison(body) } else { body })
     }
 
     /// Validates a deletion and returns its encoded entry.

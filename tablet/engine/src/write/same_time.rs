@@ -77,9 +77,10 @@ impl Store {
         let candidates =
             groups.as_mut().and_then(|groups| groups.candidates(&rows, dimension, target, limit));
         match (candidates, target) {
-            (Some(candidates), ValueMatch::Equal(_) | ValueMatch::SamePoint(..)) => {
-                self.filter_by_value(step, &mut rows, &candidates, is_wanted).map(Some)
-            }
+            (
+                Some(candidates),
+                ValueMatch::Equal(_) | ValueMatch::SameContent(_) | ValueMatch::SamePoint(..),
+            ) => self.filter_by_value(step, &mut rows, &candidates, is_wanted).map(Some),
             (candidates, _) => Ok(candidates),
         }
     }
