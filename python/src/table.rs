@@ -314,10 +314,12 @@ impl Table {
         run(py, blocking, count, object)
     }
 
+    /// Returns the names of the indexes in which expired rows may remain.
     fn delete<'py>(
         &self,
         py: Python<'py>,
         which: SelectionArgs<'py>,
+        expired: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let selection = which.selection()?;
@@ -325,9 +327,13 @@ impl Table {
 
         let delete = async move {
             let selection = selection.resolve(&table).await.map_err(not_sent)?;
-            restrict!(table.delete(selection.key), selection).await.map(drop).map_err(write_error)
+            let longer = table.indexes_with_more_history(selection.index.as_deref());
+            let delete = restrict!(table.delete(selection.key), selection);
+            let delete = if expired { delete.including_expired() } else { delete };
+            delete.await.map_err(write_error)?;
+            Ok(if expired { Vec::new() } else { longer })
         };
-        run(py, blocking, delete, none)
+        run(py, blocking, delete, object)
     }
 
     /// Returns a list of rows for each of several keys.

@@ -189,6 +189,16 @@ def _warn_about_omitted_rows(rows: int) -> int:
     return rows
 
 
+def _warn_about_remaining_rows(indexes: list[str]) -> None:
+    if indexes:
+        text = f"rows that have expired in the key's index may remain in {', '.join(indexes)}: pass expired=True or False"
+        warnings.warn(text, stacklevel=4)
+
+
+def _ignore(_: object) -> None:
+    """Discard a result."""
+
+
 class Client(BlockingExecution):
     """A connection to a cluster. It is thread-safe."""
 
@@ -518,9 +528,16 @@ class Table(BlockingExecution):
         index: str | None = None,
         after: Time | None = None,
         until: Time | None = None,
+        expired: bool | None = None,
     ) -> None:
-        """Delete the rows of a key from all indexes, optionally only in a time range as in :meth:`scan`."""
-        return self._table.delete(_selection(key, index, start, end, after, until), self._blocking)
+        """Delete the rows of a key from all indexes, optionally only in a time range as in :meth:`scan`.
+
+        A row that has expired in the key's index may be live in another. ``expired=True`` deletes it too, by reading
+        that index entirely, and ``expired=False`` leaves it. By default, the call warns if there may be such rows.
+        """
+        selection = _selection(key, index, start, end, after, until)
+        finish = _warn_about_remaining_rows if expired is None else _ignore
+        return self._then(self._table.delete(selection, bool(expired), self._blocking), finish)
 
     def add_column(self, name: str, kind: str) -> None:
         """Add a column, which is null in existing rows. ``kind`` is a type as in :meth:`Client.create_table`."""

@@ -30,18 +30,10 @@ impl PointWrite<'_> {
 
     /// Returns the readable indexes that may keep a point which has expired in the first one.
     pub(super) fn indexes_with_more_history(&self) -> Vec<u32> {
-        let mut others = self.other_indexes();
         let definition = self.table.routes.definition();
-        let first = &definition.indexes[self.first_index as usize];
-
-        // A TTL by count (`lat`) can expire a point that another index keeps, because each index counts per key. A TTL
-        // by age (`abs`) can do so only if the TTLs or the time columns differ.
-        others.retain(|number| {
-            let other = &definition.indexes[*number as usize];
-            let is_age_different =
-                first.ttl.abs != 0 && (first.ttl != other.ttl || first.ts != other.ts);
-            !other.added.filling && (first.ttl.lat != 0 || is_age_different)
-        });
+        let longer = definition.indexes_with_more_history(self.first_index as usize);
+        let mut others = self.other_indexes();
+        others.retain(|number| longer.contains(&(*number as usize)));
         others
     }
 

@@ -150,7 +150,12 @@ impl TableHandle {
     /// After [`WriteError::Refused`], nothing was deleted. After [`WriteError::Unknown`], some rows may have been
     /// deleted.
     pub fn delete(&self, key: impl Key) -> DeleteRows<'_> {
-        DeleteRows { selector: self.selector(key), deletion: Deletion::default(), id: None }
+        DeleteRows {
+            selector: self.selector(key),
+            deletion: Deletion::default(),
+            id: None,
+            includes_expired: false,
+        }
     }
 
     /// Compare-and-put: stores `row` if `expected` is still the newest row of its key in the first index, or if the key

@@ -197,6 +197,7 @@ pub struct DeleteRows<'a> {
     pub(super) selector: RowSelector<'a>,
     pub(super) deletion: Deletion,
     pub(super) id: Option<String>,
+    pub(super) includes_expired: bool,
 }
 
 impl DeleteRows<'_> {
@@ -204,6 +205,12 @@ impl DeleteRows<'_> {
     /// written after the first attempt succeeded. Below format level 4, the id is ignored.
     pub fn once(self, id: impl Into<String>) -> Self {
         Self { id: Some(id.into()), ..self }
+    }
+
+    /// Also deletes the rows that have expired in the key's index but are live in another. This reads all rows of
+    /// [those indexes](TableHandle::indexes_with_more_history).
+    pub fn including_expired(self) -> Self {
+        Self { includes_expired: true, ..self }
     }
 
     /// Deletes only rows at or after `time`, in ms since 1970.
@@ -251,13 +258,10 @@ impl<'a> IntoFuture for DeleteRows<'a> {
             let table = self.selector.table;
             let client = &table.client;
             let matcher = matcher.as_ref();
+            let rows = (self.deletion, self.includes_expired);
             match &self.id {
-                None => {
-                    client.delete_matching(table, index, &key, matcher, self.deletion, None).await
-                }
-                Some(id) => {
-                    client.delete_once(table, index, &key, matcher, self.deletion, id).await
-                }
+                None => client.delete_matching(table, index, &key, matcher, rows, None).await,
+                Some(id) => client.delete_once(table, index, &key, matcher, rows, id).await,
             }
         })
     }

@@ -496,15 +496,27 @@ pub(super) async fn delete(
     let pairs = &pairs;
     let headers = &headers;
     let delete = |table: Arc<TableHandle>| async move {
-        let params = RowParams::parse(&table, pairs, &RANGE_PARAMETERS)?.in_unit_of(&table).await?;
+        let accepted = [&RANGE_PARAMETERS[..], &["expired"]].concat();
+        let params = RowParams::parse(&table, pairs, &accepted)?.in_unit_of(&table).await?;
         let mut delete = with_index_and_range!(table.delete(params.key(&table)?), params);
         if let Some(id) = idempotency::key(headers) {
             // The id includes the query string, so reusing an idempotency key for other rows does not skip their
             // deletion.
             delete = delete.once(format!("{id} {pairs:?}"));
         }
+        if params.includes_expired {
+            delete = delete.including_expired();
+        }
         delete.await?;
-        Ok(ok(serde_json::Map::new()))
+
+        let longer = table.indexes_with_more_history(params.index.as_deref());
+        let mut fields = serde_json::Map::new();
+        if !params.includes_expired && !longer.is_empty() {
+            let text = "rows that have expired in the key's index may remain in other indexes: to delete them too, add expired=true, which reads those indexes entirely";
+            fields.insert("may_remain_in".into(), longer.into());
+            fields.insert("warning".into(), text.into());
+        }
+        Ok(ok(fields))
     };
     gateway.regular.with_table(&name, delete).await.map_err(|e| Failure { stored: None, ..e })
 }

@@ -29,7 +29,16 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
         session.client.delete(&table, index, &key, Deletion::default()).await
     };
     match delete.await {
-        Ok(_) => Answer::done("delete ok"),
+        Ok(_) => {
+            let longer = table.indexes_with_more_history(rest.first().copied());
+            if !longer.is_empty() {
+                crate::eprint_status(&format!(
+                    "rows that have expired in this index may remain in {}: DELETE over HTTP with expired=true removes them",
+                    longer.join(", ")
+                ));
+            }
+            Answer::done("delete ok")
+        }
         Err(error) => match leaderless_partition(&table, key.as_bytes()) {
             Some(pid) => Answer::failed(format!(
                 "failed to delete. error msg: cannot find healthy endpoint. pid is {pid}"

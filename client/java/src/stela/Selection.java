@@ -126,12 +126,29 @@ public final class Selection<R extends Record> {
         return resultType.decodeAll(read("/rows", query).path("rows"));
     }
 
-    /** Deletes the rows of one key, or a range of them, from all indexes. */
+    /**
+     * Deletes the rows of one key, or a range of them, from all indexes. Logs a warning if rows that have expired in the
+     * key's index may remain in another: see {@link #deleteIncludingExpired}.
+     */
     public void delete() {
+        JsonNode indexes = sendDelete("").path("may_remain_in");
+        if (!indexes.isMissingNode()) {
+            System.getLogger("stela").log(System.Logger.Level.WARNING,
+                    "rows that have expired in the key's index may remain in " + indexes + ": use deleteIncludingExpired");
+        }
+    }
+
+    /** Like {@link #delete}, but also finds the rows that only other indexes keep, by reading those entirely. */
+    public void deleteIncludingExpired() {
+        sendDelete("&%2Fexpired=true");
+    }
+
+    private JsonNode sendDelete(String parameters) {
         requireNoRowLimit("delete");
         require(hasOneKey(), "delete needs exactly one key");
         require(filters.equals(QueryString.EMPTY), "delete takes no condition: select rows with start and end");
-        table.client.servers.call(Request.atMostOnce("DELETE", table.path + "/rows?" + query(false).text(), null));
+        String path = table.path + "/rows?" + query(false).text() + parameters;
+        return table.client.servers.call(Request.atMostOnce("DELETE", path, null));
     }
 
     /** Runs {@link #first} asynchronously. */

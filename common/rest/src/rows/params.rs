@@ -55,12 +55,22 @@ impl Instant {
 /// The parameters that select rows of a key.
 pub(super) const RANGE_PARAMETERS: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
 /// The parameters whose second value would override the first.
-const SINGLE_PARAMETERS: [&str; 9] =
-    ["index", "from", "to", "limit", "page", "newest", "oldest_first", "if_absent", "after"];
+const SINGLE_PARAMETERS: [&str; 10] = [
+    "expired",
+    "index",
+    "from",
+    "to",
+    "limit",
+    "page",
+    "newest",
+    "oldest_first",
+    "if_absent",
+    "after",
+];
 /// Parameters added after the first release. The error that lists the valid parameters names them last, because
 /// applications may match on the start of its text.
-const LATER_PARAMETERS: [&str; 7] =
-    ["numbers", "start", "end", "oldest_first", "where", "format", AGGREGATE_MARKER];
+const LATER_PARAMETERS: [&str; 8] =
+    ["numbers", "start", "end", "oldest_first", "where", "format", "expired", AGGREGATE_MARKER];
 /// An endpoint that accepts this parameter accepts all parameters of an aggregate query.
 pub(super) const AGGREGATE_MARKER: &str = "every";
 
@@ -121,6 +131,8 @@ pub(crate) struct RowParams {
     pub(super) page: Option<String>,
     pub(super) newest: bool,
     pub(super) if_absent: bool,
+    /// Whether a deletion also searches other indexes for the rows that have expired in its own.
+    pub(super) includes_expired: bool,
     /// The aggregates to compute instead of returning rows. The query's filters also apply to plain reads.
     pub(crate) query: QueryText,
     pub(super) format: Option<Format>,
@@ -208,6 +220,7 @@ impl RowParams {
             }
             "page" => self.page = Some(value.to_owned()),
             "newest" => self.newest = flag()?,
+            "expired" => self.includes_expired = flag()?,
             "if_absent" => self.if_absent = flag()?,
             name if QueryText::accepts(name) => self.query.set(name, value)?,
             "format" if value == "csv" => self.format = Some(Format::Csv),

@@ -545,6 +545,22 @@ impl Table {
         self.live_indexes().find(|(_, index)| index.name == name).map(|(position, _)| position)
     }
 
+    /// Returns the positions of the other indexes that may keep a row which has expired in the one at `position`.
+    #[must_use]
+    pub fn indexes_with_more_history(&self, position: usize) -> Vec<usize> {
+        let Some(index) = self.indexes.get(position) else { return Vec::new() };
+
+        // A TTL by count (`lat`) can expire a row that another index keeps, because each index counts per key. A TTL by
+        // age (`abs`) can do so only if the TTLs or the time columns differ.
+        let has_more_history = |other: &Index| {
+            let is_age_different =
+                index.ttl.abs != 0 && (index.ttl != other.ttl || index.ts != other.ts);
+            !other.added.filling && (index.ttl.lat != 0 || is_age_different)
+        };
+        let others = self.live_indexes().filter(|(other, _)| *other != position);
+        others.filter(|(_, other)| has_more_history(other)).map(|(other, _)| other).collect()
+    }
+
     /// Returns whether all indexes use the timestamp in the request instead of a column.
     #[must_use]
     pub fn time_from_request(&self) -> bool {

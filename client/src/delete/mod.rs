@@ -8,6 +8,10 @@
 //! In an index without key escaping, different column values can encode to the same key. For such an *ambiguous* key,
 //! a *matcher* selects the intended rows. They are deleted individually, by time and value, so that no other row is
 //! affected even by a concurrent write.
+//!
+//! A row that has expired in the scanned index may be live in another. Only a [traversal](expired) finds it.
+
+mod expired;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -67,7 +71,8 @@ impl Client {
         key: &[u8],
         deletion: Deletion,
     ) -> Result<PutOutcome, WriteError> {
-        self.delete_matching(table, index, key, None, deletion, None).await
+        let includes_expired = false;
+        self.delete_matching(table, index, key, None, (deletion, includes_expired), None).await
     }
 
     /// Like [`delete_matching`](Self::delete_matching), unless a delete with this id has already completed. The id is
@@ -78,7 +83,7 @@ impl Client {
         index: u32,
         key: &[u8],
         matcher: Option<&ExactKeyMatcher>,
-        deletion: Deletion,
+        (deletion, includes_expired): (Deletion, bool),
         id: &str,
     ) -> Result<PutOutcome, WriteError> {
         if table.routes.level() < IDEMPOTENT_DELETE_LEVEL {
@@ -86,7 +91,9 @@ impl Client {
             let _ = table.routes.refresh_now(&self.0).await;
         }
         if table.routes.level() < IDEMPOTENT_DELETE_LEVEL {
-            return self.delete_matching(table, index, key, matcher, deletion, None).await;
+            return self
+                .delete_matching(table, index, key, matcher, (deletion, includes_expired), None)
+                .await;
         }
 
         let id = IdempotencyKey::of_deletion(format!("delete {id}"), index, key, deletion);
@@ -120,7 +127,9 @@ impl Client {
             completed => return completed,
         }
 
-        let outcome = self.delete_matching(table, index, key, matcher, deletion, Some(&id)).await?;
+        let outcome = self
+            .delete_matching(table, index, key, matcher, (deletion, includes_expired), Some(&id))
+            .await?;
         if matcher.is_some() {
             // The rows were deleted one by one, so no request has recorded the id yet.
             empty_delete(false).await.map_err(|e| WriteError::Unknown(e.to_string()))?;
@@ -135,7 +144,7 @@ impl Client {
         index: u32,
         key: &[u8],
         matcher: Option<&ExactKeyMatcher>,
-        deletion: Deletion,
+        (deletion, includes_expired): (Deletion, bool),
         id: Option<&IdempotencyKey>,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
@@ -146,10 +155,16 @@ impl Client {
             let definition = table.routes.definition();
             let own = Destination::of_key(table.routes.partitioning(), key);
             let plan = DeletePlan { definition: &definition, index, key, own, matcher, deletion };
-            let deleted = match matcher {
-                None => self.delete_range(table, &plan, id).await,
-                Some(_) => self.scan_and_delete(table, &plan).await,
+            let delete = async {
+                if includes_expired {
+                    Box::pin(self.delete_from_longer_indexes(table, &plan)).await?;
+                }
+                match matcher {
+                    None => self.delete_range(table, &plan, id).await,
+                    Some(_) => self.scan_and_delete(table, &plan).await,
+                }
             };
+            let deleted = delete.await;
             if needs_rerouting(&deleted) {
                 continue;
             }
