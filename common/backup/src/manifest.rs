@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use stela_types::defaults::TableDefaults;
 use stela_types::level::Level;
+use stela_types::quota::Quota;
 use stela_types::schema::{Hidden, Table};
 
 use crate::chunk::BackupChunk;
@@ -50,6 +51,9 @@ pub struct Backup {
     /// The defaults for new tables, for each database that has any. Recorded from format level 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub table_defaults: Vec<(String, TableDefaults)>,
+    /// The quotas, for each database that has one. Recorded by version 0.6 and later.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quotas: Vec<(String, Quota)>,
     /// Settings of the cluster.
     pub settings: Vec<(String, String)>,
     /// The tables, including those dropped since the previous backup.
@@ -338,6 +342,7 @@ pub(crate) mod tests {
             since: 0,
             databases: vec!["db".into()],
             table_defaults: Vec::new(),
+            quotas: Vec::new(),
             settings: vec![("auto_failover".into(), "true".into())],
             tables: vec![TableBackup {
                 table: Table::new("t", 1, 3),

@@ -6,6 +6,7 @@ use std::io::Write as _;
 use stela_common::fs::{self, Disk};
 use stela_golden::{assert_golden_round_trip, since_level};
 use stela_types::level::Level;
+use stela_types::quota::Quota;
 use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -116,6 +117,11 @@ fn manifest_matches_released_format() {
             started_at: NOW - 3,
             since: NOW - 4,
             databases: vec!["db1".into(), "db2".into()],
+            quotas: if level >= 6 {
+                vec![("db1".into(), Quota { max_bytes: 1 << 33, write_bytes_per_second: 9 })]
+            } else {
+                Vec::new()
+            },
             table_defaults: if level >= 5 { vec![("db1".into(), defaults)] } else { Vec::new() },
             settings: vec![("auto_failover".into(), "true".into())],
             tables: vec![TableBackup {

@@ -8,6 +8,7 @@
 //! 4. For a cluster-wide restore, also restore the settings and users.
 
 mod defaults;
+mod quotas;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -151,6 +152,7 @@ async fn run_restore(
     restore_databases(client, &databases, &mut summary.omissions).await;
     defaults::restore(client, &backup, options, &mut summary).await;
     add_unfilled_indexes(client, unfilled, &mut summary.omissions).await;
+    quotas::restore(client, &backup, options, &mut summary).await;
 
     // Settings and users belong to the cluster, so only a cluster-wide restore includes them.
     if options.db.is_none() {

@@ -8,6 +8,7 @@ use stela_proto::nameserver::ShowTableReply;
 use stela_types::code::{Code, Refusal};
 use stela_types::defaults::TableDefaults;
 use stela_types::level::Level;
+use stela_types::quota::Quota;
 use stela_types::schema::{Hidden, Table};
 
 use crate::location::Error;
@@ -109,6 +110,12 @@ pub(crate) async fn ensure_identity(client: &Client) -> Result<String, Refusal> 
     admin.conf_set(CLUSTER_ID_SETTING, &format!("{:016x}", rand::random::<u64>())).await?;
     let id = admin.conf_get(CLUSTER_ID_SETTING).await?.rows.pop();
     id.map(|row| row.value).ok_or_else(|| Code::InvalidParameter.into())
+}
+
+/// Returns the quotas of all databases that the caller may read.
+pub(crate) async fn quotas(client: &Client) -> Result<Vec<(String, Quota)>, Refusal> {
+    let rows = client.admin().show_quotas().await?.quotas;
+    Ok(rows.into_iter().filter_map(|row| Some((row.db, row.quota?.into()))).collect())
 }
 
 /// Returns the defaults of the databases that a backup covers, ordered by database. A single table has none.

@@ -50,6 +50,13 @@ impl BackupCoordinator<'_> {
         .await
         .map_err(refused)?;
 
+        // Servers before version 0.4, which introduced runs, have no quotas. Neither has a single table.
+        let mut quotas = Vec::new();
+        if self.level >= RUNS_LEVEL && self.options.table.is_none() {
+            quotas = source::quotas(self.client).await.map_err(refused)?;
+            quotas.retain(|(db, _)| self.options.db.as_ref().is_none_or(|selected| selected == db));
+        }
+
         // The level may have risen during the backup. A version that ignores runs would delete them as unneeded.
         let has_runs = tables.iter().any(TableBackup::has_runs);
         let level = if has_runs { self.level.max(RUNS_LEVEL) } else { self.level };
@@ -68,6 +75,7 @@ impl BackupCoordinator<'_> {
             since: since.unwrap_or(time).max(self.previous_time).min(time),
             databases,
             table_defaults,
+            quotas,
             settings,
             tables,
             scheduled: self.options.scheduled,
