@@ -165,10 +165,15 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let is_released = release::release(&from, &listen, None).await;
     let outcome = outcome
         .map(|status| if status == 0 && !is_released { super::EXIT_PARTIAL } else { status });
+    let is_awaited = *lease.command.borrow() == FollowCommand::Finish;
     let lease_released = lease.release_with_status(*outcome.as_ref().unwrap_or(&1)).await;
     let status = outcome?;
     lease_released?;
-    checkpoints.drop_if_complete().await?;
+
+    // A process that waits for the status takes a dropped table for success, so it must drop the table itself.
+    if status == 0 || !is_awaited {
+        checkpoints.drop_if_complete().await?;
+    }
     Ok(status.into())
 }
 
@@ -192,6 +197,12 @@ async fn defer_to_holder(
         return Ok(None);
     };
     stela_terminal::print_stdout(&reply.text);
+    if args.finish && reply.status != 0 {
+        stela_terminal::eprint_error(
+            "the running follow has ended without a complete cutover: see its output",
+        );
+        checkpoints.drop_if_complete().await?;
+    }
     Ok(Some(reply.status))
 }
 

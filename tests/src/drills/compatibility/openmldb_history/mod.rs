@@ -171,7 +171,13 @@ async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
     source.finish_loading();
     let status = await_exit(&mut follow).await.with_context(|| format!("{events:?}"))?;
     if !has_exited {
-        await_exit(&mut finish).await?;
+        // If the first command had exited before the second one asked it, the second has made the cutover itself.
+        let reported = await_exit(&mut finish).await?;
+        let has_deferred = !finish.printed().contains("receives the logs of OpenMLDB");
+        ensure!(
+            !has_deferred || reported == status,
+            "follow ended with {status}, but --finish with {reported}"
+        );
     }
 
     let verdict = check_outcome(cluster, &source, status, &follow.printed()).await;
