@@ -191,7 +191,9 @@ def _warn_about_omitted_rows(rows: int) -> int:
 
 def _warn_about_remaining_rows(indexes: list[str]) -> None:
     if indexes:
-        text = f"rows that have expired in the key's index may remain in {', '.join(indexes)}: pass expired=True or False"
+        text = (
+            f"rows that have expired in the key's index may remain in {', '.join(indexes)}: pass expired=True or False"
+        )
         warnings.warn(text, stacklevel=4)
 
 

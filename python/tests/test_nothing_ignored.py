@@ -1,0 +1,121 @@
+"""A request does all that it asks for, or says what it has left undone."""
+
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from conftest import STELA, Cluster, http, small_cluster, wait_until
+
+import stela
+
+DB = "nothing_ignored"
+TABLE = f"/dbs/{DB}/tables/t"
+COLUMNS = {"user": "string", "shop": "string", "at": "timestamp"}
+INDEXES = [stela.Index("user", "at"), stela.Index("shop", "at")]
+
+
+@pytest.fixture
+def table(client: stela.Client) -> Iterator[stela.Table]:
+    client.create_db(DB)
+    yield client.create_table("t", COLUMNS, INDEXES, db=DB, partitions=3)
+    client.drop_table("t", db=DB)
+    client.drop_db(DB)
+
+
+def test_a_database_lists_only_its_own_tables(client: stela.Client, table: stela.Table, readings: stela.Table) -> None:
+    assert client.tables(db=DB) == [table.name]
+    assert client.tables(db="missing") == []
+    assert readings.name in client.tables()
+
+
+def test_unused_bodies_and_parameters_are_rejected(cluster: Cluster, client: stela.Client, table: stela.Table) -> None:
+    row = ["ada", "x", 1_768_464_000_000]
+    table.put(row)
+    for method, path, body, remedy in [
+        ("DELETE", f"{TABLE}/rows?user=ada", {"end": 1}, "must have no body"),
+        ("DELETE", f"{TABLE}/rows?user=ada&to=1&to=1768464000000", None, "give to only once"),
+        ("DELETE", f"{TABLE}?user=bob", None, "no parameter 'user'"),
+        ("DELETE", TABLE, {"user": "bob"}, "must have no body"),
+        ("DELETE", f"/dbs/{DB}?table=t", None, "no parameter 'table'"),
+        ("GET", f"{TABLE}/rows", {"user": "bob"}, "must have no body"),
+        ("GET", f"{TABLE}/count?user=ada", {"end": 1}, "must have no body"),
+        ("GET", f"{TABLE}/watch", {"user": "bob"}, "must have no body"),
+        ("POST", f"{TABLE}/rows?user=bob", row, "takes no key"),
+        ("PUT", f"{TABLE}?if_absent=true", {"value": [row]}, "no parameter 'if_absent'"),
+        ("PUT", TABLE, {"value": [row], "if_absent": True}, "unknown field"),
+        ("PUT", f"{TABLE}/rows?index=shop", {"expected": row, "row": row}, "no parameter 'index'"),
+        ("PATCH", f"{TABLE}?index=shop", {"ttl_minutes": 1}, "no parameter 'index'"),
+        ("POST", f"/dbs/{DB}/tables?ttl_minutes=5", {"name": "u"}, "no parameter 'ttl_minutes'"),
+        ("POST", f"/write?db={DB}&rp=weekly", None, "retention policy not found"),
+        ("POST", f"/api/v2/write?bucket={DB}/weekly", None, "retention policy not found"),
+    ]:
+        assert remedy in str(http(cluster, method, path, body)), f"{method} {path}"
+
+    url = f"http://{cluster.nameservers.split(',')[0]}{TABLE}/rows?user=ada"
+    with pytest.raises(urllib.error.HTTPError, match="400"):
+        urllib.request.urlopen(urllib.request.Request(url, headers={"If-Match": '"1"'}, method="DELETE"))
+    assert (table.count("ada"), client.tables(db=DB)) == (1, ["t"])
+
+    assert http(cluster, "DELETE", f"{TABLE}/rows?user=ada", {})["code"] == 0
+    assert table.count("ada") == 0
+
+
+def test_a_deletion_reports_or_finds_the_rows_that_only_another_index_keeps(
+    cluster: Cluster, table: stela.Table
+) -> None:
+    now = int(time.time() * 1000)
+    table.set_ttl(rows=1, index="user")
+    table.put_all([(user, "x", now - age) for user in ("ada", "bob") for age in (3, 2, 1)])
+    wait_until(lambda: table.count("ada") == 1)
+
+    def users_of_shop() -> list[str]:
+        return sorted(row["user"] for row in table.scan("x", index="shop"))
+
+    with pytest.warns(UserWarning, match="may remain in shop"):
+        table.delete("ada")
+    wait_until(lambda: http(cluster, "DELETE", f"{TABLE}/rows?user=ada").get("may_remain_in") == ["shop"])
+    assert users_of_shop() == ["ada"] * 2 + ["bob"] * 3
+
+    table.delete("ada", end=now - 2, expired=True)
+    assert users_of_shop() == ["ada"] + ["bob"] * 3
+    assert http(cluster, "DELETE", f"{TABLE}/rows?user=ada&expired=true") == {"code": 0, "msg": "ok"}
+    assert users_of_shop() == ["bob"] * 3
+
+
+@pytest.mark.parametrize("same_time_rows", [1, 20])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_retry_after_a_new_column_stores_no_duplicate(
+    cluster: Cluster, readings: stela.Table, same_time_rows: int, is_flushed: bool
+) -> None:
+    rows = [{"sensor": "a", "at": 1_768_464_000_000, "count": count} for count in range(same_time_rows)]
+    readings.put_all(rows, once="first")
+    if is_flushed:
+        subprocess.run([STELA, "table", "merge", readings.name, f"--nameservers={cluster.nameservers}"], check=True)
+    for number in range(2):
+        readings.add_column(f"added_{number}", "int")
+
+    assert readings.put_all(rows, once="first").skipped == same_time_rows
+    # A tablet compares the bytes until it has learned of the columns, which a row with one of them waits for.
+    wait_until(lambda: readings.put({**rows[0], "added_1": 1}, if_absent=True).skipped == 1)
+    assert readings.put_all(rows, if_absent=True).skipped == same_time_rows
+    assert readings.count("a") == same_time_rows + 1
+
+
+def test_a_restore_brings_back_the_quota(tmp_path: Path) -> None:
+    with small_cluster(tmp_path / "cluster") as nameserver, stela.connect(nameserver) as client:
+
+        def run(*words: str) -> str:
+            command = [STELA, *words, f"--nameservers={nameserver}"]
+            return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+        wait_until(lambda: "the highest that there is" in run("cluster", "level", "--raise"))
+        client.create_db("shop")
+        client.create_table("orders", db="shop", partitions=1)
+        run("quota", "set", "shop", "--max-bytes=10GiB")
+        run("backup", "create", f"--to={tmp_path}/backups")
+        run("restore", f"--from={tmp_path}/backups", "--db=shop", "--new-db=copy")
+        assert [line.split()[0] for line in run("quota", "show").splitlines() if "10.0 GiB" in line] == ["copy", "shop"]
