@@ -171,6 +171,22 @@ impl<'a> Pairs<'a> {
         Some(args.iter().map(|word| pair(word).ok_or(())).collect::<Result<_, _>>().map(Self))
     }
 
+    /// Fails if a key is not among `known`, or has two values. Either would be ignored.
+    pub(crate) fn check_keys(&self, command: &str, known: &[&str]) -> Result<()> {
+        for (key, value) in &self.0 {
+            if !known.contains(key) {
+                return Err(anyhow!(
+                    "{command} format error: no argument {key}: there are {}",
+                    known.join(", ")
+                ));
+            }
+            if self.get(key) != Some(value) {
+                return Err(anyhow!("{command} format error: give {key} only once"));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the value of a key. If the key is repeated, the first value is used.
     pub(crate) fn get(&self, key: &str) -> Option<&'a str> {
         self.0.iter().find(|(name, _)| *name == key).map(|(_, value)| *value)

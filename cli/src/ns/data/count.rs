@@ -69,6 +69,10 @@ fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
 
     if let Some(pairs) = Pairs::read(args, "table_name") {
         let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
+        pairs.check_keys(
+            "count",
+            &["table_name", "key", "index_name", "ts_name", "filter_expired_data"],
+        )?;
         let required = |key: &str| {
             pairs.get(key).ok_or_else(|| anyhow!("count format error: {key} does not exist!"))
         };

@@ -15,6 +15,11 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
             "delete format error. eg: delete table_name key | deletetable_name key idx_name",
         );
     };
+    if let [_, surplus, ..] = rest {
+        return Answer::failed(format!(
+            "delete format error: it removes all rows of a key, and takes no argument '{surplus}'"
+        ));
+    }
 
     let table = match open(session, "delete", name, name).await {
         Ok(table) => table,

@@ -64,6 +64,7 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
 fn read<'a>(args: &[&'a str]) -> Result<GetArgs<'a>> {
     if let Some(pairs) = Pairs::read(args, "table_name") {
         let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
+        pairs.check_keys("get", &["table_name", "key", "index_name", "ts", "ts_name"])?;
         let required = |key: &str| {
             pairs.get(key).ok_or_else(|| anyhow!("get format error: {key} does not exist!"))
         };

@@ -100,6 +100,8 @@ async fn read_rows(
 }
 
 fn by_name<'a>(pairs: &Pairs<'a>) -> Result<ScanArgs<'a>> {
+    let known = ["table_name", "key", "index_name", "st", "et", "limit", "ts_name", "atleast"];
+    pairs.check_keys("scan", &known)?;
     let required = |key: &str| {
         pairs.get(key).ok_or_else(|| anyhow!("scan format error: {key} does not exist!"))
     };
