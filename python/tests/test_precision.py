@@ -100,6 +100,17 @@ def test_an_import_keeps_or_reports_every_digit_of_a_time(
         assert ("1 with rounded times" in output) == (unit != "ns"), output
 
 
+@pytest.mark.parametrize("text", ["2026-01-01 12:00", "20260101120000", "46023.5"])
+def test_an_import_applies_the_zone_to_every_local_time(
+    cluster: Cluster, create: Create, tmp_path: Path, text: str
+) -> None:
+    table = create({"k": "string", "at": "timestamp"}, stela.Index("k", "at"))
+    file = tmp_path / "times.csv"
+    file.write_text(f"k,at\na,{text}\n")
+    run_import(cluster, table, file, "--time-zone=Asia/Tokyo", *(["--time-unit=days"] if "." in text else []))
+    assert [row["at"] for row in table.rows()] == [datetime(2026, 1, 1, 3, tzinfo=timezone.utc)]
+
+
 def test_features_see_the_current_second_of_other_tables(client: stela.Client, create: Create) -> None:
     payments = create({"card": "string", "at": "bigint"}, stela.Index("card", "at", time_unit="s"))
     cards = create({"card": "string", "at": "bigint", "n": "int"}, stela.Index("card", "at", time_unit="ns"))

@@ -158,7 +158,7 @@ class Writer:
 
         assert count("with rounded times") == _rounded(put)
         replaced, expired = count("replaced"), count("already expired")
-        return Counts(count("rows? stored") - replaced - expired, replaced, 0, expired)
+        return Counts(count("rows? stored") - replaced, replaced, 0, expired)
 
     def line_protocol(self, put: Put) -> int:
         """Return the number of dropped lines, which is all that this protocol reports."""

@@ -266,7 +266,7 @@ impl<W: Write> Report<W> {
 
         format!(
             "{} stored in {}, {}, {details}{:.3} s, {} rows/s",
-            pluralize(self.stored, "row", "rows"),
+            pluralize(self.stored.saturating_sub(self.expired), "row", "rows"),
             self.table,
             pluralize(self.bad, "bad row", "bad rows"),
             self.started.elapsed().as_secs_f64(),

@@ -292,7 +292,7 @@ mod tests {
         let mut record = Record::default();
         let kinds = |record: &Record| record.fields().map(|field| field.kind).collect::<Vec<_>>();
         assert_eq!(rows.next(&mut record).unwrap(), Some(1));
-        assert_eq!(record.texts(), ["a", "1709212455000", "21.5", "", "-1"]);
+        assert_eq!(record.texts(), ["a", "1709212455000", "21.5", "", "-1+999999"]);
         assert_eq!(
             kinds(&record),
             [

@@ -132,6 +132,12 @@ impl Plan {
         };
 
         let DetectedFormat { format, columns, mapping, notes } = detection;
+        let has_csv_flags = flags.skip.is_some_and(|lines| lines > 0) || !flags.columns.is_empty();
+        anyhow::ensure!(
+            !has_csv_flags || matches!(format, Format::Csv { .. }),
+            "--skip and --columns apply only to delimited text, which {name} is not"
+        );
+
         let mut plan = Self {
             name,
             columns,

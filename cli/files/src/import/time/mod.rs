@@ -128,7 +128,11 @@ impl TimeParser {
                 pattern: pattern.text().into(),
             })?
         } else if let Some(number) = Number::parse(text) {
-            return self.parse_number(text, &number).map(ResolvedTime::Unique);
+            // Dates in digits and spreadsheet days are local times, unlike the time since an instant.
+            let ms = self.parse_number(text, &number)?;
+            let is_local =
+                self.unit == Unit::Date || (self.unit == Unit::Days && self.start.is_none());
+            return Ok(if is_local { self.resolve_local(ms) } else { ResolvedTime::Unique(ms) });
         } else if let Some(ms) = parse_exact(text) {
             return Ok(ResolvedTime::Unique(ms));
         } else {
