@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use axum::extract::{Extension, State};
+use axum::extract::{Extension, Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
@@ -40,6 +40,7 @@ use super::Gateway;
 use super::body::{self, RequestBody};
 use super::reply::Failure;
 use super::threads::{Disconnected, Lane};
+use super::unused::NoPrecondition;
 
 /// The version of InfluxDB whose write APIs are implemented. Its clients look for this header.
 const VERSION_HEADER: [(&str, &str); 1] = [("x-influxdb-version", "1.8.10")];
@@ -58,6 +59,7 @@ pub(super) async fn write(
     caller: Option<Extension<Caller>>,
     Extension(disconnected): Extension<Disconnected>,
     Extension(lane): Extension<Lane>,
+    precondition: Result<NoPrecondition, Failure>,
     request: RequestBody,
 ) -> Response {
     let api = InfluxApi::of(uri.path()).unwrap_or(InfluxApi::V1);
@@ -68,6 +70,8 @@ pub(super) async fn write(
                 "database is required: give the parameter db, or bucket for /api/v2/write",
             ));
         }
+        precondition?;
+        check_parameters(&uri)?;
         check_retention_policy(&api.retention_policy(&uri))?;
         let precision_ns = precision_ns(&parameter(&uri, "precision").unwrap_or_default())?;
 
@@ -107,6 +111,24 @@ pub(super) async fn write(
 /// Returns the most memory that the pending rows of a body need.
 fn pending_rows_bytes(body: &[u8]) -> usize {
     ((memchr::memchr_iter(b'\n', body).count() + 1) * ROW_OVERHEAD_BYTES).min(BATCH_BYTES)
+}
+
+/// Rejects the parameters that would be ignored although they affect the stored points. Collectors send others.
+fn check_parameters(uri: &Uri) -> Result<(), Failure> {
+    let Ok(Query(pairs)) = Query::<Vec<(String, String)>>::try_from_uri(uri) else { return Ok(()) };
+    if pairs.iter().any(|(name, _)| name == "if_absent") {
+        return Err(Failure::invalid(
+            "no parameter 'if_absent': a line always merges into its point",
+        ));
+    }
+
+    for name in ["db", "bucket", "rp", "precision"] {
+        let mut values = pairs.iter().filter(|pair| pair.0 == name).map(|(_, value)| value);
+        if values.next().is_some_and(|first| values.any(|other| other != first)) {
+            return Err(Failure::invalid(format!("give {name} only once")));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects all but the default retention policy. The points of two policies would overwrite each other, and share a TTL.
