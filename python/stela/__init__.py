@@ -535,7 +535,7 @@ class Table(BlockingExecution):
         """Delete the rows of a key from all indexes, optionally only in a time range as in :meth:`scan`.
 
         A row that has expired in the key's index may be live in another. ``expired=True`` deletes it too, by reading
-        that index entirely, and ``expired=False`` leaves it. By default, the call warns if there may be such rows.
+        the other indexes entirely, and ``expired=False`` leaves it. By default, the call warns about such rows.
         """
         selection = _selection(key, index, start, end, after, until)
         finish = _warn_about_remaining_rows if expired is None else _ignore

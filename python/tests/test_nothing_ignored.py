@@ -51,6 +51,8 @@ def test_unused_bodies_and_parameters_are_rejected(cluster: Cluster, client: ste
         ("PATCH", f"{TABLE}?index=shop", {"ttl_minutes": 1}, "no parameter 'index'"),
         ("POST", f"/dbs/{DB}/tables?ttl_minutes=5", {"name": "u"}, "no parameter 'ttl_minutes'"),
         ("POST", f"/write?db={DB}&rp=weekly", None, "retention policy not found"),
+        ("POST", f"/write?db={DB}&if_absent=true", None, "no parameter 'if_absent'"),
+        ("POST", f"/write?db={DB}&precision=s&precision=ms", None, "give precision only once"),
         ("POST", f"/api/v2/write?bucket={DB}/weekly", None, "retention policy not found"),
     ]:
         assert remedy in str(http(cluster, method, path, body)), f"{method} {path}"
@@ -80,6 +82,8 @@ def test_a_deletion_reports_or_finds_the_rows_that_only_another_index_keeps(
     wait_until(lambda: http(cluster, "DELETE", f"{TABLE}/rows?user=ada").get("may_remain_in") == ["shop"])
     assert users_of_shop() == ["ada"] * 2 + ["bob"] * 3
 
+    # The rows stay expired, although the table no longer shows why.
+    table.set_ttl(index="user")
     table.delete("ada", end=now - 2, expired=True)
     assert users_of_shop() == ["ada"] + ["bob"] * 3
     assert http(cluster, "DELETE", f"{TABLE}/rows?user=ada&expired=true") == {"code": 0, "msg": "ok"}
@@ -119,3 +123,23 @@ def test_a_restore_brings_back_the_quota(tmp_path: Path) -> None:
         run("backup", "create", f"--to={tmp_path}/backups")
         run("restore", f"--from={tmp_path}/backups", "--db=shop", "--new-db=copy")
         assert [line.split()[0] for line in run("quota", "show").splitlines() if "10.0 GiB" in line] == ["copy", "shop"]
+
+
+def test_commands_reject_arguments_that_they_would_ignore(cluster: Cluster, readings: stela.Table) -> None:
+    readings.put({"sensor": "a", "at": 1_768_464_000_000})
+    name = readings.name
+    for command in (
+        f"delete {name} a sensor 1",
+        f"count table_name={name} key=a st=5",
+        f"get table_name={name} key=a key=b ts=0",
+        f"scan table_name={name} key=a st=0 et=0 limt=1",
+    ):
+        arguments = [STELA, "ns-client", f"--nameservers={cluster.nameservers}", f"--cmd={command}"]
+        assert "format error" in subprocess.run(arguments, capture_output=True, text=True, check=False).stdout, command
+
+    for flag in ("--skip=1", "--columns=at,sensor"):
+        arguments = [STELA, "import", f"--nameservers={cluster.nameservers}", f"--table={name}", flag]
+        line = '{"sensor": "a", "at": 1768464000001}\n'
+        imported = subprocess.run(arguments, input=line, capture_output=True, text=True, check=False)
+        assert "only to delimited text" in imported.stderr
+    assert readings.count("a") == 1

@@ -25,19 +25,22 @@ impl TableHandle {
 }
 
 impl Client {
-    /// Deletes the plan's rows wherever an index with more history has them.
-    pub(super) async fn delete_from_longer_indexes(
+    /// Deletes the plan's rows wherever another index has them.
+    pub(super) async fn delete_from_other_indexes(
         &self,
         table: &TableHandle,
         plan: &DeletePlan<'_>,
     ) -> Result<(), WriteError> {
-        let longer = plan.definition.indexes_with_more_history(plan.index as usize);
-        for position in &longer {
+        // An earlier TTL or a backfill may also have left rows in only some indexes, so all of them are read.
+        let others =
+            plan.definition.live_indexes().filter(|(position, _)| *position != plan.index as usize);
+        let others: Vec<usize> = others.map(|(position, _)| position).collect();
+        for position in &others {
             plan.check_traversable(&plan.definition.indexes[*position])
                 .map_err(WriteError::Refused)?;
         }
 
-        for position in longer {
+        for position in others {
             self.delete_from_index(table, plan, position as u32).await?;
         }
         Ok(())

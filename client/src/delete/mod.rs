@@ -157,7 +157,7 @@ impl Client {
             let plan = DeletePlan { definition: &definition, index, key, own, matcher, deletion };
             let delete = async {
                 if includes_expired {
-                    Box::pin(self.delete_from_longer_indexes(table, &plan)).await?;
+                    Box::pin(self.delete_from_other_indexes(table, &plan)).await?;
                 }
                 match matcher {
                     None => self.delete_range(table, &plan, id).await,

@@ -207,8 +207,8 @@ impl DeleteRows<'_> {
         Self { id: Some(id.into()), ..self }
     }
 
-    /// Also deletes the rows that have expired in the key's index but are live in another. This reads all rows of
-    /// [those indexes](TableHandle::indexes_with_more_history).
+    /// Also deletes the rows that have expired in the key's index but are live in another. This reads all rows of the
+    /// other indexes: see [`TableHandle::indexes_with_more_history`] for when it is needed.
     pub fn including_expired(self) -> Self {
         Self { includes_expired: true, ..self }
     }

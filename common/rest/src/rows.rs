@@ -512,7 +512,7 @@ pub(super) async fn delete(
         let longer = table.indexes_with_more_history(params.index.as_deref());
         let mut fields = serde_json::Map::new();
         if !params.includes_expired && !longer.is_empty() {
-            let text = "rows that have expired in the key's index may remain in other indexes: to delete them too, add expired=true, which reads those indexes entirely";
+            let text = "rows that have expired in the key's index may remain in other indexes: to delete them too, add expired=true, which reads the other indexes entirely";
             fields.insert("may_remain_in".into(), longer.into());
             fields.insert("warning".into(), text.into());
         }
