@@ -546,7 +546,7 @@ mod tests {
     #[test]
     fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = SPLIT + 1;
+        body[0] = PUT_IF_CONTENT_ABSENT + 1;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))
