@@ -20,6 +20,7 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::Code;
 use stela_types::level::Level;
+use stela_types::route::murmur64;
 use stela_types::row;
 use stela_types::schema::{Table, limits};
 use stela_types::split::Partitioning;
@@ -55,6 +56,15 @@ impl Deletion {
     #[must_use]
     pub fn this_index_only(self) -> Self {
         Self { only_there: true, ..self }
+    }
+
+    /// Returns the hash for the fingerprint of this deletion of a key. It must never change.
+    fn hash(self, index: u32, key: &[u8]) -> u64 {
+        let mut hash = murmur64(key, (u64::from(index) << 1) | u64::from(self.only_there));
+        for bound in [self.oldest, self.newest] {
+            hash = murmur64(&bound.unwrap_or(u64::MAX).to_le_bytes(), hash);
+        }
+        hash
     }
 }
 
@@ -96,7 +106,7 @@ impl Client {
                 .await;
         }
 
-        let id = IdempotencyKey::of_deletion(format!("delete {id}"), index, key, deletion);
+        let id = IdempotencyKey::with_hash(format!("delete {id}"), deletion.hash(index, key));
 
         // This delete has an empty time range. It only looks up the id if `probe` is set, and records it otherwise.
         let empty_delete = |probe| {

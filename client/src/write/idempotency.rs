@@ -8,7 +8,7 @@ use stela_types::route::murmur64;
 use stela_types::row::{self, Value};
 use stela_types::schema::Table;
 
-use crate::{Deletion, Row};
+use crate::Row;
 
 /// An idempotency key, with the fingerprint of its write.
 #[derive(Clone, Debug)]
@@ -36,16 +36,8 @@ impl IdempotencyKey {
         Self::with_hash(id, hash)
     }
 
-    /// Returns the key of a deletion.
-    pub(crate) fn of_deletion(id: String, index: u32, key: &[u8], deletion: Deletion) -> Self {
-        let mut hash = murmur64(key, (u64::from(index) << 1) | u64::from(deletion.only_there));
-        for bound in [deletion.oldest, deletion.newest] {
-            hash = murmur64(&bound.unwrap_or(u64::MAX).to_le_bytes(), hash);
-        }
-        Self::with_hash(id, hash)
-    }
-
-    fn with_hash(id: String, hash: u64) -> Self {
+    /// Returns the key of a write whose content has this hash.
+    pub(crate) fn with_hash(id: String, hash: u64) -> Self {
         Self { id, fingerprint: Fingerprint::new(hash as u32).unwrap_or(Fingerprint::MAX) }
     }
 }
