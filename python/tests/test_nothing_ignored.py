@@ -1,5 +1,6 @@
 """A request does all that it asks for, or says what it has left undone."""
 
+import json
 import subprocess
 import time
 import urllib.error
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from conftest import STELA, Cluster, http, small_cluster, wait_until
 
+import harness
 import stela
 
 DB = "nothing_ignored"
@@ -114,14 +116,18 @@ def test_a_restore_brings_back_the_quota(tmp_path: Path) -> None:
 
         def run(*words: str) -> str:
             command = [STELA, *words, f"--nameservers={nameserver}"]
-            return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
 
-        wait_until(lambda: "the highest that there is" in run("cluster", "level", "--raise"))
         client.create_db("shop")
         client.create_table("orders", db="shop", partitions=1)
-        run("quota", "set", "shop", "--max-bytes=10GiB")
+        harness.wait_until(
+            "the format level allows a quota",
+            lambda: run("quota", "set", "shop", "--max-bytes=10GiB"),
+            retry_on=(subprocess.CalledProcessError,),
+        )
+        (tmp_path / "backups").mkdir()
         run("backup", "create", f"--to={tmp_path}/backups")
-        run("restore", f"--from={tmp_path}/backups", "--db=shop", "--new-db=copy")
+        run("restore", f"--from={tmp_path}/backups", "--db=shop", "--as=copy")
         assert [line.split()[0] for line in run("quota", "show").splitlines() if "10.0 GiB" in line] == ["copy", "shop"]
 
 
@@ -139,7 +145,7 @@ def test_commands_reject_arguments_that_they_would_ignore(cluster: Cluster, read
 
     for flag in ("--skip=1", "--columns=at,sensor"):
         arguments = [STELA, "import", f"--nameservers={cluster.nameservers}", f"--table={name}", flag]
-        line = '{"sensor": "a", "at": 1768464000001}\n'
+        line = json.dumps(dict.fromkeys(readings.fields) | {"sensor": "a", "at": 1_768_464_000_001})
         imported = subprocess.run(arguments, input=line, capture_output=True, text=True, check=False)
         assert "only to delimited text" in imported.stderr
     assert readings.count("a") == 1

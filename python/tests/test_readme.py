@@ -26,5 +26,6 @@ def test_the_python_example_can_run_twice(cluster: Cluster, capsys: pytest.Captu
 def test_the_curl_example(cluster: Cluster) -> None:
     (commands,) = [block for block in blocks("sh", cluster) if "curl" in block]
     output = subprocess.run(["bash", "-ec", commands], capture_output=True, text=True, check=True).stdout.splitlines()
-    assert output[:2] == ['{"code":0,"msg":"ok"}', '{"code":0,"msg":"ok","stored":1}']
+    stored = '{"code":0,"msg":"ok","stored":1,"added":1,"replaced":0,"skipped":0,"expired":0}'
+    assert output[:2] == ['{"code":0,"msg":"ok"}', stored]
     assert output[2].startswith('{"code":0,"msg":"ok","rows":[{"key":"roof","value":"21.5","time":')
