@@ -128,7 +128,8 @@ def test_a_restore_brings_back_the_quota(tmp_path: Path) -> None:
         (tmp_path / "backups").mkdir()
         run("backup", "create", f"--to={tmp_path}/backups")
         run("restore", f"--from={tmp_path}/backups", "--db=shop", "--as=copy")
-        assert [line.split()[0] for line in run("quota", "show").splitlines() if "10.0 GiB" in line] == ["copy", "shop"]
+        quotas = json.loads(run("quota", "show", "--output=json"))
+        assert [row["max_bytes"] for row in quotas] == [10 << 30] * 2, quotas
 
 
 def test_commands_reject_arguments_that_they_would_ignore(cluster: Cluster, readings: stela.Table) -> None:
