@@ -63,8 +63,8 @@ impl PutRows<'_> {
 
     /// Sets an idempotency key, such as the name of the file that the rows come from. If any process retries the put
     /// with the same id and the same rows in the same order, nothing is stored twice.
-    /// A partition remembers an id until 65,536 other requests have followed it. Until then, it rejects other rows
-    /// with that id with [`Code::IdempotencyKeyReused`].
+    /// A partition remembers an id for at least two minutes, and until 65,536 other ids have followed it. Until then,
+    /// it rejects other rows with that id with [`Code::IdempotencyKeyReused`].
     pub fn once(self, id: impl Into<String>) -> Self {
         Self { once: Some(id.into()), ..self }
     }

@@ -6,13 +6,14 @@
 //! * For each session, the last [`REMEMBERED_SEQUENCES`] sequence numbers are remembered with their offsets. For each
 //!   partition, the [`MAX_SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never
 //!   time.
-//! * [Single-request sessions](stela_types::idempotency) are remembered separately, with their fingerprints, for the last
-//!   [`SINGLE_REQUEST_LIFETIME`] entries.
+//! * The sessions of [idempotency keys](keys) are remembered separately.
 //! * Truncation reverts every effect of the removed entries, including evictions. The undo information is dropped on
 //!   commit, because committed entries are never truncated.
 //! * The same log therefore yields the same state on a leader, on a follower, and after a restart.
 //! * An unknown session may be new or evicted. Its first request counts as new, unless the client marks it as a retry
 //!   and the partition has evicted sessions.
+
+pub mod keys;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -21,13 +22,12 @@ use serde::{Deserialize, Serialize};
 use stela_types::idempotency::{Fingerprint, fingerprint_in, is_single_request};
 use stela_types::ids::Offset;
 
+use self::keys::IdempotencyKeys;
+
 /// The number of sequence numbers that are remembered per session.
 pub const REMEMBERED_SEQUENCES: u64 = 64;
 /// The number of sessions that are remembered per partition.
 pub const MAX_SESSIONS: usize = 256;
-
-/// The number of log entries for which a single-request session is remembered.
-pub const SINGLE_REQUEST_LIFETIME: u64 = 1 << 16;
 
 /// The result of looking up a request ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,66 +51,11 @@ pub struct Dedup {
     /// The number of evicted sessions.
     forgotten: u64,
     committed: Offset,
-    single_requests: SingleRequests,
-}
-
-/// The single-request sessions, each with the offset of its entry.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct SingleRequests {
-    offsets: HashMap<u64, Offset, BuildHasherDefault<SessionHasher>>,
-    order: VecDeque<(Offset, u64)>,
-    /// The fingerprints of the entries that have one, in log order.
-    fingerprints: VecDeque<(Offset, Fingerprint)>,
-}
-
-impl SingleRequests {
-    fn appended(&mut self, offset: Offset, session: u64, fingerprint: Option<Fingerprint>) {
-        self.offsets.insert(session, offset);
-        self.order.push_back((offset, session));
-        self.fingerprints.extend(fingerprint.map(|fingerprint| (offset, fingerprint)));
-    }
-
-    fn fingerprint_of(&self, session: u64) -> Option<Fingerprint> {
-        let offset = self.offsets.get(&session)?;
-        let position =
-            self.fingerprints.binary_search_by_key(offset, |(offset, _)| *offset).ok()?;
-        Some(self.fingerprints[position].1)
-    }
-
-    fn truncated(&mut self, to: Offset) {
-        while let Some(&(offset, session)) = self.order.back()
-            && offset > to
-        {
-            self.order.pop_back();
-            if self.fingerprints.back().is_some_and(|(last, _)| *last == offset) {
-                self.fingerprints.pop_back();
-            }
-            self.forget(offset, session);
-        }
-    }
-
-    fn committed(&mut self, to: Offset) {
-        while let Some(&(offset, session)) = self.order.front()
-            && offset.0 + SINGLE_REQUEST_LIFETIME <= to.0
-        {
-            self.order.pop_front();
-            if self.fingerprints.front().is_some_and(|(first, _)| *first == offset) {
-                self.fingerprints.pop_front();
-            }
-            self.forget(offset, session);
-        }
-    }
-
-    /// Forgets a session, unless its ID now belongs to an entry at another offset.
-    fn forget(&mut self, offset: Offset, session: u64) {
-        if self.offsets.get(&session) == Some(&offset) {
-            self.offsets.remove(&session);
-        }
-    }
+    keys: IdempotencyKeys,
 }
 
 /// A fast hasher for session IDs, which clients choose at random. Deliberate collisions have a bounded cost, because
-/// [`MAX_SESSIONS`] and [`SINGLE_REQUEST_LIFETIME`] limit the size of the maps.
+/// the size of the maps is limited.
 #[derive(Default)]
 struct SessionHasher(u64);
 
@@ -146,6 +91,9 @@ pub struct DedupSnapshot {
     /// The fingerprints of those that have one. This is empty below format level 6.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     fingerprints: Vec<(Offset, Fingerprint)>,
+    /// Entries with the times at which they were accepted. This is empty if there are no fingerprints.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    times: Vec<(Offset, u64)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -235,7 +183,8 @@ impl DedupSnapshot {
         }
 
         let in_order = self.once.is_sorted_by(|a, b| a.0 < b.0)
-            && self.fingerprints.is_sorted_by(|a, b| a.0 < b.0);
+            && self.fingerprints.is_sorted_by(|a, b| a.0 < b.0)
+            && self.times.is_sorted_by(|a, b| a.0 <= b.0);
         if !in_order || self.once.last().is_some_and(|(last, _)| *last > offset) {
             return Err("the ids of single requests are not in order");
         }
@@ -246,13 +195,9 @@ impl DedupSnapshot {
 
 impl From<&DedupSnapshot> for Dedup {
     fn from(snapshot: &DedupSnapshot) -> Self {
-        let DedupSnapshot { sessions, forgotten, committed, once, fingerprints } = snapshot;
-        let offsets = once.iter().map(|(offset, session)| (*session, *offset)).collect();
-        let order = once.iter().copied().collect();
-        let fingerprints = fingerprints.iter().copied().collect();
-
+        let DedupSnapshot { sessions, forgotten, committed, once, fingerprints, times } = snapshot;
         Self {
-            single_requests: SingleRequests { offsets, order, fingerprints },
+            keys: IdempotencyKeys::restore(once, fingerprints, times),
             sessions: sessions.clone().into_iter().collect(),
             undo: VecDeque::new(),
             forgotten: *forgotten,
@@ -274,16 +219,30 @@ impl Dedup {
                 .collect(),
             forgotten: self.forgotten,
             committed: self.committed,
-            once: self.single_requests.order.iter().copied().collect(),
-            fingerprints: self.single_requests.fingerprints.iter().copied().collect(),
+            once: self.keys.order.iter().copied().collect(),
+            fingerprints: self.keys.fingerprints.iter().copied().collect(),
+            times: self.keys.times.iter().copied().collect(),
         }
+    }
+
+    /// Returns whether a new request may be appended at the cluster time `now`, or has a key that would not fit.
+    #[inline]
+    #[must_use]
+    pub fn has_room_for(&self, seq: u64, now: u64) -> bool {
+        fingerprint_in(seq).is_none() || self.keys.has_room(now)
+    }
+
+    /// Records the cluster time at which a leader has accepted an entry, when that entry is applied.
+    #[inline]
+    pub fn applied(&mut self, offset: Offset, accepted_at: u64) {
+        self.keys.applied(offset, accepted_at);
     }
 
     /// Returns whether the log has a request with this ID but another fingerprint.
     #[must_use]
     pub fn is_reused(&self, session: u64, seq: u64) -> bool {
         let Some(fingerprint) = fingerprint_in(seq) else { return false };
-        self.single_requests.fingerprint_of(session).is_some_and(|first| first != fingerprint)
+        self.keys.fingerprint_of(session).is_some_and(|first| first != fingerprint)
     }
 
     /// Looks up a request. `is_retry` is whether the client may have sent it before. Session 0 disables deduplication,
@@ -295,10 +254,10 @@ impl Dedup {
         }
 
         if is_single_request(seq) {
-            return match self.single_requests.offsets.get(&session) {
+            return match self.keys.offset_of(session) {
                 None => RequestStatus::New,
-                Some(offset) if *offset <= self.committed => RequestStatus::Committed(*offset),
-                Some(offset) => RequestStatus::Pending(*offset),
+                Some(offset) if offset <= self.committed => RequestStatus::Committed(offset),
+                Some(offset) => RequestStatus::Pending(offset),
             };
         }
 
@@ -325,7 +284,7 @@ impl Dedup {
             return;
         }
         if is_single_request(seq) {
-            return self.single_requests.appended(offset, session, fingerprint_in(seq));
+            return self.keys.appended(offset, session, fingerprint_in(seq));
         }
 
         // The session becomes the most recent one. A new session may displace the least recent one.
@@ -366,7 +325,7 @@ impl Dedup {
         }
 
         self.committed = self.committed.min(to);
-        self.single_requests.truncated(to);
+        self.keys.truncated(to);
     }
 
     /// Reverts the last appended entry, and restores the session that it evicted.
@@ -392,7 +351,7 @@ impl Dedup {
     /// Marks the entries up to `to` as committed, and drops their undo records.
     pub fn committed(&mut self, to: Offset) {
         self.committed = self.committed.max(to);
-        self.single_requests.committed(to);
+        self.keys.committed(to);
 
         while self.undo.front().is_some_and(|undo| undo.offset <= to) {
             let Some(undo) = self.undo.pop_front() else { break };
@@ -438,8 +397,8 @@ mod tests {
         let mut dedup = Dedup::from(&dedup.to_snapshot());
         assert_eq!([7, 9].map(|session| dedup.is_reused(session, other)), [true, false]);
 
-        dedup.committed(Offset(1 + SINGLE_REQUEST_LIFETIME));
-        assert!(dedup.to_snapshot().fingerprints.is_empty());
+        dedup.applied(Offset(2), 1000);
+        assert_eq!(Dedup::from(&dedup.to_snapshot()), dedup);
     }
 
     /// The reference model, which recomputes the state from the entire log.
@@ -627,22 +586,6 @@ mod tests {
         );
         dedup.truncated(Offset(MAX_SESSIONS as u64));
         assert_eq!(dedup.lookup(7, 1, true), RequestStatus::Pending(Offset(1)));
-    }
-
-    #[test]
-    fn single_request_expires_after_its_window() {
-        let mut dedup = Dedup::default();
-        dedup.appended(Offset(1), 7, 0);
-        dedup.appended(Offset(2), 8, 0);
-        dedup.committed(Offset(SINGLE_REQUEST_LIFETIME));
-        assert_eq!(dedup.lookup(7, 0, false), RequestStatus::Committed(Offset(1)));
-        dedup.committed(Offset(SINGLE_REQUEST_LIFETIME + 1));
-        assert_eq!(dedup.lookup(7, 0, true), RequestStatus::New);
-        assert_eq!(dedup.lookup(8, 0, true), RequestStatus::Committed(Offset(2)));
-        assert_eq!(
-            (dedup.single_requests.offsets.len(), dedup.single_requests.order.len()),
-            (1, 1)
-        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use stela_common::clock::Millis;
 use stela_common::failpoint;
 use stela_common::log::{self, Log, Position};
-use stela_engine::entry::{SplitEntry, only_adds_rows};
+use stela_engine::entry::{SplitEntry, accepted_at, only_adds_rows};
 use stela_engine::recovery::loading::{LoadedStore, LoadingProgress, StoreRebuild};
 use stela_engine::recovery::log_scan::RecoveredReplica;
 use stela_engine::recovery::replica_log::{RecentEntry, ReplicaLog};
@@ -309,6 +309,7 @@ impl LocalReplica {
             is_waiting.get() || Instant::now() >= until
         };
 
+        let mut newest_time = 0;
         let blocked_entry = state.apply(must_stop, |offset| {
             let position = entries
                 .position_of(log, key, offset)
@@ -332,6 +333,7 @@ impl LocalReplica {
 
             match &applied {
                 Ok(applied @ (Applied::Done | Applied::Existed | Applied::Partly)) => {
+                    newest_time = newest_time.max(accepted_at(record.body()));
                     skipped_puts.record(offset, *applied, store);
                     if *applied != Applied::Partly {
                         row_counts.record(offset, store.take_row_counts());
@@ -348,6 +350,7 @@ impl LocalReplica {
             }
             applied
         })?;
+        state.dedup.applied(state.applied, newest_time);
 
         if were_reads_blocked && !self.are_reads_blocked() {
             self.parked.notify_waiters();

@@ -33,6 +33,7 @@ use crate::replica::LocalReplica;
 const DELETE_ONCE_LEVEL: Level = Level(4);
 /// The table version of a write that is valid for every definition of its table.
 const ANY_TABLE_VERSION: u32 = u32::MAX;
+const TOO_MANY_KEYS: &str = "the partition cannot remember more idempotency keys: retry later, and send more rows per request or split the table";
 
 /// A client's write, while its shard is locked.
 pub(super) struct ClientWrite<'a> {
@@ -109,6 +110,9 @@ pub(super) fn validate_write(
     if status == RequestStatus::New {
         check_new_request(table_version, request)?;
         check_resources(node, write)?;
+        if !replica.dedup.has_room_for(id.seq, write.cluster_time) {
+            return Err(Refusal::new(Code::Busy, TOO_MANY_KEYS));
+        }
         metered_table = check_quotas(admission, replica.store.table(), write)?;
         expiry_rules::lift_before_write(node, replica, write.key(), work)?;
     } else if is_in_log && !replicated_leader::may_answer_retry(node, replica) {

@@ -173,6 +173,7 @@ const TRUNCATED: Malformed = Malformed("shorter than its declared length");
 pub struct Entry<'a> {
     session: u64,
     seq: u64,
+    accepted_at: u64,
     bytes: usize,
     indexes: usize,
     content: Content<'a>,
@@ -286,7 +287,8 @@ impl<'a> Entry<'a> {
             _ => return Err(Malformed("of a kind that this version does not know")),
         };
 
-        Ok((Self { session, seq, bytes: body.len(), indexes: 0, content }, cursor))
+        let accepted_at = accepted_at(body);
+        Ok((Self { session, seq, accepted_at, bytes: body.len(), indexes: 0, content }, cursor))
     }
 
     /// Reads all items, checks them against the header, and records the indexes that they refer to.
@@ -338,6 +340,12 @@ impl<'a> Entry<'a> {
             return Err(Malformed("longer than its declared length"));
         }
         Ok(Self { indexes, ..self })
+    }
+
+    /// Returns the cluster time at which the leader accepted the entry, or 0 if the entry has none.
+    #[must_use]
+    pub fn accepted_at(&self) -> u64 {
+        self.accepted_at
     }
 
     /// Returns the session of the request, or 0 if it has none.

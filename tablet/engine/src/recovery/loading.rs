@@ -306,6 +306,7 @@ impl ReplicaLoader {
                     return Ok(false);
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
+                self.dedup.applied(entry.offset, body.accepted_at());
                 let outcome = self.store.apply_batched(log, &mut self.bulk, entry.at, &body);
                 let applied = outcome.map_err(LoadError::Apply)?;
                 self.skipped_puts.record(entry.offset, applied, &mut self.store);

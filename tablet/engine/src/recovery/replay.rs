@@ -157,6 +157,7 @@ impl ReplaySource<'_> {
                     let entry = Entry::parse(record.body())
                         .map_err(|cause| ReplayError::MalformedEntry { offset, cause })?;
                     dedup.appended(next, entry.session(), entry.seq());
+                    dedup.applied(next, entry.accepted_at());
                     dedup.committed(next);
                 }
                 next = next.next();
