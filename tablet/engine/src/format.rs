@@ -32,3 +32,9 @@ pub const EXPIRY_RULES_LEVEL: Level = Level(5);
 
 /// The format level from which a put-if-absent finds a row that was stored before a column was added.
 pub(crate) const CONTENT_COMPARISON_LEVEL: Level = Level(6);
+
+/// The first format level at which a snapshot records the times of entries.
+pub const ENTRY_TIMES_LEVEL: Level = Level(6);
+
+/// The first format level at which the position of a page can have an [anchor](crate::read::anchor).
+pub const ANCHOR_LEVEL: Level = Level(6);

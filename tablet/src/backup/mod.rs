@@ -37,6 +37,8 @@ use tonic::Status;
 pub(crate) use self::download::{download_path, remove_restore_leftovers};
 pub(crate) use self::restore::serve as restore;
 pub(crate) use self::save::serve as save;
+#[cfg(test)]
+pub(crate) use self::save::was_rolled_back;
 
 /// The interval at which progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,6 +70,7 @@ fn restored_header(old: Header, key: PartitionKey, created_index: u64) -> Header
         epoch: RESTORE_EPOCH,
         epochs: [(RESTORE_EPOCH, Offset(1))].into_iter().collect(),
         dedup: DedupSnapshot::empty_at(old.offset),
+        entry_times: Vec::new(),
         replay_from: Default::default(),
         uncleans: 0,
         manifest: old

@@ -125,12 +125,20 @@ impl BackupPlan {
     }
 }
 
-/// Returns whether the entry at the end of the previous backup is newer than the chunk that has it. Offsets and epochs
+/// Returns whether the entry at the end of the previous backup may be newer than the chunk that has it. Offsets and epochs
 /// repeat after all disks of a cluster have been restored from snapshots, but the times of entries do not.
-fn was_rolled_back(log: &log::Log, replica: &LocalReplica, request: &pb::BackupRequest) -> bool {
+pub(crate) fn was_rolled_back(
+    log: &log::Log,
+    replica: &LocalReplica,
+    request: &pb::BackupRequest,
+) -> bool {
     let after = Offset(request.after);
-    if request.after_time == 0 || after < replica.entries.floor() {
+    if request.after_time == 0 {
         return false;
+    }
+    if after < replica.entries.floor() {
+        let header = replica.store.snapshot().map(|snapshot| snapshot.header());
+        return header.is_none_or(|header| header.may_be_newer(after, request.after_time));
     }
 
     // An unreadable entry proves nothing, so the backup starts over.

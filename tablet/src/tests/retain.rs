@@ -1,6 +1,10 @@
 //! The size of the log is bounded, whichever replica still needs it (R29), and deleted entries are not needed again.
 
+use stela_types::level::Level;
+
+use super::runs::start_at;
 use super::*;
+use crate::backup::was_rolled_back;
 use crate::node::LockedShard;
 
 const OTHER: PartitionKey = PartitionKey { tid: TableId(7), pid: PartitionId(0) };
@@ -111,6 +115,37 @@ async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
     running.kill().await;
     let running = start_with_small_log(dir.path());
     assert_eq!(running.node.shard(OTHER).partitions[&OTHER].last(), Offset(2));
+}
+
+/// A backup that is older than its last entry belongs to a history that a rollback has abandoned.
+#[tokio::test]
+async fn a_backup_detects_a_rollback_although_its_last_entry_is_trimmed() {
+    const START: u64 = 1_800_000_000_000;
+    let dir = tempfile::tempdir().unwrap();
+    let running = start_at(Level::KNOWN, Disk::real(), short(dir.path()));
+    running.node.time.learn(START);
+    running.lead(KEY, 1).await;
+    running.lead(OTHER, 1).await;
+    running.request(OTHER, (0, 0), vec![row("rare", 1, b"one")]).await;
+    let backup_time = running.node.time.now();
+
+    for round in 0..4 {
+        write(&running, 800, round * 1000).await;
+        keep_short(&running).await;
+    }
+
+    // A later snapshot must not hide the time of the backup's last entry.
+    running.node.time.learn(backup_time + 60_000);
+    running.request(OTHER, (0, 0), vec![row("rare", 2, b"two")]).await;
+    assert_eq!(running.maintenance.make_snapshot(OTHER).await, Ok(Offset(2)));
+
+    let shard = running.node.shard(OTHER);
+    let replica = &shard.partitions[&OTHER];
+    assert_eq!(replica.entries.floor(), Offset(2));
+    for (after_time, is_rolled_back) in [(backup_time, false), (START - 1, true)] {
+        let request = pb::BackupRequest { after: 1, after_time, ..Default::default() };
+        assert_eq!(was_rolled_back(&running.node.log, replica, &request), is_rolled_back);
+    }
 }
 
 /// The data of a corrupt replica is preserved as a snapshot and as records, and the replica stays marked as corrupt

@@ -59,7 +59,14 @@ pub struct Header {
     /// The partition's own split entries up to `offset` (S4). There are none below format level 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub splits: Vec<SplitEntry>,
+    /// The last entries of this snapshot and its predecessors, oldest first, with the cluster times at which they were
+    /// accepted. The time 0 marks a predecessor that recorded none. There are none below format level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub entry_times: Vec<(Offset, u64)>,
 }
+
+/// The maximum length of [`Header::entry_times`].
+const MAX_ENTRY_TIMES: usize = 64;
 
 impl Header {
     /// Returns the number of indexes that the table had.
@@ -75,8 +82,29 @@ impl Header {
             dedup: active.dedup.clone(),
             expiry: active.expiry.clone(),
             splits: active.splits.clone(),
+            entry_times: active.entry_times.clone(),
             ..self.clone()
         }
+    }
+
+    /// Returns the [`entry_times`](Self::entry_times) of a snapshot that follows `previous` and ends with `last`.
+    #[must_use]
+    pub fn entry_times_after(previous: Option<&Self>, last: (Offset, u64)) -> Vec<(Offset, u64)> {
+        let mut times = match previous {
+            None => Vec::new(),
+            Some(previous) if previous.entry_times.is_empty() => vec![(previous.offset, 0)],
+            Some(previous) => previous.entry_times.clone(),
+        };
+        times.push(last);
+        times.split_off(times.len().saturating_sub(MAX_ENTRY_TIMES))
+    }
+
+    /// Returns whether the snapshot's entry at `offset` may have been accepted after `time`. Without recorded times, as
+    /// below format level 6, it is taken to be older.
+    #[must_use]
+    pub fn may_be_newer(&self, offset: Offset, time: u64) -> bool {
+        let first_bound = self.entry_times.iter().find(|(last, _)| *last >= offset);
+        first_bound.is_some_and(|(_, accepted_at)| *accepted_at > time)
     }
 
     /// Checks that the header is consistent and matches the file's layout.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use stela_common::log::{Log, Position};
+use stela_engine::entry::accepted_at;
+use stela_engine::format::ENTRY_TIMES_LEVEL;
 use stela_engine::recovery::offset_index::OffsetIndex;
 use stela_engine::recovery::replay::{ReplayError, ReplaySource};
 use stela_engine::snapshot::manifest::Manifest;
@@ -168,7 +170,26 @@ impl Maintenance {
             markers,
             expiry: Vec::new(),
             splits: Vec::new(),
+            entry_times: self.entry_times(replica, key, offset),
         }
+    }
+
+    /// Returns the times by which a backup recognizes its last entry once the log has been trimmed.
+    fn entry_times(
+        &self,
+        replica: &LocalReplica,
+        key: PartitionKey,
+        offset: Offset,
+    ) -> Vec<(Offset, u64)> {
+        let previous = replica.store.snapshot().map(|snapshot| snapshot.header());
+        if self.node.level() < ENTRY_TIMES_LEVEL || offset == replica.store.base() {
+            return previous.map_or_else(Vec::new, |previous| previous.entry_times.clone());
+        }
+
+        // The replay reports an unreadable entry.
+        let records = replica.entries.read(&self.node.log, key, offset, 0).unwrap_or_default();
+        let time = records.first().map_or(u64::MAX, |record| accepted_at(record.body()));
+        Header::entry_times_after(previous, (offset, time))
     }
 
     /// Returns the position of a replica's entry in the log.
