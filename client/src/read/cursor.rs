@@ -12,6 +12,9 @@ use stela_types::split::KeySpace;
 const SPLIT_MARKER: &[u8] = b"split";
 /// The length of a tablet's cursor before its key.
 const KEY_OFFSET_BYTES: usize = 13;
+/// The first byte of a tablet's cursor that has [`ANCHOR_BYTES`] after its key.
+const ANCHORED_VERSION: u8 = 0x83;
+const ANCHOR_BYTES: usize = 8;
 /// Each doubling of the modulus leaves at most one half waiting.
 const MAX_PIECES: usize = limits::PARTITIONS.ilog2() as usize + 1;
 
@@ -51,7 +54,7 @@ impl KeySpaceCursor {
     pub(crate) fn split(&mut self) {
         let Some((parent, cursor)) = self.pieces.pop() else { return };
         let mut halves = [parent.child_half(), parent.kept_half()];
-        if cursor.get(KEY_OFFSET_BYTES..).is_some_and(|key| parent.child_half().contains(key)) {
+        if key_of(&cursor).is_some_and(|key| parent.child_half().contains(key)) {
             halves.reverse();
         }
         self.pieces.extend(halves.map(|half| (half, cursor.clone())));
@@ -93,6 +96,12 @@ impl KeySpaceCursor {
         }
         Err(Malformed("cursor").into())
     }
+}
+
+/// Returns the key of a tablet's cursor.
+fn key_of(cursor: &[u8]) -> Option<&[u8]> {
+    let suffix = if cursor.first() == Some(&ANCHORED_VERSION) { ANCHOR_BYTES } else { 0 };
+    cursor.get(KEY_OFFSET_BYTES..cursor.len().checked_sub(suffix)?)
 }
 
 /// Consumes one piece. Returns `None` if it is incomplete, or if splits of `root` cannot produce its key space.

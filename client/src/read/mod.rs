@@ -182,7 +182,11 @@ impl Client {
                 let text = "a tablet of an older version cannot read the oldest rows first";
                 return Err(Refusal::new(Code::LevelTooLow, text));
             }
-            Ok(reply) => PageEnd { left: reply.left, last_examined: reply.last_examined },
+            Ok(reply) => PageEnd {
+                left: reply.left,
+                boundary: reply.boundary,
+                last_examined: reply.last_examined,
+            },
             Err(_) => PageEnd::default(),
         };
         Ok((into_scan_result(reply)?, end))
@@ -429,6 +433,7 @@ pub(super) fn scan_request(
         skip,
         distinct,
         left: options.left,
+        boundary: options.boundary,
         oldest_first: options.oldest_first,
         filter: options.filter.map(RowFilter::to_wire),
     }

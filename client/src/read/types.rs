@@ -89,6 +89,8 @@ impl Range {
 pub(crate) struct ScanOptions<'a> {
     /// Limits the rows with exactly the time `st` to the last `left` of them.
     pub(crate) left: Option<u32>,
+    /// See [`PageEnd::boundary`].
+    pub(crate) boundary: Option<pb::Boundary>,
     /// Whether to return the oldest rows first. If so, `et` is inclusive and `skip` applies to rows with that time.
     pub(crate) oldest_first: bool,
     /// The filter that rows must match.
@@ -100,6 +102,8 @@ pub(crate) struct ScanOptions<'a> {
 pub(crate) struct PageEnd {
     /// The number of remaining rows that have the same time as the page's last row.
     pub(crate) left: Option<u32>,
+    /// The position by which the tablet resumes between rows with the same time, although some have been removed.
+    pub(crate) boundary: Option<pb::Boundary>,
     /// The last row that the filter examined.
     pub(crate) last_examined: Option<pb::Examined>,
 }

@@ -2,7 +2,8 @@
 //!
 //! Several rows can have the same time, so a scan resumes at a time and a position among its rows: `skip` counts those
 //! that earlier pages have covered, and `left` those that remain. For example, if a page ends with two of the five rows
-//! at time 90, its token is `90.2.3`.
+//! at time 90, its token is `90.2.3`. From format level 6 on, such a token also carries the tablet's boundary, as in
+//! `90.2.3_3_9f0c1a2b3c4d5e6f`.
 //!
 //! Rows with time 0 need special cases throughout, because a tablet treats a bound of 0 as unbounded.
 
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
+use stela_proto::tablet::Boundary;
 use stela_types::code::{Code, Refusal};
 
 use super::{RowSelector, ScannedRow, selector_methods};
@@ -97,6 +99,8 @@ pub struct ScanRows<'a, T> {
     range: Range,
     /// See [`ScanOptions::left`].
     left: Option<u32>,
+    /// See [`PageEnd::boundary`].
+    boundary: Option<Boundary>,
     oldest_first: bool,
     /// The time at which an oldest-first scan resumes.
     resume_time: Option<u64>,
@@ -116,6 +120,7 @@ impl<'a, T> ScanRows<'a, T> {
             selector,
             range,
             left: None,
+            boundary: None,
             oldest_first: false,
             resume_time: None,
             only_time_zero: false,
@@ -210,7 +215,12 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
 
         // `page_token` describes the forms of a token.
         let oldest_first = next.starts_with('o');
-        let numbers: Vec<&str> = next.strip_prefix('o').unwrap_or(next).split('.').collect();
+        let position = next.strip_prefix('o').unwrap_or(next);
+        let (position, boundary) = match position.split_once('_') {
+            Some((position, boundary)) => (position, Some(boundary)),
+            None => (position, None),
+        };
+        let numbers: Vec<&str> = position.split('.').collect();
         let (time, skip) = match numbers[..] {
             [time, skip] => {
                 self.left = (!oldest_first && self.has_creation_time()).then_some(0);
@@ -225,6 +235,9 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         };
         let time: u64 = time.parse().map_err(|_| invalid_token())?;
         self.range.skip = skip.parse().map_err(|_| invalid_token())?;
+        self.boundary = boundary
+            .map(|text| parse_boundary(time, text).ok_or_else(invalid_token))
+            .transpose()?;
 
         if oldest_first != self.oldest_first {
             return Err(invalid_token());
@@ -276,6 +289,12 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     }
 }
 
+/// Parses the part `left_anchor` of a page token.
+fn parse_boundary(ts: u64, text: &str) -> Option<Boundary> {
+    let (left, anchor) = text.split_once('_')?;
+    Some(Boundary { ts, left: left.parse().ok()?, anchor: u64::from_str_radix(anchor, 16).ok()? })
+}
+
 impl<T> ScanRows<'_, T> {
     /// Returns whether the table was created at format level 3 or later, which decides the form of its page tokens.
     fn has_creation_time(&self) -> bool {
@@ -287,13 +306,18 @@ impl<T> ScanRows<'_, T> {
     /// is 0.
     fn page_token(&self) -> String {
         let Range { st, skip, .. } = self.range;
-        match (self.resume_time, self.left) {
-            _ if self.zeros_read > 0 => format!("0.{}", self.zeros_read),
+        let position = match (self.resume_time, self.left) {
+            _ if self.zeros_read > 0 => return format!("0.{}", self.zeros_read),
             (Some(first), _) => format!("o{first}.{skip}"),
             (None, Some(0)) => format!("{st}.{skip}"),
             (None, Some(left)) => format!("{st}.{skip}.{left}"),
             (None, None) if self.has_creation_time() => format!("{st}.{skip}."),
             (None, None) => format!("{st}.{skip}"),
+        };
+
+        match self.boundary {
+            Some(Boundary { left, anchor, .. }) => format!("{position}_{left}_{anchor:016x}"),
+            None => position,
         }
     }
 
@@ -346,6 +370,7 @@ impl<T> ScanRows<'_, T> {
         let RowSelector { table, replicas, .. } = &self.selector;
         let options = ScanOptions {
             left: self.left,
+            boundary: self.boundary,
             oldest_first: self.oldest_first,
             filter: filter.as_ref(),
         };
@@ -397,6 +422,7 @@ impl<T> ScanRows<'_, T> {
     ) -> Result<(Vec<(u64, Bytes)>, bool), Refusal> {
         // The tablet's count does not apply if the client may have truncated the page.
         let remaining_rows = if matching_rows.is_some() { None } else { end.left };
+        self.boundary = end.boundary.filter(|_| matching_rows.is_none());
         let (last_time, rows_at_last_time) = match end.last_examined {
             Some(last) => (Some(last.ts), last.same as usize),
             None => {

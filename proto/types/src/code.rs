@@ -119,7 +119,7 @@ codes! {
     LevelTooLow = 184, "the cluster's format level is too low";
     /// A key was sent to the wrong partition.
     WrongPartition = 185, "the key belongs to another partition";
-    /// The rows that a watch requests are no longer in the log.
+    /// The rows that a watch requests are no longer in the log, or those at which a page has ended have been removed.
     HistoryGone = 186, "the log does not go back that far: read the table again, and watch from there";
     /// A backup file is corrupt, or the backup location rejected a request.
     BackupFailed = 187, "the place of the backup refuses";

@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use prost::Message as _;
 use stela_common::log::Log;
+use stela_engine::format::ANCHOR_LEVEL;
 use stela_engine::read::aggregate::{QueryRange, QueryView};
+use stela_engine::read::anchor::Boundary;
 use stela_engine::read::query::{CountFilter, Get, Match, Range, ScanRemainder};
 use stela_engine::read::row_cache::RowCache;
 use stela_engine::read::traverse::{PageRequest, PageView};
@@ -139,6 +141,10 @@ pub(super) struct LocatedScan {
     limit: u32,
     /// The cache, if the scan asks only for the newest row.
     cache: Option<Arc<RowCache>>,
+    /// The end of the previous page.
+    boundary: Option<Boundary>,
+    /// Whether the reply may have a boundary.
+    has_anchors: bool,
 }
 
 impl Read for pb::ScanRequest {
@@ -190,7 +196,13 @@ impl Read for pb::ScanRequest {
 
         let view = replica.store.view_key(self.index, &self.key, node.time.now())?;
         let cache = range.is_newest_only().then(|| node.row_cache.clone());
-        Ok(LocatedScan { view, range, filter, limit: self.limit, cache })
+        let boundary = self.boundary.map(|pb::Boundary { ts, left, anchor }| Boundary {
+            ts,
+            left,
+            anchor: anchor.into(),
+        });
+        let has_anchors = node.level() >= ANCHOR_LEVEL;
+        Ok(LocatedScan { view, range, filter, limit: self.limit, cache, boundary, has_anchors })
     }
 
     fn returned_bytes(reply: &EncodedScanReply) -> usize {
@@ -198,10 +210,14 @@ impl Read for pb::ScanRequest {
     }
 
     fn read(
-        LocatedScan { view, range, filter, limit, cache }: Self::Found,
+        LocatedScan { view, range, filter, limit, cache, boundary, has_anchors }: Self::Found,
         log: &Log,
         memory: &impl ReadMemory,
     ) -> Result<(EncodedScanReply, usize), ReadFailure> {
+        let range = match boundary {
+            Some(boundary) => view.resume_at(log, range, boundary)?,
+            None => range,
+        };
         let mut candidates = view.find_range(log, range)?;
         if let Some(cache) = cache {
             view.read_through_cache(&mut candidates, &cache, |bytes| {
@@ -234,22 +250,43 @@ impl Read for pb::ScanRequest {
             Some(row_count)
         };
 
-        // A filtered scan reports the last row that it examined, so that the next page can resume after it.
-        let mut last_examined = None::<pb::Examined>;
-        let ScanRemainder { finished, left } = match filter {
-            None => candidates.visit_while(|ts, value| push(ts, value).is_some())?,
-            Some(filter) => candidates.visit_matching(Some(&filter), |ts, value| {
-                let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
-                last_examined = Some(pb::Examined { ts, same: before + 1 });
+        // The next page resumes after the last examined row, which a filter may have omitted from the reply.
+        let mut last = None::<pb::Examined>;
+        let mut examine = |ts: u64| {
+            let before = last.filter(|last| last.ts == ts).map_or(0, |last| last.same);
+            last = Some(pb::Examined { ts, same: before + 1 });
+        };
+        let ScanRemainder { finished, left } = match &filter {
+            None => candidates.visit_while(|ts, value| {
+                examine(ts);
+                push(ts, value).is_some()
+            })?,
+            Some(filter) => candidates.visit_matching(Some(filter), |ts, value| {
+                examine(ts);
                 let wants_more = |passed: usize| limit == 0 || passed < limit as usize;
                 value.is_none_or(|value| push(ts, value).is_some_and(wants_more))
             })?,
         };
         reserved?;
 
-        let left = u32::try_from(left).ok();
-        let reply =
-            pb::ScanReply { finished, left, oldest_first, last_examined, ..Default::default() };
+        let boundary = match last {
+            Some(last) if has_anchors && !finished => {
+                view.boundary_after(log, &range, (last.ts, last.same), left)?
+            }
+            _ => None,
+        };
+        let reply = pb::ScanReply {
+            finished,
+            left: u32::try_from(left).ok(),
+            oldest_first,
+            last_examined: last.filter(|_| filter.is_some()),
+            boundary: boundary.map(|Boundary { ts, left, anchor }| pb::Boundary {
+                ts,
+                left,
+                anchor: anchor.into(),
+            }),
+            ..Default::default()
+        };
         Ok((EncodedScanReply { reply, rows, row_count }, examined))
     }
 
@@ -384,7 +421,8 @@ impl Read for pb::TraverseRequest {
         };
 
         let filter = replica.store.filter(self.filter.as_deref())?;
-        Ok((replica.store.view_page(self.index, pages, node.time.now())?, filter))
+        let view = replica.store.view_page(self.index, pages, node.time.now())?;
+        Ok((view.anchored_if(node.level() >= ANCHOR_LEVEL), filter))
     }
 
     fn returned_bytes(page: &EncodedPage) -> usize {
@@ -399,10 +437,11 @@ impl Read for pb::TraverseRequest {
         memory.ensure(MAX_TRAVERSE_BYTES)?;
 
         let mut page = EncodedPage::default();
-        let next = view.find(log)?.visit_matching(filter.as_ref(), |key, ts, value| {
-            page.rows.push_with_key(key, ts, value);
-            page.row_count += 1;
-        })?;
+        let next =
+            view.resume(log)?.find(log)?.visit_matching(filter.as_ref(), |key, ts, value| {
+                page.rows.push_with_key(key, ts, value);
+                page.row_count += 1;
+            })?;
 
         page.reply.finished = next.is_none();
         page.reply.cursor = next.unwrap_or_default();
@@ -476,6 +515,7 @@ impl Read for pb::AggregateRequest {
         };
 
         let view = replica.store.view_query(self.index, query, range, node.time.now())?;
+        let view = view.anchored_if(node.level() >= ANCHOR_LEVEL);
         let view = Box::new(view.packed_if(self.accepts_packed));
         Ok((view, range.concurrent_writes && range.key.is_none()))
     }

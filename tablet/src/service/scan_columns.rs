@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use prost::Message as _;
 use stela_common::log::Log;
+use stela_engine::format::ANCHOR_LEVEL;
 use stela_engine::read::scan::{ScanView, is_lookup};
 use stela_engine::read::view::KeyView;
 use stela_engine::rows::error::{ReadFailure, ReadMemory};
@@ -58,6 +59,7 @@ impl Read for pb::ScanColumnsRequest {
 
         // The view comes first, because it limits the number and the length of the keys.
         let view = replica.store.view_scan(self, concurrent_writes, node.time.now())?;
+        let view = view.anchored_if(node.level() >= ANCHOR_LEVEL);
         for key in &self.keys {
             check_key(replica, self.target(), self.index, key)?;
         }

@@ -9,6 +9,7 @@
 //! * [`scan`] returns selected columns of some or all keys as batches.
 
 pub mod aggregate;
+pub mod anchor;
 mod block_filter;
 mod get;
 pub mod query;

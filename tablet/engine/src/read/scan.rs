@@ -16,7 +16,7 @@ use stela_types::wire::Malformed;
 use super::aggregate::QueryRange;
 use super::aggregate::columns::RunColumns;
 use super::aggregate::page::{LocatedPage, RangeView, Stretch};
-use super::traverse::{Cursor, MAX_PAGE_ROWS};
+use super::traverse::MAX_PAGE_ROWS;
 use crate::memtable::list::RowPointer;
 use crate::rows::error::{ReadFailure, ReadMemory};
 use crate::rows::values::ValueReader;
@@ -114,6 +114,15 @@ impl Store {
 }
 
 impl ScanView {
+    /// Gives the next cursor an [anchor](super::anchor), if all replicas understand one.
+    #[must_use]
+    pub fn anchored_if(mut self, has_anchors: bool) -> Self {
+        for range in &mut self.ranges {
+            range.has_anchors = has_anchors;
+        }
+        self
+    }
+
     /// Reads a batch. Returns the reply and the number of rows that were examined.
     ///
     /// # Errors
@@ -127,28 +136,25 @@ impl ScanView {
         let mut reader = BatchReader::new(&self.projection, layers, self.limit, self.is_lookup);
         let mut examined = 0;
         let mut finished_keys = 0;
-        let mut next = None;
+        let mut cursor = Bytes::new();
 
         for range in &self.ranges {
-            let page = range.locate()?;
+            let page = range.locate(log)?;
             let files = range.index.pin(log, &page.pointers);
             let mut values = files.values.reader().with_read_ahead();
             let rows = reader.add_page(&page, &mut values, memory)?;
 
             examined += rows;
-            next = if rows < page.rows { range.cursor_at(&page, rows)? } else { page.next };
-            finished_keys += u32::from(self.has_keys && next.is_none());
-            if next.is_some() || reader.is_full() || examined >= self.page_rows {
+            let next = if rows < page.rows { range.cursor_at(&page, rows)? } else { page.next };
+            cursor = range.encode(log, next)?;
+            finished_keys += u32::from(self.has_keys && cursor.is_empty());
+            if !cursor.is_empty() || reader.is_full() || examined >= self.page_rows {
                 break;
             }
         }
 
         reader.reserve(memory)?;
-        let reply = pb::ScanColumnsReply {
-            cursor: next.as_ref().map(Cursor::encode).unwrap_or_default(),
-            finished_keys,
-            ..reader.builder.finish()
-        };
+        let reply = pb::ScanColumnsReply { cursor, finished_keys, ..reader.builder.finish() };
         Ok((reply, examined))
     }
 }

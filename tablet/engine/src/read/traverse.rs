@@ -7,15 +7,17 @@
 //!
 //! A cursor identifies the next row, and is encoded as `version u8 | time u64 | left u32 | key` in little endian.
 //! `left` is the number of remaining rows with that key and timestamp, including the next row. Later inserts with the
-//! same timestamp sort before the existing rows, so they do not change this number. Cursors come from clients and are
-//! validated.
+//! same timestamp sort before the existing rows, so they do not change this number. A cursor between two such rows has
+//! another version, and ends with an [anchor](super::anchor) of 8 bytes. Cursors come from clients and are validated.
 
 use bytes::Bytes;
 use stela_query::RowFilter;
+use stela_runs::DiskAccess;
 use stela_storage::log::Log;
 use stela_types::code::Refusal;
 use stela_types::wire::Malformed;
 
+use super::anchor::{Anchor, Boundary};
 use super::block_filter::BlockFilter;
 use super::view::{
     IndexView, MAX_KEY_BYTES_PER_PAGE, MAX_KEYS_PER_PAGE, MemtableExcerpt, RowFiles,
@@ -23,7 +25,7 @@ use super::view::{
 use crate::expiry::ttl::ExpiryRules;
 use crate::memtable::list::{List, RowPointer};
 use crate::memtable::table::start_hash;
-use crate::rows::error::ReadError;
+use crate::rows::error::{ReadError, ReadFailure};
 use crate::rows::key_rows::KeyRows;
 use crate::store::{ROW_OVERHEAD_BYTES, Store};
 
@@ -33,6 +35,7 @@ pub(crate) const MAX_PAGE_ROWS: usize = 1000;
 const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The first byte of a cursor. Cursors of earlier versions start with a different byte.
 const CURSOR_VERSION: u8 = 0x82;
+const ANCHORED_CURSOR_VERSION: u8 = 0x83;
 const CURSOR_HEADER_BYTES: usize = 1 + 8 + 4;
 
 /// The parameters of a request for one page.
@@ -79,6 +82,7 @@ pub struct FoundPage {
     /// The cursor of the first row after `pointers`.
     next: Option<Cursor>,
     files: RowFiles,
+    has_anchors: bool,
 }
 
 /// The [view](super::view) from which a page is read.
@@ -89,6 +93,8 @@ pub struct PageView {
     cursor: Cursor,
     excerpt: MemtableExcerpt,
     index: IndexView,
+    /// Whether the cursor of the next page may have an anchor.
+    has_anchors: bool,
 }
 
 /// The position at which a page starts.
@@ -99,12 +105,18 @@ pub(crate) struct Cursor {
     ts: u64,
     /// The number of remaining rows with that timestamp. If both are at their maximum, the key's newest row is next.
     remaining_rows: u32,
+    anchor: Option<Anchor>,
 }
 
 impl Cursor {
     /// Returns the cursor of the first row of a key.
     pub(crate) fn first(key: &[u8]) -> Self {
-        Self { key: Bytes::copy_from_slice(key), ts: u64::MAX, remaining_rows: u32::MAX }
+        let key = Bytes::copy_from_slice(key);
+        Self { key, ts: u64::MAX, remaining_rows: u32::MAX, anchor: None }
+    }
+
+    fn is_at_newest_row(&self) -> bool {
+        self.ts == u64::MAX && self.remaining_rows == u32::MAX
     }
 
     /// Parses a cursor from a client. An empty cursor denotes the first row of the index.
@@ -115,7 +127,14 @@ impl Cursor {
 
         let (head, key) =
             bytes.split_first_chunk::<CURSOR_HEADER_BYTES>().ok_or(Malformed("cursor"))?;
-        let [CURSOR_VERSION, fields @ ..] = head else { return Err(Malformed("cursor")) };
+        let [version, fields @ ..] = head;
+        let (key, anchor) = match (*version, key.split_last_chunk()) {
+            (CURSOR_VERSION, _) => (key, None),
+            (ANCHORED_CURSOR_VERSION, Some((key, anchor))) => {
+                (key, Some(u64::from_le_bytes(*anchor).into()))
+            }
+            _ => return Err(Malformed("cursor")),
+        };
         let (ts, remaining_rows) = fields.split_first_chunk().ok_or(Malformed("cursor"))?;
         let remaining_rows = remaining_rows.try_into().map_err(|_| Malformed("cursor"))?;
 
@@ -123,16 +142,47 @@ impl Cursor {
             key: Bytes::copy_from_slice(key),
             ts: u64::from_le_bytes(*ts),
             remaining_rows: u32::from_le_bytes(remaining_rows),
+            anchor,
         })
     }
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(CURSOR_HEADER_BYTES + self.key.len());
-        bytes.push(CURSOR_VERSION);
+        bytes.push(if self.anchor.is_some() { ANCHORED_CURSOR_VERSION } else { CURSOR_VERSION });
         bytes.extend(self.ts.to_le_bytes());
         bytes.extend(self.remaining_rows.to_le_bytes());
         bytes.extend_from_slice(&self.key);
+        bytes.extend(self.anchor.into_iter().flat_map(|anchor| u64::from(anchor).to_le_bytes()));
         bytes.into()
+    }
+
+    /// Adds an anchor if the cursor needs one. `rows_of` returns the rows of a key.
+    pub(crate) fn anchored<'a>(
+        &'a self,
+        index: &IndexView,
+        log: &Log,
+        rows_of: impl FnOnce(&'a [u8]) -> KeyRows<'a>,
+    ) -> Result<Self, ReadError> {
+        if self.is_at_newest_row() {
+            return Ok(self.clone());
+        }
+
+        let left = self.remaining_rows as usize;
+        let anchor = index.anchor_at(log, &mut rows_of(&self.key), self.ts, left)?;
+        Ok(Self { anchor, ..self.clone() })
+    }
+
+    /// Corrects the cursor for the rows that have been removed since it got its anchor.
+    pub(crate) fn resumed<'a>(
+        &'a self,
+        index: &IndexView,
+        log: &Log,
+        rows_of: impl FnOnce(&'a [u8]) -> KeyRows<'a>,
+    ) -> Result<Self, ReadFailure> {
+        let Some(anchor) = self.anchor else { return Ok(self.clone()) };
+        let boundary = Boundary { ts: self.ts, left: self.remaining_rows, anchor };
+        let remaining_rows = index.rows_after(log, &mut rows_of(&self.key), boundary)?;
+        Ok(Self { remaining_rows, anchor: None, ..self.clone() })
     }
 
     /// Returns the cursor of the row at `position`, or `None` if the key has fewer rows.
@@ -145,7 +195,7 @@ impl Cursor {
         let Some(RowPointer { ts, .. }) = rows.next_row()? else { return Ok(None) };
         let remaining_rows = rows.end_of_time(ts, removed)?.saturating_sub(position);
         let remaining_rows = u32::try_from(remaining_rows).unwrap_or(u32::MAX);
-        Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), ts, remaining_rows }))
+        Ok(Some(Self { key: Bytes::copy_from_slice(rows.key()), ts, remaining_rows, anchor: None }))
     }
 
     /// Returns a cursor that resumes at rows which were found but not returned. `unread_rows` of these rows have this
@@ -156,7 +206,8 @@ impl Cursor {
             _ => 0,
         };
         let unread_rows = u32::try_from(unread_rows).unwrap_or(u32::MAX);
-        Self { key: key.clone(), ts, remaining_rows: unread_rows.saturating_add(after_next) }
+        let remaining_rows = unread_rows.saturating_add(after_next);
+        Self { key: key.clone(), ts, remaining_rows, anchor: None }
     }
 
     /// Returns the position among a key's rows at which the page starts.
@@ -167,8 +218,7 @@ impl Cursor {
         rows: &mut KeyRows<'_>,
     ) -> Result<usize, ReadError> {
         let Self { ts, remaining_rows, .. } = *self;
-        let is_at_newest_row = ts == u64::MAX && remaining_rows == u32::MAX;
-        if rows.key() != self.key || is_at_newest_row {
+        if rows.key() != self.key || self.is_at_newest_row() {
             return Ok(0);
         }
 
@@ -210,11 +260,33 @@ impl Store {
 
         let excerpt = MemtableExcerpt::copy(memtable, cursor.start(), limit, select);
         let request = PageRequest { limit, cursor: &[], skip_key, distinct, newest };
-        Ok(PageView { request, cursor, excerpt, index })
+        Ok(PageView { request, cursor, excerpt, index, has_anchors: false })
     }
 }
 
 impl PageView {
+    /// Gives the next cursor an anchor, if all replicas understand one.
+    #[must_use]
+    pub fn anchored_if(self, has_anchors: bool) -> Self {
+        Self { has_anchors, ..self }
+    }
+
+    /// Moves the start of the page to the anchor of its cursor, if it has one.
+    ///
+    /// # Errors
+    /// Fails if the rows of the anchor have been removed, or if data is corrupt.
+    pub fn resume(self, log: &Log) -> Result<Self, ReadFailure> {
+        if self.request.skip_key || self.request.newest {
+            return Ok(self);
+        }
+        let cursor = self.cursor.resumed(&self.index, log, |key| self.rows_of(key))?;
+        Ok(Self { cursor, ..self })
+    }
+
+    fn rows_of<'a>(&'a self, key: &'a [u8]) -> KeyRows<'a> {
+        KeyRows::new(key, self.excerpt.get(key), self.index.runs.layers(), DiskAccess::Wait)
+    }
+
     /// Finds the rows of the page. A page can be empty even if more pages follow.
     ///
     /// # Errors
@@ -251,7 +323,15 @@ impl PageView {
                 break next;
             }
         };
-        Ok(FoundPage { files: self.index.pin(log, &pointers), keys, pointers, next })
+
+        let has_anchors = self.has_anchors;
+        let next = match next {
+            Some(next) if has_anchors => {
+                Some(next.anchored(&self.index, log, |key| self.rows_of(key))?)
+            }
+            next => next,
+        };
+        Ok(FoundPage { files: self.index.pin(log, &pointers), keys, pointers, next, has_anchors })
     }
 
     /// Adds the rows of a key to the page. Returns the cursor of the first row that does not fit.
@@ -318,7 +398,7 @@ impl FoundPage {
         filter: Option<&RowFilter>,
         mut row: impl FnMut(&Bytes, u64, &[u8]),
     ) -> Result<Option<Bytes>, ReadError> {
-        let Self { keys, pointers, mut next, files } = self;
+        let Self { keys, pointers, mut next, files, has_anchors } = self;
         let mut blocks = filter.map(BlockFilter::of);
         let mut bytes = 0;
         let mut values = files.reader();
@@ -330,8 +410,15 @@ impl FoundPage {
                 let same_time_rows = unread
                     .take_while(|(other_key, other)| *other_key == key && other.ts == pointer.ts)
                     .count();
-                next =
-                    Some(Cursor::for_unread_rows(key, pointer.ts, same_time_rows, next.as_ref()));
+                let mut cursor =
+                    Cursor::for_unread_rows(key, pointer.ts, same_time_rows, next.as_ref());
+
+                if has_anchors && keys[i - 1] == key && pointers[i - 1].ts == pointer.ts {
+                    let before = values.with_value(&pointers[i - 1..], Anchor::hash)?;
+                    let after = values.with_value(&pointers[i..], Anchor::hash)?;
+                    cursor.anchor = Some(Anchor::new(before, after));
+                }
+                next = Some(cursor);
                 break;
             }
 
@@ -357,13 +444,14 @@ mod tests {
     use super::*;
 
     fn key_rows(list: &List) -> KeyRows<'_> {
-        KeyRows::new(b"key", Some(list), &[], stela_runs::DiskAccess::Wait)
+        KeyRows::new(b"key", Some(list), &[], DiskAccess::Wait)
     }
 
     #[test]
     fn cursor_is_validated_and_stable_under_inserts() {
         assert_eq!(Cursor::parse(&[]), Ok(Cursor::first(&[])));
-        for bad in [&[CURSOR_VERSION; 12][..], &[3; 13], &[255; 40]] {
+        for bad in [&[CURSOR_VERSION; 12][..], &[ANCHORED_CURSOR_VERSION; 20], &[3; 13], &[255; 40]]
+        {
             assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
         }
 

@@ -19,7 +19,6 @@ use stela_types::schema::Table;
 
 use self::columns::RunColumns;
 use self::page::{LocatedPage, RangeView, Stretch, UnitCheck};
-use super::traverse::Cursor;
 use crate::memtable::list::RowPointer;
 use crate::rows::error::{ReadFailure, ReadMemory};
 use crate::rows::values::ValueReader;
@@ -125,6 +124,13 @@ struct Added {
 }
 
 impl QueryView {
+    /// Gives the next cursor an [anchor](super::anchor), if all replicas understand one.
+    #[must_use]
+    pub fn anchored_if(mut self, has_anchors: bool) -> Self {
+        self.range.has_anchors = has_anchors;
+        self
+    }
+
     /// Packs the buckets of the reply, if the caller accepts that and the query allows it.
     #[must_use]
     pub fn packed_if(self, is_accepted: bool) -> Self {
@@ -140,12 +146,12 @@ impl QueryView {
         log: &Log,
         memory: &dyn ReadMemory,
     ) -> Result<(pb::AggregateReply, usize), ReadFailure> {
-        let page = self.range.locate()?;
+        let page = self.range.locate(log)?;
         let mut aggregator = Aggregator::new(&self.query, &self.table.columns);
         let added = self.add_page(log, &page, &mut aggregator, memory)?;
 
         let next = if added < page.rows { self.range.cursor_at(&page, added)? } else { page.next };
-        let cursor = next.as_ref().map(Cursor::encode).unwrap_or_default();
+        let cursor = self.range.encode(log, next)?;
 
         let mut reply = pb::AggregateReply { cursor, ..Default::default() };
         if self.is_packed {

@@ -6,7 +6,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use stela_runs::DiskAccess;
+use stela_storage::log::Log;
 use stela_types::code::Refusal;
 use stela_types::schema::Table;
 
@@ -154,6 +156,8 @@ pub(crate) struct RangeView {
     cursor: Cursor,
     /// The limit on the page's rows in the memtable.
     max_rows: usize,
+    /// Whether the cursor of the next page may have an anchor.
+    pub(crate) has_anchors: bool,
 }
 
 impl Store {
@@ -181,7 +185,16 @@ impl Store {
                 QueryKeys::All(MemtableExcerpt::copy(memtable, cursor.start(), max_rows, select))
             }
         };
-        Ok(RangeView { index, unit_check: None, keys, start, end, cursor, max_rows })
+        Ok(RangeView {
+            index,
+            unit_check: None,
+            keys,
+            start,
+            end,
+            cursor,
+            max_rows,
+            has_anchors: false,
+        })
     }
 }
 
@@ -196,11 +209,12 @@ impl RangeView {
     }
 
     /// Finds the rows of the page, and the cursor of the next one.
-    pub(crate) fn locate(&self) -> Result<LocatedPage, ReadFailure> {
+    pub(crate) fn locate(&self, log: &Log) -> Result<LocatedPage, ReadFailure> {
+        let cursor = self.cursor.resumed(&self.index, log, |key| self.rows_of(key))?;
         let mut page = LocatedPage::default();
         let excerpt = match &self.keys {
             QueryKeys::One(key, _) => {
-                self.locate_key(&mut self.rows_of(key), &mut page)?;
+                self.locate_key(&cursor, &mut self.rows_of(key), &mut page)?;
                 return Ok(page);
             }
             QueryKeys::All(excerpt) => excerpt,
@@ -245,7 +259,7 @@ impl RangeView {
                 let skipped = walk.skip_keys_of(run, excerpt.hash_limit(), max_rows)?;
                 page.push_skipped_keys(run, skipped);
             } else {
-                self.locate_key(walk.rows(), &mut page)?;
+                self.locate_key(&cursor, walk.rows(), &mut page)?;
             }
 
             if page.next.is_some() {
@@ -259,6 +273,7 @@ impl RangeView {
     #[inline]
     fn locate_key(
         &self,
+        cursor: &Cursor,
         rows: &mut KeyRows<'_>,
         page: &mut LocatedPage,
     ) -> Result<(), ReadFailure> {
@@ -270,7 +285,7 @@ impl RangeView {
 
         // The time range, the cursor and the TTL each narrow the positions to read.
         let newest = self.end.map_or(Ok(0), |end| rows.not_older_than(end))?;
-        let mut position = self.cursor.position(&self.index.removed, rows)?.max(newest);
+        let mut position = cursor.position(&self.index.removed, rows)?.max(newest);
         let mut to = rows.not_older_than(self.start)?;
         if !self.index.expiry.is_empty() {
             to = to.min(rows.count_live(&self.index.expiry)?);
@@ -298,6 +313,17 @@ impl RangeView {
                 if end < to { Cursor::for_row(&self.index.removed, rows, end)? } else { None };
         }
         Ok(())
+    }
+
+    /// Encodes the cursor of the next page, which is empty after the last one.
+    pub(crate) fn encode(&self, log: &Log, next: Option<Cursor>) -> Result<Bytes, ReadError> {
+        Ok(match next {
+            None => Bytes::new(),
+            Some(next) if self.has_anchors => {
+                next.anchored(&self.index, log, |key| self.rows_of(key))?.encode()
+            }
+            Some(next) => next.encode(),
+        })
     }
 
     /// Returns the cursor that continues after the first `added` rows of a page.
