@@ -1,13 +1,17 @@
 """Lines merge into points in every kind of table. ``influx_tests`` compares the plain case with InfluxDB."""
 
+import os
+import signal
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
-from conftest import STELA, Cluster
+from conftest import STELA, Cluster, wait_until
 
+import harness
 import stela
 from line_protocol import START_NS, post
 
@@ -124,3 +128,40 @@ def test_own_columns_keep_their_meaning(write: Write, client: stela.Client) -> N
     [row] = client.table("m", db=DB).scan("m,host=h,status=tag")
     expected = {"_nanos": 7, "host": "h", "host_field": "field", "status": "new", "status_tag": "tag"}
     assert {name: row[name] for name in expected} == expected
+
+
+def test_a_repeated_write_leaves_no_old_version_in_another_index(tmp_path: Path) -> None:
+    host = harness.random_loopback_host()
+    nameserver = f"{host}:6527"
+    failing = f"{host}:9528"
+    with harness.Processes(tmp_path) as processes:
+        pids = processes.start_cluster(STELA, [nameserver], [f"{host}:9527", failing])
+        client = stela.connect(nameserver)
+        client.create_db(DB)
+        columns = {"_series": "string", "time": "timestamp", "state": "string"}
+        indexes = [stela.Index("_series", "time"), stela.Index("state", "time")]
+        table = client.create_table("m", columns, indexes, db=DB, partitions=2, replicas=1)
+        impatient = stela.connect(nameserver, timeout=1).table("m", db=DB)
+
+        def write(number: int, state: str) -> int:
+            return post(nameserver, f"/write?db={DB}", f'm,n={number} state="{state}{number}" {START_NS}')[0]
+
+        def is_available(key: str, index: str) -> bool:
+            try:
+                return impatient.count(key, index=index) == 1
+            except stela.Error:
+                return False
+
+        assert [write(number, "old") for number in range(20)] == [204] * 20
+        os.kill(pids[failing], signal.SIGKILL)
+        number = next(
+            number
+            for number in range(20)
+            if is_available(f"m,n={number}", "_series") and not is_available(f"old{number}", "state")
+        )
+        assert write(number, "new") == 503
+
+        flags = [f"--nameservers={nameserver}", f"--endpoint={failing}", f"--db_root_path={tmp_path}/2"]
+        processes.start("restarted", [STELA, "--role=tablet", *flags])
+        wait_until(lambda: write(number, "new") == 204)
+        assert [table.count(f"{state}{number}", index="state") for state in ("old", "new")] == [0, 1]

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use futures::future::try_join_all;
 use stela_proto::tablet::{DeletedRow, MergeMode};
-use stela_types::code::Refusal;
+use stela_types::code::{Code, Refusal};
 use stela_types::row;
 use stela_types::schema::limits;
 
@@ -148,13 +148,7 @@ impl PointWrite<'_> {
             for pairs in replaced.chunks(CONCURRENT_DELETES) {
                 let mut deletes = Vec::new();
                 for (old, new) in pairs {
-                    let Some(Point { key, ts, value, .. }) = self.entry_in(index, old, new.time)?
-                    else {
-                        continue;
-                    };
-
-                    let new = self.entry_in(index, &new.value, new.time)?;
-                    if new.is_none_or(|new| new.key != key || new.ts != ts) {
+                    if let Some(Point { key, ts, value, .. }) = self.moved_entry(index, old, new)? {
                         let entry = DeletedRow { index, key, ts: Some(ts), value };
                         deletes.push(self.table.client.delete_entry(self.table, entry));
                     }
@@ -163,6 +157,33 @@ impl PointWrite<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a new version has another slot in an index that is being backfilled. The backfill may have read the old
+    /// version already, and would add it after its deletion.
+    pub(super) fn check_backfill(&self, replacements: &[(Bytes, Point)]) -> Result<(), Refusal> {
+        let definition = self.table.routes.definition();
+        for index in self.other_indexes() {
+            let other = &definition.indexes[index as usize];
+            for (old, new) in replacements.iter().filter(|_| other.added.filling) {
+                if self.moved_entry(index, old, new)?.is_some() {
+                    let text = format!(
+                        "a line changes a field of the index {}, which is being backfilled: send it again afterwards",
+                        other.name
+                    );
+                    return Err(Refusal::new(Code::IndexFilling, text));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the entry of an old version in an index, if the new version does not replace it there.
+    fn moved_entry(&self, index: u32, old: &Bytes, new: &Point) -> Result<Option<Point>, Refusal> {
+        let Some(old) = self.entry_in(index, old, new.time)? else { return Ok(None) };
+        let new = self.entry_in(index, &new.value, new.time)?;
+        let has_moved = new.is_none_or(|new| new.key != old.key || new.ts != old.ts);
+        Ok(has_moved.then_some(old))
     }
 
     /// Returns the entry of a row in an index, or `None` if the row has no valid key or timestamp for it.

@@ -258,11 +258,20 @@ impl<'a> PointWrite<'a> {
             }
         }
 
+        // A retry could not find the other entries of a version that the first index no longer has, so they go first.
+        let versions = origins.iter().zip(&merged);
+        let replacements: Vec<_> = versions
+            .filter_map(|((_, old), new)| Some((old.as_ref()?.newest.clone(), new.clone())))
+            .collect();
+        self.check_backfill(&replacements)?;
+        self.remove_moved_entries(&replacements).await?;
+
         // Each merged row is stored only if its point still has the version that was read.
         let expected: Vec<_> =
             origins.iter().map(|(_, old)| old.map_or(0, StoredPoint::version)).collect();
         let outcomes = self.send(self.first_index, &merged, MergeMode::Expected, &expected).await;
 
+        // Another writer may have copied the old version meanwhile.
         let mut replaced = Vec::new();
         for ((_, old), new) in Outcome::Stored.select(&outcomes, origins.iter().zip(&merged)) {
             replaced.extend(old.map(|old| (old.newest.clone(), new.clone())));
