@@ -459,6 +459,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "MiB of memory for the requests and responses of clients, at least 32; one user gets at most half, and further requests wait",
     ),
     flag(
+        "max_request_mb",
+        Kind::Number,
+        "0",
+        SERVERS,
+        "MiB of memory above which one request is rejected, at least 32; with 0, it may exceed its user's share of max_buffer_mb by 256 MiB",
+    ),
+    flag(
         "query_timeout",
         Kind::Number,
         "600",

@@ -149,6 +149,16 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     }
     guard.budget.set_limit(buffer_mb << 20);
 
+    match flags.number("max_request_mb") {
+        0 => {}
+        request_mb @ 32..=1_048_576 => guard.budget.set_request_limit((request_mb as usize) << 20),
+        request_mb => {
+            return Err(FlagError::new(format!(
+                "--max_request_mb must be 0 or between 32 and 1048576, not {request_mb}"
+            )));
+        }
+    }
+
     guard.budget.set_query_timeout(timeout(flags, "query_timeout")?);
     let idle_timeout = timeout(flags, "http_idle_timeout")?;
     *guard.http_idle_timeout.write() = idle_timeout;

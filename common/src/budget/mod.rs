@@ -67,6 +67,8 @@ const LARGE_READS_SUFFIX: &str = " (large reads)";
 #[derive(Debug)]
 pub struct Budget {
     limit: AtomicUsize,
+    /// The limit on one reservation, including its overdraft.
+    request_limit: AtomicUsize,
     query_timeout: Mutex<Duration>,
     used: AtomicUsize,
     /// The part of `used` that each [`Class`] holds.
@@ -91,6 +93,7 @@ impl Default for Budget {
     fn default() -> Self {
         Self {
             limit: AtomicUsize::new(DEFAULT_BYTES),
+            request_limit: AtomicUsize::new(usize::MAX),
             query_timeout: Mutex::new(DEFAULT_QUERY_TIMEOUT),
             used: AtomicUsize::new(0),
             used_by_class: Default::default(),
@@ -112,6 +115,11 @@ impl Budget {
     /// Sets the limit. Call this before the server accepts connections.
     pub fn set_limit(&self, bytes: usize) {
         self.limit.store(bytes, Relaxed);
+    }
+
+    /// Sets the memory above which a request is rejected. Call this before the server accepts connections.
+    pub fn set_request_limit(&self, bytes: usize) {
+        self.request_limit.store(bytes, Relaxed);
     }
 
     /// Sets the time for which one read over HTTP may run.

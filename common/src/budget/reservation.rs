@@ -147,6 +147,16 @@ impl Reservation {
         &self.account.user.budget.overdrafts[self.stage as usize]
     }
 
+    fn request_limit(&self) -> usize {
+        self.account.user.budget.request_limit.load(Relaxed)
+    }
+
+    /// Returns a size to which the reservation can grow, whatever other requests hold.
+    #[must_use]
+    pub fn guaranteed_bytes(&self) -> usize {
+        self.request_limit().min(MAX_OVERDRAFT_BYTES)
+    }
+
     /// Returns the number of reserved bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -178,6 +188,7 @@ impl Reservation {
 
         match usage.overdrawn {
             _ if beyond_charge == 0 => {}
+            _ if total > self.request_limit() => return false,
             Some(_) if beyond_charge > MAX_OVERDRAFT_BYTES => return false,
             Some(overdrawn) => {
                 usage.overdrawn = Some(overdrawn.max(beyond_charge));
@@ -196,6 +207,14 @@ impl Reservation {
     pub async fn grow_to(&self, total: usize) -> Result<(), Refusal> {
         if self.try_grow_to(total) {
             return Ok(());
+        }
+
+        if total > self.request_limit() {
+            let text = format!(
+                "the request needs more than {} MiB of memory: send it in parts, or raise --max_request_mb",
+                self.request_limit() >> 20
+            );
+            return Err(Refusal::new(Code::TooLarge, text));
         }
 
         let _queued = QueueGuard::join(self);

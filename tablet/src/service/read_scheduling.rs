@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stela_common::budget::{Account, Charge, MAX_OVERDRAFT_BYTES, Reservation, Stage};
+use stela_common::budget::{Account, Charge, Reservation, Stage};
 use stela_common::bulk_threads;
 use stela_common::clock::Millis;
 use stela_engine::rows::error::{ReadFailure, ReadMemory, Unmetered};
@@ -164,7 +164,7 @@ async fn reply_or_wait<R: Read>(
         ReadStep::Read(..) | ReadStep::Retry => None,
         ReadStep::Reserve(bytes) => {
             // The margin keeps a read that grows in small steps from starting over for each.
-            let with_margin = (2 * bytes).min(MAX_OVERDRAFT_BYTES).max(bytes);
+            let with_margin = (2 * bytes).min(reservation.guaranteed_bytes()).max(bytes);
             match reservation.grow_to(with_margin).await {
                 Ok(()) => None,
                 Err(refusal) => Some(R::reply(Err(refusal), ReplyMetadata::default())),
