@@ -16,6 +16,7 @@ use stela_common::guard::{ALL, Caller, Role, may_read};
 use stela_common::version;
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::command::{Command, RequestId};
+use stela_meta_state::order::Alter;
 use stela_meta_state::order::{Order, TableRef};
 use stela_meta_state::plan;
 use stela_meta_state::reply::Reply;
@@ -463,14 +464,19 @@ impl Nameserver for NameserverService {
         request: Request<pb::AlterTableRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let request = request.into_inner();
-        if let Some(pb::alter_table_request::Change::AddIndex(index)) = &request.change
-            && let Err(refusal) = self.check_add_index(request.table.clone(), &index.name).await
-        {
-            return Ok(Response::new(write_reply(Err(refusal))));
-        }
-
         let id = request.request;
-        Ok(Response::new(match orders::alteration(request) {
+        let name = request.table.clone();
+        let check = async {
+            let (table, change) = orders::alteration(request)?;
+            match &change {
+                Alter::AddIndex(index) => self.check_add_index(name, &index.name).await?,
+                Alter::Ttl { ttl, index } => self.check_set_ttl(name, *ttl, index).await?,
+                _ => {}
+            }
+            Ok::<_, Refusal>((table, change))
+        };
+
+        Ok(Response::new(match check.await {
             Ok((table, change)) => {
                 let order = Order::Alter { table: table.clone(), change };
                 self.change_table(&table, Command::Order(order), id).await

@@ -14,6 +14,7 @@ use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_types::backoff::Backoff;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::TabletId;
+use stela_types::schema::{Table, Ttl};
 use stela_types::wire;
 use tonic::Request;
 
@@ -42,6 +43,48 @@ impl NameserverService {
         reply
     }
 
+    /// Returns the state of a table, or nothing if it does not exist.
+    async fn rows_of(&self, table: Option<pb::TableName>) -> Result<Vec<pb::TableRow>, Refusal> {
+        // A table that is given only by its ID is picked from the listing of all databases.
+        let pb::TableName { db, name, tid } = table.unwrap_or_default();
+        let all_databases = name.is_empty();
+        let request = pb::ShowTableRequest { db, name, all_databases, ..Default::default() };
+        let mut rows = self.tables(Request::new(request)).await?.tables;
+        if all_databases {
+            rows.retain(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
+        }
+        Ok(rows)
+    }
+
+    /// Checks that a TTL can be set. If it is longer, each leader must log which rows have expired until now, because
+    /// they would otherwise become visible again.
+    pub(super) async fn check_set_ttl(
+        &self,
+        table: Option<pb::TableName>,
+        ttl: Ttl,
+        index: &str,
+    ) -> Result<(), Refusal> {
+        let rows = self.rows_of(table).await?;
+        let Some(row) = rows.first() else { return Ok(()) };
+        let Some(Ok(table)) = row.table.as_ref().map(Table::try_from) else { return Ok(()) };
+        let mut changed =
+            table.live_indexes().filter(|(_, old)| index.is_empty() || old.name == index);
+        if !changed.any(|(_, old)| ttl.is_longer_than(&old.ttl)) {
+            return Ok(());
+        }
+
+        let cannot_write = |partition: &&pb::PartitionRow| {
+            let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
+            !partition.serving || in_sync < partition.min_insync as usize
+        };
+        let Some(partition) = row.partitions.iter().find(cannot_write) else { return Ok(()) };
+        let text = format!(
+            "partition {} accepts no writes, so a longer TTL would bring back its expired rows: retry when it has recovered",
+            partition.pid
+        );
+        Err(Refusal::new(Code::Busy, text))
+    }
+
     /// Checks that an index can be added. Existing rows are indexed by their column values, which are unknown without a
     /// schema. A schemaless table must therefore be empty.
     pub(super) async fn check_add_index(
@@ -49,16 +92,7 @@ impl NameserverService {
         table: Option<pb::TableName>,
         index: &str,
     ) -> Result<(), Refusal> {
-        // A table that is given only by its ID is picked from the listing of all databases.
-        let pb::TableName { db, name, tid } = table.unwrap_or_default();
-        let all_databases = name.is_empty();
-        let request =
-            pb::ShowTableRequest { db, name: name.clone(), all_databases, ..Default::default() };
-        let mut rows = self.tables(Request::new(request)).await?.tables;
-        if name.is_empty() {
-            rows.retain(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
-        }
-
+        let rows = self.rows_of(table).await?;
         let tables = || rows.iter().filter_map(|row| row.table.as_ref());
         let mut indexes = tables().flat_map(|table| &table.indexes);
         if indexes.any(|existing| existing.name == index && !existing.deleted) {

@@ -66,6 +66,18 @@ impl Ttl {
             TtlKind::AbsOrLat => exceeds_age || exceeds_count,
         }
     }
+
+    /// Returns whether this TTL retains any row that has expired by `other`.
+    #[must_use]
+    pub fn is_longer_than(&self, other: &Self) -> bool {
+        // Every row that `other` expires is at least as old and as far back as one of these.
+        let now = u64::MAX;
+        let oldest = now - other.abs.saturating_mul(60_000);
+        let rows = [(oldest, 0), (now, other.lat), (oldest, other.lat)];
+        rows.into_iter().any(|(ts, position)| {
+            other.expired(ts, position, now) && !self.expired(ts, position, now)
+        })
+    }
 }
 
 impl fmt::Display for Ttl {
