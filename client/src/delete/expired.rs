@@ -19,7 +19,7 @@ impl TableHandle {
     pub fn indexes_with_more_history(&self, index: Option<&str>) -> Vec<String> {
         let Ok(position) = self.index(index) else { return Vec::new() };
         let definition = self.routes.definition();
-        let longer = definition.indexes_with_more_history(position as usize);
+        let longer = definition.indexes_with_other_rows(position as usize);
         longer.into_iter().map(|other| definition.indexes[other].name.clone()).collect()
     }
 }

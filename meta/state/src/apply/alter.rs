@@ -4,6 +4,7 @@
 //! only appended, so their positions never change.
 
 use stela_types::code::{Code, Refusal};
+use stela_types::schema::TTL_HISTORY_LEVEL;
 use stela_types::schema::{Added, Column, Index, Table, Ttl, WIDE_TABLES_LEVEL};
 
 use super::{Outcome, Step};
@@ -45,10 +46,14 @@ impl Step<'_> {
             return Err(Code::IndexNotFound.into());
         }
 
+        let mut has_changed = false;
         for index in table.indexes.iter_mut().filter(|index| is_selected(index)) {
-            index.ttl = ttl;
+            has_changed |= std::mem::replace(&mut index.ttl, ttl) != ttl;
         }
-        if table.stream.is_some() && self.state.level >= stela_standby::REPAIR_LEVEL {
+
+        let is_replicated =
+            table.stream.is_some() && self.state.level >= stela_standby::REPAIR_LEVEL;
+        if is_replicated || (has_changed && self.state.level >= TTL_HISTORY_LEVEL) {
             table.ttl_changed = self.now;
         }
         Ok(())

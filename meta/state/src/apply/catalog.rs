@@ -11,6 +11,7 @@ use stela_types::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId, Vers
 use stela_types::level::Level;
 use stela_types::options::REPLICA_COUNT_LEVEL;
 use stela_types::point::MERGE_LEVEL;
+use stela_types::schema::TTL_HISTORY_LEVEL;
 use stela_types::schema::{Added, Hidden, Index, OptionChanges, Sync, Table, check_name, limits};
 use stela_types::wire::Member;
 
@@ -124,7 +125,10 @@ impl Step<'_> {
         table.created = if self.state.level >= Level(3) { self.now } else { 0 };
         table.before.clear();
         table.stream = None;
-        table.ttl_changed = 0;
+        // A restored table keeps the rows that its earlier TTLs have left in only some indexes.
+        if self.state.level < TTL_HISTORY_LEVEL {
+            table.ttl_changed = 0;
+        }
         if self.state.level < REPLICA_COUNT_LEVEL {
             table.declared_replicas = 0;
         }

@@ -25,6 +25,8 @@ pub use crate::ttl::{Ttl, TtlKind};
 
 /// The format level from which a table can gain many columns in one change, and can grow to [`limits::COLUMNS`].
 pub const WIDE_TABLES_LEVEL: Level = Level(5);
+/// The format level from which every table records [when a TTL has changed](Table::ttl_changed).
+pub const TTL_HISTORY_LEVEL: Level = Level(6);
 
 /// The type of a column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -224,8 +226,8 @@ pub struct Table {
     /// The ID of the table in replication between clusters, if it is replicated. Set from format level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream: Option<StreamId>,
-    /// The wall-clock time in ms at which a TTL last changed while the table was replicated, or 0. It tells a TTL that
-    /// was lost and set again from one that has always applied. Set from format level 5.
+    /// The wall-clock time in ms at which a TTL last changed, or 0. It tells a TTL that was lost and set again from one
+    /// that has always applied. Set from format level 5 for replicated tables, and from level 6 for all.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ttl_changed: u64,
     /// The sources of the columns that line protocol has created. Set from format level 5.
@@ -559,6 +561,28 @@ impl Table {
         };
         let others = self.live_indexes().filter(|(other, _)| *other != position);
         others.filter(|(_, other)| has_more_history(other)).map(|(other, _)| other).collect()
+    }
+
+    /// Returns the positions of the other indexes that may have a row which the one at `position` lacks, whether because
+    /// of its TTL, an earlier TTL or its backfill.
+    #[must_use]
+    pub fn indexes_with_other_rows(&self, position: usize) -> Vec<usize> {
+        let Some(index) = self.indexes.get(position) else { return Vec::new() };
+        let longer = self.indexes_with_more_history(position);
+
+        // A backfill copies the rows of the first index that have a time in the new one.
+        let source = self.first_index().unwrap_or_default();
+        let source_lacks = self.indexes_with_more_history(source);
+        let was_omitted = |other: usize| {
+            index.added.version > 0
+                && (index.ts != self.indexes[other].ts || source_lacks.contains(&other))
+        };
+
+        let others = self.live_indexes().filter(|(_, other)| !other.added.filling);
+        let others = others.map(|(other, _)| other).filter(|other| *other != position);
+        others
+            .filter(|other| self.ttl_changed != 0 || longer.contains(other) || was_omitted(*other))
+            .collect()
     }
 
     /// Returns whether all indexes use the timestamp in the request instead of a column.
