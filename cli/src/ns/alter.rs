@@ -97,6 +97,9 @@ fn parse_ttl_args<'a>(args: &[&'a str]) -> Result<TtlArgs<'a>> {
         }
         _ => bail!(TTL_USAGE),
     };
+    if rest.len() > 1 {
+        bail!(TTL_USAGE);
+    }
     Ok(TtlArgs { table, ttl, index: rest.first().copied().unwrap_or_default() })
 }
 
@@ -133,10 +136,16 @@ pub(super) async fn addtablefield(session: &Session, args: &[&str]) -> Answer {
 }
 
 pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
-    let [table, name, rest @ ..] = args else {
-        return Answer::failed(
-            "Bad format for addindex! eg. addindex table_name index_name [col_name] [ts_name]",
-        );
+    let (table, name, rest) = match args {
+        [table, name, rest @ ..] if rest.len() <= 2 => (table, name, rest),
+        [table, name, rest @ ..] if rest.len() == 3 && rest[2].starts_with("time_unit=") => {
+            (table, name, rest)
+        }
+        _ => {
+            return Answer::failed(
+                "Bad format for addindex! eg. addindex table_name index_name [col_name] [ts_name]",
+            );
+        }
     };
     let missing = "failed to addindex. error msg: table does not exist!".to_owned();
     let existing = match definition(session, table, missing).await {

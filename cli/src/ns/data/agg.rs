@@ -55,13 +55,27 @@ fn parse_args<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
             name.strip_prefix("--").map_or_else(|| name.to_owned(), crate::spelling::internal);
         match name.as_str() {
             "key" => arguments.keys.push(value),
-            "index_name" | "index" => arguments.index = Some(value),
-            "start" => arguments.start = Some(time()?),
-            "end" => arguments.end = Some(time()?),
+            "index_name" | "index" => set_once(&mut arguments.index, value, &name)?,
+            "start" => set_once(&mut arguments.start, time()?, &name)?,
+            "end" => set_once(&mut arguments.end, time()?, &name)?,
             name => arguments.query.set(name, value)?,
         }
     }
     Ok(arguments)
+}
+
+/// Sets an argument, unless it has been given another value.
+fn set_once<T: Copy + PartialEq>(
+    argument: &mut Option<T>,
+    value: T,
+    name: &str,
+) -> Result<(), Refusal> {
+    match argument.replace(value) {
+        Some(earlier) if earlier != value => {
+            Err(Refusal::new(Code::InvalidParameter, format!("{name} is given twice")))
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn run_query(

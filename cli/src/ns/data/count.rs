@@ -16,6 +16,7 @@ struct CountArgs<'a> {
     table: &'a str,
     key: &'a str,
     index: Option<&'a str>,
+    ts_name: Option<&'a str>,
     /// Whether expired rows are left out (`filter_expired_data`). This is unrelated to the `--where` filters.
     filter: bool,
 }
@@ -36,6 +37,7 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
     let key = request.key.as_bytes();
     let count = async {
         let index = index_of(&table, request.index)?;
+        super::check_ts_name(&table, index, request.ts_name)?;
         let key = stored_key(session, &table, index, request.key).await?;
         if !filters.is_empty() {
             let mut count = table.count(key);
@@ -79,17 +81,25 @@ fn read<'a>(args: &[&'a str]) -> Result<CountArgs<'a>> {
         let table = required("table_name")?;
         let key = required("key")?;
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
-        return Ok(CountArgs { table, key, index: pairs.get("index_name"), filter });
+        return Ok(CountArgs {
+            table,
+            key,
+            index: pairs.get("index_name"),
+            ts_name: pairs.get("ts_name"),
+            filter,
+        });
     }
 
     match *args {
-        [table, key] => Ok(CountArgs { table, key, index: None, filter: false }),
+        [table, key] => Ok(CountArgs { table, key, index: None, ts_name: None, filter: false }),
         [table, key, word @ ("true" | "false")] => {
-            Ok(CountArgs { table, key, index: None, filter: word == "true" })
+            Ok(CountArgs { table, key, index: None, ts_name: None, filter: word == "true" })
         }
-        [table, key, index] => Ok(CountArgs { table, key, index: Some(index), filter: false }),
+        [table, key, index] => {
+            Ok(CountArgs { table, key, index: Some(index), ts_name: None, filter: false })
+        }
         [table, key, index, word] => {
-            Ok(CountArgs { table, key, index: Some(index), filter: filter(word)? })
+            Ok(CountArgs { table, key, index: Some(index), ts_name: None, filter: filter(word)? })
         }
         [_, _, ..] => Err(anyhow!("count format error")),
         _ => Err(anyhow!(USAGE)),

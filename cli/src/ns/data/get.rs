@@ -16,6 +16,7 @@ struct GetArgs<'a> {
     table: &'a str,
     key: &'a str,
     index: Option<&'a str>,
+    ts_name: Option<&'a str>,
     ts: &'a str,
 }
 
@@ -48,6 +49,7 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
 
     let find = async {
         let index = index_of(&table, request.index)?;
+        super::check_ts_name(&table, index, request.ts_name)?;
         let key = stored_key(session, &table, index, request.key).await?;
         session.client.get(&table, index, &key, ts, ReadFrom::Leader).await
     };
@@ -71,12 +73,20 @@ fn read<'a>(args: &[&'a str]) -> Result<GetArgs<'a>> {
         let table = required("table_name")?;
         let key = required("key")?;
         let ts = required("ts")?;
-        return Ok(GetArgs { table, key, index: pairs.get("index_name"), ts });
+        return Ok(GetArgs {
+            table,
+            key,
+            index: pairs.get("index_name"),
+            ts_name: pairs.get("ts_name"),
+            ts,
+        });
     }
 
     match *args {
-        [table, key, ts] => Ok(GetArgs { table, key, index: None, ts }),
-        [table, key, index, ts, ..] => Ok(GetArgs { table, key, index: Some(index), ts }),
+        [table, key, ts] => Ok(GetArgs { table, key, index: None, ts_name: None, ts }),
+        [table, key, index, ts] => {
+            Ok(GetArgs { table, key, index: Some(index), ts_name: None, ts })
+        }
         _ => Err(anyhow!(USAGE)),
     }
 }

@@ -125,6 +125,21 @@ fn index_of(table: &TableHandle, name: Option<&str>) -> Result<u32, Refusal> {
     }
 }
 
+/// Rejects OpenMLDB's argument `ts_name`, unless it names the time column of the index.
+fn check_ts_name(table: &TableHandle, index: u32, ts_name: Option<&str>) -> Result<(), Refusal> {
+    let index = &table.schema().indexes[index as usize];
+    match ts_name {
+        Some(name) if index.ts.as_deref() != Some(name) => {
+            let text = format!(
+                "{name} is not the time column of index {}: name an index that has it",
+                index.name
+            );
+            Err(Refusal::new(Code::InvalidParameter, text))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Converts a key argument to its stored form. Both null and the string `-` are displayed as `-`, so `-` means null if
 /// any row has a null key there, and the string otherwise.
 async fn stored_key(

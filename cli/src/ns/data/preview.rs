@@ -25,10 +25,10 @@ pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
     if let Some(refusal) = super::reject_filter("preview", args) {
         return refusal;
     }
-    let [name, rest @ ..] = args else {
+    let ([name] | [name, _]) = args else {
         return Answer::failed("preview format error. eg: preview table_name [limit]");
     };
-    let limit = match limit(session.preview, rest.first().copied()) {
+    let limit = match limit(session.preview, args.get(1).copied()) {
         Ok(limit) => limit,
         Err(error) => return Answer::error(&error),
     };

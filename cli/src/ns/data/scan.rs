@@ -26,6 +26,8 @@ struct ScanArgs<'a> {
     st: &'a str,
     et: &'a str,
     limit: Option<&'a str>,
+    at_least: Option<&'a str>,
+    ts_name: Option<&'a str>,
     number_error: &'static str,
 }
 
@@ -78,9 +80,17 @@ async fn read_rows(
     filters: Vec<&str>,
 ) -> Result<Rows, Refusal> {
     let index = index_of(table, request.index)?;
+    super::check_ts_name(table, index, request.ts_name)?;
     let key = stored_key(session, table, index, request.key).await?;
     if filters.is_empty() {
         return scan_all(session, table, index, &key, range).await;
+    }
+
+    if range.at_least != 0 {
+        return Err(Refusal::new(
+            Code::InvalidParameter,
+            "atleast cannot be combined with a filter",
+        ));
     }
 
     let mut scan = table.scan::<()>(key);
@@ -111,32 +121,29 @@ fn by_name<'a>(pairs: &Pairs<'a>) -> Result<ScanArgs<'a>> {
         st: required("st")?,
         et: required("et")?,
         limit: pairs.get("limit"),
+        at_least: pairs.get("atleast"),
+        ts_name: pairs.get("ts_name"),
         number_error: "Invalid args. st and et should be uint64_t, limit and atleast should be uint32_t",
     })
 }
 
 fn by_position<'a>(args: &[&'a str], has_schema: bool) -> Result<ScanArgs<'a>> {
-    match *args {
-        [_, key, index, st, et, ref rest @ ..] if has_schema => {
-            let number_error =
-                "Invalid args. st and et should be uint64_t, limit should be uint32_t";
-            Ok(ScanArgs {
-                key,
-                index: Some(index),
-                st,
-                et,
-                limit: rest.first().copied(),
-                number_error,
-            })
+    let (key, index, st, et, rest) = match *args {
+        [_, key, index, st, et, ref rest @ ..] if has_schema && rest.len() <= 1 => {
+            (key, Some(index), st, et, rest)
         }
-        _ if has_schema => Err(anyhow!(USAGE_SCHEMA)),
-        [_, key, st, et, ref rest @ ..] => {
-            let number_error =
-                "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t";
-            Ok(ScanArgs { key, index: None, st, et, limit: rest.first().copied(), number_error })
-        }
-        _ => Err(anyhow!(USAGE)),
-    }
+        _ if has_schema => return Err(anyhow!(USAGE_SCHEMA)),
+        [_, key, st, et, ref rest @ ..] if rest.len() <= 1 => (key, None, st, et, rest),
+        _ => return Err(anyhow!(USAGE)),
+    };
+
+    let number_error = if has_schema {
+        "Invalid args. st and et should be uint64_t, limit should be uint32_t"
+    } else {
+        "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t"
+    };
+    let limit = rest.first().copied();
+    Ok(ScanArgs { key, index, st, et, limit, at_least: None, ts_name: None, number_error })
 }
 
 fn range(request: &ScanArgs) -> Result<Range> {
@@ -146,6 +153,7 @@ fn range(request: &ScanArgs) -> Result<Range> {
         st: unsigned(request.st).ok_or_else(invalid)?,
         et: unsigned(request.et).ok_or_else(invalid)?,
         limit,
+        at_least: request.at_least.map_or(Some(0), unsigned).ok_or_else(invalid)?,
         ..Range::default()
     })
 }
@@ -167,7 +175,7 @@ async fn scan_all(
             .client
             .scan(table, index, key, next_page_range(range, &rows), ReadFrom::Leader)
             .await?;
-        let before = rows.len();
+        let before = (rows.len(), rows.last().map(|(ts, _)| *ts));
         append(&mut rows, page.rows);
 
         let enough = range.limit != 0 && rows.len() >= range.limit as usize;
@@ -178,8 +186,9 @@ async fn scan_all(
             return Ok(rows);
         }
 
-        // A page without a new row would be requested again forever.
-        if rows.len() == before {
+        // A page without a new row would be requested again forever, and the time 0 cannot be a bound.
+        let last = rows.last().map(|(ts, _)| *ts);
+        if before == (rows.len(), last) || last == Some(0) {
             let text =
                 "too many rows share one timestamp to fit in a reply; set a limit to read fewer";
             return Err(Refusal::new(Code::TooLarge, text));
@@ -192,26 +201,25 @@ async fn scan_all(
 fn next_page_range(range: Range, rows: &Rows) -> Range {
     let Some((last, _)) = rows.last() else { return range };
 
-    // The rows at that timestamp will be returned again, so the limit must allow for them.
-    let overlap = rows.iter().rev().take_while(|(ts, _)| ts == last).count();
-    let limit = match range.limit {
-        0 => 0,
-        limit => u32::try_from(limit as usize - rows.len() + overlap).unwrap_or(u32::MAX),
-    };
-    Range { limit, ..range }.newest(*last)
+    // The rows at that timestamp will be returned again, so the limits must allow for them.
+    let kept = u32::try_from(newer_rows(rows)).unwrap_or(u32::MAX);
+    let at_least = range.at_least.saturating_sub(kept);
+
+    // `at_least` may have led below the lower bound, which a tablet rejects above the upper one.
+    let et = range.et.min(*last);
+    Range { et, limit: range.limit.saturating_sub(kept), at_least, ..range }.newest(*last)
 }
 
-/// Appends a page, skipping the rows at the last timestamp that are already in the result.
-fn append(rows: &mut Rows, page: Rows) {
+/// Counts the rows that are newer than the last one.
+fn newer_rows(rows: &Rows) -> usize {
     let last = rows.last().map(|(ts, _)| *ts);
-    let mut overlap = rows.iter().rev().take_while(|(ts, _)| Some(*ts) == last).count();
-    for (ts, value) in page {
-        if overlap > 0 && Some(ts) == last {
-            overlap -= 1;
-        } else {
-            rows.push((ts, value));
-        }
-    }
+    rows.partition_point(|(ts, _)| Some(*ts) != last)
+}
+
+/// Appends a page. It replaces the rows at the last timestamp, which may have changed since they were read.
+fn append(rows: &mut Rows, page: Rows) {
+    rows.truncate(newer_rows(rows));
+    rows.extend(page);
 }
 
 #[cfg(test)]
