@@ -140,7 +140,7 @@ impl Ingestion<'_> {
 
             // An invalid line is deferred too, because its table may have been recreated since it was cached.
             let target = measurement.target.as_mut().filter(|_| measurement.deferred.is_empty());
-            match target.map(|target| target.row(&point, time, &mut buffers)) {
+            match target.map(|target| self.row(target, &point, time, &mut buffers)) {
                 Some(Ok(row)) => pending_bytes += measurement.push(line, row),
                 Some(Err(Mismatch::Invalid(reason))) if self.catalog.is_unresponsive() => {
                     self.drop_line(line, reason).await
@@ -183,7 +183,8 @@ impl Ingestion<'_> {
         let mut pending_bytes = 0;
         for line in deferred {
             let Some(time) = self.lines.parse_again(line, &mut point) else { continue };
-            match measurement.target.as_mut().map(|target| target.row(&point, time, &mut buffers)) {
+            let target = measurement.target.as_mut();
+            match target.map(|target| self.row(target, &point, time, &mut buffers)) {
                 Some(Ok(row)) => pending_bytes += measurement.push(line, row),
                 Some(Err(Mismatch::Invalid(reason))) => self.drop_line(line, reason).await,
                 Some(Err(Mismatch::MissingColumn(column))) => {
@@ -214,6 +215,21 @@ impl Ingestion<'_> {
             }
         }
         self.flush(&mut measurement).await
+    }
+
+    /// Converts a point, and records whether its time is rounded.
+    fn row(
+        &self,
+        target: &mut Target,
+        point: &Point<'_>,
+        time: Duration,
+        buffers: &mut RowBuffers,
+    ) -> Result<Row, Mismatch> {
+        let row = target.row(point, time, buffers)?;
+        if target.rounds(point, time) {
+            self.report.lock().rounded += 1;
+        }
+        Ok(row)
     }
 
     /// Records that a line is not stored. If the reason is temporary, the request must be repeated.

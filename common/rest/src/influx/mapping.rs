@@ -105,6 +105,11 @@ impl Target {
         self.may_gain_nanos && self.nanos_of(time) != 0
     }
 
+    /// Returns whether the row of a point lacks digits of the timestamp in its line.
+    pub(super) fn rounds(&self, point: &Point<'_>, time: Duration) -> bool {
+        self.nanos.is_none() && point.time.is_some() && self.nanos_of(time) != 0
+    }
+
     /// Returns the part of a time that the table's timestamps cannot hold.
     fn nanos_of(&self, time: Duration) -> u32 {
         match self.unit {

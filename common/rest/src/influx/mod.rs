@@ -20,7 +20,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use axum::extract::{Extension, Query, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
 use stela_common::guard::Caller;
@@ -29,8 +29,8 @@ use tokio::sync::Semaphore;
 
 use self::error::Excerpt;
 use self::ingest::{BATCH_BYTES, Ingestion, ROW_OVERHEAD_BYTES};
-use self::line::Lines;
 pub use self::line::fuzz_line_protocol;
+use self::line::{Lines, Point};
 pub(super) use self::query::query;
 use self::report::error_response;
 use self::tables::Catalog;
@@ -38,6 +38,7 @@ pub(super) use self::throttled::ThrottledDatabases;
 use self::timed_lines::TimedLines;
 use super::Gateway;
 use super::body::{self, RequestBody};
+use super::idempotency;
 use super::reply::Failure;
 use super::threads::{Disconnected, Lane};
 use super::unused::NoPrecondition;
@@ -55,7 +56,7 @@ pub(super) async fn ping() -> Response {
 /// `POST /write` and `POST /api/v2/write`
 pub(super) async fn write(
     State(gateway): State<Arc<Gateway>>,
-    uri: Uri,
+    (uri, headers): (Uri, HeaderMap),
     caller: Option<Extension<Caller>>,
     Extension(disconnected): Extension<Disconnected>,
     Extension(lane): Extension<Lane>,
@@ -74,6 +75,9 @@ pub(super) async fn write(
         check_parameters(&uri)?;
         check_retention_policy(&api.retention_policy(&uri))?;
         let precision_ns = precision_ns(&parameter(&uri, "precision").unwrap_or_default())?;
+        if idempotency::key(&headers).is_some() {
+            check_timestamps(Lines::new(&body)).await?;
+        }
 
         let ingestion = Ingestion {
             catalog: Catalog::new(&gateway, lane, caller.as_deref(), &db),
@@ -101,11 +105,15 @@ pub(super) async fn write(
         Ok(report)
     });
 
-    match written.await.map(|report| report.error_response(api, &db)) {
-        Ok(None) => ping().await,
-        Ok(Some(response)) => response,
-        Err(failure) => error_response(api, &failure.refusal),
-    }
+    let report = match written.await {
+        Ok(report) => report,
+        Err(failure) => return error_response(api, &failure.refusal),
+    };
+    let response = match report.error_response(api, &db) {
+        None => ping().await,
+        Some(response) => response,
+    };
+    (report.warning(), response).into_response()
 }
 
 /// Returns the most memory that the pending rows of a body need.
@@ -127,6 +135,21 @@ fn check_parameters(uri: &Uri) -> Result<(), Failure> {
         if values.next().is_some_and(|first| values.any(|other| other != first)) {
             return Err(Failure::invalid(format!("give {name} only once")));
         }
+    }
+    Ok(())
+}
+
+/// Rejects a line without a timestamp, which a retry would store again.
+async fn check_timestamps(mut lines: Lines<'_>) -> Result<(), Failure> {
+    let mut point = Point::default();
+    while let Some((line, parsed)) = lines.next_into(&mut point) {
+        if parsed.is_ok() && point.time.is_none() {
+            return Err(Failure::invalid(format!(
+                "line {} has no timestamp, so Idempotency-Key cannot make a retry safe: give every line one",
+                line.number()
+            )));
+        }
+        tokio::task::coop::consume_budget().await;
     }
     Ok(())
 }

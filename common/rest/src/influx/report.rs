@@ -31,6 +31,8 @@ const DATABASE_NOT_FOUND: &str = "database not found";
 pub(super) struct Report {
     pub(super) stored: usize,
     dropped: usize,
+    /// The points whose timestamps have digits that their table cannot hold.
+    pub(super) rounded: usize,
     /// The reasons for the first dropped lines, by their numbers.
     reasons: BTreeMap<usize, DropReason>,
     /// Whether a line was dropped because the caller may not create its table or column.
@@ -76,6 +78,15 @@ impl Report {
             ),
         };
         Some(reply::with_retry_after(api.error(status(api, error), &text), error))
+    }
+
+    /// Returns the header that reports rounded timestamps, because a successful response has no body.
+    pub(super) fn warning(&self) -> Option<[(&'static str, String); 1]> {
+        let text = format!(
+            "rounded={}: the table cannot hold all digits of the timestamps; use a bigint time column with the unit ns",
+            self.rounded
+        );
+        (self.rounded > 0).then_some([("stela-warning", text)])
     }
 
     fn partial_write(&self, api: InfluxApi) -> Response {
