@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyList, PyString, PyType};
@@ -144,6 +145,9 @@ impl Table {
         let table = self.checked_handle()?;
         let field_cache = self.field_cache.clone();
         let selection = Selection { at: Time::from_python(at)?, ..selection };
+        if selection.at.is_some() && (selection.end.is_some() || selection.until.is_some()) {
+            return Err(PyValueError::new_err("give either at, or end or until"));
+        }
         let replicas = self.replicas;
 
         let get = async move {

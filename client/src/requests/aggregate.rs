@@ -433,7 +433,10 @@ impl<'a, T> AggregateRows<'a, T> {
     /// Compiles the query for an index, and checks that the cluster and the selected keys support it.
     async fn compile(&self, index: u32) -> Result<CompiledQuery, Refusal> {
         let table = self.selector.table;
-        let compile = |schema: Arc<Table>| Ok((self.text.to_query(&schema.columns, None)?, schema));
+        let compile = |schema: Arc<Table>| {
+            super::filters::check_time_units(&self.text.conditions, &schema)?;
+            Ok((self.text.to_query(&schema.columns, None)?, schema))
+        };
         let (query, schema) = table.prepare(compile).await?;
         let definition = schema.indexes.get(index as usize);
         let unit = definition.and_then(|index| index.time_unit).unwrap_or_default();

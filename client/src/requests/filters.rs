@@ -1,16 +1,52 @@
 //! Compiles filters and aggregate queries against a table's schema.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use stela_query::{Condition, RowFilter};
+use stela_query::{ColumnPredicate, Condition, RowFilter};
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
-use stela_types::schema::Table;
+use stela_types::row::Value;
+use stela_types::schema::{Table, TimeUnit};
 
 use crate::TableHandle;
 
 /// The format level that introduced filters. An older tablet would ignore a filter and return all rows.
 pub(super) const FILTER_LEVEL: Level = Level(3);
+/// The times from 2001 to 2096 in ms, which no other unit has in those years.
+const PLAUSIBLE_MILLIS: Range<i64> = 1_000_000_000_000..4_000_000_000_000;
+
+/// Rejects a filter that compares a time column in another unit with a time in ms, as a bound `datetime` is.
+pub(super) fn check_time_units(conditions: &[String], table: &Table) -> Result<(), Refusal> {
+    for (_, index) in table.live_indexes() {
+        let unit = index.time_unit.filter(|unit| *unit != TimeUnit::Milliseconds);
+        let Some((unit, name)) = unit.zip(index.ts.as_ref()) else { continue };
+        let parsed = Condition::parse_all(conditions, &table.columns)?;
+        let Some((condition, column)) = parsed.zip(table.column(name)) else { continue };
+
+        if compares_with_millis(&condition, column) {
+            let text = format!(
+                "the filter compares {name}, whose unit is {unit}, with a time in ms: give an integer in that unit, or use start and end"
+            );
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+    }
+    Ok(())
+}
+
+fn compares_with_millis(condition: &Condition, column: usize) -> bool {
+    let is_millis =
+        |value: &Value| matches!(value, Value::BigInt(time) if PLAUSIBLE_MILLIS.contains(time));
+    match condition {
+        Condition::All(operands) | Condition::Any(operands) => {
+            operands.iter().any(|operand| compares_with_millis(operand, column))
+        }
+        Condition::Column(other, _) if *other != column => false,
+        Condition::Column(_, ColumnPredicate::Is(_, value)) => is_millis(value),
+        Condition::Column(_, ColumnPredicate::In(_, values)) => values.iter().any(is_millis),
+        Condition::Column(..) => false,
+    }
+}
 
 impl TableHandle {
     /// Checks that the format level is active which these features need.
@@ -62,6 +98,7 @@ impl TableHandle {
         }
 
         let compile = |table: Arc<Table>| {
+            check_time_units(conditions, &table)?;
             let parsed = Condition::parse_all(conditions, &table.columns)?;
             let condition = Condition::both(extra.clone(), parsed);
             condition.map(|condition| RowFilter::new(condition, table)).transpose()

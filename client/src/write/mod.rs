@@ -381,7 +381,7 @@ impl Client {
     /// set if the comparison failed and nothing was stored.
     ///
     /// # Errors
-    /// Fails like [`put`](Self::put). A row older than `newest` is rejected.
+    /// Fails like [`put`](Self::put). A row that is older than `newest`, or too old for the TTL, is rejected.
     pub async fn put_if_newest(
         &self,
         table: &TableHandle,
@@ -406,7 +406,12 @@ impl Client {
 
         let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
         let options = PutOptions { newest, once, ..PutMode::Always.into() };
-        Ok(self.put_rows(table, vec![row], options).await?.outcome)
+        let report = self.put_rows(table, vec![row], options).await?;
+        if !report.outcome.existed && report.counts.is_some_and(|counts| counts.expired > 0) {
+            let text = "the row is too old for the table's TTL: give it a later time";
+            return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
+        }
+        Ok(report.outcome)
     }
 }
 

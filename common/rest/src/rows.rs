@@ -453,7 +453,9 @@ pub(super) async fn replace(
             let row = input_row(row);
 
             let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
-            Ok(ok(Written { stored: stored.into(), ..Written::default() }))
+            let rounding = (stored && row.has_rounded_time())
+                .then_some(Rounding { rounded: 1, warning: ROUNDED_TIMES });
+            Ok(ok(Written { stored: stored.into(), rounding, ..Written::default() }))
         };
         upstream.with_table(&name, put).await.map_err(Failure::for_write)
     })

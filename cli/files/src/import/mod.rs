@@ -170,6 +170,11 @@ impl Args {
             TimeParser::from_flags(self.time_unit, self.time_format.as_deref())
         };
         let start = self.time_start.as_deref().map(|start| {
+            if stela_types::time_unit::sub_millisecond_nanos(start) != 0 {
+                return Err(anyhow!(
+                    "--time-start has a fraction of a ms: add that to the times instead"
+                ));
+            }
             let timestamp = TimeParser::default().in_zone(self.time_zone).parse(start);
             timestamp.map_err(|e| anyhow!("--time-start: {e}"))
         });

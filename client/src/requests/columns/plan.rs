@@ -10,6 +10,7 @@ use stela_types::schema::{Table, TimeUnit};
 
 use super::{RowSelector, ScanColumn, ScanColumns};
 use crate::fields;
+use crate::requests::filters::check_time_units;
 
 /// The format level from which every tablet serves columnar scans.
 const COLUMNAR_LEVEL: Level = Level(5);
@@ -75,6 +76,7 @@ fn project(request: &ScanColumns<'_>, schema: Arc<Table>) -> Result<Projection, 
         }
     };
 
+    check_time_units(&request.selector.conditions, &schema)?;
     let condition = Condition::parse_all(&request.selector.conditions, &schema.columns)?;
     let filter =
         condition.map(|condition| RowFilter::new(condition, schema.clone())).transpose()?;
