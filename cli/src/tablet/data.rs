@@ -148,6 +148,7 @@ fn target_of(table: &Table, pid: u32, key: &str) -> Result<pb::Target, Refusal> 
         epoch: 0,
         partition_num: table.partition_num,
         created: table.created,
+        signature: 0,
     })
 }
 

@@ -218,7 +218,8 @@ async fn commands_executed_by_the_tablet() {
 
     let requests = std::mem::take(&mut fake.model.lock().manual_requests);
     let count = |tid, pid, key: &'static str, index, filter_expired| {
-        let target = Some(pb::Target { tid, pid, epoch: 0, partition_num: 1, created: 0 });
+        let target =
+            Some(pb::Target { tid, pid, epoch: 0, partition_num: 1, created: 0, signature: 0 });
         let from = pb::ReadFrom::Any.into();
         format!(
             "count {:?}",

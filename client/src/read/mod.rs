@@ -377,7 +377,14 @@ pub(super) fn unexpected_reply(endpoint: &str) -> Refusal {
 impl ReadTarget<'_> {
     /// Returns a target in which each attempt sets the partition.
     pub(super) fn target(&self) -> pb::Target {
-        pb::Target { tid: self.table.tid(), pid: 0, epoch: 0, partition_num: 0, created: 0 }
+        pb::Target {
+            tid: self.table.tid(),
+            pid: 0,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+            signature: 0,
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use stela_proto::tablet::{Target, answer, call};
 use stela_types::code::{Code, Refusal};
+use stela_types::schema::Signature;
 use tokio::sync::watch;
 
 use super::follower_reads::ReplicaChooser;
@@ -92,6 +93,8 @@ pub(crate) struct Attempts<'a> {
     pid: u32,
     /// The partition count that the attempts state.
     stated_count: u32,
+    /// The signature of the definition for which the request was made.
+    signature: Signature,
     deadline: Instant,
     attempt_timeout: Duration,
     /// Whether the server may hold the request, in which case silence does not indicate a failure.
@@ -124,6 +127,7 @@ impl<'a> Attempts<'a> {
             table,
             pid,
             stated_count: 0,
+            signature: table.signature(),
             deadline,
             attempt_timeout: INITIAL_ATTEMPT_TIMEOUT,
             is_long_poll: false,
@@ -211,6 +215,7 @@ impl<'a> Attempts<'a> {
         if let Some(target) = target_of(&mut kind) {
             target.pid = self.pid;
             target.partition_num = self.stated_count;
+            target.signature = self.signature.0;
             // The table has another ID in each cluster.
             if let Some((_, table)) = self.route.as_ref().and_then(|route| route.location.as_ref())
             {

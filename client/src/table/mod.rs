@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{self, RowError, Value};
+use stela_types::schema::Signature;
 use stela_types::schema::{Index, Table, limits};
 use stela_types::table;
 use tokio::sync::Mutex;
@@ -101,6 +102,11 @@ impl TableHandle {
     #[must_use]
     pub fn schema(&self) -> &Table {
         self.schema.newest()
+    }
+
+    /// Returns the signature of the columns by which rows are encoded, and of the indexes for which they get keys.
+    pub(crate) fn signature(&self) -> Signature {
+        self.schema.column_signature().with(self.routes.index_signature())
     }
 
     /// Returns whether this handle may be returned again for a table with this definition. A handle keeps all of its

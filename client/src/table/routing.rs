@@ -7,7 +7,7 @@
 //!   for their own backoff, never for a nameserver.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use stela_types::ids::PartitionId;
 use stela_types::level::Level;
 use stela_types::locality::Zone;
 use stela_types::put_rows::PACKED_ROWS_LEVEL;
+use stela_types::schema::Signature;
 use stela_types::schema::Table;
 use stela_types::split::{KeySpace, Partitioning};
 use tokio::sync::watch;
@@ -128,6 +129,8 @@ pub(crate) struct Routes {
     partition_count: AtomicU32,
     /// The newest definition that was received. Its partition count may be outdated.
     definition: Mutex<Arc<Table>>,
+    /// The signature of the indexes of `definition`, which changes only under that lock.
+    index_signature: AtomicU64,
     /// The time of the last refresh.
     last_refresh: Mutex<Instant>,
     /// The start time of the last successful foreground refresh. The lock lets one caller refresh for all that are
@@ -154,6 +157,7 @@ impl Routes {
             first_partitioning: table.partitioning(),
             partition_count: AtomicU32::new(count),
             definition: Mutex::new(Arc::new(table.clone())),
+            index_signature: AtomicU64::new(Signature::of_indexes(&table.indexes).0),
             last_refresh: Mutex::new(Instant::now()),
             last_success: tokio::sync::Mutex::default(),
             refresh_error: Mutex::new(None),
@@ -213,6 +217,10 @@ impl Routes {
     /// Returns the newest known table definition.
     pub(crate) fn definition(&self) -> Arc<Table> {
         self.definition.lock().clone()
+    }
+
+    pub(crate) fn index_signature(&self) -> Signature {
+        Signature(self.index_signature.load(Ordering::Relaxed))
     }
 
     /// Starts a rate-limited refresh during an index backfill, to detect when the backfill completes.
@@ -355,17 +363,26 @@ impl Routes {
         Ok(())
     }
 
-    /// Stores a definition unless its version is older. A newer version wakes the waiting requests.
-    fn update_definition(&self, table: Table) {
+    /// Stores a definition unless it is older. A newer version wakes the waiting requests.
+    fn update_definition(&self, table: Table) -> Result<(), Refusal> {
         let mut definition = self.definition.lock();
-        let is_newer = table.version() > definition.version();
-        if table.version() >= definition.version() && **definition != table {
+        let known = [Signature::of_columns(&definition.columns), self.index_signature()];
+        if known.iter().any(|part| part.is_contradicted_by(&table)) {
+            return Err(table.replaced_definition_error());
+        }
+
+        let is_older = table.version() < definition.version()
+            || table.columns.len() < definition.columns.len();
+        let is_newer = !is_older && table.version() > definition.version();
+        if !is_older && **definition != table {
+            self.index_signature.store(Signature::of_indexes(&table.indexes).0, Ordering::Relaxed);
             *definition = Arc::new(table);
         }
         drop(definition);
         if is_newer {
             self.changed.send_modify(|count| *count += 1);
         }
+        Ok(())
     }
 
     /// Fetches the definition and the routes from the cluster that the client uses.
@@ -399,11 +416,9 @@ impl Routes {
             return Err(Refusal::new(Code::TableNotFound, text));
         };
 
-        if let Ok(table) = Table::try_from(table) {
-            self.update_definition(table);
-        }
+        let updated = Table::try_from(table).map_or(Ok(()), |table| self.update_definition(table));
         self.update(&site, row);
-        Ok(())
+        updated
     }
 }
 

@@ -2,17 +2,22 @@
 
 use std::sync::OnceLock;
 
-use stela_types::schema::Table;
+use stela_types::schema::{Signature, Table};
 
 /// A linked list of a table definition and its successors.
 pub(crate) struct SchemaHistory {
     table: Table,
+    column_signature: Signature,
     next: OnceLock<Box<SchemaHistory>>,
 }
 
 impl SchemaHistory {
     pub(crate) fn new(table: Table) -> Self {
-        Self { table, next: OnceLock::new() }
+        Self {
+            column_signature: Signature::of_columns(&table.columns),
+            table,
+            next: OnceLock::new(),
+        }
     }
 
     /// Returns the definition that the table had when it was opened.
@@ -35,6 +40,11 @@ impl SchemaHistory {
 
     pub(crate) fn newest(&self) -> &Table {
         &self.last().table
+    }
+
+    /// Returns the signature of the newest definition's columns.
+    pub(crate) fn column_signature(&self) -> Signature {
+        self.last().column_signature
     }
 
     /// Appends a definition if its columns, indexes or TTLs differ from the newest one. Returns whether it was

@@ -33,7 +33,14 @@ fn build_request(
     again: bool,
     continuation: bool,
 ) -> pb::call::Kind {
-    let target = Some(pb::Target { tid: table.tid(), pid, epoch, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: table.tid(),
+        pid,
+        epoch,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     let (session, seq) = id.session_and_seq(table.routes.reported_level());
 
     match part {

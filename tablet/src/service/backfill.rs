@@ -88,6 +88,7 @@ pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> R
         epoch: epoch.0,
         partition_num: table.partition_num,
         created: 0,
+        signature: 0,
     };
     copy_rows(reads, target, &table, index, |rows| client.fill(&handle, rows)).await
 }

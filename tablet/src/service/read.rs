@@ -207,6 +207,12 @@ pub(super) fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> R
     };
     let target = ReadTarget { node, shard: &shard, replica, key };
 
+    if let Err(refusal) =
+        replica.store.check_signature(schema::Signature(request.target().signature))
+    {
+        return ReadStep::reject(refusal, target.metadata());
+    }
+
     // Whatever its role, a replica serves nothing while its store is invalid or incomplete.
     if let Some(reason) = replica.health.quarantine() {
         return ReadStep::reject(quarantined(reason), target.metadata_with_leader());

@@ -406,8 +406,14 @@ async fn a_longer_ttl_brings_no_rows_back_while_the_leader_cannot_write() {
 async fn a_write_that_was_encoded_in_advance_is_not_used_for_another_ttl() {
     let dir = tempfile::tempdir().unwrap();
     let running = leader(config(dir.path()), 1, latest(2)).await;
-    let target =
-        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     let put = pb::PutRequest { target, rows: vec![row("k", 1, b"value")], ..Default::default() };
     let encoded = write::encode_in_advance(&running.node, &mut put.into());
     let encoded = encoded.unwrap();

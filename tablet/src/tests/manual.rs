@@ -218,7 +218,8 @@ async fn only_the_leader_is_traversed() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     let admin = AdminClient::of(&running);
-    let target = Some(pb::Target { tid: 7, pid: 1, epoch: 0, partition_num: 0, created: 0 });
+    let target =
+        Some(pb::Target { tid: 7, pid: 1, epoch: 0, partition_num: 0, created: 0, signature: 0 });
     let page = pb::TraverseRequest { target, limit: 2, ..Default::default() };
     assert_eq!(admin.traverse(page.clone()).await, is(100, "table does not exist"));
 
@@ -242,7 +243,8 @@ async fn only_the_leader_is_traversed() {
     // An unknown index, a stale epoch and a malformed cursor are each rejected.
     let unknown_index = pb::TraverseRequest { index: 1, ..page.clone() };
     assert_eq!(admin.traverse(unknown_index).await, is(108, "idx name not found"));
-    let stale = Some(pb::Target { tid: 7, pid: 1, epoch: 1, partition_num: 0, created: 0 });
+    let stale =
+        Some(pb::Target { tid: 7, pid: 1, epoch: 1, partition_num: 0, created: 0, signature: 0 });
     let stale = pb::TraverseRequest { target: stale, ..page.clone() };
     assert_eq!(admin.traverse(stale).await.0, 170);
     let invalid = pb::TraverseRequest { cursor: Bytes::from_static(b"x"), ..page };

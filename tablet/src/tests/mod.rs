@@ -201,6 +201,7 @@ impl Running {
             epoch: 0,
             partition_num: 0,
             created: 0,
+            signature: 0,
         });
         let put = pb::PutRequest { target, session: id.0, seq: id.1, rows, ..Default::default() };
         let reply = self.submit(Request::Put(put)).await;
@@ -219,6 +220,7 @@ impl Running {
             epoch: 0,
             partition_num: 0,
             created: 0,
+            signature: 0,
         });
         let dimensions =
             vec![pb::Dimension { index: 0, key: Bytes::copy_from_slice(key.as_bytes()) }];

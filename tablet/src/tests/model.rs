@@ -144,7 +144,14 @@ struct Scenario {
 }
 
 fn target() -> Option<pb::Target> {
-    Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 })
+    Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    })
 }
 
 impl Scenario {

@@ -30,7 +30,14 @@ async fn leader_on_full_disk(dir: &Path) -> Running {
 }
 
 fn target() -> Option<pb::Target> {
-    Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 })
+    Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    })
 }
 
 async fn expire_old_rows(running: &Running) {

@@ -5,7 +5,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use stela_common::fs::Recorder;
 use stela_proto::tablet::tablet_server::Tablet as _;
 use stela_types::code::Code;
-use stela_types::schema::{Options, limits};
+use stela_types::schema::{Options, Signature, limits};
 use stela_types::wire;
 
 use super::*;
@@ -14,8 +14,14 @@ use crate::service::MAX_PARKED_READS;
 use crate::write::MAX_WAITING_WRITES;
 
 fn put(key: &str, value: Bytes) -> Request {
-    let target =
-        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     Request::Put(pb::PutRequest { target, rows: vec![row(key, 1, &value)], ..Default::default() })
 }
 
@@ -63,6 +69,28 @@ async fn a_request_for_another_table_with_the_same_id_is_refused() {
     assert_eq!(observe(&running.node, KEY, &["k"]).last, Offset(2));
 }
 
+/// After a rollback of the disks, a client may know an index whose position another one has now (R37).
+#[tokio::test]
+async fn a_request_for_another_definition_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead_table(KEY, 1, schemaless_table()).await;
+    let mut lost = schemaless_table();
+    lost.indexes[0].columns = vec!["lost".into()];
+
+    for (known, error) in [(lost, Some(Code::InvalidParameter)), (schemaless_table(), None)] {
+        let signature = Signature::of(&known).0;
+        let target =
+            Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, signature, ..Default::default() });
+        let put = pb::PutRequest { target, rows: vec![row("k", 1, b"v")], ..Default::default() };
+        assert_eq!(code(&running.submit(Request::Put(put)).await), error.or(Some(Code::Ok)));
+
+        let get = pb::GetRequest { target, key: "k".into(), ..Default::default() };
+        let reply = running.service().get(tonic::Request::new(get)).await.unwrap().into_inner();
+        assert_eq!(wire::outcome(reply.status.as_ref()).err().map(|refusal| refusal.code), error);
+    }
+}
+
 /// A leader that cannot serve reads for a long time does not queue an unbounded number of them.
 #[tokio::test]
 async fn reads_beyond_the_queue_limit_get_busy() {
@@ -81,6 +109,7 @@ async fn reads_beyond_the_queue_limit_get_busy() {
             epoch: 0,
             partition_num: 0,
             created: 0,
+            signature: 0,
         });
         let request = pb::GetRequest { target, key: "k".into(), ..Default::default() };
         let service = service.clone();
@@ -124,6 +153,7 @@ async fn full_inbox_rejects_the_newest_write_of_the_largest_table() {
         epoch: 0,
         partition_num: 0,
         created: 0,
+        signature: 0,
     });
     let other = pb::PutRequest { target, rows: vec![row("k", 1, &value)], ..Default::default() };
     let mut other = offer(&inbox, other.into());
@@ -166,8 +196,14 @@ async fn partition_with_too_many_waiters_answers_busy_and_recovers() {
 async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    let target =
-        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     let key = Bytes::from_static(b"k");
     let count =
         pb::CountRequest { target, key, from: pb::ReadFrom::Any.into(), ..Default::default() };
@@ -226,8 +262,14 @@ async fn a_retry_of_a_logged_write_skips_the_inbox() {
     let rows = || vec![row("k", 1, b"v")];
     let offset = running.request(KEY, (7, 1), rows()).await;
 
-    let target =
-        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     // Nothing drains this inbox.
     let admission = Admission::new(1);
     let retry = |seq| {

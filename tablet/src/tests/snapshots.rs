@@ -463,6 +463,7 @@ async fn deletion_through_dropped_index_persists() {
             epoch: 0,
             partition_num: 0,
             created: 0,
+            signature: 0,
         }),
         dimensions: vec![pb::Dimension { index: 1, key: "a1".into() }],
         ..Default::default()
@@ -510,6 +511,7 @@ async fn backfill_put_is_rejected_unless_index_is_filling() {
                 epoch: 0,
                 partition_num: 0,
                 created: 0,
+                signature: 0,
             }),
             rows: vec![pb::Row { time: 1, dimensions, value: value.clone() }],
             table_version: 1,

@@ -36,7 +36,14 @@ fn table(partition_num: u32) -> Arc<Table> {
 }
 
 fn target(partition: PartitionKey, partition_num: u32) -> pb::Target {
-    pb::Target { tid: partition.tid.0, pid: partition.pid.0, epoch: 0, partition_num, created: 0 }
+    pb::Target {
+        tid: partition.tid.0,
+        pid: partition.pid.0,
+        epoch: 0,
+        partition_num,
+        created: 0,
+        signature: 0,
+    }
 }
 
 /// Returns a put from a client that knows of no split.

@@ -70,8 +70,14 @@ async fn standby_rejects_a_put_without_appending() {
     let dir = tempfile::tempdir().unwrap();
     let running = start_primary(dir.path(), 1).await;
     set_primary(&running, ClusterId(2));
-    let target =
-        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     let put = pb::PutRequest { target, rows: vec![row("k", 1, b"v")], ..Default::default() };
     assert_eq!(running.submit(Request::Put(put)).await.status.unwrap().code, Code::Standby as i32);
     assert_eq!(running.node.shard(KEY).partitions[&KEY].last(), Offset(0));

@@ -8,8 +8,14 @@ use crate::directory::files::{Fences, Identity};
 
 /// Puts a row unless it exists, and returns the offset of the entry.
 async fn put_if_absent(running: &Running, key: &str) -> Offset {
-    let target =
-        Some(pb::Target { tid: KEY.tid.0, pid: KEY.pid.0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: KEY.tid.0,
+        pid: KEY.pid.0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     let rows = vec![row(key, 1, b"value")];
     let put = pb::PutRequest { target, rows, if_absent: true, ..Default::default() };
     running.submit(Request::Put(put)).await;

@@ -17,7 +17,7 @@ use stela_types::idempotency::{FINGERPRINT_LEVEL, fingerprint_in};
 use stela_types::ids::{Epoch, PartitionKey};
 use stela_types::level::Level;
 use stela_types::put_rows::{Row, Rows};
-use stela_types::schema::{Ack, Table};
+use stela_types::schema::{Ack, Signature, Table};
 
 use super::encode::{encode, level_too_low};
 use super::own_entries::prepare_append;
@@ -83,6 +83,7 @@ pub(super) fn validate_write(
 ) -> Result<ValidWrite, Refusal> {
     let ClientWrite { request, id, .. } = *write;
     check_leadership(replica, write)?;
+    replica.store.check_signature(Signature(write.target.signature))?;
     prepare_append(node, replica, write.key(), work)?;
     let table_version = replica.store.table().version();
     check_definition(replica.store.table(), table_version, request)?;

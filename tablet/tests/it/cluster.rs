@@ -214,7 +214,7 @@ impl Drop for RunningTablet {
 pub struct Client(pub TabletClient<Channel>);
 
 pub fn target(pid: u32) -> Option<pb::Target> {
-    Some(pb::Target { tid: TID, pid, epoch: 0, partition_num: 0, created: 0 })
+    Some(pb::Target { tid: TID, pid, epoch: 0, partition_num: 0, created: 0, signature: 0 })
 }
 
 /// Returns a key that is routed to partition `pid`.

@@ -531,7 +531,8 @@ async fn c8_errors_identify_follower_missing_snapshotting_and_loading_replicas()
 
     let mut client = running.client().await;
     let mut missing = put(vec![row("k", 1, "v")], (0, 0));
-    missing.target = Some(pb::Target { tid: 99, pid: 0, epoch: 0, partition_num: 0, created: 0 });
+    missing.target =
+        Some(pb::Target { tid: 99, pid: 0, epoch: 0, partition_num: 0, created: 0, signature: 0 });
     assert_eq!(code_and_text(&client.put(missing).await.status), (100, "table does not exist"));
     let get = pb::GetRequest { target: target(7), key: bytes("k"), ..Default::default() };
     let none = client.0.get(get).await.unwrap().into_inner();

@@ -97,8 +97,14 @@ impl Fixture {
 }
 
 fn small_put() -> pb::PutRequest {
-    let target =
-        Some(pb::Target { tid: SMALL_TID, pid: 0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: SMALL_TID,
+        pid: 0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     pb::PutRequest { target, ..put(vec![row("k", 1, "v")], (rand::random_range(1..u64::MAX), 1)) }
 }
 

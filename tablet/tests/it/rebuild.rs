@@ -316,7 +316,14 @@ async fn snapshot_of_another_table_is_rejected() {
     until("the other table is served", || nameserver.report(1, TID + 1, 0).serving).await;
 
     let mut leader = first.client().await;
-    let target = Some(pb::Target { tid: TID + 1, pid: 0, epoch: 0, partition_num: 0, created: 0 });
+    let target = Some(pb::Target {
+        tid: TID + 1,
+        pid: 0,
+        epoch: 0,
+        partition_num: 0,
+        created: 0,
+        signature: 0,
+    });
     for n in 1..=150 {
         let foreign = put(vec![row("k", n, "foreign")], (0, 0));
         let foreign = pb::PutRequest { target, ..foreign };

@@ -324,7 +324,7 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
     let (_nameserver, _home, _running, mut client) = start_leader().await;
     let good = || put(vec![row("k", 1, "v")], (0, 0));
     let at = |tid, pid, epoch| pb::PutRequest {
-        target: Some(pb::Target { tid, pid, epoch, partition_num: 0, created: 0 }),
+        target: Some(pb::Target { tid, pid, epoch, partition_num: 0, created: 0, signature: 0 }),
         ..good()
     };
     let text = |code: Code| (code as i32, code.text());
@@ -379,7 +379,14 @@ async fn errors_have_the_codes_and_messages_clients_expect() {
     let scan = client.scan("k", 1, 2, 0, pb::ReadFrom::Leader).await;
     assert_eq!(code_and_text(&scan.status), (117, "starttime less than endtime"));
     let elsewhere = pb::CountRequest {
-        target: Some(pb::Target { tid: 9, pid: 0, epoch: 0, partition_num: 0, created: 0 }),
+        target: Some(pb::Target {
+            tid: 9,
+            pid: 0,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+            signature: 0,
+        }),
         ..Default::default()
     };
     assert_eq!(

@@ -206,6 +206,7 @@ impl BackupCoordinator<'_> {
                 epoch: 0,
                 partition_num: task.table.partition_num,
                 created: 0,
+                signature: 0,
             }),
             place: Some(location),
             after: task.stored.last,

@@ -7,6 +7,7 @@
 //! [`table`](crate::table). The other types are shared with applications, and must be copied to that module before they
 //! gain a field.
 
+mod signature;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::signature::Signature;
 pub use self::validate::{InvalidName, SchemaError, check_name};
 use crate::code::{Code, Refusal};
 use crate::ids::{StreamId, TableId};

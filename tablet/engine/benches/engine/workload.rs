@@ -109,7 +109,8 @@ impl Partitions {
         let pid = partition_of(&row.dimensions[0].key, PARTITIONS).0;
         let seq = self.offsets[pid as usize] + 1;
         self.offsets[pid as usize] = seq;
-        let target = Some(pb::Target { tid: 7, pid, epoch: 0, partition_num: 0, created: 0 });
+        let target =
+            Some(pb::Target { tid: 7, pid, epoch: 0, partition_num: 0, created: 0, signature: 0 });
         let packed_rows = Rows::new(&[row], &[]).pack();
         (
             pid as usize,

@@ -45,6 +45,7 @@ use std::sync::Arc;
 use stela_proto::tablet::RowCounts;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
+use stela_types::schema::Signature;
 use stela_types::schema::{Table, Ttl, TtlKind};
 use stela_types::time_unit::Retention;
 
@@ -65,6 +66,8 @@ use crate::snapshot::{IndexRuns, Layer, Snapshot};
 #[derive(Debug)]
 pub struct Store {
     pub(crate) table: Arc<Table>,
+    /// The signature of the entire table, which most requests have.
+    pub(crate) signature: Signature,
     /// The timestamp column of each index.
     pub(crate) ts_columns: Vec<Option<usize>>,
     /// The memtable of each index.
@@ -119,6 +122,7 @@ impl Store {
     pub fn new(table: Arc<Table>) -> Self {
         let mut store = Self {
             table: table.clone(),
+            signature: Signature::default(),
             ts_columns: Vec::new(),
             memtables: Vec::new(),
             sizes: Vec::new(),
@@ -153,6 +157,18 @@ impl Store {
         &self.table
     }
 
+    /// Checks that the columns and indexes that a client knows are the table's (R37).
+    ///
+    /// # Errors
+    /// Fails if others have taken their positions.
+    #[inline]
+    pub fn check_signature(&self, known: Signature) -> Result<(), Refusal> {
+        if known == self.signature || !known.is_contradicted_by(&self.table) {
+            return Ok(());
+        }
+        Err(self.table.replaced_definition_error())
+    }
+
     /// Updates the table definition. Columns and indexes can only be appended, and a deleted index keeps its number.
     pub fn set_table(&mut self, table: Arc<Table>) {
         self.ts_columns = table
@@ -167,6 +183,7 @@ impl Store {
         self.old_row_use.resize_with(table.indexes.len(), OldRowUse::default);
         self.sizes.resize_with(table.indexes.len(), SizeEstimate::default);
 
+        self.signature = Signature::of(&table);
         self.table = table;
         self.update_row_limits();
     }

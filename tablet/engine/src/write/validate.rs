@@ -573,7 +573,14 @@ mod tests {
     }
 
     fn request(dimensions: Vec<pb::Dimension>, value: impl Into<Bytes>) -> pb::PutRequest {
-        let target = Some(pb::Target { tid: 7, pid: 1, epoch: 0, partition_num: 0, created: 0 });
+        let target = Some(pb::Target {
+            tid: 7,
+            pid: 1,
+            epoch: 0,
+            partition_num: 0,
+            created: 0,
+            signature: 0,
+        });
         let rows = vec![pb::Row { time: 5, dimensions, value: value.into() }];
         pb::PutRequest { target, rows, ..Default::default() }
     }

@@ -124,6 +124,7 @@ async fn write_until_rejected(
                 epoch: 0,
                 partition_num: 0,
                 created: 0,
+                signature: 0,
             }),
             session: rand::random(),
             seq: 1,

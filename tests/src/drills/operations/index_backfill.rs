@@ -440,6 +440,7 @@ async fn rows_on_tablet(
                     epoch: 0,
                     partition_num: 0,
                     created: 0,
+                    signature: 0,
                 }),
                 key: key.clone().into(),
                 index,
