@@ -1,18 +1,22 @@
 """A request does all that it asks for, or says what it has left undone."""
 
 import json
+import os
+import signal
 import subprocess
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from datetime import datetime, timezone
 from pathlib import Path
 
 import pytest
-from conftest import STELA, Cluster, http, small_cluster, wait_until
+from conftest import STELA, Cluster, http, ns_client, small_cluster, wait_until
 
 import harness
 import stela
+from line_protocol import post
 
 DB = "nothing_ignored"
 TABLE = f"/dbs/{DB}/tables/t"
@@ -86,6 +90,8 @@ def test_a_deletion_reports_or_finds_the_rows_that_only_another_index_keeps(
 
     # The rows stay expired, although the table no longer shows why.
     table.set_ttl(index="user")
+    with pytest.warns(UserWarning, match="may remain in shop"):
+        stela.connect(cluster.nameservers).table("t", db=DB).delete("ada")
     table.delete("ada", end=now - 2, expired=True)
     assert users_of_shop() == ["ada"] + ["bob"] * 3
     assert http(cluster, "DELETE", f"{TABLE}/rows?user=ada&expired=true") == {"code": 0, "msg": "ok"}
@@ -140,9 +146,25 @@ def test_commands_reject_arguments_that_they_would_ignore(cluster: Cluster, read
         f"count table_name={name} key=a st=5",
         f"get table_name={name} key=a key=b ts=0",
         f"scan table_name={name} key=a st=0 et=0 limt=1",
+        f"scan {name} a sensor 0 0 1 2",
+        f"get {name} a sensor 0 at",
+        f"preview {name} 1 2",
     ):
         arguments = [STELA, "ns-client", f"--nameservers={cluster.nameservers}", f"--cmd={command}"]
         assert "format error" in subprocess.run(arguments, capture_output=True, text=True, check=False).stdout, command
+
+    for command, error in (
+        (f"get table_name={name} key=a ts=0 ts_name=count", "not the time column"),
+        (f"count table_name={name} key=a ts_name=count", "not the time column"),
+        (f"scan table_name={name} key=a st=0 et=0 ts_name=count", "not the time column"),
+        (f"agg {name} count=true index=sensor index=day", "given twice"),
+        (f"setttl {name} latest 5 sensor day", "bad setttl format"),
+        (f"addindex {name} other count at 5", "Bad format"),
+    ):
+        arguments = [STELA, "ns-client", f"--nameservers={cluster.nameservers}", f"--cmd={command}"]
+        assert error in subprocess.run(arguments, capture_output=True, text=True, check=False).stdout, command
+    at_least = f"scan table_name={name} key=a st=0 et=1768464000000 ts_name=at atleast=1"
+    assert "1768464000000" in ns_client(cluster.nameservers, at_least)
 
     for flag in ("--skip=1", "--columns=at,sensor"):
         arguments = [STELA, "import", f"--nameservers={cluster.nameservers}", f"--table={name}", flag]
@@ -150,3 +172,59 @@ def test_commands_reject_arguments_that_they_would_ignore(cluster: Cluster, read
         imported = subprocess.run(arguments, input=line, capture_output=True, text=True, check=False)
         assert "only to delimited text" in imported.stderr
     assert readings.count("a") == 1
+
+
+def test_values_that_would_be_misread_are_rejected(client: stela.Client, table: stela.Table) -> None:
+    columns = {"key": "string", "at": "bigint", "value": "double"}
+    trades = client.create_table("trades", columns, [stela.Index("key", "at", time_unit="us")], db=DB)
+    now = datetime.now(timezone.utc)
+    trades.put_all([("k", now, 2**53), ("k", now, 2**60), ("k", now, 1152921504606847000)])
+
+    with pytest.raises(stela.Error, match="a bigint keeps more"):
+        trades.put(("k", now, 2**53 + 1))
+    with pytest.raises(stela.Error, match="with a time in ms"):
+        trades.scan("k", where=stela.bind("at > ?", now))
+    with pytest.raises(ValueError, match="give either at"):
+        trades.get("k", at=now, end=now)
+    client.drop_table("trades", db=DB)
+
+    table.set_ttl(minutes=1)
+    with pytest.raises(stela.NotStoredError, match="too old for the table's TTL"):
+        table.put_if_newest(None, ("ada", "x", 1_768_464_000_000))
+
+
+def test_line_protocol_reports_rounding_and_rejects_an_unsafe_retry(cluster: Cluster, table: stela.Table) -> None:
+    url = f"http://{cluster.nameservers.split(',')[0]}/write?db={DB}"
+    for nanos, warning in [(0, ""), (1, "rounded=1")]:
+        line = f't,user=ada shop="x" {1_768_464_000 * 10**9 + nanos}'
+        with urllib.request.urlopen(urllib.request.Request(url, line.encode(), {"Idempotency-Key": "a"})) as response:
+            assert response.headers.get("stela-warning", "").split(":")[0] == warning
+
+    with pytest.raises(urllib.error.HTTPError) as rejected:
+        urllib.request.urlopen(urllib.request.Request(url, b't,user=bob shop="x"', {"Idempotency-Key": "b"}))
+    assert "line 1 has no timestamp" in rejected.value.read().decode()
+    assert table.count("bob") == 0
+
+
+def test_a_ttl_is_lengthened_only_while_every_partition_accepts_writes(tmp_path: Path) -> None:
+    host = harness.random_loopback_host()
+    with harness.Processes(tmp_path) as processes:
+        pids = processes.start_cluster(STELA, [f"{host}:6527"], [f"{host}:9527"])
+        table = stela.connect(f"{host}:6527", timeout=2).create_table("t", partitions=1, ttl_rows=5)
+        os.kill(pids[f"{host}:9527"], signal.SIGKILL)
+        wait_until(lambda: "yes" not in ns_client(f"{host}:6527", "showtable t"))
+
+        with pytest.raises(stela.Error, match="would bring back its expired rows"):
+            table.set_ttl(rows=6)
+        assert "ok" in ns_client(f"{host}:6527", "setttl t latest 4")
+
+
+def test_a_request_above_the_memory_limit_is_rejected(tmp_path: Path) -> None:
+    with small_cluster(tmp_path / "cluster", "--max_request_mb=32") as nameserver, stela.connect(nameserver) as client:
+        client.create_db(DB)
+        table = client.create_table("t", {f"c{number}": "int" for number in range(200)}, "c0", db=DB)
+        for rows, expected in [(100, 200), (20_000, 413)]:
+            status, text = post(nameserver, f"{TABLE}/rows", json.dumps([{"c0": key} for key in range(rows)]))
+            assert status == expected, text
+        assert "--max_request_mb" in text
+        assert table.count(100) == 0
