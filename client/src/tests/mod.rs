@@ -440,9 +440,7 @@ async fn request_is_retried_if_backfill_is_confirmed_complete() {
     // During a backfill, only that index is unreadable, and deletes are rejected.
     let mut filling = row;
     let table = filling.table.as_mut().unwrap();
-    table.indexes = ["first", "second"]
-        .map(|name| (&stela_types::schema::Index::new(name, &["key"])).into())
-        .into();
+    table.indexes.push((&stela_types::schema::Index::new("second", &["key"])).into());
     table.indexes[1].filling = true;
     nameserver.metadata.lock().tables = vec![filling];
     assert_eq!(get(0).await, Ok(Some((0, "".into()))));
