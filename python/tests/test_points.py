@@ -165,3 +165,20 @@ def test_a_repeated_write_leaves_no_old_version_in_another_index(tmp_path: Path)
         processes.start("restarted", [STELA, "--role=tablet", *flags])
         wait_until(lambda: write(number, "new") == 204)
         assert [table.count(f"{state}{number}", index="state") for state in ("old", "new")] == [0, 1]
+
+
+def test_a_backfill_keeps_no_old_version(write: Write, client: stela.Client) -> None:
+    def update(value: int) -> None:
+        write(*(f"m,host={host} v={value} {START_NS}" for host in range(20)))
+
+    update(0)
+    table = client.table("m", db=DB)
+    with ThreadPoolExecutor(1) as pool:
+        backfills = pool.submit(lambda: [table.add_index(stela.Index("host", "time", name=name)) for name in "abc"])
+        value = 0
+        while not backfills.done():
+            value += 1
+            update(value)
+        backfills.result()
+    for name in "abc":
+        assert [row["v"] for host in range(20) for row in table.scan(str(host), index=name)] == [value] * 20

@@ -159,18 +159,18 @@ impl PointWrite<'_> {
         Ok(())
     }
 
-    /// Fails if a new version has another slot in an index that is being backfilled. The backfill may have read the old
-    /// version already, and would add it after its deletion.
+    /// Fails if a new version has another slot in any index during a backfill. The tablet would reject that version
+    /// after its old entry had been deleted.
     pub(super) fn check_backfill(&self, replacements: &[(Bytes, Point)]) -> Result<(), Refusal> {
-        let definition = self.table.routes.definition();
+        if self.table.routes.definition().filling().is_none() || replacements.is_empty() {
+            return Ok(());
+        }
+
+        self.table.routes.poll_backfill(&self.table.client.0);
         for index in self.other_indexes() {
-            let other = &definition.indexes[index as usize];
-            for (old, new) in replacements.iter().filter(|_| other.added.filling) {
+            for (old, new) in replacements {
                 if self.moved_entry(index, old, new)?.is_some() {
-                    let text = format!(
-                        "a line changes a field of the index {}, which is being backfilled: send it again afterwards",
-                        other.name
-                    );
+                    let text = "an indexed field cannot change during a backfill: retry afterwards";
                     return Err(Refusal::new(Code::IndexFilling, text));
                 }
             }

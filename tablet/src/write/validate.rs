@@ -110,6 +110,7 @@ pub(super) fn validate_write(
     let mut metered_table = None;
     if status == RequestStatus::New {
         check_new_request(table_version, request)?;
+        check_backfill(replica.store.table(), request)?;
         check_resources(node, write)?;
         if !replica.dedup.has_room_for(id.seq, write.cluster_time) {
             return Err(Refusal::new(Code::Busy, TOO_MANY_KEYS));
@@ -200,6 +201,24 @@ fn check_new_request(table_version: u32, request: &Request) -> Result<(), Code> 
         return Err(Code::StaleTable);
     }
     Ok(())
+}
+
+/// Makes a new version of a point wait for a backfill, which may have read the old one and would add it afterwards.
+#[inline]
+fn check_backfill(table: &Table, request: &Request) -> Result<(), Refusal> {
+    let Some(merge) = request.put().and_then(|put| put.merge.as_ref()) else { return Ok(()) };
+    let may_replace = merge.mode() == pb::MergeMode::Covered
+        || merge.expected.iter().any(|version| *version != 0);
+    match table.filling() {
+        Some((_, index)) if may_replace && table.options.replace.is_nothing() => {
+            let text = format!(
+                "a stored point cannot change while the index {} is being backfilled: retry afterwards",
+                index.name
+            );
+            Err(Refusal::new(Code::Busy, text))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Rejects a put if the disk or the memory is full. Deletions are accepted, because they free memory.
