@@ -94,6 +94,10 @@ pub struct PartitionBackup {
     /// The memory usage of the indexes in bytes, or 0 if unknown. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory: u64,
+    /// The time at which the chunks have replaced those of another history, as after a rollback, or 0. The partition
+    /// may have had other rows at any earlier time. Recorded from format level 6.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub started_over_at: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -144,6 +148,10 @@ impl PartitionBackup {
     /// if the log has a gap.
     #[must_use]
     pub fn required_chunks(&self, until: Option<u64>) -> Option<Vec<BackupChunk>> {
+        if until.is_some_and(|until| until < self.started_over_at) {
+            return None;
+        }
+
         let is_usable_snapshot =
             |chunk: &&BackupChunk| chunk.rows && until.is_none_or(|until| chunk.until <= until);
         let base = self.chunks.iter().filter(is_usable_snapshot).max_by_key(|chunk| chunk.last);
@@ -191,8 +199,8 @@ impl PartitionBackup {
     /// log, and a gapless log after it.
     #[must_use]
     pub fn earliest_restorable(&self) -> Option<u64> {
-        if self.required_chunks(Some(0)).is_some() {
-            return Some(0);
+        if self.required_chunks(Some(self.started_over_at)).is_some() {
+            return Some(self.started_over_at);
         }
 
         let snapshot_times = self.chunks.iter().filter(|chunk| chunk.rows).map(|chunk| chunk.until);

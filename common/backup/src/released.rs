@@ -97,6 +97,7 @@ fn partition(level: u32) -> PartitionBackup {
         chunks: vec![rows, log],
         rows: (level >= 3).then_some(1 << 33),
         memory: if level >= 3 { 1 << 34 } else { 0 },
+        started_over_at: if level >= 6 { NOW - 3 } else { 0 },
     }
 }
 

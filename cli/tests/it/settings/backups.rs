@@ -62,6 +62,7 @@ fn a_backup_does_not_continue_the_history_that_a_rollback_has_abandoned() {
     cluster.stela(&back_up);
 
     // Both histories have a put with the same offset and epoch.
+    let mut backup_times = Vec::new();
     for (script, value) in [
         ("mkdir saved && cp -R nameserver tablet* saved", "abandoned"),
         ("rm -r nameserver tablet* && mv saved/* .", "current"),
@@ -69,7 +70,14 @@ fn a_backup_does_not_continue_the_history_that_a_rollback_has_abandoned() {
         restart_after(&mut cluster, script);
         cluster.command(&format!("put t k 2 {value}"));
         cluster.stela(&back_up);
+        backup_times.push(wall_ms());
     }
+
+    // The second history does not show the rows that the table had before the rollback.
+    let at = format!("--at={}", backup_times[0]);
+    let early =
+        cluster.try_stela(&["restore", "--from", &location, "--table=t", "--as=early", &at]);
+    assert!(early.err.contains("point in time"), "{}", early.err);
 
     cluster.stela(&["restore", "--from", &location, "--table=t", "--as=restored"]);
     assert_eq!(cluster.scan("restored", "k"), ["current", "v"]);

@@ -21,6 +21,8 @@ use crate::manifest::Backup;
 use crate::source::TABLE_HISTORY_LEVEL;
 use crate::tablets::{TabletConnection, call_error, is_retryable, location_message, should_retry};
 
+/// The format level from which a backup records when a partition has started over.
+const STARTED_OVER_LEVEL: Level = Level(6);
 /// How long a partition may be without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of partitions that are backed up concurrently across the cluster.
@@ -287,6 +289,9 @@ impl PartitionTask {
 
         if reply.anew {
             // The leader's log does not continue from the end of the previous backup.
+            if self.stored.last > 0 && level >= STARTED_OVER_LEVEL {
+                self.stored.started_over_at = reply.time;
+            }
             self.stored.chunks.clear();
         }
         self.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
