@@ -74,3 +74,13 @@ def test_a_page_fails_only_if_both_rows_at_its_start_are_gone(cluster: Cluster, 
 
     table.delete("k")
     assert read_page(cluster, order, 10, token)["rows"] == []
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_page_does_not_guess_among_equal_rows(cluster: Cluster, table: stela.Table, order: str) -> None:
+    table.put_all([("k", number, AT) for number in (1, 2, 2, 2, 2, 1)])
+    token = read_page(cluster, order, 3, None)["next"]
+    assert [row["id"] for row in read_page(cluster, order, 10, token)["rows"]] == [2, 2, 1]
+
+    table.delete(1, index="id")
+    assert "read again from the first page" in read_page(cluster, order, 10, token)["msg"]

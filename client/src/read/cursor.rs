@@ -14,7 +14,7 @@ const SPLIT_MARKER: &[u8] = b"split";
 const KEY_OFFSET_BYTES: usize = 13;
 /// The first byte of a tablet's cursor that has [`ANCHOR_BYTES`] after its key.
 const ANCHORED_VERSION: u8 = 0x83;
-const ANCHOR_BYTES: usize = 8;
+const ANCHOR_BYTES: usize = 12;
 /// Each doubling of the modulus leaves at most one half waiting.
 const MAX_PIECES: usize = limits::PARTITIONS.ilog2() as usize + 1;
 

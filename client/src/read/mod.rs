@@ -184,7 +184,7 @@ impl Client {
             }
             Ok(reply) => PageEnd {
                 left: reply.left,
-                boundary: reply.boundary,
+                boundary: reply.boundary.clone(),
                 last_examined: reply.last_examined,
             },
             Err(_) => PageEnd::default(),
@@ -440,7 +440,7 @@ pub(super) fn scan_request(
         skip,
         distinct,
         left: options.left,
-        boundary: options.boundary,
+        boundary: options.boundary.cloned(),
         oldest_first: options.oldest_first,
         filter: options.filter.map(RowFilter::to_wire),
     }

@@ -90,7 +90,7 @@ pub(crate) struct ScanOptions<'a> {
     /// Limits the rows with exactly the time `st` to the last `left` of them.
     pub(crate) left: Option<u32>,
     /// See [`PageEnd::boundary`].
-    pub(crate) boundary: Option<pb::Boundary>,
+    pub(crate) boundary: Option<&'a pb::Boundary>,
     /// Whether to return the oldest rows first. If so, `et` is inclusive and `skip` applies to rows with that time.
     pub(crate) oldest_first: bool,
     /// The filter that rows must match.
@@ -98,7 +98,7 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 /// The position at which a scan page ends, as far as the tablet reports it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct PageEnd {
     /// The number of remaining rows that have the same time as the page's last row.
     pub(crate) left: Option<u32>,

@@ -3,13 +3,15 @@
 //! Several rows can have the same time, so a scan resumes at a time and a position among its rows: `skip` counts those
 //! that earlier pages have covered, and `left` those that remain. For example, if a page ends with two of the five rows
 //! at time 90, its token is `90.2.3`. From format level 6 on, such a token also carries the tablet's boundary, as in
-//! `90.2.3_3_9f0c1a2b3c4d5e6f`.
+//! `90.2.3_3_nwwaKzxNXm9wgZKj`.
 //!
 //! Rows with time 0 need special cases throughout, because a tablet treats a bound of 0 as unbounded.
 
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -292,7 +294,8 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
 /// Parses the part `left_anchor` of a page token.
 fn parse_boundary(ts: u64, text: &str) -> Option<Boundary> {
     let (left, anchor) = text.split_once('_')?;
-    Some(Boundary { ts, left: left.parse().ok()?, anchor: u64::from_str_radix(anchor, 16).ok()? })
+    let anchor = BASE64_URL_SAFE_NO_PAD.decode(anchor).ok()?.into();
+    Some(Boundary { ts, left: left.parse().ok()?, anchor })
 }
 
 impl<T> ScanRows<'_, T> {
@@ -315,8 +318,10 @@ impl<T> ScanRows<'_, T> {
             (None, None) => format!("{st}.{skip}"),
         };
 
-        match self.boundary {
-            Some(Boundary { left, anchor, .. }) => format!("{position}_{left}_{anchor:016x}"),
+        match &self.boundary {
+            Some(Boundary { left, anchor, .. }) => {
+                format!("{position}_{left}_{}", BASE64_URL_SAFE_NO_PAD.encode(anchor))
+            }
             None => position,
         }
     }
@@ -370,7 +375,7 @@ impl<T> ScanRows<'_, T> {
         let RowSelector { table, replicas, .. } = &self.selector;
         let options = ScanOptions {
             left: self.left,
-            boundary: self.boundary,
+            boundary: self.boundary.as_ref(),
             oldest_first: self.oldest_first,
             filter: filter.as_ref(),
         };

@@ -8,7 +8,7 @@ use prost::Message as _;
 use stela_common::log::Log;
 use stela_engine::format::ANCHOR_LEVEL;
 use stela_engine::read::aggregate::{QueryRange, QueryView};
-use stela_engine::read::anchor::Boundary;
+use stela_engine::read::anchor::{Anchor, Boundary};
 use stela_engine::read::query::{CountFilter, Get, Match, Range, ScanRemainder};
 use stela_engine::read::row_cache::RowCache;
 use stela_engine::read::traverse::{PageRequest, PageView};
@@ -196,11 +196,13 @@ impl Read for pb::ScanRequest {
 
         let view = replica.store.view_key(self.index, &self.key, node.time.now())?;
         let cache = range.is_newest_only().then(|| node.row_cache.clone());
-        let boundary = self.boundary.map(|pb::Boundary { ts, left, anchor }| Boundary {
-            ts,
-            left,
-            anchor: anchor.into(),
-        });
+        let boundary = match &self.boundary {
+            Some(pb::Boundary { ts, left, anchor }) => {
+                let anchor = Anchor::from_bytes(anchor).ok_or(Malformed("anchor"))?;
+                Some(Boundary { ts: *ts, left: *left, anchor })
+            }
+            None => None,
+        };
         let has_anchors = node.level() >= ANCHOR_LEVEL;
         Ok(LocatedScan { view, range, filter, limit: self.limit, cache, boundary, has_anchors })
     }
@@ -283,7 +285,7 @@ impl Read for pb::ScanRequest {
             boundary: boundary.map(|Boundary { ts, left, anchor }| pb::Boundary {
                 ts,
                 left,
-                anchor: anchor.into(),
+                anchor: anchor.to_bytes().into(),
             }),
             ..Default::default()
         };
@@ -437,14 +439,14 @@ impl Read for pb::TraverseRequest {
         memory.ensure(MAX_TRAVERSE_BYTES)?;
 
         let mut page = EncodedPage::default();
-        let next =
-            view.resume(log)?.find(log)?.visit_matching(filter.as_ref(), |key, ts, value| {
-                page.rows.push_with_key(key, ts, value);
-                page.row_count += 1;
-            })?;
+        let view = view.resume(log)?;
+        let next = view.find(log)?.visit_matching(filter.as_ref(), |key, ts, value| {
+            page.rows.push_with_key(key, ts, value);
+            page.row_count += 1;
+        })?;
 
         page.reply.finished = next.is_none();
-        page.reply.cursor = next.unwrap_or_default();
+        page.reply.cursor = view.add_anchor(log, next.unwrap_or_default())?;
         Ok((page, 0))
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Such rows are ordered from the latest insert to the earliest, and a position counts those that follow it. Inserts do
 //! not change that count, but a removal among the following rows does. The position therefore has an *anchor*, which
-//! identifies the rows on both sides by their content. The next page starts beside whichever of them still exists.
+//! identifies the rows on both sides by their content. If the following rows have changed, the next page starts beside
+//! whichever of the two still exists. It fails rather than guess among equal rows.
 
 use std::ops::Range;
 
@@ -15,37 +16,38 @@ use crate::entry;
 use crate::rows::error::{ReadError, ReadFailure};
 use crate::rows::key_rows::KeyRows;
 
-/// The maximum number of rows that are searched for an anchor.
-const MAX_SEARCHED_ROWS: usize = 65_536;
-/// The number of rows that are read at a time during that search.
-const SEARCH_STEP_ROWS: usize = 8;
+/// The limits on the rows and bytes whose hash shows whether the rows after a position have changed.
+const SAMPLE: (usize, usize) = (256, 1 << 20);
+/// The limits on the rows and bytes that are searched for an anchor.
+const SEARCH: (usize, usize) = (65_536, 64 << 20);
 
-/// The hashes of two adjacent rows.
+const POSITION_LOST: &str = "rows with the key and time at which the previous page ended have been removed, and the rest do not show where it ended: read again from the first page";
+
+/// The hashes of the rows around a position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Anchor {
     before: u32,
     after: u32,
+    /// The hash of the first rows after the position.
+    sample: u32,
 }
 
 impl Anchor {
-    pub(crate) fn new(before: u32, after: u32) -> Self {
-        Self { before, after }
+    /// The length of an encoded anchor.
+    pub const BYTES: usize = 12;
+
+    /// Decodes an anchor.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (&[before, after, sample], []) = bytes.as_chunks() else { return None };
+        let [before, after, sample] = [before, after, sample].map(u32::from_le_bytes);
+        Some(Self { before, after, sample })
     }
 
-    pub(crate) fn hash(value: &[u8]) -> u32 {
-        entry::hash(value) as u32
-    }
-}
-
-impl From<u64> for Anchor {
-    fn from(bits: u64) -> Self {
-        Self { before: (bits >> 32) as u32, after: bits as u32 }
-    }
-}
-
-impl From<Anchor> for u64 {
-    fn from(anchor: Anchor) -> Self {
-        Self::from(anchor.before) << 32 | Self::from(anchor.after)
+    /// Encodes the anchor.
+    #[must_use]
+    pub fn to_bytes(self) -> Vec<u8> {
+        [self.before, self.after, self.sample].map(u32::to_le_bytes).concat()
     }
 }
 
@@ -66,16 +68,29 @@ impl IndexView {
         Ok(rows.newer_than(ts)?..rows.end_of_time(ts, &self.removed)?)
     }
 
+    /// Returns the hashes of the first rows at these positions, up to a number of rows and about a number of bytes.
     fn hashes(
         &self,
         log: &Log,
         rows: &mut KeyRows<'_>,
         positions: Range<usize>,
+        (max_rows, max_bytes): (usize, usize),
     ) -> Result<Vec<u32>, ReadError> {
-        let pointers = rows.rows_at(positions)?;
+        let pointers =
+            rows.rows_at(positions.start..positions.end.min(positions.start + max_rows))?;
         let files = self.pin(log, &pointers);
         let mut values = files.reader();
-        (0..pointers.len()).map(|row| values.with_value(&pointers[row..], Anchor::hash)).collect()
+
+        let mut hashes = Vec::new();
+        let mut bytes = 0;
+        while hashes.len() < pointers.len() && bytes < max_bytes {
+            let hash = values.with_value(&pointers[hashes.len()..], |value| {
+                bytes += value.len();
+                entry::hash(value) as u32
+            })?;
+            hashes.push(hash);
+        }
+        Ok(hashes)
     }
 
     /// Returns the anchor before the last `left` rows with a timestamp, unless these are all or none of them.
@@ -92,10 +107,14 @@ impl IndexView {
         }
 
         let position = positions.end - left;
-        Ok(match self.hashes(log, rows, position - 1..position + 1)?[..] {
-            [before, after] => Some(Anchor { before, after }),
-            _ => None,
-        })
+        let before = self.hashes(log, rows, position - 1..position, SAMPLE)?;
+        let following = self.hashes(log, rows, position..positions.end, SAMPLE)?;
+        let (Some(&before), Some(&after)) = (before.first(), following.first()) else {
+            return Ok(None);
+        };
+
+        let sample: Vec<u8> = following.into_iter().flat_map(u32::to_le_bytes).collect();
+        Ok(Some(Anchor { before, after, sample: entry::hash(&sample) as u32 }))
     }
 
     /// Returns the number of rows with the boundary's timestamp that follow it now.
@@ -110,25 +129,28 @@ impl IndexView {
             return Ok(0);
         }
 
-        // The count can only have decreased, so the boundary is not before this position.
-        let earliest = positions.end.saturating_sub(left as usize).max(positions.start);
-        let first = earliest.saturating_sub(1).max(positions.start);
-        let end = positions.end.min(first + MAX_SEARCHED_ROWS);
-
-        for step in (first..end).step_by(SEARCH_STEP_ROWS) {
-            let hashes = self.hashes(log, rows, step..end.min(step + SEARCH_STEP_ROWS))?;
-            for (position, hash) in (step..).zip(hashes) {
-                if hash == anchor.after && position >= earliest {
-                    return Ok((positions.end - position) as u32);
-                }
-                if hash == anchor.before {
-                    return Ok((positions.end - position - 1) as u32);
-                }
-            }
+        if self.anchor_at(log, rows, ts, left as usize)? == Some(anchor) {
+            return Ok(left);
         }
 
-        let text = "the rows at which the previous page ended have been removed, and others have the same key and time: read again from the first page";
-        Err(Refusal::new(Code::HistoryGone, text).into())
+        // The count can only have decreased, so neither neighbour is among the earlier rows.
+        let first = positions.end.saturating_sub(left as usize + 1).max(positions.start);
+        let hashes = self.hashes(log, rows, first..positions.end, SEARCH)?;
+        let find = |wanted: u32| -> Vec<usize> {
+            (first..)
+                .zip(&hashes)
+                .filter(|(_, hash)| **hash == wanted)
+                .map(|(row, _)| row)
+                .collect()
+        };
+
+        // Equal rows are deleted together, and expire from the last one, so a single match is the neighbour itself.
+        let position = match (&find(anchor.before)[..], &find(anchor.after)[..]) {
+            (&[before], _) => before + 1,
+            ([], &[after]) => after,
+            _ => return Err(Refusal::new(Code::HistoryGone, POSITION_LOST).into()),
+        };
+        Ok((positions.end - position) as u32)
     }
 }
 

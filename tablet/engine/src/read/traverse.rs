@@ -8,7 +8,7 @@
 //! A cursor identifies the next row, and is encoded as `version u8 | time u64 | left u32 | key` in little endian.
 //! `left` is the number of remaining rows with that key and timestamp, including the next row. Later inserts with the
 //! same timestamp sort before the existing rows, so they do not change this number. A cursor between two such rows has
-//! another version, and ends with an [anchor](super::anchor) of 8 bytes. Cursors come from clients and are validated.
+//! another version, and ends with an [anchor](super::anchor) of 12 bytes. Cursors come from clients and are validated.
 
 use bytes::Bytes;
 use stela_query::RowFilter;
@@ -82,7 +82,6 @@ pub struct FoundPage {
     /// The cursor of the first row after `pointers`.
     next: Option<Cursor>,
     files: RowFiles,
-    has_anchors: bool,
 }
 
 /// The [view](super::view) from which a page is read.
@@ -128,11 +127,9 @@ impl Cursor {
         let (head, key) =
             bytes.split_first_chunk::<CURSOR_HEADER_BYTES>().ok_or(Malformed("cursor"))?;
         let [version, fields @ ..] = head;
-        let (key, anchor) = match (*version, key.split_last_chunk()) {
+        let (key, anchor) = match (*version, key.split_last_chunk::<{ Anchor::BYTES }>()) {
             (CURSOR_VERSION, _) => (key, None),
-            (ANCHORED_CURSOR_VERSION, Some((key, anchor))) => {
-                (key, Some(u64::from_le_bytes(*anchor).into()))
-            }
+            (ANCHORED_CURSOR_VERSION, Some((key, anchor))) => (key, Anchor::from_bytes(anchor)),
             _ => return Err(Malformed("cursor")),
         };
         let (ts, remaining_rows) = fields.split_first_chunk().ok_or(Malformed("cursor"))?;
@@ -152,7 +149,7 @@ impl Cursor {
         bytes.extend(self.ts.to_le_bytes());
         bytes.extend(self.remaining_rows.to_le_bytes());
         bytes.extend_from_slice(&self.key);
-        bytes.extend(self.anchor.into_iter().flat_map(|anchor| u64::from(anchor).to_le_bytes()));
+        bytes.extend(self.anchor.into_iter().flat_map(Anchor::to_bytes));
         bytes.into()
     }
 
@@ -323,15 +320,20 @@ impl PageView {
                 break next;
             }
         };
+        Ok(FoundPage { files: self.index.pin(log, &pointers), keys, pointers, next })
+    }
 
-        let has_anchors = self.has_anchors;
-        let next = match next {
-            Some(next) if has_anchors => {
-                Some(next.anchored(&self.index, log, |key| self.rows_of(key))?)
+    /// Adds an anchor to the cursor that reading this page has returned, if it needs one.
+    ///
+    /// # Errors
+    /// Fails if data is corrupt.
+    pub fn add_anchor(&self, log: &Log, next: Bytes) -> Result<Bytes, ReadError> {
+        match Cursor::parse(&next) {
+            Ok(cursor) if self.has_anchors && !cursor.is_at_newest_row() => {
+                Ok(cursor.anchored(&self.index, log, |key| self.rows_of(key))?.encode())
             }
-            next => next,
-        };
-        Ok(FoundPage { files: self.index.pin(log, &pointers), keys, pointers, next, has_anchors })
+            _ => Ok(next),
+        }
     }
 
     /// Adds the rows of a key to the page. Returns the cursor of the first row that does not fit.
@@ -398,7 +400,7 @@ impl FoundPage {
         filter: Option<&RowFilter>,
         mut row: impl FnMut(&Bytes, u64, &[u8]),
     ) -> Result<Option<Bytes>, ReadError> {
-        let Self { keys, pointers, mut next, files, has_anchors } = self;
+        let Self { keys, pointers, mut next, files } = self;
         let mut blocks = filter.map(BlockFilter::of);
         let mut bytes = 0;
         let mut values = files.reader();
@@ -410,15 +412,8 @@ impl FoundPage {
                 let same_time_rows = unread
                     .take_while(|(other_key, other)| *other_key == key && other.ts == pointer.ts)
                     .count();
-                let mut cursor =
-                    Cursor::for_unread_rows(key, pointer.ts, same_time_rows, next.as_ref());
-
-                if has_anchors && keys[i - 1] == key && pointers[i - 1].ts == pointer.ts {
-                    let before = values.with_value(&pointers[i - 1..], Anchor::hash)?;
-                    let after = values.with_value(&pointers[i..], Anchor::hash)?;
-                    cursor.anchor = Some(Anchor::new(before, after));
-                }
-                next = Some(cursor);
+                next =
+                    Some(Cursor::for_unread_rows(key, pointer.ts, same_time_rows, next.as_ref()));
                 break;
             }
 
