@@ -259,7 +259,11 @@ impl<'a> WriteState<'a> {
             || reply.status.as_ref().is_some_and(|status| status.msg == wire::EXISTED);
         let pb::PutReply { offset, epoch, uncleans, .. } = *reply;
         let token = WriteToken { pid, offset, epoch, uncleans };
-        Acknowledgement { token, existed, counts: RowCounts::of_reply(reply, rows) }
+
+        // The entry may stem from an earlier attempt of this call, or from an earlier call with the same key.
+        let is_ambiguous = reply.repeated && self.maybe_applied;
+        let counts = RowCounts::of_reply(reply, rows).filter(|_| !is_ambiguous);
+        Acknowledgement { token, existed, counts }
     }
 
     /// Prepares the next attempt, or fails if the rejection is final. Returns `false` once `attempts` gives up.

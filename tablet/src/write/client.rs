@@ -10,6 +10,7 @@ use stela_proto::tablet as pb;
 use stela_shard::dedup::RequestStatus;
 use stela_shard::writes::{self, WriteStatus};
 use stela_types::code::{Code, Refusal};
+use stela_types::idempotency::is_single_request;
 use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
 
 use super::code_of;
@@ -133,7 +134,8 @@ fn enqueue_or_answer(
 
     // A retry adds nothing to the log, and its latency says nothing about the pipeline.
     let permit = permit.filter(|_| status == RequestStatus::New);
-    let is_repeated = status != RequestStatus::New && !write.request.is_retry();
+    let may_repeat_a_call = !write.request.is_retry() || is_single_request(id.seq);
+    let is_repeated = status != RequestStatus::New && may_repeat_a_call;
     let waiter =
         Waiter { caller, retryable: id.session != 0, is_repeated, level, accepted_at, permit };
 
