@@ -29,8 +29,8 @@ use tokio::sync::Semaphore;
 
 use self::error::Excerpt;
 use self::ingest::{BATCH_BYTES, Ingestion, ROW_OVERHEAD_BYTES};
+use self::line::Lines;
 pub use self::line::fuzz_line_protocol;
-use self::line::{Lines, Point};
 pub(super) use self::query::query;
 use self::report::error_response;
 use self::tables::Catalog;
@@ -76,7 +76,9 @@ pub(super) async fn write(
         check_retention_policy(&api.retention_policy(&uri))?;
         let precision_ns = precision_ns(&parameter(&uri, "precision").unwrap_or_default())?;
         if idempotency::key(&headers).is_some() {
-            check_timestamps(Lines::new(&body)).await?;
+            return Err(Failure::invalid(
+                "line protocol has no Idempotency-Key: omit the header, and give every line a timestamp",
+            ));
         }
 
         let ingestion = Ingestion {
@@ -135,21 +137,6 @@ fn check_parameters(uri: &Uri) -> Result<(), Failure> {
         if values.next().is_some_and(|first| values.any(|other| other != first)) {
             return Err(Failure::invalid(format!("give {name} only once")));
         }
-    }
-    Ok(())
-}
-
-/// Rejects a line without a timestamp, which a retry would store again.
-async fn check_timestamps(mut lines: Lines<'_>) -> Result<(), Failure> {
-    let mut point = Point::default();
-    while let Some((line, parsed)) = lines.next_into(&mut point) {
-        if parsed.is_ok() && point.time.is_none() {
-            return Err(Failure::invalid(format!(
-                "line {} has no timestamp, so Idempotency-Key cannot make a retry safe: give every line one",
-                line.number()
-            )));
-        }
-        tokio::task::coop::consume_budget().await;
     }
     Ok(())
 }
