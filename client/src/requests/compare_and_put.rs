@@ -54,7 +54,12 @@ pub(crate) async fn put_if_newest<T: Serialize + ?Sized>(
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
     let once = id.map(|id| format!("exchange {id} {key:?}"));
-    let once = once.map(|id| IdempotencyKey::of_put(id, table.schema(), [(&new, has_own_time)]));
+    let once = once.map(|id| {
+        let compared =
+            expected.clone().and_then(|(fields, _)| encode_row(table, (fields, None), time).ok());
+        let rows = compared.iter().map(|row| (row, false)).chain([(&new, has_own_time)]);
+        IdempotencyKey::of_put(id, table.schema(), rows)
+    });
 
     // Read the stored bytes, because the cluster compares those, and they depend on the schema version that wrote them.
     let client = &table.client;

@@ -22,6 +22,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::row;
+use stela_types::schema::Index;
 use stela_types::schema::{Ack, Table};
 
 use self::limits::check_request_limits;
@@ -296,6 +298,9 @@ impl Client {
         let values: Vec<(u64, Bytes)> =
             typed_rows.map(|row| (row.time, row.value.clone())).collect();
         let first_index = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
+        if mode == PutMode::IfAbsent {
+            lead_with_longest_history(&definition, &mut rows);
+        }
         let mut parts = split_by_partition(table, &definition, rows, ack, mode_for_index);
 
         let mut report = PutReport::empty();
@@ -404,15 +409,60 @@ impl Client {
             return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
         }
 
+        // The next comparison would not see such a row. The TTL may have been lengthened since it was fetched.
+        let text = "the row is too old for the table's TTL: give it a later time";
+        let too_old = || WriteError::Refused(Refusal::new(Code::InvalidParameter, text));
+        if outlives_first_index(&table.routes.definition(), &row) {
+            table.routes.refresh_now(&self.0).await.map_err(WriteError::Refused)?;
+            if outlives_first_index(&table.routes.definition(), &row) {
+                return Err(too_old());
+            }
+        }
+
         let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
         let options = PutOptions { newest, once, ..PutMode::Always.into() };
         let report = self.put_rows(table, vec![row], options).await?;
         if !report.outcome.existed && report.counts.is_some_and(|counts| counts.expired > 0) {
-            let text = "the row is too old for the table's TTL: give it a later time";
-            return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
+            return Err(too_old());
         }
         Ok(report.outcome)
     }
+}
+
+/// Returns whether a row is too old for the TTL of an index, even as the newest of its key.
+fn is_too_old(definition: &Table, index: &Index, row: &Row) -> bool {
+    let column_time =
+        || definition.time(index, &row::decode(&definition.columns, &row.value).ok()?);
+    let time = if index.ts.is_some() { column_time() } else { Some(row.time) };
+    time.is_some_and(|time| index.retention().expired(time, 0, crate::clock::now()))
+}
+
+/// Moves the keys of the indexes that may have expired a row to its end, because a put-if-absent searches only for the
+/// first key that a partition receives.
+fn lead_with_longest_history(definition: &Table, rows: &mut [Row]) {
+    let first = definition.first_index().unwrap_or_default();
+    if !definition.options.replace.is_nothing()
+        || definition.indexes_with_more_history(first).is_empty()
+    {
+        return;
+    }
+
+    for row in rows {
+        let mut dimensions = std::mem::take(&mut row.dimensions);
+        dimensions.sort_by_cached_key(|(position, _)| {
+            let index = definition.indexes.get(*position as usize)?;
+            Some((is_too_old(definition, index, row), index.ttl.lat != 0))
+        });
+        row.dimensions = dimensions;
+    }
+}
+
+/// Returns whether a row is too old for the first index, but may be live in another.
+fn outlives_first_index(definition: &Table, row: &Row) -> bool {
+    definition.first_index().is_some_and(|first| {
+        !definition.indexes_with_more_history(first).is_empty()
+            && is_too_old(definition, &definition.indexes[first], row)
+    })
 }
 
 /// Gives the rows their keys in the indexes that were added after the table was opened.
