@@ -333,12 +333,6 @@ enum Field {
     Bytes(Vec<u8>),
 }
 
-/// Returns whether a double has an integer's value, or is printed with its digits, as JavaScript sends large doubles.
-fn keeps_digits(integer: i128) -> bool {
-    let double = integer as f64;
-    double as i128 == integer || double.to_string() == integer.to_string()
-}
-
 impl Field {
     /// Converts the field to the type of `column`.
     fn into_column_value(self, column: &Column) -> Result<Value, ConversionError> {
@@ -378,7 +372,7 @@ impl Field {
             ColumnType::Float | ColumnType::Double => {
                 let number = match self {
                     Self::Float(number) => number,
-                    Self::Int(number) if keeps_digits(number) => number as f64,
+                    Self::Int(number) if Value::double_keeps(number) => number as f64,
                     Self::Int(_) => {
                         return mismatch("a number of at most 15 digits; a bigint keeps more");
                     }

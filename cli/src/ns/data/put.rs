@@ -76,6 +76,13 @@ fn with_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Value>)
     }
 
     let encode = |e: RowError| Answer::failed("Encode data error").because(e.to_string());
+    let mut cells = columns.iter().zip(values);
+    if let Some((column, text)) = cells.find(|(column, text)| Value::would_round(text, column)) {
+        let reason =
+            format!("column {} would round {text}: a bigint keeps its digits", column.name);
+        return Err(Answer::failed("Encode data error").because(reason));
+    }
+
     let values: Vec<Value> = columns
         .iter()
         .zip(values)

@@ -128,6 +128,21 @@ impl Value {
         })
     }
 
+    /// Returns whether `text` is an integer whose digits a floating-point column [would change](Self::double_keeps).
+    #[must_use]
+    pub fn would_round(text: &str, column: &Column) -> bool {
+        matches!(column.kind, ColumnType::Float | ColumnType::Double)
+            && text.len() > f64::DIGITS as usize
+            && text.parse().is_ok_and(|integer| !Self::double_keeps(integer))
+    }
+
+    /// Returns whether a double has an integer's value, or is printed with its digits, as JavaScript does.
+    #[must_use]
+    pub fn double_keeps(integer: i128) -> bool {
+        let double = integer as f64;
+        double as i128 == integer || double.to_string() == integer.to_string()
+    }
+
     /// Formats the value for keys and printed tables. Null is formatted as `-`.
     #[must_use]
     pub fn text(&self) -> String {

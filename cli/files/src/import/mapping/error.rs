@@ -49,6 +49,8 @@ pub(in crate::import) enum InvalidRow {
 /// The reason why a field is not a valid value of its column. Each `excerpt` is safe to print.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(in crate::import) enum InvalidValue {
+    #[error("column {column} would round {excerpt}: a bigint or a string keeps its digits")]
+    Rounded { excerpt: String, column: String },
     #[error(transparent)]
     Schema(#[from] RowError),
     #[error("'{excerpt}' is not a {kind} (column {column})")]

@@ -224,6 +224,10 @@ pub(super) fn parse(
         FieldKind::Number => signed,
         _ => numbers.normalize(&signed, is_integer),
     };
+    if Value::would_round(&normalized, column) {
+        let excerpt = print::quoted(trimmed, MAX_EXCERPT_CHARS);
+        return Err(InvalidValue::Rounded { excerpt, column: column.name.clone() });
+    }
     parse(&normalized).or_else(|error| {
         parse_zero_fraction(column, &normalized).ok_or_else(|| explain(error, trimmed, numbers))
     })
