@@ -11,6 +11,7 @@
 //!
 //! A row that has expired in the scanned index may be live in another. Only a [traversal](expired) finds it.
 
+mod equal_rows;
 mod expired;
 
 use std::collections::BTreeMap;
@@ -241,6 +242,7 @@ impl Client {
             return Ok(());
         }
 
+        Box::pin(equal_rows::check(table, plan)).await.map_err(WriteError::Refused)?;
         self.scan_and_delete(table, plan).await.map(drop)
     }
 
