@@ -197,12 +197,12 @@ def test_line_protocol_reports_rounding_and_rejects_an_unsafe_retry(cluster: Clu
     url = f"http://{cluster.nameservers.split(',')[0]}/write?db={DB}"
     for nanos, warning in [(0, ""), (1, "rounded=1")]:
         line = f't,user=ada shop="x" {1_768_464_000 * 10**9 + nanos}'
-        with urllib.request.urlopen(urllib.request.Request(url, line.encode(), {"Idempotency-Key": "a"})) as response:
+        with urllib.request.urlopen(url, line.encode()) as response:
             assert response.headers.get("stela-warning", "").split(":")[0] == warning
 
     with pytest.raises(urllib.error.HTTPError) as rejected:
         urllib.request.urlopen(urllib.request.Request(url, b't,user=bob shop="x"', {"Idempotency-Key": "b"}))
-    assert "line 1 has no timestamp" in rejected.value.read().decode()
+    assert "has no Idempotency-Key" in rejected.value.read().decode()
     assert table.count("bob") == 0
 
 
@@ -228,3 +228,51 @@ def test_a_request_above_the_memory_limit_is_rejected(tmp_path: Path) -> None:
             assert status == expected, text
         assert "--max_request_mb" in text
         assert table.count(100) == 0
+
+
+@pytest.mark.parametrize("ttl", [{"minutes": 10}, {"rows": 1}])
+def test_conditions_see_a_row_that_only_another_index_keeps(table: stela.Table, ttl: dict[str, int]) -> None:
+    table.set_ttl(**ttl, index="user")
+    now = int(time.time() * 1000)
+    table.put_all([(f"user{number}", "new", now) for number in range(9)])
+    for _ in range(2):
+        table.put_all([(f"user{number}", "x", now - 3_600_000) for number in range(9)], if_absent=True)
+    assert table.count("x", index="shop") == 9
+
+    if "minutes" in ttl:
+        with pytest.raises(stela.NotStoredError, match="too old"):
+            table.put_if_newest(None, ("bob", "x", now - 3_600_000))
+
+
+def test_a_deletion_spares_an_equal_row_outside_its_range(client: stela.Client, table: stela.Table) -> None:
+    mixed = client.create_table("mixed", COLUMNS, [stela.Index("user", "at"), stela.Index("shop")], db=DB, partitions=2)
+    at = 1_768_464_000_000
+    mixed.put_all([{"user": user, "shop": "x", "at": at, "time": at - age} for age, user in enumerate("aab")])
+    with pytest.raises(stela.Error, match="cannot tell a row in the range"):
+        mixed.delete("x", index="shop", end=at)
+    mixed.delete("x", index="shop", end=at - 1)
+    assert (mixed.count("a"), mixed.count("b")) == (2, 0)
+    client.drop_table("mixed", db=DB)
+
+
+def test_a_compare_and_set_with_another_expectation_needs_its_own_key(cluster: Cluster, table: stela.Table) -> None:
+    def compare_and_set(expected: object) -> int:
+        body = json.dumps({"expected": expected, "row": ["ada", "x", 1_768_464_000_001]}).encode()
+        url = f"http://{cluster.nameservers.split(',')[0]}{TABLE}/rows"
+        with urllib.request.urlopen(urllib.request.Request(url, body, {"Idempotency-Key": "a"}, method="PUT")) as reply:
+            return int(json.load(reply)["stored"])
+
+    assert [compare_and_set(None), compare_and_set(None)] == [1, 1]
+    with pytest.raises(urllib.error.HTTPError, match="422"):
+        compare_and_set(["ada", "y", 1_768_464_000_000])
+
+
+def test_text_interfaces_round_no_integer(cluster: Cluster, client: stela.Client) -> None:
+    doubles = client.create_table("doubles", {"key": "string", "value": "double"}, "key")
+    common = [f"--nameservers={cluster.nameservers}"]
+    for arguments in (["import", "--table=doubles"], ["ns-client", f"--cmd=put doubles 1768464000000 a {2**53 + 1}"]):
+        line = json.dumps({"key": "a", "time": 1_768_464_000_000, "value": 2**53 + 1})
+        done = subprocess.run([STELA, *arguments, *common], input=line, capture_output=True, text=True, check=False)
+        assert "would round" in done.stdout + done.stderr
+    assert doubles.count("a") == 0
+    client.drop_table("doubles")
