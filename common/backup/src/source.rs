@@ -9,6 +9,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::defaults::TableDefaults;
 use stela_types::level::Level;
 use stela_types::quota::Quota;
+use stela_types::route::murmur64;
 use stela_types::schema::{Hidden, Table};
 
 use crate::location::Error;
@@ -105,9 +106,15 @@ pub(crate) async fn ensure_identity(client: &Client) -> Result<String, Refusal> 
         return Ok(id);
     }
 
+    // An ID that is derived from that of the bootstrap survives a rollback to before the first backup.
+    let number = match client.cluster_id().as_str() {
+        "" => rand::random(),
+        bootstrap_id => murmur64(bootstrap_id.as_bytes(), 0),
+    };
+
     // If several backups race, the cluster keeps the first ID, so read it back.
     let admin = client.admin();
-    admin.conf_set(CLUSTER_ID_SETTING, &format!("{:016x}", rand::random::<u64>())).await?;
+    admin.conf_set(CLUSTER_ID_SETTING, &format!("{number:016x}")).await?;
     let id = admin.conf_get(CLUSTER_ID_SETTING).await?.rows.pop();
     id.map(|row| row.value).ok_or_else(|| Code::InvalidParameter.into())
 }

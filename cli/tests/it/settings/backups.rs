@@ -59,9 +59,8 @@ fn restart_after(cluster: &mut Cluster, script: &str) {
 fn a_backup_does_not_continue_the_history_that_a_rollback_has_abandoned() {
     let (mut cluster, location) = cluster_with_location();
     let back_up = ["backup", "create", "--log", "--to", &location];
-    cluster.stela(&back_up);
 
-    // Both histories have a put with the same offset and epoch.
+    // Both histories have a put with the same offset and epoch. The rollback also undoes the first backup.
     let mut backup_times = Vec::new();
     for (script, value) in [
         ("mkdir saved && cp -R nameserver tablet* saved", "abandoned"),
