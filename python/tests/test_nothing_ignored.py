@@ -189,7 +189,7 @@ def test_values_that_would_be_misread_are_rejected(client: stela.Client, table: 
     client.drop_table("trades", db=DB)
 
     table.set_ttl(minutes=1)
-    with pytest.raises(stela.NotStoredError, match="too old for the table's TTL"):
+    with pytest.raises(stela.NotStoredError, match="too old for the TTL"):
         table.put_if_newest(None, ("ada", "x", 1_768_464_000_000))
 
 
@@ -276,3 +276,15 @@ def test_text_interfaces_round_no_integer(cluster: Cluster, client: stela.Client
         assert "would round" in done.stdout + done.stderr
     assert doubles.count("a") == 0
     client.drop_table("doubles")
+
+
+def test_a_retry_after_a_new_index_stores_no_duplicate(client: stela.Client) -> None:
+    table = client.create_table("retried", COLUMNS, [stela.Index("user", "at")], partitions=8)
+    rows = [("ada", f"shop{number}", 1_768_464_000_000) for number in range(10)]
+    table.put_all(rows, once="first")
+    table.add_index(stela.Index("shop", "at"))
+
+    assert table.put_all(rows, once="first").skipped == 10
+    assert table.put_all(rows, once="second").added == 10
+    assert [table.count(shop, index="shop") for _, shop, _ in rows] == [2] * 10
+    client.drop_table("retried")

@@ -148,6 +148,12 @@ impl PartitionWrite {
         rows.iter().filter(|row| row.dimensions.clone().any(|key| key.index == index)).count()
     }
 
+    fn skip_existing_rows(&mut self) {
+        if let Self::Rows { mode, .. } = self {
+            *mode = PutMode::IfAbsent;
+        }
+    }
+
     /// Makes the write conditional on `row` being the newest row of its first key.
     fn if_newest(mut self, row: Option<pb::ScanRow>) -> Self {
         if let Self::Rows { newest, .. } = &mut self {
@@ -312,6 +318,20 @@ impl Client {
             if report.outcome.existed {
                 return Ok(report);
             }
+        } else if once.is_some() && mode == PutMode::Always {
+            let mut added = take_parts_of_added_indexes(&mut parts, &definition);
+            if !added.is_empty() {
+                let before =
+                    if options.is_continuation { Stored::EarlierBatches } else { Stored::Nothing };
+                report = Box::pin(self.write_partitions(table, parts, size, once, before)).await?;
+
+                // An earlier call may have preceded these indexes. Their backfill has then copied its rows, and their
+                // partitions do not know its key.
+                if report.counts.is_none_or(|counts| counts.skipped > 0) {
+                    added.iter_mut().for_each(|(_, part)| part.skip_existing_rows());
+                }
+                parts = added;
+            }
         }
 
         if !parts.is_empty() {
@@ -410,7 +430,7 @@ impl Client {
         }
 
         // The next comparison would not see such a row. The TTL may have been lengthened since it was fetched.
-        let text = "the row is too old for the table's TTL: give it a later time";
+        let text = "the row is too old for the TTL of the first index: give it a later time";
         let too_old = || WriteError::Refused(Refusal::new(Code::InvalidParameter, text));
         if outlives_first_index(&table.routes.definition(), &row) {
             table.routes.refresh_now(&self.0).await.map_err(WriteError::Refused)?;
@@ -474,6 +494,27 @@ fn add_missing_keys(
     table
         .add_new_index_keys(definition, rows)
         .map_err(|error| WriteError::Refused(Refusal::new(Code::PutFailed, error.to_string())))
+}
+
+/// Removes the parts that have only keys of indexes which were added after the first one, unless no others remain.
+fn take_parts_of_added_indexes(
+    parts: &mut Vec<(Destination, PartitionWrite)>,
+    definition: &Table,
+) -> Vec<(Destination, PartitionWrite)> {
+    let first = &definition.indexes[definition.first_index().unwrap_or_default()];
+    let has_original_key = |part: &PartitionWrite| {
+        let originals = (0..).zip(&definition.indexes);
+        let mut originals =
+            originals.filter(|(_, index)| index.added.version <= first.added.version);
+        originals.any(|(position, _)| part.has_index(Some(position)))
+    };
+
+    if definition.version() == first.added.version
+        || !parts.iter().any(|(_, part)| has_original_key(part))
+    {
+        return Vec::new();
+    }
+    parts.extract_if(.., |(_, part)| !has_original_key(part)).collect()
 }
 
 /// Removes the part of a compare-and-put that has its first key, and adds the comparison to it. That part is written
