@@ -166,20 +166,40 @@ fn time_of_a_put_is_never_invented() {
 
 #[test]
 fn rows_from_before_the_log_are_written_only_on_request() {
-    let fixture = Fixture::with_three_indexes();
+    let mut fixture = Fixture::with_three_indexes();
     fixture.put(1..30, &[0, 1, 2]);
     fixture.put(30..32, &[0, 2]);
     fixture.cluster.stela(&["table", "merge", "db.t"]);
 
-    // The standby receives a snapshot, so its log has only the later writes.
-    let west = fixture.cluster.start_standby();
-    assert!(west.try_stela(&["table", "check-indexes", "db.t"]).err.contains("on a standby"));
+    // A restored table begins with a snapshot, so its log has only the later writes.
+    let location = tempfile::tempdir().unwrap();
+    let location = location.path().to_str().unwrap();
+    fixture.cluster.stela(&["backup", "create", "--to", location]);
+    fixture.runtime.block_on(fixture.client.drop_table("db", "t")).unwrap();
+    fixture.cluster.stela(&["restore", "--from", location, "--table=db/t"]);
+    fixture.table = fixture.runtime.block_on(fixture.client.table("db", "t")).unwrap();
     fixture.put(32..33, &[0, 1, 2]);
     fixture.delete(1, "b32", Deletion::default().this_index_only());
+
+    let cluster = &fixture.cluster;
+    assert_check(cluster, &["--repair"], 1, "undecided", &[0, 2, 0]);
+    assert_check(cluster, &["--repair", "--include-undecided"], 0, "repaired", &[0, 2, 0]);
+    assert_check(cluster, &[], 0, "deleted", &[0, 1, 0]);
+}
+
+#[test]
+fn a_former_standby_decides_by_the_log_from_before_its_first_copy() {
+    let fixture = Fixture::with_three_indexes();
+    fixture.put(1..30, &[0, 1, 2]);
+    fixture.put(30..32, &[0, 2]);
+    fixture.delete(1, "b1", Deletion::default().this_index_only());
+    fixture.cluster.stela(&["table", "merge", "db.t"]);
+
+    let west = fixture.cluster.start_standby();
+    assert!(west.try_stela(&["table", "check-indexes", "db.t"]).err.contains("on a standby"));
     fixture.cluster.stela(&["replication", "switchover", "west"]);
 
-    assert_check(&west, &["--repair"], 1, "undecided", &[0, 2, 0]);
-    assert_check(&west, &["--repair", "--include-undecided"], 0, "repaired", &[0, 2, 0]);
+    assert_check(&west, &["--repair"], 0, "repaired", &[0, 2, 0]);
     assert_check(&west, &[], 0, "deleted", &[0, 1, 0]);
 }
 

@@ -38,3 +38,7 @@ pub const ENTRY_TIMES_LEVEL: Level = Level(6);
 
 /// The first format level at which the position of a page can have an [anchor](crate::read::anchor).
 pub const ANCHOR_LEVEL: Level = Level(6);
+
+/// The first format level at which a copied replica [inherits](crate::recovery::history) the log before its snapshot,
+/// and at which a seal carries over the tokens of readers.
+pub const INHERITED_LOG_LEVEL: Level = Level(6);

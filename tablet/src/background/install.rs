@@ -17,6 +17,7 @@ use stela_common::clock::Millis;
 use stela_common::fs::{self, Disk, SyncReason};
 use stela_common::log::{AppendError, Kind, NewRecord, Position};
 use stela_engine::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
+use stela_engine::recovery::history::InstalledBody;
 use stela_engine::snapshot::{Header, Snapshot, SnapshotFile, files};
 use stela_engine::store::Store;
 use stela_shard::restart::suspend;
@@ -355,21 +356,24 @@ impl Maintenance {
         snapshot: &Snapshot,
         is_assigned: impl FnOnce(&Shard) -> bool,
     ) -> Result<(Position, Position), SnapshotError> {
+        // Every record of a partition is appended under its shard's lock.
+        let shard = self.node.shard(key);
+        if !is_assigned(&shard) {
+            return Err(Refusal::from(Code::TableNotFound).into());
+        }
+
         let header = snapshot.header();
+        let incoming = shard.partitions.get(&key).map(|replica| &replica.entries.incoming);
+        let first_inherited = incoming.and_then(|log| log.first_before_snapshot(header.offset));
+        let body = InstalledBody { snapshot_id: header.id, first_inherited }.encode();
         let record = NewRecord {
             kind: Kind::Installed,
             partition: key,
             offset: header.offset,
             epoch: header.last_epoch,
             commit_lag: 0,
-            body: &[&header.id.to_le_bytes()],
+            body: &[&body],
         };
-
-        // Every record of a partition is appended under its shard's lock.
-        let shard = self.node.shard(key);
-        if !is_assigned(&shard) {
-            return Err(Refusal::from(Code::TableNotFound).into());
-        }
         let appended = self.node.log.append(&[record]).map_err(|error| match error {
             AppendError::Io(error) => SnapshotError::Disk(error),
             error => SnapshotError::Unreadable(error.to_string()),

@@ -1,10 +1,10 @@
 //! Log retention: decides how much of the log is kept (R29).
 //!
 //! The log is kept from the lowest position still needed by a replica (the entries after its snapshot), by a follower
-//! that is catching up, by a standby cluster, or by a transfer. Followers count only while the log is within its size
-//! limit; a follower that lags further gets a snapshot. If the log is too long, the partition that needs its oldest
-//! part is snapshotted, however small it is; a full snapshot waits for the [budget](super::budget). If that is
-//! impossible, its records are moved to separate files.
+//! that is catching up, by a standby cluster, or by a transfer. Followers, and the entries that copied replicas have
+//! inherited, count only while the log is within its size limit; a follower that lags further gets a snapshot. If the
+//! log is too long, the partition that needs its oldest part is snapshotted, however small it is; a full snapshot waits
+//! for the [budget](super::budget). If that is impossible, its records are moved to separate files.
 //!
 //! While disk space is low, the budget is ignored and only the needed part of the log is kept.
 
@@ -189,8 +189,10 @@ impl Maintenance {
             pins.values().copied().chain(self.retained_for_standbys()).fold(recent, Ord::min);
         for shard in self.node.shards() {
             let needed = shard.needed_log_positions().map(|(_, position)| position);
-            let followers = shard.shipped_from().filter(|_| !is_over_limit);
-            oldest_needed = needed.chain(followers).fold(oldest_needed, Ord::min);
+            let replicas = shard.partitions.values();
+            let inherited = replicas.filter_map(|replica| replica.entries.inherited_from());
+            let optional = inherited.chain(shard.shipped_from()).filter(|_| !is_over_limit);
+            oldest_needed = needed.chain(optional).fold(oldest_needed, Ord::min);
         }
 
         // Only entire segments can be deleted.

@@ -19,7 +19,7 @@ use stela_backup::{BackupLocation, Error};
 use stela_common::log::{self, RecordRef};
 use stela_engine::entry::accepted_at;
 use stela_engine::format::RUNS_LEVEL;
-use stela_engine::recovery::offset_index::{self, OffsetIndex};
+use stela_engine::recovery::history::{HistoryReader, verified_entry};
 use stela_engine::snapshot::{CHUNKS_PER_READ, MappedFile, RunFile, Snapshot};
 use stela_proto::tablet as pb;
 use stela_shard::replica::ReadPosition;
@@ -92,7 +92,7 @@ impl BackupPlan {
                 && request.after_uncleans == uncleans
                 && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch)
                 && !was_rolled_back(log, replica, request));
-        let is_incremental = has_same_history && after.next() >= replica.entries.floor();
+        let is_incremental = has_same_history && after.next() >= replica.entries.history_floor();
 
         let needs_snapshot = request.whole || !is_incremental;
         let snapshot = if needs_snapshot { replica.store.snapshot().cloned() } else { None };
@@ -136,14 +136,15 @@ pub(crate) fn was_rolled_back(
     if request.after_time == 0 {
         return false;
     }
-    if after < replica.entries.floor() {
+    if after < replica.entries.history_floor() {
         let header = replica.store.snapshot().map(|snapshot| snapshot.header());
         return header.is_none_or(|header| header.may_be_newer(after, request.after_time));
     }
 
     // An unreadable entry proves nothing, so the backup starts over.
     let target = request.target.unwrap_or_default();
-    let records = replica.entries.read(log, PartitionKey::new(target.tid, target.pid), after, 0);
+    let key = PartitionKey::new(target.tid, target.pid);
+    let records = replica.entries.read_history(log, key, after, 0);
     records
         .unwrap_or_default()
         .first()
@@ -299,8 +300,10 @@ impl PartitionBackupTask {
             if plan.after >= to {
                 return Ok(plan);
             }
-            let first = replica.entries.position_of(&self.node.log, self.key, plan.after.next());
-            let first = first.map_err(unreadable_error)?;
+            let log = &self.node.log;
+            let records = replica.entries.read_history(log, self.key, plan.after.next(), 0);
+            let records = records.map_err(unreadable_error)?;
+            let first = records.first().map_or_else(|| log.end(), RecordRef::position);
             drop(shard);
 
             // The log may have been trimmed since the shard was unlocked, which requires a new plan.
@@ -444,7 +447,7 @@ impl PartitionBackupTask {
             Arc::new(CommittedEntryReader {
                 node: self.node.clone(),
                 key: self.key,
-                offset_index: replica.entries.offset_index.clone(),
+                history: replica.entries.history_reader(),
                 to,
                 until,
             })
@@ -469,7 +472,10 @@ impl PartitionBackupTask {
             let write = move |out: &mut Vec<u8>| {
                 let batch = entries.read(next, READ_BATCH_BYTES)?;
                 for record in &batch {
-                    out.extend_from_slice(record.raw());
+                    let entry = verified_entry(record).map_err(|_| {
+                        io::Error::other(format!("the record at {} is corrupt", record.position()))
+                    })?;
+                    out.extend_from_slice(&entry);
                 }
                 let newest = batch.iter().map(|record| accepted_at(record.body())).max();
                 Ok(batch.last().map(|last| (last.offset(), newest.unwrap_or_default())))
@@ -503,34 +509,30 @@ fn save_error(error: Error) -> Refusal {
 struct CommittedEntryReader {
     node: Arc<Node>,
     key: PartitionKey,
-    offset_index: OffsetIndex,
+    history: HistoryReader,
     to: Offset,
     /// Entries accepted after this timestamp are skipped; 0 disables the limit.
     until: u64,
 }
 
 impl CommittedEntryReader {
-    /// Reads and verifies up to `bytes` of entries, but at least one. The result is empty if no entries remain or the
+    /// Reads up to `bytes` of entries, but at least one. The result is empty if no entries remain or the
     /// next one is too new. May block on the disk.
     fn read(&self, from: Offset, bytes: usize) -> io::Result<Vec<RecordRef>> {
         if from > self.to {
             return Ok(Vec::new());
         }
 
-        let log = &self.node.log;
-        let read =
-            offset_index::read_entries(log, &self.offset_index, self.key, from, self.to, bytes);
+        let read = self.history.read(&self.node.log, self.key, from..=self.to, bytes);
         let mut records = read.map_err(io::Error::other)?;
-        for record in &records {
-            if !matches!(log::parse(record.raw()).next(), Some(Ok(_))) {
-                let text = format!("the record at {} is corrupt", record.position());
-                return Err(io::Error::other(text));
-            }
-        }
 
+        // The record that ends the backup is not written, but its time must be intact too.
         let is_too_new =
             |record: &RecordRef| self.until != 0 && accepted_at(record.body()) > self.until;
-        records.truncate(records.iter().position(is_too_new).unwrap_or(records.len()));
+        if let Some(position) = records.iter().position(is_too_new) {
+            verified_entry(&records[position]).map_err(io::Error::other)?;
+            records.truncate(position);
+        }
         Ok(records)
     }
 }

@@ -303,7 +303,7 @@ impl Read for pb::ChangesRequest {
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
         let is_at_split = !lost && splits::is_next_entry(replica, after);
-        if lost || (after.next() < replica.entries.floor() && !is_at_split) {
+        if lost || (after.next() < replica.entries.history_floor() && !is_at_split) {
             let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
             return Err(history_gone(reason));
         }
@@ -321,8 +321,8 @@ impl Read for pb::ChangesRequest {
             return Ok(changes);
         }
 
-        let records =
-            replica.entries.read(&node.log, key_of(self.target()), after.next(), READ_BATCH_BYTES);
+        let key = key_of(self.target());
+        let records = replica.entries.read_history(&node.log, key, after.next(), READ_BATCH_BYTES);
         for record in records.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))? {
             if record.offset() > last {
                 break;

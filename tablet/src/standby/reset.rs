@@ -410,7 +410,7 @@ struct RemoteLeader<'a> {
 impl Sender for RemoteLeader<'_> {
     async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
         let Self { node, key, stream, ref endpoint, reaching } = *self;
-        let FileRequest { snapshot_id, run_id, offset } = file;
+        let FileRequest { snapshot_id, run_id, offset, history } = file;
         let request = pb::CopyRequest {
             caller: node.cluster.sites.caller(node.level()),
             stream: stream.0,
@@ -419,6 +419,7 @@ impl Sender for RemoteLeader<'_> {
             snapshot_id,
             offset,
             run_id,
+            history,
         };
 
         let mut client =

@@ -28,7 +28,7 @@ use super::compression::{MAX_MESSAGE_BYTES, compress};
 use super::{Standby, verify};
 use crate::node::{Node, Shard, ShardContext};
 use crate::replica::LocalReplica;
-use crate::replication::rebuild::{FileRequest, OutgoingFile};
+use crate::replication::rebuild::{FileRequest, Outgoing};
 use crate::write::replicated_leader::Leader;
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
@@ -150,7 +150,7 @@ impl Source for SourceService {
         &self,
         request: Request<pb::CopyRequest>,
     ) -> Result<Response<BoxStream<pb::CopyChunk>>, Status> {
-        let pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id } =
+        let pb::CopyRequest { caller, stream, pid, reaching, snapshot_id, offset, run_id, history } =
             request.into_inner();
         let key = self.accept_partition(caller.as_ref(), stream, pid)?;
         let standby = self.0.clone();
@@ -158,8 +158,8 @@ impl Source for SourceService {
         let permit = permit.map_err(|_| Status::unavailable("the tablet stops"))?;
 
         let peer = transfer_id(caller);
-        let file_request = FileRequest { snapshot_id, run_id, offset };
-        let file = OutgoingFile::open(
+        let file_request = FileRequest { snapshot_id, run_id, offset, history };
+        let file = Outgoing::open(
             &standby.maintenance,
             key,
             peer,

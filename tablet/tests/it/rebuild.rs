@@ -381,6 +381,7 @@ async fn snapshot_is_sent_only_to_followers_of_the_same_table() {
         to_incarnation: incarnations.0,
         snapshot_id: 0,
         offset: 0,
+        history: None,
     };
     let mut client =
         ReplicationClient::connect(format!("http://{}", first.endpoint)).await.unwrap();

@@ -65,7 +65,7 @@ impl Ends {
                     self.0.remove(&record.partition);
                 }
             }
-            Kind::Ends | Kind::Vote | Kind::Note => {}
+            Kind::Ends | Kind::Vote | Kind::Note | Kind::Inherited => {}
         }
     }
 

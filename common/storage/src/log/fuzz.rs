@@ -305,7 +305,7 @@ impl LogImage {
                         |n: u8| if n < 250 { n.into() } else { u64::MAX - u64::from(n % 5) };
                     let partition = PartitionKey::new(1, (kind >> 4).into());
                     let body = input.take(len.into());
-                    let kind = Kind::from_number(kind % 9).filter(|kind| *kind != Kind::Ends);
+                    let kind = Kind::from_number(kind % 10).filter(|kind| *kind != Kind::Ends);
                     let kind = kind.unwrap_or(Kind::Entry);
                     let offset = Offset(number(offset));
                     let epoch = Epoch(number(epoch));

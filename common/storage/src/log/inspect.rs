@@ -85,7 +85,7 @@ fn first_offsets(segments: &[Segment], log_end: Position) -> BTreeMap<PartitionK
                     _ = begins.entry(record.partition).or_insert(None)
                 }
                 Kind::Purge => _ = begins.remove(&record.partition),
-                Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
+                Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note | Kind::Inherited => {}
             }
             byte = start + record.raw.len() as u64;
         }

@@ -33,6 +33,9 @@ pub enum Kind {
     Note = 7,
     /// A received snapshot was installed. The partition's last entry is now `offset`, in `epoch` (R26).
     Installed = 8,
+    /// A committed entry that has arrived with a snapshot which includes it (R29). It is never replayed, and does not
+    /// move the partition's end. Written from format level 6.
+    Inherited = 9,
 }
 
 impl Kind {
@@ -48,6 +51,7 @@ impl Kind {
             6 => Self::Vote,
             7 => Self::Note,
             8 => Self::Installed,
+            9 => Self::Inherited,
             _ => return None,
         })
     }

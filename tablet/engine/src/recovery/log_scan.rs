@@ -15,6 +15,7 @@ use stela_replica::epochs::Epochs;
 use stela_storage::log::{End, Kind, Log, Position, Record, Recovery};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
+use super::history::{InheritedLog, InstalledBody};
 use super::offset_index::OffsetIndex;
 use crate::snapshot::Snapshot;
 use crate::snapshot::files::FoundSnapshots;
@@ -54,6 +55,8 @@ pub struct RecoveredReplica {
     pub dedup: Dedup,
     /// The log positions of the entries, including entries in the snapshot that are still in the log.
     pub offset_index: OffsetIndex,
+    /// The entries that arrived with the last installed snapshot.
+    pub inherited: InheritedLog,
     /// The entries after the snapshot.
     pub entries: Vec<EntryLocation>,
     /// Whether the partition was dropped.
@@ -66,6 +69,8 @@ pub struct RecoveredReplica {
     gap_after: Option<Offset>,
     /// The offset of the last entry in `offset_index` that precedes `replay_from`.
     last_obsolete: Option<Offset>,
+    /// The `Inherited` records that no `Installed` record has followed yet.
+    incoming: InheritedLog,
 }
 
 /// Replays the log on top of the snapshots in `snapshots`, and returns the state of each partition.
@@ -183,10 +188,37 @@ impl RecoveredReplica {
         record: &Record<'_>,
         snapshots: &BTreeMap<PartitionKey, FoundSnapshots>,
     ) {
-        if position < self.replay_from {
-            return self.index_obsolete_record(position, record);
+        if record.kind == Kind::Inherited {
+            return self.incoming.push(record.offset, position);
         }
 
+        let inherited = self.take_inherited(record);
+        if position < self.replay_from {
+            self.index_obsolete_record(position, record);
+        } else {
+            self.replay_live_record(position, record, snapshots);
+        }
+        if let Some(inherited) = inherited {
+            self.inherited = inherited;
+        }
+    }
+
+    /// Returns the inherited entries that remain after a record, if it replaces or removes the replica.
+    fn take_inherited(&mut self, record: &Record<'_>) -> Option<InheritedLog> {
+        let first = match record.kind {
+            Kind::Installed => InstalledBody::decode(record.body)?.first_inherited,
+            Kind::Purge => None,
+            _ => return None,
+        };
+        Some(std::mem::take(&mut self.incoming).into_inherited(first, record.offset))
+    }
+
+    fn replay_live_record(
+        &mut self,
+        position: Position,
+        record: &Record<'_>,
+        snapshots: &BTreeMap<PartitionKey, FoundSnapshots>,
+    ) {
         self.enter_live_records();
         if record.kind != Kind::Purge {
             self.purged = false;
@@ -202,7 +234,7 @@ impl RecoveredReplica {
             // This version never writes a partial purge. The replica must not claim entries that it cannot read.
             Kind::Purge => self.mark_corrupt("a part of it was purged by another version"),
             Kind::Installed => self.install(position, record, snapshots.get(&record.partition)),
-            Kind::Ends | Kind::Vote | Kind::Note => {}
+            Kind::Ends | Kind::Vote | Kind::Note | Kind::Inherited => {}
         }
     }
 
@@ -225,7 +257,7 @@ impl RecoveredReplica {
                 self.offset_index = OffsetIndex::default();
                 self.last_obsolete = None;
             }
-            Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
+            Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note | Kind::Inherited => {}
         }
     }
 
@@ -296,7 +328,7 @@ impl RecoveredReplica {
         snapshots: Option<&FoundSnapshots>,
     ) {
         let epoch = self.epoch;
-        let id = record.body.first_chunk().map(|id| u64::from_le_bytes(*id));
+        let id = InstalledBody::decode(record.body).map(|body| body.snapshot_id);
         let file = id.and_then(|id| snapshots?.installed.get(&id));
 
         *self = match file {

@@ -9,6 +9,8 @@
 //!   adds a mark after the entries that it removed, whose offsets are not below that mark's. A removed entry is
 //!   therefore never mistaken for its replacement.
 
+use std::ops::RangeInclusive;
+
 use stela_storage::log::{Kind, Log, Position, ReadError, RecordRef};
 use stela_types::ids::{Offset, PartitionKey};
 
@@ -111,6 +113,19 @@ pub fn read_entries(
     to: Offset,
     budget: usize,
 ) -> Result<Vec<RecordRef>, LookupError> {
+    read_records(log, offset_index, Kind::Entry, key, from..=to, budget)
+}
+
+/// Like [`read_entries`], for an index of records of this `kind`.
+pub(super) fn read_records(
+    log: &Log,
+    offset_index: &OffsetIndex,
+    kind: Kind,
+    key: PartitionKey,
+    offsets: RangeInclusive<Offset>,
+    budget: usize,
+) -> Result<Vec<RecordRef>, LookupError> {
+    let (from, to) = offsets.into_inner();
     let mut records = Vec::new();
     let mut next = from;
     let mut bytes = 0;
@@ -121,7 +136,7 @@ pub fn read_entries(
         loop {
             let position = walk.position();
             let Some(record) = walk.next() else { return Err(LookupError::Missing(next)) };
-            if record.partition != key || record.kind != Kind::Entry || record.offset != next {
+            if record.partition != key || record.kind != kind || record.offset != next {
                 continue;
             }
 

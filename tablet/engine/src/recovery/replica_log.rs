@@ -8,6 +8,7 @@ use stela_replica::epochs::Epochs;
 use stela_storage::log::{Log, Position, ReadError, RecordRef};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
+use super::history::{HistoryReader, InheritedLog};
 use super::log_scan::{EntryLocation, RecoveredReplica};
 use super::offset_index::{self, LookupError, OffsetIndex};
 use crate::snapshot::Header;
@@ -49,6 +50,12 @@ pub struct ReplicaLog {
     /// Whether the log may drop this replica's records, because everything outside its snapshot has been saved to
     /// separate files (R29).
     pub released: bool,
+    /// The entries that are arriving with a snapshot which has not been installed yet.
+    pub incoming: InheritedLog,
+    /// The ID that this snapshot has at its sender.
+    pub incoming_snapshot_id: u64,
+    /// The entries that arrived with the last installed snapshot.
+    inherited: InheritedLog,
     /// The offset of the first entry in `recent`.
     first_recent: Offset,
     /// The positions of all entries from `first_recent` to the end.
@@ -68,6 +75,9 @@ impl ReplicaLog {
             epochs: recovered.epochs.clone(),
             epoch: recovered.epoch,
             released: recovered.released,
+            incoming: InheritedLog::default(),
+            incoming_snapshot_id: 0,
+            inherited: std::mem::take(&mut recovered.inherited),
             first_recent: recovered.last.next(),
             recent: VecDeque::new(),
             replay_from: recovered.replay_from,
@@ -138,6 +148,10 @@ impl ReplicaLog {
 
     /// Records that a leader's snapshot has replaced all entries. `position` is the position of the `Installed` record.
     pub fn installed(&mut self, header: &Header, position: Position) {
+        let incoming = std::mem::take(&mut self.incoming);
+        let first_inherited = incoming.first_before_snapshot(header.offset);
+        self.inherited = incoming.into_inherited(first_inherited, header.offset);
+
         self.epochs = header.epochs.clone();
         self.epoch = self.epoch.max(header.last_epoch);
         self.offset_index = OffsetIndex::default();
@@ -182,9 +196,53 @@ impl ReplicaLog {
         Offset(self.floor().0.saturating_sub(1))
     }
 
+    /// Returns the first offset of the [history](super::history), from which backups and watches can read.
+    #[must_use]
+    pub fn history_floor(&self) -> Offset {
+        let floor = self.floor();
+        let adjoining = self.inherited.offsets().filter(|offsets| offsets.end().next() == floor);
+        adjoining.map_or(floor, |offsets| *offsets.start())
+    }
+
+    /// Returns a log position at or before all inherited entries, including those that are still arriving.
+    #[must_use]
+    pub fn inherited_from(&self) -> Option<Position> {
+        self.inherited.start().or(self.incoming.start())
+    }
+
+    /// Like [`read`](Self::read), for any entry of the history.
+    ///
+    /// # Errors
+    /// Fails if a record cannot be read.
+    pub fn read_history(
+        &self,
+        log: &Log,
+        key: PartitionKey,
+        from: Offset,
+        budget: usize,
+    ) -> Result<Vec<RecordRef>, EntryReadError> {
+        if from >= self.floor() {
+            return self.read(log, key, from, budget);
+        }
+        Ok(self.inherited.read(log, key, from..=self.last(), budget)?)
+    }
+
+    /// Returns a reader of the history as it is now.
+    #[must_use]
+    pub fn history_reader(&self) -> HistoryReader {
+        // The oldest of the recent entries may have lost their mark to a trim.
+        let mut own = self.offset_index.clone();
+        let oldest_recent = self.recent.front().map(|entry| (self.first_recent, entry.at));
+        own.trim(Position(0), oldest_recent);
+        HistoryReader { inherited: self.inherited.clone(), own }
+    }
+
     /// Forgets the positions before `start`, where the log is about to be trimmed. `base` and `applied` are as for
     /// [`appended`](Self::appended).
     pub fn trim(&mut self, start: Position, base: Offset, applied: Offset) {
+        self.inherited.trim(start);
+        self.incoming.trim(start);
+
         // The first entry after the snapshot must remain findable, even if its mark is trimmed.
         let first = base.next();
         let is_needed = self.last() >= first && self.replay_from >= start && !self.installed;

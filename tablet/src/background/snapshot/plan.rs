@@ -222,8 +222,7 @@ fn check_may_snapshot(replica: &LocalReplica, allow_corrupt: bool) -> Result<(),
 
 /// Returns whether a replica's log may start at a split point. A child has no earlier entries, but retries still need
 /// the outcomes that it has inherited.
-fn log_may_start_at_split(replica: &LocalReplica) -> bool {
-    let trimmed = replica.entries.last_trimmed();
+fn log_may_start_at_split(replica: &LocalReplica, trimmed: Offset) -> bool {
     let has_point =
         |view: &View| view.split_points.iter().any(|point| point.last.offset == trimmed);
     replica.store.table().split.is_some() && replica.core.view().is_none_or(has_point)
@@ -233,8 +232,9 @@ fn log_may_start_at_split(replica: &LocalReplica) -> bool {
 fn next_manifest(replica: &LocalReplica, offset: Offset) -> Manifest {
     let active = replica.store.snapshot().and_then(|snapshot| snapshot.header().manifest.as_ref());
     let mut skipped_puts = replica.skipped_puts.clone();
-    if !log_may_start_at_split(replica) {
-        skipped_puts.forget_up_to(replica.entries.last_trimmed());
+    let trimmed = Offset(replica.entries.history_floor().0.saturating_sub(1));
+    if !log_may_start_at_split(replica, trimmed) {
+        skipped_puts.forget_up_to(trimmed);
     }
     skipped_puts.truncate(offset);
     let sequence = active.map_or(0, |manifest| manifest.sequence).saturating_add(1);

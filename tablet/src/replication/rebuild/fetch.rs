@@ -42,12 +42,13 @@ impl TargetFile {
     fn request(self, partial: Option<&PartialSnapshot>) -> FileRequest {
         let offset = partial.map_or(0, PartialSnapshot::len);
         match self {
-            Self::Snapshot => FileRequest {
-                snapshot_id: partial.map_or(0, PartialSnapshot::id),
-                run_id: 0,
-                offset,
-            },
-            Self::Run { snapshot_id, run_id, .. } => FileRequest { snapshot_id, run_id, offset },
+            Self::Snapshot => {
+                let snapshot_id = partial.map_or(0, PartialSnapshot::id);
+                FileRequest { snapshot_id, offset, ..FileRequest::default() }
+            }
+            Self::Run { snapshot_id, run_id, .. } => {
+                FileRequest { snapshot_id, run_id, offset, history: None }
+            }
         }
     }
 
@@ -67,7 +68,7 @@ impl TargetFile {
 }
 
 /// The part of a file that is still missing.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct FileRequest {
     /// The snapshot to resume, or 0 for the newest.
     pub(crate) snapshot_id: u64,
@@ -75,6 +76,8 @@ pub(crate) struct FileRequest {
     pub(crate) run_id: u64,
     /// The number of bytes that have arrived.
     pub(crate) offset: u64,
+    /// The log entries to fetch instead of a file.
+    pub(crate) history: Option<pb::HistoryRange>,
 }
 
 /// The chunks of a file.
@@ -102,7 +105,7 @@ pub(crate) struct Source<'a, S> {
 }
 
 impl<S: Sender> Source<'_, S> {
-    /// Fetches a snapshot that passes `check`, and its runs. Returns its path and its header.
+    /// Fetches a snapshot that passes `check`, its runs and its history. Returns its path and its header.
     pub(crate) async fn fetch_snapshot(
         &self,
         check: impl FnOnce(&Header) -> io::Result<()> + Send + 'static,
@@ -131,6 +134,8 @@ impl<S: Sender> Source<'_, S> {
             }
             return Err(error);
         }
+
+        self.fetch_history(&header).await?;
         Ok((path, header))
     }
 
@@ -242,9 +247,7 @@ impl<S: Sender> Source<'_, S> {
                 "the leader sent a chunk at an unexpected offset".into(),
             ));
         }
-        if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
-            return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
-        }
+        verify_chunk(&chunk)?;
 
         let Self { key, created, .. } = *self;
         let node = self.node.clone();
@@ -271,7 +274,7 @@ impl<S: Sender> Source<'_, S> {
     }
 
     /// Waits for `work`, and cancels it if the snapshot is no longer needed.
-    async fn while_wanted<T>(&self, work: impl Future<Output = T>) -> Result<T, RebuildError> {
+    pub(super) async fn while_wanted<T>(&self, work: impl Future<Output = T>) -> Result<T, RebuildError> {
         let mut work = std::pin::pin!(work);
         while self.sender.is_wanted() {
             tokio::select! {
@@ -281,6 +284,14 @@ impl<S: Sender> Source<'_, S> {
         }
         Err(RebuildError::Unwanted)
     }
+}
+
+/// Checks the size and the checksum of a received chunk.
+pub(super) fn verify_chunk(chunk: &pb::FetchChunk) -> Result<(), RebuildError> {
+    if chunk.data.len() > MAX_CHUNK_BYTES || crc32c::crc32c(&chunk.data) != chunk.crc32c {
+        return Err(RebuildError::Transient("received a corrupt snapshot chunk".into()));
+    }
+    Ok(())
 }
 
 /// Removes the incoming runs that are not among `runs`, and returns the missing ones.

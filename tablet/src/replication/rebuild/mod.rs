@@ -16,16 +16,19 @@
 //!
 //! [`send`] is the leader's side. On the follower, [`receive`] schedules the transfers and installs their snapshots,
 //! [`fetch`] downloads the files, and [`partial_file`] stores them. A standby cluster gets its first copy through the
-//! same code. [`sibling_runs`] links the runs that the tablet already has.
+//! same code. [`sibling_runs`] links the runs that the tablet already has. After the files, [`send_history`] and
+//! [`fetch_history`] copy the log before the snapshot, so that backups and watches can continue on the new replica.
 
 mod fetch;
+mod fetch_history;
 mod partial_file;
 mod receive;
 mod send;
+mod send_history;
 mod sibling_runs;
 
 pub(crate) use self::fetch::{Chunks, FileRequest, Sender, Source};
 pub(crate) use self::receive::{
     RebuildError, remove_incoming_files, remove_stale_partial_files, run,
 };
-pub(crate) use self::send::{OutgoingFile, blocking, serve};
+pub(crate) use self::send::{Outgoing, blocking, serve};

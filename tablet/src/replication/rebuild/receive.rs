@@ -167,7 +167,7 @@ struct Leader<'a> {
 impl Sender for Leader<'_> {
     async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
         let Self { node, key, created: created_index, snapshot, ref address } = *self;
-        let FileRequest { snapshot_id, run_id, offset } = file;
+        let FileRequest { snapshot_id, run_id, offset, history } = file;
         let transient = |e: tonic::transport::Error| RebuildError::Transient(e.to_string());
         let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
             .map_err(transient)?
@@ -190,8 +190,11 @@ impl Sender for Leader<'_> {
             snapshot_id,
             run_id,
             offset,
+            history,
         };
-        tracing::info!(%key, peer = %snapshot.peer, from = offset, run_id, "fetches a snapshot");
+        if history.is_none() {
+            tracing::info!(%key, peer = %snapshot.peer, from = offset, run_id, "fetches a snapshot");
+        }
         Ok(Box::pin(ReplicationClient::new(channel).fetch(request).await?.into_inner()))
     }
 

@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::fetch::FileRequest;
+use super::send_history::OutgoingHistory;
 use crate::background::Maintenance;
 use crate::node::Node;
 use crate::node::pins::Pin;
@@ -23,7 +24,7 @@ use crate::node::transfer::{MAX_CONCURRENT_TRANSFERS, SnapshotSource};
 /// The limit on the snapshots that one request makes. The first one may be outdated by the time that it is pinned.
 const MAX_SNAPSHOT_ATTEMPTS: usize = 2;
 
-/// Streams the requested snapshot or run, starting at the byte offset that the follower already has.
+/// Streams the requested snapshot, run or history, starting after the part that the follower already has.
 ///
 /// # Errors
 /// Fails if the request is meant for another tablet, this tablet does not lead the partition, or too many transfers are
@@ -42,15 +43,15 @@ pub async fn serve(
 
     let key = PartitionKey::new(request.tid, request.pid);
     let peer = TabletId(request.tablet);
-    let pb::FetchRequest { snapshot_id, run_id, offset, .. } = request;
-    let file_request = FileRequest { snapshot_id, run_id, offset };
-    let file = OutgoingFile::open(&maintenance, key, peer, file_request, Offset(0), permit).await?;
+    let pb::FetchRequest { snapshot_id, run_id, offset, history, .. } = request;
+    let file_request = FileRequest { snapshot_id, run_id, offset, history };
+    let file = Outgoing::open(&maintenance, key, peer, file_request, Offset(0), permit).await?;
 
     Ok(throttled_chunks(file))
 }
 
 /// Yields the chunks of a file as the follower's throttle allows.
-fn throttled_chunks(file: OutgoingFile) -> impl Stream<Item = Result<pb::FetchChunk, Status>> {
+fn throttled_chunks(file: Outgoing) -> impl Stream<Item = Result<pb::FetchChunk, Status>> {
     futures::stream::try_unfold((file, 0), async |(mut file, previous_bytes)| {
         // The connection should write the previous chunk before the permit request is sent.
         tokio::task::yield_now().await;
@@ -198,20 +199,29 @@ async fn newest_usable_snapshot(
     )))
 }
 
-/// A snapshot file or a run that is being sent.
-pub(crate) struct OutgoingFile {
+/// A snapshot file, a run or a history that is being sent.
+pub(crate) struct Outgoing {
     node: Arc<Node>,
     key: PartitionKey,
     peer: TabletId,
+    content: Content,
+    _permit: OwnedSemaphorePermit,
+}
+
+enum Content {
+    File(OutgoingFile),
+    History(OutgoingHistory),
+}
+
+struct OutgoingFile {
     /// The ID of the snapshot or run.
     id: u64,
     file: Arc<MappedFile>,
     /// The byte offset of the next chunk.
     next: u64,
-    _permit: OwnedSemaphorePermit,
 }
 
-impl OutgoingFile {
+impl Outgoing {
     /// Opens the requested file of the snapshot that is retained for `peer`, or else starts a transfer of a snapshot
     /// that includes `reaching`.
     pub(crate) async fn open(
@@ -225,15 +235,12 @@ impl OutgoingFile {
         let node = &maintenance.node;
         let retained_source =
             node.transfers.sources.lock().find(key, peer, request.snapshot_id, Millis::now());
-        let start_at = |id, file, next| Self {
-            node: Arc::clone(node),
-            key,
-            peer,
-            id,
-            file,
-            next,
-            _permit: permit,
-        };
+        let send = |content| Self { node: Arc::clone(node), key, peer, content, _permit: permit };
+        let file_from = |id, file, next| Content::File(OutgoingFile { id, file, next });
+
+        if let Some(range) = request.history {
+            return Ok(send(Content::History(OutgoingHistory::new(node, key, range))));
+        }
 
         // A run can only come from the snapshot whose manifest the peer has fetched.
         if request.run_id != 0 {
@@ -243,7 +250,7 @@ impl OutgoingFile {
                 return Err(Status::not_found("the snapshot has been replaced"));
             };
             verify(node, key, run.file()).await?;
-            return Ok(start_at(run.id(), run.file().clone(), request.offset));
+            return Ok(send(file_from(run.id(), run.file().clone(), request.offset)));
         }
 
         // The peer's partial file is continued only if it belongs to the same snapshot.
@@ -253,20 +260,36 @@ impl OutgoingFile {
         };
         let from = if source.id == request.snapshot_id { request.offset } else { 0 };
         tracing::info!(%key, %peer, from, bytes = source.snapshot.total_bytes(), "sends a snapshot");
-        Ok(start_at(source.id, source.snapshot.file().clone(), from))
+        Ok(send(file_from(source.id, source.snapshot.file().clone(), from)))
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.next >= self.file.bytes()
+        match &self.content {
+            Content::File(outgoing) => outgoing.next >= outgoing.file.bytes(),
+            Content::History(history) => history.is_finished(),
+        }
     }
 
     /// Reads the next chunk, of at most `max_bytes`.
     pub(crate) async fn read_chunk(&mut self, max_bytes: usize) -> Result<pb::FetchChunk, Status> {
+        self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
+        match &mut self.content {
+            Content::File(file) => file.read_chunk(max_bytes).await,
+            Content::History(history) => {
+                let data = history.read(max_bytes).await;
+                let crc32c = crc32c::crc32c(&data);
+                Ok(pb::FetchChunk { data, crc32c, is_history: true, ..Default::default() })
+            }
+        }
+    }
+}
+
+impl OutgoingFile {
+    async fn read_chunk(&mut self, max_bytes: usize) -> Result<pb::FetchChunk, Status> {
         let total = self.file.bytes();
         let offset = self.next;
         let len =
             max_bytes.min(usize::try_from(total.saturating_sub(offset)).unwrap_or(usize::MAX));
-        self.node.transfers.sources.lock().mark_used(self.key, self.peer, Millis::now());
 
         let file = self.file.clone();
         let read = blocking(move || {
@@ -276,7 +299,7 @@ impl OutgoingFile {
         let (crc32c, data) = read.await.map_err(|e| Status::data_loss(e.to_string()))?;
 
         self.next += len as u64;
-        Ok(pb::FetchChunk { snapshot_id: self.id, total, offset, data, crc32c })
+        Ok(pb::FetchChunk { snapshot_id: self.id, total, offset, data, crc32c, is_history: false })
     }
 }
 

@@ -27,6 +27,7 @@ impl Sender for &CountingSender {
             snapshot_id: file.run_id.max(1),
             total: data.len() as u64,
             offset: 0,
+            is_history: false,
             crc32c: crc32c::crc32c(data),
             data: data.iter().copied().collect(),
         };

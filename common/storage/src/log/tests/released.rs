@@ -52,7 +52,7 @@ fn read(raw: &[u8]) -> Result<Sample, String> {
 
 /// A new record kind needs a new format level, because an older version cannot read a log that contains it.
 fn kinds() -> Variants<Kind> {
-    variants!(Kind { 1: Entry EpochStart Truncate Purge Ends Vote Note Installed; })
+    variants!(Kind { 1: Entry EpochStart Truncate Purge Ends Vote Note Installed; 6: Inherited; })
 }
 
 fn records(level: u32) -> Vec<(String, Sample)> {
@@ -85,6 +85,7 @@ fn records(level: u32) -> Vec<(String, Sample)> {
         ("", sample(Kind::Vote, 0, b"vote")),
         ("", sample(Kind::Note, 0, b"note")),
         ("", sample(Kind::Installed, 0, &7u64.to_le_bytes())),
+        ("", sample(Kind::Inherited, 0, b"body")),
     ];
     let of = |sample: &Sample| (kinds().of)(&sample.kind);
     Variants { kind: "Record", all: kinds().all, of }.named_samples(level, samples)

@@ -233,7 +233,7 @@ impl Tail {
                     pb::SnapshotMeta::decode(record.body).map_err(|_| unreadable("a note"))?;
                 self.committed = self.committed.max(note.last.as_ref().map(codec::decode_log_id));
             }
-            Kind::EpochStart | Kind::Ends | Kind::Installed => {}
+            Kind::EpochStart | Kind::Ends | Kind::Installed | Kind::Inherited => {}
         }
         Ok(())
     }
