@@ -115,6 +115,15 @@ pub(super) struct FoundChanges {
 }
 
 impl FoundChanges {
+    /// Keeps the token's count of unclean elections up to the seal of its cluster. The watch starts each child with that
+    /// count, and this cluster may have another one for each partition.
+    fn with_count_before(mut self, seal: Option<Offset>, uncleans: u64) -> Self {
+        if seal.is_some_and(|sealed_at| self.offset < sealed_at) {
+            self.uncleans = uncleans;
+        }
+        self
+    }
+
     /// Returns whether a watched row can no longer be looked up, because a split has moved its first key.
     fn has_moved(&self, row: &Row<'_>) -> bool {
         let Some(kept_keys) = self.kept_keys else { return false };
@@ -301,7 +310,9 @@ impl Read for pb::ChangesRequest {
         }
 
         let after = Offset(self.after.unwrap_or(last.0));
-        let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
+        let seal = replica.store.markers().seal_of_token(after, self.uncleans);
+        let has_other_history = self.uncleans != uncleans && seal.is_none();
+        let lost = self.after.is_some() && (has_other_history || after > last);
         let is_at_split = !lost && splits::is_next_entry(replica, after);
         if lost || (after.next() < replica.entries.history_floor() && !is_at_split) {
             let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
@@ -318,7 +329,7 @@ impl Read for pb::ChangesRequest {
             changes.offset = after.next();
             let watched = next_split.filter(|entry| entry.offset == changes.offset);
             changes.split = watched.map(|entry| splits::describe(&entry, replica)).transpose()?;
-            return Ok(changes);
+            return Ok(changes.with_count_before(seal, self.uncleans));
         }
 
         let key = key_of(self.target());
@@ -336,7 +347,7 @@ impl Read for pb::ChangesRequest {
             let skipped = SkippedRows::of(replica, &record, &changes)?;
             changes.records.push((record, skipped));
         }
-        Ok(changes)
+        Ok(changes.with_count_before(seal, self.uncleans))
     }
 
     fn is_bulky(changes: &FoundChanges) -> bool {

@@ -269,6 +269,12 @@ fn locate_on_any_replica<R: Read>(
         return capture_view(target, request, None);
     }
 
+    // A token from before a switchover has the count of the previous primary, whose sealed log this replica has applied.
+    let seal = replica.store.markers().seal_of_token(minimum.offset, minimum.unclean_elections);
+    if seal.is_some_and(|sealed_at| sealed_at <= replica.visible_position().offset) {
+        return capture_view(target, request, None);
+    }
+
     // The client may have read entries that an unclean election has lost (R16).
     if minimum.unclean_elections < replica.core.view().map_or(0, |view| view.uncleans) {
         let text = format!("{}: leaders were elected uncleanly since", Code::Behind.text());

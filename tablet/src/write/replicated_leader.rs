@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use stela_engine::entry::Writer;
 use stela_engine::entry::markers::{MarkerEntry, Markers};
+use stela_engine::format::INHERITED_LOG_LEVEL;
 use stela_proto::heartbeat::RepairOrder;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
@@ -144,8 +145,10 @@ impl<'a> Leader<'a> {
         work: &mut PendingWork<LocalReplica>,
     ) -> Result<(), Code> {
         let Some(marker) = self.view.marker_to_append(self.last_marker()) else { return Ok(()) };
-        let entry =
-            MarkerEntry { stream: self.stream, offset: self.replica.core.last().next(), marker };
+        let is_counted = marker.is_seal && node.level() >= INHERITED_LOG_LEVEL;
+        let uncleans = self.replica.core.view().filter(|_| is_counted).map(|view| view.uncleans);
+        let offset = self.replica.core.last().next();
+        let entry = MarkerEntry { stream: self.stream, offset, marker, uncleans };
         let body = Writer::marker(node.time.now(), &entry).finish();
         self.append(work, RequestId { session: 0, seq: 0 }, body, Some(entry))
     }

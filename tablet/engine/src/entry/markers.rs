@@ -4,6 +4,7 @@
 //! marker (kind 10, no items): now u64, stream u64, offset u64, failovers u64, first primary u64, switchovers u64,
 //!                             primary u64, epoch u64, seal u8
 //! unique marker (kind 12):    as kind 10, and nonce u64
+//! counted seal (kind 16):     as kind 12, and unclean elections u64
 //! ```
 
 use std::num::NonZeroU64;
@@ -22,10 +23,13 @@ pub struct MarkerEntry {
     pub offset: Offset,
     /// The marker.
     pub marker: Marker,
+    /// For a seal, the count of unclean elections that the readers of its cluster have in their tokens (R35).
+    /// Requires format level 6.
+    pub uncleans: Option<u64>,
 }
 
 impl MarkerEntry {
-    /// The encoded length, without the entry's header, its time and the nonce.
+    /// The encoded length, without the entry's header, its time and the optional fields.
     pub(crate) const BYTES: usize = 7 * 8 + 1;
 
     pub(crate) fn encode(&self, body: &mut Vec<u8>) {
@@ -44,7 +48,10 @@ impl MarkerEntry {
 
         body.extend(words.map(u64::to_le_bytes).as_flattened());
         body.push(is_seal.into());
-        body.extend(nonce.iter().flat_map(|nonce| nonce.get().to_le_bytes()));
+        if nonce.is_some() || self.uncleans.is_some() {
+            body.extend(nonce.map_or(0, NonZeroU64::get).to_le_bytes());
+        }
+        body.extend(self.uncleans.iter().flat_map(|count| count.to_le_bytes()));
     }
 
     /// Returns `None` if the seal flag is neither 0 nor 1, or if the offset is 0, which no entry has.
@@ -56,7 +63,8 @@ impl MarkerEntry {
         let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
         let generation = Generation { lineage, switchovers, primary: ClusterId(primary) };
         let marker = Marker { generation, epoch: Epoch(epoch), is_seal: seal == 1, nonce };
-        (offset != 0).then_some(Self { stream: StreamId(stream), offset: Offset(offset), marker })
+        let entry = Self { stream: StreamId(stream), offset: Offset(offset), marker, uncleans: None };
+        (offset != 0).then_some(entry)
     }
 }
 
@@ -66,6 +74,9 @@ impl MarkerEntry {
 pub struct Markers {
     stream: StreamId,
     list: Vec<(Offset, Marker)>,
+    /// The offset of each counted seal, and its [count](MarkerEntry::uncleans).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    seals: Vec<(Offset, u64)>,
 }
 
 impl Markers {
@@ -84,17 +95,26 @@ impl Markers {
     /// Records the next marker, which replaces any markers at or after its offset.
     pub fn push(&mut self, entry: MarkerEntry) {
         if self.stream != entry.stream {
-            self.stream = entry.stream;
-            self.list.clear();
+            *self = Self { stream: entry.stream, ..Self::default() };
         }
 
         self.truncate(Offset(entry.offset.0.saturating_sub(1)));
         self.list.push((entry.offset, entry.marker));
+        self.seals.extend(entry.uncleans.map(|count| (entry.offset, count)));
+    }
+
+    /// Returns the offset of the last seal that proves a reader's token valid. Each cluster counts its own unclean
+    /// elections, but a log that has a seal equals the log that was sealed, in which the token's count was current.
+    #[must_use]
+    pub fn seal_of_token(&self, offset: Offset, uncleans: u64) -> Option<Offset> {
+        let seal = self.seals.iter().rfind(|(_, count)| *count == uncleans);
+        seal.map(|(sealed_at, _)| *sealed_at).filter(|sealed_at| offset <= *sealed_at)
     }
 
     /// Removes the markers after `to`.
     pub fn truncate(&mut self, to: Offset) {
         self.list.truncate(self.list.partition_point(|(offset, _)| *offset <= to));
+        self.seals.retain(|(offset, _)| *offset <= to);
     }
 
     /// Returns the markers of a stream with their offsets, in log order.
@@ -115,5 +135,40 @@ impl Markers {
         let offsets = [Offset(0)].into_iter().chain(self.list.iter().map(|(offset, _)| *offset));
         offsets.is_sorted_by(|a, b| a < b)
             && self.list.last().is_none_or(|(offset, _)| *offset <= last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::{Content, Entry, Writer};
+
+    fn seal(offset: u64, uncleans: u64) -> MarkerEntry {
+        let generation = Generation::first(ClusterId(1));
+        let nonce = NonZeroU64::new(5);
+        let marker = Marker { generation, epoch: Epoch(2), is_seal: true, nonce };
+        MarkerEntry { stream: StreamId(3), offset: Offset(offset), marker, uncleans: Some(uncleans) }
+    }
+
+    #[test]
+    fn counted_seal_round_trips() {
+        let body = Writer::marker(77, &seal(9, 4)).finish();
+        assert_eq!(Entry::parse(&body).unwrap().content(), Content::Marker(seal(9, 4)));
+        assert_eq!(crate::entry::accepted_at(&body), 77);
+    }
+
+    #[test]
+    fn seal_vouches_for_earlier_tokens_with_its_count_until_it_is_truncated() {
+        let mut markers = Markers::default();
+        markers.push(seal(10, 0));
+        markers.push(seal(20, 1));
+
+        assert_eq!(markers.seal_of_token(Offset(10), 0), Some(Offset(10)));
+        assert_eq!(markers.seal_of_token(Offset(11), 0), None);
+        assert_eq!(markers.seal_of_token(Offset(3), 1), Some(Offset(20)));
+        assert_eq!(markers.seal_of_token(Offset(3), 2), None);
+
+        markers.truncate(Offset(19));
+        assert_eq!(markers.seal_of_token(Offset(3), 1), None);
     }
 }

@@ -11,7 +11,7 @@
 //! expiry (kind 6): now u64 | an item is: index u16, from u64, to u64, time to live as above
 //! put (kind 8): now u64 | as kind 3
 //! put of rows that replace earlier ones (kind 9): see `replacing`
-//! marker of replication between clusters (kinds 10 and 12): see `markers`
+//! marker of replication between clusters (kinds 10, 12 and 16): see `markers`
 //! expiry rules (kind 11): see `rules`
 //! put of points (kind 13): see `merging`
 //! split of the partition (kind 14): see `split`
@@ -81,6 +81,7 @@ const UNIQUE_MARKER: u8 = 12;
 const MERGING: u8 = 13;
 const SPLIT: u8 = 14;
 const PUT_IF_CONTENT_ABSENT: u8 = 15;
+const COUNTED_SEAL: u8 = 16;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 /// The bytes of the header that hold the session and the sequence number.
 const REQUEST_ID_RANGE: std::ops::Range<usize> = 1..17;
@@ -128,6 +129,7 @@ fn is_timed(kind: u8) -> bool {
             | MERGING
             | MARKER
             | UNIQUE_MARKER
+            | COUNTED_SEAL
             | EXPIRY_RULES
             | SPLIT
     )
@@ -272,12 +274,16 @@ impl<'a> Entry<'a> {
                 cursor.u64().ok_or(TRUNCATED)?;
                 Content::ExpiryRules(LoggedRules(cursor))
             }
-            MARKER | UNIQUE_MARKER => {
+            MARKER | UNIQUE_MARKER | COUNTED_SEAL => {
                 cursor.u64().ok_or(TRUNCATED)?;
                 let fields = cursor.array().ok_or(TRUNCATED)?;
                 let nonce = if kind == MARKER { 0 } else { cursor.u64().ok_or(TRUNCATED)? };
                 let marker = MarkerEntry::decode(fields, nonce.try_into().ok());
-                Content::Marker(marker.ok_or(Malformed("the marker is invalid"))?)
+                let mut marker = marker.ok_or(Malformed("the marker is invalid"))?;
+                if kind == COUNTED_SEAL {
+                    marker.uncleans = Some(cursor.u64().ok_or(TRUNCATED)?);
+                }
+                Content::Marker(marker)
             }
             SPLIT => {
                 cursor.u64().ok_or(TRUNCATED)?;
@@ -554,7 +560,7 @@ mod tests {
     #[test]
     fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = PUT_IF_CONTENT_ABSENT + 1;
+        body[0] = COUNTED_SEAL + 1;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))

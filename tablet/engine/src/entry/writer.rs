@@ -6,7 +6,7 @@ use stela_types::time_unit::Retention;
 
 use super::markers::MarkerEntry;
 use super::{
-    DELETE, EVERYWHERE_BY_VALUE, EXPIRY, Expected, ExpiryRange, HEADER_BYTES, MARKER, NO_TIMESTAMP,
+    COUNTED_SEAL, DELETE, EVERYWHERE_BY_VALUE, EXPIRY, Expected, ExpiryRange, HEADER_BYTES, MARKER, NO_TIMESTAMP,
     PLAIN_DELETE, PLAIN_PUT, PUT, PUT_AT, PUT_IF_ABSENT, PUT_IF_NEWEST, RowSelector,
     SELECT_ALL_TIMES, SELECT_KEY, SELECT_NOTHING, SELECT_ROW, SELECT_TIMES, UNIQUE_MARKER,
 };
@@ -106,7 +106,11 @@ impl Writer {
     /// Creates a marker at the wall-clock time `now` (ms). Requires format level 4, or 5 with a nonce.
     #[must_use]
     pub fn marker(now: u64, marker: &MarkerEntry) -> Self {
-        let kind = if marker.marker.nonce.is_some() { UNIQUE_MARKER } else { MARKER };
+        let kind = match (marker.marker.nonce, marker.uncleans) {
+            (None, None) => MARKER,
+            (Some(_), None) => UNIQUE_MARKER,
+            (_, Some(_)) => COUNTED_SEAL,
+        };
         let mut writer = Self::new(kind, 0, 0, 0);
         writer.bytes.extend_from_slice(&now.to_le_bytes());
         marker.encode(&mut writer.bytes);

@@ -208,7 +208,7 @@ fn marker(offset: u64, is_seal: bool) -> MarkerEntry {
     let lineage = Lineage { failovers: 2, first_primary: ClusterId(u64::MAX - 1) };
     let generation = Generation { lineage, switchovers: 300, primary: ClusterId(1 << 60) };
     let marker = Marker { generation, epoch: Epoch(4), is_seal, nonce: None };
-    MarkerEntry { stream: STREAM, offset: Offset(offset), marker }
+    MarkerEntry { stream: STREAM, offset: Offset(offset), marker, uncleans: None }
 }
 
 /// Returns a marker of level 5.
