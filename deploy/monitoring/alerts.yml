@@ -215,6 +215,17 @@ groups:
             "stela backup schedule --nameservers $N" shows why the last backup failed. See
             docs/operate/troubleshooting.md#backup-late
 
+      - alert: StelaBackupGap
+        expr: max by (cluster) (stela_backup_gap_seconds > 0 and on (instance) stela_raft_is_leader == 1)
+        labels:
+          severity: warning
+        annotations:
+          summary: "The newest backup follows a gap of {{ $value | humanizeDuration }} in the log"
+          description: Some tables cannot be restored to a time between the last two backups.
+          cure: >-
+            Unless a failure explains the gap, back up more often or raise --log-keep-mb. See
+            docs/operate/troubleshooting.md#backup-gap
+
       - alert: StelaCertificateEnds
         expr: stela_certificate_left_seconds < 14 * 86400
         labels:

@@ -244,6 +244,8 @@ fn write_backup_metrics(state: &State, text: &mut MetricsText) {
     if let Some(backup) = backup {
         let help = "1 if the newest backup is known not to be on a server's disk.";
         text.gauge("stela_backup_elsewhere", help, as_gauge(backup.elsewhere));
+        let help = "The longest time before the newest backup to which a table cannot be restored, despite --log.";
+        text.gauge("stela_backup_gap_seconds", help, backup.gap_ms as f64 / 1000.0);
     }
 
     if let Some(verified) = backups::last_verified(state) {

@@ -9,6 +9,7 @@ use stela_types::ids::TableId;
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
+use crate::gaps::GAP_LEVEL;
 use crate::location::Error;
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::point_in_time::format_timestamp;
@@ -155,6 +156,9 @@ impl Backup {
             for saved in &mut stored.tables {
                 saved.complete_until = None;
             }
+        }
+        if self.level < GAP_LEVEL {
+            stored.gaps.clear();
         }
         stored
     }

@@ -37,6 +37,7 @@ use self::children::{Continuation, KnownSplits};
 use crate::catalog::{self, BackupFolder};
 use crate::chunk::BackupChunk;
 use crate::completeness::Watermarks;
+use crate::gaps::{GAP_LEVEL, LogEnds};
 use crate::layout::TOKEN_FILE;
 use crate::lease::{BackupLease, PartitionCheckpoint};
 use crate::location::{BackupLocation, Error};
@@ -121,6 +122,8 @@ struct BackupCoordinator<'a> {
     finalized_drops: BTreeSet<TableDrop>,
     /// The time up to which the previous backup is complete, or 0 if there is none.
     previous_time: u64,
+    /// The times from which this backup should continue the log of each table.
+    log_ends: LogEnds,
     tablets: TabletConnections,
     done: AtomicUsize,
     partitions: AtomicUsize,
@@ -157,6 +160,8 @@ async fn run_backup(
     let previous_time =
         earlier.iter().filter_map(|backup| backup.complete_until()).max().unwrap_or(0);
     let finalized_drops = finalized_drops(&earlier);
+    let continues_log = options.log && !options.full && level >= TABLE_HISTORY_LEVEL;
+    let log_ends = if continues_log { LogEnds::of(&earlier) } else { LogEnds::default() };
 
     // Take the lease on a new folder, or on that of an interrupted backup.
     let scope = scope(options.db.as_deref(), options.table.as_deref());
@@ -172,6 +177,7 @@ async fn run_backup(
         level,
         finalized_drops,
         previous_time,
+        log_ends,
         tablets: TabletConnections::for_client(client),
         done: AtomicUsize::new(0),
         partitions: AtomicUsize::new(0),
@@ -372,7 +378,8 @@ impl BackupCoordinator<'_> {
             && self.level >= TABLE_HISTORY_LEVEL
             && let Some(time) = backup.complete_until()
         {
-            let last_backup = LastBackup { time, elsewhere: self.location.is_remote() };
+            let gap_ms = if self.level >= GAP_LEVEL { backup.longest_gap_ms() } else { 0 };
+            let last_backup = LastBackup { time, elsewhere: self.location.is_remote(), gap_ms };
             last_backup.record(self.client).await;
         }
     }

@@ -30,6 +30,7 @@ mod completeness;
 pub mod create;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod gaps;
 mod layout;
 pub mod lease;
 pub mod location;

@@ -61,6 +61,20 @@ pub struct Backup {
     /// Whether the backup schedule created this backup. Earlier versions ignore this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scheduled: bool,
+    /// The tables whose log this backup should have continued, but could not. Recorded from format level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<LogGap>,
+}
+
+/// A time between two backups to which a table cannot be restored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogGap {
+    /// The full name of the table.
+    pub table: String,
+    /// The time of the previous backup, in milliseconds since the Unix epoch.
+    pub after: u64,
+    /// The next time that can be restored.
+    pub before: u64,
 }
 
 /// A table in a backup.
@@ -101,7 +115,7 @@ pub struct PartitionBackup {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
+pub(crate) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
@@ -358,6 +372,7 @@ pub(crate) mod tests {
                 complete_until: None,
             }],
             scheduled: false,
+            gaps: Vec::new(),
         }
     }
 

@@ -15,6 +15,9 @@ pub struct LastBackup {
     pub time: u64,
     /// Whether the backup is known to be on remote storage rather than on a server's local disk.
     pub elsewhere: bool,
+    /// The longest [gap](crate::manifest::LogGap) before the backup in milliseconds, or 0. Recorded from format level 6.
+    #[serde(default, skip_serializing_if = "crate::manifest::is_zero")]
+    pub gap_ms: u64,
 }
 
 /// The latest backup that passed a test restore.

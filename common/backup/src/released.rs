@@ -15,7 +15,7 @@ use crate::catalog::{self, BackupFolder};
 use crate::chunk::{self, BackupChunk};
 use crate::lease::{BackupLease, PartitionCheckpoint, ProcessId};
 use crate::location::{BackupLocation, Error};
-use crate::manifest::{Backup, PartitionBackup, TableBackup};
+use crate::manifest::{Backup, LogGap, PartitionBackup, TableBackup};
 use crate::records::{LastBackup, LastVerifiedBackup};
 
 const FILE: &str = "backup.txt";
@@ -131,6 +131,11 @@ fn manifest_matches_released_format() {
                 complete_until: (level >= 5).then_some(NOW - 2),
             }],
             scheduled: level >= 3,
+            gaps: if level >= 6 {
+                vec![LogGap { table: "db1.t1".into(), after: NOW - 9, before: NOW - 4 }]
+            } else {
+                Vec::new()
+            },
         }
     };
     let write = |backup: &Backup| {
@@ -207,7 +212,10 @@ fn token_and_checkpoint_match_released_format() {
 #[test]
 fn backup_records_match_released_format() {
     let made =
-        since_level(3, |_| vec![("setting".into(), LastBackup { time: NOW, elsewhere: true })]);
+        since_level(3, |level| {
+            let gap_ms = if level >= 6 { 5 } else { 0 };
+            vec![("setting".into(), LastBackup { time: NOW, elsewhere: true, gap_ms })]
+        });
     assert_golden_round_trip(
         FILE,
         "Made",

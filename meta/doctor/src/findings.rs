@@ -113,8 +113,9 @@ impl Finding {
 }
 
 /// The anchors of the rows in the table in `docs/operate/troubleshooting.md`.
-const ROWS: [&str; 70] = [
+const ROWS: [&str; 71] = [
     "auto-failover-off",
+    "backup-gap",
     "backup-here",
     "backup-late",
     "backup-unproven",

@@ -26,6 +26,7 @@ const TABLET_FAILURES: &[&str] = &[
 /// The findings whose warnings are advice: they describe a risk, while everything is served with all its replicas.
 const ADVICE: &[&str] = &[
     "auto-failover-off",
+    "backup-gap",
     "backup-here",
     "backup-late",
     "backup-unproven",

@@ -281,6 +281,9 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
         () = report_progress => unreachable!("it continues until the backup is complete"),
     };
     check_lag(&backup)?;
+    for gap in &backup.gaps {
+        tracing::warn!(name = backup.name, warning = gap.warning(), "a scheduled backup follows a gap");
+    }
 
     tracing::info!(
         name = backup.name,

@@ -64,7 +64,8 @@ pub(super) fn backup_list_table(folders: &[BackupFolder]) -> Table {
                 Cell::number(backup.visible_tables().count() as u64),
                 Cell::size(backup.bytes()),
                 Cell::text(match backup.complete_until() {
-                    Some(_) => "complete",
+                    Some(_) if backup.gaps.is_empty() => "complete",
+                    Some(_) => "complete, but after a gap in the log",
                     None => "partial: the standby lacked a table",
                 }),
             ],

@@ -216,7 +216,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-/// Creates a backup. The exit status is an error if the backup is only partial.
+/// Creates a backup. The exit status is an error if the backup is only partial, or if its log has a gap.
 async fn create_backup(
     to: &str,
     mut options: create::BackupOptions,
@@ -236,8 +236,11 @@ async fn create_backup(
         create::create(&client, &location, &options, &|progress| reporter.progress(progress))
             .await?;
     warn_of_lag(&backup);
+    for gap in &backup.gaps {
+        crate::eprint_error(&gap.warning());
+    }
 
-    let is_partial = backup.complete_until().is_none();
+    let is_partial = backup.complete_until().is_none() || !backup.gaps.is_empty();
     let table = backup_list_table(&[BackupFolder::Complete(Box::new(backup))]);
     cluster.print_answer(&Answer::table(table))?;
     Ok(if is_partial { ExitCode::FAILURE } else { ExitCode::SUCCESS })

@@ -62,13 +62,14 @@ fn a_backup_does_not_continue_the_history_that_a_rollback_has_abandoned() {
 
     // Both histories have a put with the same offset and epoch. The rollback also undoes the first backup.
     let mut backup_times = Vec::new();
-    for (script, value) in [
-        ("mkdir saved && cp -R nameserver tablet* saved", "abandoned"),
-        ("rm -r nameserver tablet* && mv saved/* .", "current"),
+    for (script, value, has_gap) in [
+        ("mkdir saved && cp -R nameserver tablet* saved", "abandoned", false),
+        ("rm -r nameserver tablet* && mv saved/* .", "current", true),
     ] {
         restart_after(&mut cluster, script);
         cluster.command(&format!("put t k 2 {value}"));
-        cluster.stela(&back_up);
+        let outcome = cluster.try_stela(&back_up);
+        assert_eq!(outcome.status, i32::from(has_gap), "{outcome:?}");
         backup_times.push(wall_ms());
     }
 

@@ -34,6 +34,7 @@ impl BackupCoordinator<'_> {
         }
 
         let since = earliest_restorable(&tables);
+        let gaps = self.log_ends.find_gaps(&tables, time);
 
         // Only a cluster-wide backup has the settings and the list of databases.
         let mut settings = Vec::new();
@@ -79,6 +80,7 @@ impl BackupCoordinator<'_> {
             settings,
             tables,
             scheduled: self.options.scheduled,
+            gaps,
         };
 
         if backup.of.is_empty() {

@@ -149,6 +149,18 @@ fn backups(facts: &Facts, metrics: &ClusterMetrics<'_>, findings: &mut Findings)
     let newest = metrics.min_value("stela_backup_newest_age_seconds");
     let interval = metrics.max_value("stela_backup_interval_seconds");
 
+    if let Some(gap) = metrics.max_value("stela_backup_gap_seconds").filter(|gap| *gap > 0.0) {
+        findings
+            .add(
+                "backup-gap",
+                Level::Warning,
+                format!("the newest backup follows a gap of {} in the log", duration(gap)),
+                "Some tables cannot be restored to a time between the last two backups.",
+                "unless a failure explains it, back up more often or raise --log-keep-mb",
+            )
+            .suggest(facts.command("backup list --from LOCATION"));
+    }
+
     // An interval of 0 means that there is no schedule. A backup counts as late only after two intervals.
     match (interval, metrics.min_value("stela_backup_age_seconds")) {
         (Some(every), Some(age)) if every > 0.0 && age > 2.0 * every => {

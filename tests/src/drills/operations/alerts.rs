@@ -102,6 +102,9 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let schedule = r#"{"to":"/nowhere","every_s":1,"keep":1,"log":false}"#;
     client.admin().conf_set("backup_schedule", schedule).await?;
     alerts.await_firing("backups to a location that does not exist", &["StelaBackupLate"]).await?;
+    let with_gap = r#"{"time":1,"elsewhere":true,"gap_ms":60000}"#;
+    client.admin().conf_set("backup_made", with_gap).await?;
+    alerts.await_firing("the record of a backup after a gap", &["StelaBackupGap"]).await?;
 
     let tablets = cluster.servers_with_role(Role::Tablet);
     let slow = Faults { disk: Disk { stall_ms: 200, ..Disk::default() }, ..Faults::default() };

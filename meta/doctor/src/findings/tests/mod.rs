@@ -72,6 +72,11 @@ fn reports_each_problem_and_none_when_healthy() {
         ("max_fds 1000000", "max_fds 1024", "t1:1 may open only 1024 files"),
         ("failover 1", "failover 0", "auto_failover is off"),
         ("backup_age_seconds 10", "backup_age_seconds 36000", "the last backup is 10h old"),
+        (
+            "newest_age_seconds 9",
+            "newest_age_seconds 9\nstela_backup_gap_seconds 36000",
+            "the newest backup follows a gap of 10h in the log",
+        ),
         ("newest_age_seconds 9", "other 9", "there is no backup of the cluster"),
         (
             "newest_age_seconds 9",

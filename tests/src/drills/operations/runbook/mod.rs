@@ -45,7 +45,8 @@ const ROWS: [(&str, bool); 22] = [
 
 /// The rows that are covered elsewhere, each with the drill or unit test that covers it.
 #[cfg(test)]
-const COVERED_ELSEWHERE: [(&str, &str); 50] = [
+const COVERED_ELSEWHERE: [(&str, &str); 51] = [
+    ("backup-gap", "cli, history"),
     ("upgrade-unfinished", "cli, doctor/upgrades"),
     ("drill", "tests, hooks"),
     ("few-replicas", "cli, doctor/findings"),
