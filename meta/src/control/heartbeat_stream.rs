@@ -658,6 +658,7 @@ fn report(incarnation: Incarnation, replica: &pb::ReplicaReport) -> (PartitionKe
         eligible_version: Version(replica.eligible_version),
         modulus: replica.modulus,
         prepared_child: replica.prepared_child,
+        has_shared_runs: replica.has_shared_runs,
         records: replica.record_cnt,
         keys: replica.key_cnt,
         memory: replica.memory,

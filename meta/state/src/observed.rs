@@ -280,6 +280,8 @@ pub struct Report {
     pub modulus: u32,
     /// The child for whose split the replica is prepared (S2), or 0.
     pub prepared_child: u32,
+    /// Whether the replica has yet to rewrite a run that a split has shared (S2).
+    pub has_shared_runs: bool,
     /// Entries of the first index; for display.
     pub records: u64,
     /// Keys of the first index; for display.

@@ -155,6 +155,26 @@ fn each_step_waits_for_the_previous_one() {
 }
 
 #[test]
+fn a_table_doubles_again_only_after_its_shared_runs_are_rewritten() {
+    let (mut world, key, [_, follower, _]) = cluster();
+    world.done(split_table(4));
+    pass(&mut world);
+
+    let mut observed = serving(&world);
+    let child = PartitionKey::new(key.tid.0, 1);
+    report_of(&mut observed, child, follower).has_shared_runs = true;
+    assert_eq!(split_preparations(&world.state, &observed), []);
+    let reason = waiting_reason(&world, &observed);
+    assert!(reason.starts_with("partition 1 is rewriting its shared runs on b:1"), "{reason}");
+
+    // Within a doubling, the runs of the partitions that have split already stay shared.
+    pass(&mut world);
+    let mut observed = serving(&world);
+    report_of(&mut observed, key, follower).has_shared_runs = true;
+    assert_eq!(split_preparations(&world.state, &observed).len(), 3);
+}
+
+#[test]
 fn a_surrender_with_an_uncommitted_tail_leads_to_an_ordinary_election() {
     let (mut world, key, [leader, ..]) = cluster();
     world.done(split_table(2));

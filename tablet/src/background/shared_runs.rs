@@ -4,7 +4,8 @@
 //! rows. The run with the smallest live share is therefore next. Each rewrite lowers that share, so one run is finished
 //! before another is begun, even across a restart, and the extra space is at most that of one run.
 //!
-//! A table that is still splitting would share the outputs again, so its runs wait unless the split is stuck.
+//! Runs are rewritten after each doubling of a table. During one, they wait unless the split is stuck, so that the
+//! rewrites do not prolong the pauses of the partitions that split next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -90,9 +91,9 @@ impl Rewrites {
         is_shared.then_some((key, plan))
     }
 
-    /// Records the progress of a table's split, and returns whether further partitions are expected soon.
+    /// Records the progress of a table's split, and returns whether its current doubling is expected to continue soon.
     fn is_split_advancing(&mut self, table: &Table, now: Millis) -> bool {
-        if !table.is_splitting() {
+        if table.partitioning().is_uniform() {
             return false;
         }
 
@@ -198,8 +199,8 @@ mod tests {
     }
 
     #[test]
-    fn rewrites_wait_only_while_the_split_advances() {
-        let split = Some(SplitCounts { initial: 4, target: 8 });
+    fn rewrites_wait_only_while_a_doubling_advances() {
+        let split = Some(SplitCounts { initial: 4, target: 16 });
         let table = |count| Table { split, ..Table::new("t", count, 1) };
         let start = Millis::now();
         let later = start.plus(STUCK_SPLIT_TIMEOUT);

@@ -127,5 +127,6 @@ fn build_report(key: PartitionKey, replica: &LocalReplica) -> pb::ReplicaReport 
         modulus: if has_modulus { replica.store.key_space(key.pid).modulus } else { 0 },
         prepared_child: prepared.map_or(0, |preparation| preparation.child.0),
         created_index: replica.store.table().created_index,
+        has_shared_runs: replica.store.has_shared_runs(),
     }
 }

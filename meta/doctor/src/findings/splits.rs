@@ -93,8 +93,16 @@ fn report_stalled_jobs(facts: &Facts, findings: &mut Findings) {
         let impact =
             "Until it ends, the table's replicas are not balanced, and it cannot get a new index.";
         let remedy = "remove the cause for which the job waits; it then continues automatically";
+
+        // The rewrite of a large table between two doublings can take hours.
+        let factor = split.partitions.checked_div(split.start_partitions).unwrap_or(0);
+        let has_doubled = factor > 1
+            && factor.is_power_of_two()
+            && split.partitions == factor * split.start_partitions;
+        let is_between_doublings = has_doubled && split.partitions < split.target_partitions;
+        let level = if is_between_doublings { Level::Note } else { Level::Warning };
         findings
-            .add("split-stalled", Level::Warning, title, impact, remedy)
+            .add("split-stalled", level, title, impact, remedy)
             .suggest(facts.command(&format!("ops show {}", job.id)));
     }
 }

@@ -282,6 +282,7 @@ fn may_change_decision(a: &Report, b: &Report) -> bool {
         || a.eligible_version != b.eligible_version
         || a.modulus != b.modulus
         || a.prepared_child != b.prepared_child
+        || a.has_shared_runs != b.has_shared_runs
 }
 
 #[cfg(test)]

@@ -3,6 +3,9 @@
 //! The in-sync replicas of the next parent prepare, its leader is drained, and the election after its surrender creates
 //! the child. Only that election changes the metadata. A split waits while its parent has an operation, so it never
 //! delays a move or a recovery, and the job never fails.
+//!
+//! Each partition that shares a run keeps two bits for every row of it. A job therefore doubles the table once, and waits
+//! until the shared runs are rewritten before it doubles the table again.
 
 use stela_types::eligibility::EntryId;
 use stela_types::ids::{JobId, PartitionId, PartitionKey, TableId, TabletId};
@@ -57,6 +60,10 @@ enum Obstacle {
     BelowMinimums(PartitionId),
     #[error("the disk of {0} is full: free some space")]
     DiskFull(String),
+    #[error(
+        "partition {0} is rewriting its shared runs on {1}; if this persists, check the free space there, and that its snapshots are not paused"
+    )]
+    Rewriting(PartitionId, String),
 }
 
 /// Returns the replicas that must prepare for a split, or stay prepared.
@@ -214,6 +221,7 @@ impl<'a> Pass<'a> {
     fn check_may_prepare(&self, next: &NextSplit<'_>) -> Result<(), Obstacle> {
         if next.job.is_some() {
             self.check_last_split(next.table)?;
+            self.check_runs_rewritten(next.table)?;
         }
         self.serving_report(next.key).ok_or(Obstacle::NotServing(next.key.pid))?;
         self.check_may_split(next)
@@ -262,6 +270,24 @@ impl<'a> Pass<'a> {
             }
             if self.serving_report(key).is_none() || !self.has_applied_splits(table, key) {
                 return Err(Obstacle::Unfinished(pid));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a table which begins a doubling shares no runs any more.
+    fn check_runs_rewritten(&self, table: &Table) -> Result<(), Obstacle> {
+        if table.split.is_none() || !table.partitioning().is_uniform() {
+            return Ok(());
+        }
+
+        for (pid, partition) in self.state.partitions_of(table.tid) {
+            let key = PartitionKey { tid: table.tid, pid };
+            let is_rewriting = |tablet: &TabletId| {
+                self.report(key, *tablet).is_some_and(|report| report.has_shared_runs)
+            };
+            if let Some(tablet) = self.seeding_tablets(partition).into_iter().find(is_rewriting) {
+                return Err(Obstacle::Rewriting(pid, self.endpoint(tablet)));
             }
         }
         Ok(())

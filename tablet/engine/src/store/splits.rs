@@ -49,4 +49,10 @@ impl Store {
         let layers = self.runs.iter().flat_map(IndexRuns::layers);
         layers.filter(is_unprepared).map(|layer| layer.file.clone()).collect()
     }
+
+    /// Returns whether a run still has the rows of another partition, each of which takes index memory.
+    #[must_use]
+    pub fn has_shared_runs(&self) -> bool {
+        self.runs.iter().flat_map(|runs| runs.layers()).any(|layer| layer.dead.is_shared())
+    }
 }
