@@ -77,7 +77,7 @@ rewrites the whole table, one replica at a time, while it keeps serving requests
     /// Multiply the partitions of a table while it serves requests
     #[command(after_help = "\
 The partitions split one after another and stay on their tablets, until balancing or stela ops scaleout moves them. \
-A split cannot be undone: stela ops cancel works only until the first partition has split. Upgrade the table's \
+A split cannot be undone, but stela ops cancel stops it at the end of its current doubling. Upgrade the table's \
 clients to version 0.5 first.
 
 Example: stela table split shop.orders --partitions 32 --wait --nameservers 10.0.0.1:6527")]

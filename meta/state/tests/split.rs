@@ -12,7 +12,7 @@ use stela_meta_state::state::Doubt;
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, JobId, Offset, PartitionId, PartitionKey, TabletId};
 use stela_types::schema::{Index, OptionChanges, Replace, Table};
-use stela_types::split::{MIGRATION_TABLE, SPLIT_LEVEL};
+use stela_types::split::{BOUNDED_SPLIT_LEVEL, MIGRATION_TABLE, SPLIT_LEVEL};
 
 use super::operations::{pass_as, reports};
 use super::random::{outline, step};
@@ -226,6 +226,27 @@ fn a_running_split_excludes_cancelation_other_targets_and_new_indexes_but_not_ot
     }));
     settle(&mut world);
     assert!(world.state.jobs.values().all(|job| job.status == OpStatus::Done));
+}
+
+#[test]
+fn a_canceled_split_ends_with_its_current_doubling() {
+    for (splits_before, expected) in [(1, Some(2)), (2, Some(4)), (3, Some(4)), (4, None)] {
+        let (mut world, ..) = cluster();
+        world.done(Command::SetLevel { level: BOUNDED_SPLIT_LEVEL });
+        world.done(split_table(8));
+        while definition(&world).partition_num <= splits_before {
+            assert!(pass(&mut world));
+        }
+
+        let cancel = Command::Order(Order::CancelJob(JOB));
+        match expected {
+            Some(_) => _ = world.done(cancel),
+            None => world.refused(cancel, Code::InvalidParameter),
+        }
+        settle(&mut world);
+        assert_eq!(definition(&world).partition_num, expected.unwrap_or(8));
+        assert!(!definition(&world).is_splitting());
+    }
 }
 
 #[test]

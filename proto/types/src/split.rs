@@ -16,6 +16,10 @@ use crate::schema::{Table, limits};
 /// The format level from which partitions can split.
 pub const SPLIT_LEVEL: Level = Level(5);
 
+/// The format level from which a split can be canceled between its doublings, and from which only a table that can split
+/// accepts `split_size_mb`.
+pub const BOUNDED_SPLIT_LEVEL: Level = Level(6);
+
 /// The table in which a migration from OpenMLDB keeps its checkpoints. No split starts while it exists.
 pub const MIGRATION_TABLE: &str = "openmldb_import";
 
@@ -100,6 +104,12 @@ impl Partitioning {
     #[must_use]
     pub fn is_uniform(self) -> bool {
         self.count == self.modulus
+    }
+
+    /// Returns the count at the end of the current doubling, which is the current count between two doublings.
+    #[must_use]
+    pub fn end_of_doubling(self) -> u32 {
+        if self.is_uniform() { self.count } else { 2 * self.modulus }
     }
 
     /// Returns the partition of a key.

@@ -260,7 +260,7 @@ impl Step<'_> {
     }
 
     pub(super) fn cancel_job(&mut self, id: JobId) -> Outcome {
-        self.check_cancelable(id)?;
+        self.stop_split(id)?;
 
         let scale_in: Vec<TabletId> = match self.state.jobs.get(&id) {
             Some(job) if job.kind == JobKind::ScaleIn => job.tablets.clone(),

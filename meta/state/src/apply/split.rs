@@ -5,7 +5,8 @@
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{JobId, PartitionKey, TableId, TabletId};
-use stela_types::schema::Table;
+use stela_types::schema::{SplitCounts, Table};
+use stela_types::split::BOUNDED_SPLIT_LEVEL;
 
 use super::ops::OpParams;
 use super::{Outcome, Step, stale};
@@ -72,20 +73,40 @@ impl Step<'_> {
         }
     }
 
-    /// Fails if the job is a split that has already changed its table.
-    pub(super) fn check_cancelable(&self, id: JobId) -> Result<(), Refusal> {
-        if let Some((_, split)) = self.state.split_jobs().find(|(open, _)| *open == id)
-            && let Some(table) = self.state.tables.get(&split.tid)
-            && (table.is_splitting() || table.partition_num > split.start_count)
-        {
+    /// Prepares the cancelation of a job. If it is a split that has changed its table, the table's target is lowered to
+    /// the end of the current doubling, which the planner finishes in a new job if necessary.
+    pub(super) fn stop_split(&mut self, id: JobId) -> Result<(), Refusal> {
+        let Some((_, split)) = self.state.split_jobs().find(|(open, _)| *open == id) else {
+            return Ok(());
+        };
+        let Some(table) = self.state.tables.get(&split.tid) else { return Ok(()) };
+        if !table.is_splitting() && table.partition_num <= split.start_count {
+            return Ok(());
+        }
+
+        let partitioning = table.partitioning();
+        let target = partitioning.end_of_doubling();
+        let obstacle = if self.state.level < BOUNDED_SPLIT_LEVEL {
+            Some("after its first partition has split")
+        } else {
+            (target >= split.target).then_some("during its last doubling")
+        };
+        if let Some(obstacle) = obstacle {
             let text = format!(
-                "a split cannot be canceled after its first partition has split: table {} has {} of {} partitions",
+                "a split cannot be canceled {obstacle}: table {} has {} of {} partitions",
                 table.full_name(),
                 table.partition_num,
                 split.target
             );
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
+
+        let split = Some(SplitCounts { initial: partitioning.initial(), target });
+        let stopped = Table { split, ..table.clone() };
+        if stopped.stream.is_some() {
+            self.revise_catalog();
+        }
+        self.redefine(stopped);
         Ok(())
     }
 
