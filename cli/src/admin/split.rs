@@ -2,17 +2,22 @@
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use stela_proto::nameserver::SplitTableReply;
+use stela_types::code::Code;
 
 use super::jobs::{self, JobArgs};
 use super::placement::titled_table;
 use super::table::ExplicitTarget;
-use super::{Cluster, size, with_prefix};
+use super::{Cluster, confirm, size, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 
 const OLD_CLIENTS_NOTE: &str = "Clients before version 0.5 must open a split table again, and cannot query all of \
     its keys at once: upgrade them (docs/operate/split.md).";
+
+/// A split into more partitions than this is implausible if they would be smaller than [`MIN_PLAUSIBLE_BYTES`].
+const MAX_UNQUESTIONED_PARTITIONS: u32 = 256;
+const MIN_PLAUSIBLE_BYTES: u64 = 1 << 20;
 
 /// The arguments of `stela table split`.
 #[derive(clap::Args, Clone, Debug)]
@@ -25,6 +30,9 @@ pub(crate) struct Args {
     /// Check that the table can split, show the disk space that this needs, and change nothing
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
+    /// Do not ask for confirmation if there would be over 256 partitions of under 1 MiB each
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     job: JobArgs,
 }
@@ -35,20 +43,53 @@ pub(super) async fn run(args: &Args) -> Result<ExitCode> {
     let client = cluster.connect().await?;
     let (db, name) = args.target.resolve(&client).await?;
     let admin = client.admin();
-
-    let reply = if args.dry_run {
-        admin.plan_split(db, name, args.partitions).await
-    } else {
-        admin.split_table(db, name, args.partitions).await
-    };
     let table = &args.target.table;
-    let reply = reply.map_err(with_prefix(&format!("the split of {table} cannot start")))?;
-    crate::eprint_status(OLD_CLIENTS_NOTE);
+    let context = format!("the split of {table} cannot start");
 
     if args.dry_run {
-        return cluster.print_answer(&preview(table, &reply, cluster));
+        let plan = admin.plan_split(db, name, args.partitions).await;
+        let plan = plan.map_err(with_prefix(&context))?;
+        crate::eprint_status(OLD_CLIENTS_NOTE);
+        if let Some(doubt) = describe_implausible(table, &plan) {
+            crate::eprint_status(&format!("{doubt} The split will ask for confirmation."));
+        }
+        return cluster.print_answer(&preview(table, &plan, cluster));
     }
+
+    // A dry run also fails for a split that has started, which needs no second confirmation.
+    if args.partitions > MAX_UNQUESTIONED_PARTITIONS {
+        match admin.plan_split(db, name, args.partitions).await {
+            Ok(plan) => confirm_if_implausible(table, &plan, args.yes)?,
+            Err(refusal) if refusal.code == Code::OpExists => {}
+            Err(refusal) => return Err(with_prefix(&context)(refusal)),
+        }
+    }
+
+    let reply = admin.split_table(db, name, args.partitions).await;
+    let reply = reply.map_err(with_prefix(&context))?;
+    crate::eprint_status(OLD_CLIENTS_NOTE);
     jobs::report_start(&admin, "split", reply.job, &args.job).await
+}
+
+fn confirm_if_implausible(table: &str, plan: &SplitTableReply, yes: bool) -> Result<()> {
+    let Some(doubt) = describe_implausible(table, plan) else { return Ok(()) };
+    crate::eprint_status(&doubt);
+    ensure!(confirm("The table will be split.", yes)?, "nothing was changed");
+    Ok(())
+}
+
+/// Describes a split whose count is probably a mistake.
+fn describe_implausible(table: &str, plan: &SplitTableReply) -> Option<String> {
+    let partitions = plan.target_partitions;
+    let average_bytes = plan.data_bytes / u64::from(partitions.max(1));
+    let is_implausible =
+        partitions > MAX_UNQUESTIONED_PARTITIONS && average_bytes < MIN_PLAUSIBLE_BYTES;
+    is_implausible.then(|| {
+        format!(
+            "The {partitions} partitions of {table} would have only {} each, and a split cannot be undone.",
+            size::format(average_bytes)
+        )
+    })
 }
 
 /// Returns the output of a dry run. JSON has two lines: the tablets and the totals.

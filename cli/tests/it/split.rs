@@ -81,7 +81,11 @@ fn an_impossible_split_is_rejected_before_anything_changes() {
         assert_rejected(&cluster, "t", partitions, "power of two");
     }
     assert_rejected(&cluster, "t", "131072", "65536");
+    assert_rejected(&cluster, "t", "32768", "indexes");
     assert_rejected(&cluster, "none", "4", "none");
+
+    let implausible = cluster.try_stela(&["table", "split", "t", "--partitions=512"]);
+    assert!(implausible.status == 1 && implausible.err.contains("--yes"), "{implausible:?}");
 
     cluster.command("create replacing 0 1 1 a:string:index b:string:index replace=time");
     assert_rejected(&cluster, "replacing", "2", "replace=time");

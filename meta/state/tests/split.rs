@@ -282,6 +282,33 @@ fn bad_input_is_refused() {
 }
 
 #[test]
+fn a_split_that_would_exceed_the_index_limits_of_a_tablet_is_refused() {
+    let (world, key, [leader, follower, _]) = cluster();
+    let mut observed = serving(&world);
+    let resources = Resources {
+        memory_limit: 4 * MIB,
+        memory_used: MIB,
+        disk_free: u64::MAX,
+        ..Resources::default()
+    };
+    observed.resources.insert(follower, resources);
+    let outcome = |observed: &Observed, target| {
+        let plan = plan_split(&world.state, observed, definition(&world), target);
+        plan.map(drop).map_err(|refusal| refusal.code)
+    };
+
+    report_of(&mut observed, key, leader).records = 1_000_000;
+    assert_eq!(outcome(&observed, 64), Ok(()));
+    assert_eq!(outcome(&observed, 1024), Err(Code::MemoryFull));
+    report_of(&mut observed, key, leader).records = 10_000_000;
+    assert_eq!(outcome(&observed, 2), Err(Code::MemoryFull));
+
+    observed.resources.clear();
+    assert_eq!(outcome(&observed, 16_384), Ok(()));
+    assert_eq!(outcome(&observed, 32_768), Err(Code::InvalidParameter));
+}
+
+#[test]
 fn a_split_continues_without_a_replica_only_while_the_minimums_are_met() {
     let (mut world, key, [_, second, third]) = cluster();
     world.done(set_options(OptionChanges { min_insync: Some(2), ..OptionChanges::default() }));

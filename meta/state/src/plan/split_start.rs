@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::schema::Table;
+use stela_types::units::size;
 
 use super::Pass;
 use crate::command::Command;
@@ -19,6 +20,13 @@ const MIB: u64 = 1 << 20;
 const MAX_RUN_BYTES: u64 = 4 << 30;
 /// The disk space for the directory and the manifest of a new replica.
 const NEW_REPLICA_BYTES: u64 = 16 << 10;
+/// The index memory of one index of a new replica, for the footers of its runs and its empty memtable.
+const NEW_INDEX_MEMORY_BYTES: u64 = 4 << 10;
+/// Both halves of a doubling keep up to two bits for each row of a shared run.
+const SHARED_ROWS_PER_BYTE: u64 = 2;
+/// Each index of a replica has at least one run, and a tablet keeps its runs below this number, because each is a memory
+/// map.
+const MAX_TABLET_INDEXES: u64 = 20_000;
 /// No automatic split starts while this many tables are splitting.
 const MAX_CONCURRENT_SPLITS: usize = 4;
 
@@ -40,6 +48,15 @@ pub struct SplitSpace {
     pub needed_bytes: u64,
     /// The free space above the reserve, if the tablet has reported it.
     pub available_bytes: Option<u64>,
+}
+
+/// What a split adds to the indexes of one tablet.
+#[derive(Clone, Copy, Default)]
+struct IndexGrowth {
+    /// The number of indexes of the new replicas.
+    indexes: u64,
+    /// The rows, in all indexes, of the runs that a doubling shares.
+    shared_rows: u64,
 }
 
 /// Checks that a table may split into `target` partitions, and returns the sizes involved.
@@ -117,6 +134,7 @@ impl Pass<'_> {
                 self.check_healthy(PartitionKey { tid: table.tid, pid }, partition)?;
             }
             self.check_space(&plan)?;
+            self.check_indexes(table, target)?;
         }
         Ok(plan)
     }
@@ -192,5 +210,70 @@ impl Pass<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the indexes of each tablet stay within the limits of their memory and their number.
+    fn check_indexes(&self, table: &Table, target: u32) -> Result<(), Refusal> {
+        let indexes = table.live_indexes().count() as u64;
+        let children = u64::from(target.div_ceil(table.partition_num)).saturating_sub(1);
+
+        let mut growth: BTreeMap<TabletId, IndexGrowth> = BTreeMap::new();
+        for (pid, partition) in self.state.partitions_of(table.tid) {
+            let report = self.report(PartitionKey { tid: table.tid, pid }, partition.leader);
+            let rows = report.map_or(0, |report| report.records);
+            for replica in &partition.replicas {
+                let growth = growth.entry(replica.tablet).or_default();
+                growth.indexes += children * indexes;
+                growth.shared_rows += rows * indexes;
+            }
+        }
+
+        for (tablet, growth) in growth {
+            self.check_index_memory(tablet, growth)?;
+            self.check_index_count(tablet, growth)?;
+        }
+        Ok(())
+    }
+
+    fn check_index_memory(&self, tablet: TabletId, growth: IndexGrowth) -> Result<(), Refusal> {
+        let resources = self.observed.resources.get(&tablet);
+        let Some(resources) = resources.filter(|resources| resources.memory_limit > 0) else {
+            return Ok(());
+        };
+
+        let available_bytes = resources.memory_limit.saturating_sub(resources.memory_used);
+        let needed_bytes =
+            growth.shared_rows / SHARED_ROWS_PER_BYTE + growth.indexes * NEW_INDEX_MEMORY_BYTES;
+        if needed_bytes <= available_bytes {
+            return Ok(());
+        }
+
+        let text = format!(
+            "the split needs {} of index memory on {}, which has {} below its limit: choose fewer partitions, raise \
+             --max-memory-mb, or add a tablet and run stela ops scaleout",
+            size(needed_bytes),
+            self.endpoint(tablet),
+            size(available_bytes)
+        );
+        Err(Refusal::new(Code::MemoryFull, text))
+    }
+
+    fn check_index_count(&self, tablet: TabletId, growth: IndexGrowth) -> Result<(), Refusal> {
+        let mut total = growth.indexes;
+        for (tid, table) in &self.state.tables {
+            let partitions = self.state.partitions_of(*tid);
+            let hosted = partitions.filter(|(_, partition)| partition.replica(tablet).is_some());
+            total += (hosted.count() * table.live_indexes().count()) as u64;
+        }
+        if total <= MAX_TABLET_INDEXES {
+            return Ok(());
+        }
+
+        let text = format!(
+            "the replicas on {} would have {total} indexes, but a split may not exceed {MAX_TABLET_INDEXES} per tablet: \
+             choose fewer partitions, or add tablets and run stela ops scaleout",
+            self.endpoint(tablet)
+        );
+        Err(Refusal::new(Code::InvalidParameter, text))
     }
 }
