@@ -98,6 +98,27 @@ fn an_impossible_split_is_rejected_before_anything_changes() {
 }
 
 #[test]
+fn a_table_that_cannot_split_gets_no_split_size() {
+    let cluster = Cluster::start(1);
+    let columns = "0 1 1 a:string:index b:string:index replace=time";
+    let try_command = |command: &str| {
+        let outcome = cluster.try_stela(&["ns-client", &format!("--cmd={command}")]);
+        format!("{}{}", outcome.out, outcome.err)
+    };
+
+    let created = try_command(&format!("create t {columns} split_size_mb=64"));
+    assert!(created.contains("cannot have split_size_mb"), "{created}");
+
+    cluster.command(&format!("create t {columns}"));
+    let changed = cluster.try_stela(&["table", "set", "t", "split_size_mb=64"]);
+    assert!(changed.status == 1 && changed.err.contains("single partition"), "{changed:?}");
+
+    cluster.command("create u 0 1 1 a:string:index b:string replace=time split_size_mb=64");
+    let indexed = try_command("addindex u b");
+    assert!(indexed.contains("set split_size_mb=0"), "{indexed}");
+}
+
+#[test]
 fn a_tablet_that_cannot_create_the_new_replica_is_named() {
     let cluster = Cluster::start(1);
     cluster.command("create t 0 1 1");

@@ -5,7 +5,7 @@
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{JobId, StreamId, TableId};
 use stela_types::schema::{SplitCounts, Table, limits};
-use stela_types::split::{MIGRATION_TABLE, SPLIT_LEVEL};
+use stela_types::split::{BOUNDED_SPLIT_LEVEL, MIGRATION_TABLE, SPLIT_LEVEL};
 
 use crate::divergence::Repair;
 use crate::job::SplitJob;
@@ -62,6 +62,20 @@ impl State {
             return Err(Refusal::new(Code::OpExists, text));
         }
         Ok(())
+    }
+
+    /// Fails if a table has `split_size_mb`, although it can never double, so that the option would have no effect.
+    pub(crate) fn check_split_size(&self, table: &Table) -> Result<(), Refusal> {
+        if table.options.split_size_mb == 0 || self.level < BOUNDED_SPLIT_LEVEL {
+            return Ok(());
+        }
+        let Some(reason) = table.reason_against_splits() else { return Ok(()) };
+
+        let text = format!(
+            "table {} cannot have split_size_mb, because {reason}: set split_size_mb=0",
+            table.full_name()
+        );
+        Err(Refusal::new(Code::InvalidParameter, text))
     }
 
     /// Returns the target of the split that must start for a repair, if the table lacks some of its partitions (X17).

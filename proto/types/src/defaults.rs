@@ -31,6 +31,7 @@ pub const DEFAULT_REPLICAS: u32 = 3;
 /// The name of the default for the minimum number of in-sync replicas.
 pub const MIN_INSYNC: &str = "min_insync";
 const MIN_INSYNC_ZONES: &str = "min_insync_zones";
+const SPLIT_SIZE_MB: &str = "split_size_mb";
 
 /// Returns the names of the table options that can have a default. All nameservers must agree on this list, so it omits
 /// options of later format levels. It also omits fixed options such as `replace`, which decide what writes mean.
@@ -194,7 +195,10 @@ impl TableDefaults {
         }
 
         for name in option_names().filter(|name| unspecified.contains(name)) {
-            self.apply_option(table, name, cluster);
+            let is_moot = name == SPLIT_SIZE_MB && table.reason_against_splits().is_some();
+            if !is_moot {
+                self.apply_option(table, name, cluster);
+            }
         }
     }
 

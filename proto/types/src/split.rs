@@ -167,6 +167,16 @@ impl Table {
         Partitioning::new(initial, self.partition_num)
     }
 
+    /// Returns the reason why the table can never split, if there is one.
+    #[must_use]
+    pub fn reason_against_splits(&self) -> Option<&'static str> {
+        if self.needs_single_partition() {
+            return Some("replace=time with several indexes needs a single partition");
+        }
+        let is_at_limit = self.partition_num > limits::PARTITIONS / 2;
+        is_at_limit.then_some("a doubling would exceed the limit on its partitions")
+    }
+
     /// Returns whether the table is partly split.
     #[must_use]
     pub fn is_splitting(&self) -> bool {

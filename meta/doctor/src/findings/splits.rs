@@ -31,10 +31,8 @@ impl Candidate {
     fn new(facts: &Facts, row: &TableRow) -> Option<Self> {
         let table = Table::try_from(row.table.as_ref()?).ok()?;
         let is_on_standby = row.complete_until.is_some();
-        let needs_one_partition =
-            !table.options.replace.is_nothing() && table.live_indexes().count() > 1;
-        let is_at_limit = table.partition_num > limits::PARTITIONS / 2;
-        if is_on_standby || needs_one_partition || is_at_limit || is_splitting(facts, &table) {
+        let can_split = table.reason_against_splits().is_none();
+        if is_on_standby || !can_split || is_splitting(facts, &table) {
             return None;
         }
 

@@ -97,7 +97,7 @@ impl Step<'_> {
         // the new index's rows for those of another index.
         table.indexes.push(index);
         table.share_time_units();
-        Ok(())
+        self.state.check_split_size(table)
     }
 }
 

@@ -124,7 +124,7 @@ impl Step<'_> {
         let mut table = table.clone();
         table.created = if self.state.level >= Level(3) { self.now } else { 0 };
         table.before.clear();
-        table.stream = None;
+        let is_copy = table.stream.take().is_some();
         // A restored table keeps the rows that its earlier TTLs have left in only some indexes.
         if self.state.level < TTL_HISTORY_LEVEL {
             table.ttl_changed = 0;
@@ -148,6 +148,9 @@ impl Step<'_> {
         }
         table.share_time_units();
         table.resolve_majority();
+        if table.hidden.is_none() && !is_copy {
+            self.state.check_split_size(&table)?;
+        }
 
         // A new table has no rows that an index could lack. A table that is being restored keeps the version at which
         // each index was added, because older rows are identified in that index by their content rather than their
@@ -279,6 +282,9 @@ impl Step<'_> {
         table.resolve_majority();
         self.check_replica_count(&table, changes)?;
         table.check().map_err(|reason| Refusal::new(Code::InvalidParameter, reason))?;
+        if changes.split_size_mb.is_some() {
+            self.state.check_split_size(&table)?;
+        }
 
         let tid = table.tid;
         if changes.min_insync_zones.is_some() {
