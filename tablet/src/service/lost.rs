@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stela_engine::entry::{Content, Delete, PutCondition, Row, RowSelector};
+use stela_engine::entry::{Content, Delete, PutCondition, Row, RowSelector, SplitEntry};
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::wire;
@@ -91,6 +91,7 @@ fn describe(files: &Files, name: &SavedName) -> pb::LostFile {
         table: Some((&origin.table).into()),
         shares_no_rows: origin.shares_no_rows,
         shared_put,
+        applied: origin.applied.0,
         ..file
     }
 }
@@ -115,6 +116,8 @@ fn describe_tail(
     file.deletes = counts.deletes;
     file.oldest = counts.oldest;
     file.newest = counts.newest;
+    file.last_epoch = counts.last_epoch.0;
+    file.splits = counts.splits.iter().map(encode_split).collect();
     if let TailReadOutcome::Damaged(reason) = outcome {
         file.damage = reason;
     }
@@ -138,9 +141,15 @@ fn describe_snapshot(
         file.epoch = header.last_epoch.0;
         file.first = 1;
         file.last = header.offset.0;
+        file.last_epoch = header.last_epoch.0;
+        file.splits = header.splits.iter().map(encode_split).collect();
     }
     file.damage = snapshot.damage.unwrap_or_default();
     Ok(())
+}
+
+fn encode_split(split: &SplitEntry) -> pb::LostSplit {
+    pb::LostSplit { child: split.child().0, offset: split.offset.0 }
 }
 
 /// Reads one page of a file.

@@ -38,6 +38,7 @@ pub(super) async fn run(
     for (count, note) in [
         (report.other_indexes, "entries of other indexes are omitted; --index exports them"),
         (report.superseded, "rows that later entries deleted or replaced are omitted"),
+        (report.undecided, "rows may have been deleted by saved entries whose file is missing"),
         (report.uncertain, "rows are from compare-and-puts that may have failed"),
         (
             file.listing.deletes,
@@ -66,18 +67,20 @@ struct Report {
     other_indexes: u64,
     superseded: u64,
     uncertain: u64,
+    undecided: u64,
     damage: Option<String>,
 }
 
 async fn write_rows(file: &SavedFile, index: usize, sink: &mut RowSink<'_>) -> Result<Report> {
     let mut report = Report::default();
     let assumes_success = false;
-    let mut reader = RowReader::new(file, assumes_success);
+    let mut reader = RowReader::new(file, assumes_success)?;
     while let Some(rows) = reader.next().await? {
         for row in &rows {
             match row.surviving_keys().find(|key| key.entry.index as usize == index) {
                 Some(key) => {
                     report.uncertain += u64::from(row.is_uncertain);
+                    report.undecided += u64::from(row.lacks_later_file);
                     sink.write((key.entry.key.clone(), key.entry.ts, row.value.clone()))?;
                 }
                 None if row.surviving_keys().next().is_some() => report.other_indexes += 1,

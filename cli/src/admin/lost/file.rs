@@ -1,8 +1,9 @@
 //! A file in a tablet's lost+found: its table, the files that were saved with it, and its pages.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use stela_client::Client;
 use stela_client::secure::Channel;
 use stela_proto::tablet::tablet_client::TabletClient;
@@ -11,11 +12,9 @@ use stela_tablet::directory::lost_found::SavedName;
 use stela_types::schema::Table;
 use stela_types::{row, wire};
 
-use super::list::{Catalog, files};
+use super::list::Catalog;
+use super::saves::{Save, Saves};
 use super::{check_tablet, connect};
-
-/// Consecutive tails without a save ID belong together if they were written within this time.
-const MAX_SAVE_GAP_MS: u64 = 60_000;
 
 /// An open file.
 pub(super) struct SavedFile {
@@ -26,12 +25,13 @@ pub(super) struct SavedFile {
     pub is_defined: bool,
     /// The table in the tablet's cluster, unless it has been purged.
     pub current: Option<Table>,
-    /// The tails that were saved together with the file, in log order. They include the file if it is a tail.
-    pub tails: Vec<LostFile>,
+    /// The file, and the tails that were saved together with it.
+    pub save: Save,
+    /// The saves of the table on all tablets.
+    pub saves: Arc<Saves>,
     /// Whether the tails continue a snapshot that was saved with them.
     follows_snapshot: bool,
-    endpoint: String,
-    tablet: TabletClient<Channel>,
+    timeout: Duration,
 }
 
 impl SavedFile {
@@ -44,13 +44,27 @@ impl SavedFile {
         check_tablet(client, endpoint).await?;
         let not_found = || format!("there is no {name:?} in lost+found");
         let key = SavedName::parse(name).with_context(not_found)?.key();
-        let listings = files(endpoint, Some(key), timeout).await;
-        let listings = listings.with_context(|| format!("{endpoint} does not answer"))?;
-        let listing =
-            listings.iter().find(|file| file.name == name).with_context(not_found)?.clone();
 
+        let saves = Arc::new(Saves::read(client, Some(key.tid), timeout).await?);
+        if let Some((_, reason)) = saves.unreachable.iter().find(|(other, _)| other == endpoint) {
+            bail!("{endpoint} does not answer: {reason}");
+        }
+        let listings = saves.listings_of(endpoint);
+        let listing = listings.iter().find(|file| file.name == name).with_context(not_found)?;
+
+        Self::new(&saves, &Catalog::read(client).await?, endpoint, listing, timeout)
+    }
+
+    /// Opens a file that `saves` lists.
+    pub(super) fn new(
+        saves: &Arc<Saves>,
+        catalog: &Catalog,
+        endpoint: &str,
+        listing: &LostFile,
+        timeout: Duration,
+    ) -> Result<Self> {
         // A replica can receive rows with an added column before it learns of that column.
-        let current = Catalog::read(client).await?.table_of(&listing).cloned();
+        let current = catalog.table_of(listing).cloned();
         let mut saved = listing.table.as_ref().map(Table::try_from).transpose()?;
         if let Some((saved, current)) = saved.as_mut().zip(current.as_ref())
             && current.columns.starts_with(&saved.columns)
@@ -59,20 +73,34 @@ impl SavedFile {
         }
         let definition = saved.or_else(|| current.clone());
 
+        let listings = saves.listings_of(endpoint);
         let mut snapshots = listings.iter().filter(|other| other.kind() == LostKind::Snapshot);
         let follows_snapshot =
             snapshots.any(|snapshot| snapshot.save_id != 0 && snapshot.save_id == listing.save_id);
 
         Ok(Self {
-            follows_snapshot,
-            tails: tails_saved_with(&listing, &listings),
-            listing,
+            listing: listing.clone(),
             is_defined: definition.is_some(),
             table: definition.unwrap_or_else(schemaless_table),
             current,
-            endpoint: endpoint.to_owned(),
-            tablet: connect(endpoint, timeout)?,
+            save: Save::around(endpoint, listing, listings),
+            saves: saves.clone(),
+            follows_snapshot,
+            timeout,
         })
+    }
+
+    /// Returns the file that has the last put before the histories diverged. If they diverged before a split, that is
+    /// a file of an ancestor.
+    pub(super) fn file_of_divergence(&self) -> &LostFile {
+        let mut file = &self.listing;
+        while file.shared_put.is_none()
+            && let Some((parent, _)) = self.saves.parent_tail(file)
+            && parent.pid < file.pid
+        {
+            file = parent;
+        }
+        file
     }
 
     pub(super) fn is_tail(&self) -> bool {
@@ -91,14 +119,24 @@ impl SavedFile {
         }
 
         // A repair from another cluster saves the log from its start, however much of it both clusters have.
-        let offset = self.tails.first()?.first.saturating_sub(1);
+        let offset = self.save.first_file().first.saturating_sub(1);
         (offset > 0 || self.table.stream.is_none()).then_some(offset)
     }
 
-    /// Starts reading this file, or one of its [tails](Self::tails).
-    pub(super) fn pages(&self, listing: &LostFile) -> Pages<'_> {
-        let request = LostReadRequest { name: listing.name.clone(), ..Default::default() };
-        Pages { file: self, request: Some(request), damage: String::new() }
+    /// Starts reading this file.
+    pub(super) fn pages(&self) -> Result<Pages<'_>> {
+        self.pages_of(&self.save, &self.listing)
+    }
+
+    /// Starts reading a file of any save of the table.
+    pub(super) fn pages_of<'a>(&'a self, save: &'a Save, listing: &LostFile) -> Result<Pages<'a>> {
+        Ok(Pages {
+            endpoint: &save.endpoint,
+            tablet: connect(&save.endpoint, self.timeout)?,
+            run_table: (listing.kind() == LostKind::Run).then_some(&self.table),
+            request: Some(LostReadRequest { name: listing.name.clone(), ..Default::default() }),
+            damage: String::new(),
+        })
     }
 
     /// Returns the note about unreadable data.
@@ -110,7 +148,10 @@ impl SavedFile {
 
 /// Reads a file page by page.
 pub(super) struct Pages<'a> {
-    file: &'a SavedFile,
+    endpoint: &'a str,
+    tablet: TabletClient<Channel>,
+    /// If the file is a run, the table from which the index of its rows is inferred.
+    run_table: Option<&'a Table>,
     request: Option<LostReadRequest>,
     /// The reason why some of the file is unreadable, or empty if the pages so far were intact.
     pub damage: String,
@@ -119,8 +160,8 @@ pub(super) struct Pages<'a> {
 impl Pages<'_> {
     pub(super) async fn next(&mut self) -> Result<Option<Vec<LostEntry>>> {
         let Some(request) = self.request.take() else { return Ok(None) };
-        let SavedFile { endpoint, tablet, listing, table, .. } = self.file;
-        let reply = tablet.clone().lost_read(request.clone()).await;
+        let endpoint = self.endpoint;
+        let reply = self.tablet.lost_read(request.clone()).await;
         let reply =
             reply.map_err(|status| anyhow!("{endpoint} does not answer: {}", status.message()))?;
         let mut page = reply.into_inner();
@@ -132,7 +173,7 @@ impl Pages<'_> {
         if self.damage.is_empty() {
             self.damage = page.damage;
         }
-        if listing.kind() == LostKind::Run {
+        if let Some(table) = self.run_table {
             let rows = page.entries.iter_mut().flat_map(|entry| &mut entry.rows);
             for row in rows {
                 infer_index(table, row);
@@ -160,85 +201,5 @@ fn infer_index(table: &Table, row: &mut LostRow) {
         // An index with a time column is preferred, because one without it matches any time.
         let best = matching.min_by_key(|(_, index)| index.ts.is_none());
         dimension.index = best.map_or(0, |(number, _)| number);
-    }
-}
-
-/// Returns the unbroken sequence of tails that contains a tail, or that follows a snapshot.
-fn tails_saved_with(file: &LostFile, listings: &[LostFile]) -> Vec<LostFile> {
-    let is_of_same_save = |other: &&LostFile| {
-        let has_entries = other.first <= other.last;
-        other.kind() == LostKind::Tail && other.save_id == file.save_id && has_entries
-    };
-    let candidates = listings.iter().filter(is_of_same_save);
-
-    let start = match file.kind() {
-        LostKind::Tail => Some(file),
-        LostKind::Snapshot => candidates
-            .clone()
-            .filter(|tail| continues_snapshot(tail, file))
-            .min_by_key(|tail| tail.saved),
-        LostKind::Run => None,
-    };
-    let Some(start) = start else { return Vec::new() };
-    let mut tails = vec![start.clone()];
-
-    // The sequence grows forwards and, unless it starts at a snapshot, backwards.
-    let mut last = start;
-    loop {
-        let successors = candidates.clone().filter(|other| precedes(last, other));
-        let Some(next) = closest_in_time(last, successors) else { break };
-        tails.push(next.clone());
-        last = next;
-    }
-    if file.kind() == LostKind::Snapshot {
-        return tails;
-    }
-
-    loop {
-        let predecessors = candidates.clone().filter(|other| precedes(other, &tails[0]));
-        let Some(previous) = closest_in_time(&tails[0], predecessors) else { return tails };
-        tails.insert(0, previous.clone());
-    }
-}
-
-/// Returns whether a tail has the entry after a snapshot. Below format level 5, a snapshot has the time of its
-/// creation, and its first tail may overlap it.
-fn continues_snapshot(tail: &LostFile, snapshot: &LostFile) -> bool {
-    let has_next_entry = tail.first.saturating_sub(1) <= snapshot.last && snapshot.last < tail.last;
-    tail.saved >= snapshot.saved && has_next_entry
-}
-
-/// Returns whether `b` starts at the offset after the end of `a`.
-fn precedes(a: &LostFile, b: &LostFile) -> bool {
-    a.last.checked_add(1) == Some(b.first)
-}
-
-/// Returns the candidate that was saved closest in time to `tail`, if that is within [`MAX_SAVE_GAP_MS`].
-fn closest_in_time<'a>(
-    tail: &LostFile,
-    candidates: impl Iterator<Item = &'a LostFile>,
-) -> Option<&'a LostFile> {
-    let gap_ms = |other: &&LostFile| other.saved.abs_diff(tail.saved);
-    candidates.min_by_key(gap_ms).filter(|other| gap_ms(other) <= MAX_SAVE_GAP_MS)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_consecutive_tails_of_one_save_belong_together() {
-        let tail = |first, last| LostFile { first, last, ..Default::default() };
-        let listed = [
-            tail(1, 4),
-            tail(5, 8),
-            tail(9, 9),
-            LostFile { save_id: 7, ..tail(10, 11) },
-            LostFile { saved: 2 * MAX_SAVE_GAP_MS, ..tail(10, 12) },
-        ];
-        assert_eq!(tails_saved_with(&listed[1], &listed), listed[..3]);
-
-        let snapshot = LostFile { kind: LostKind::Snapshot.into(), ..tail(1, 6) };
-        assert_eq!(tails_saved_with(&snapshot, &listed), listed[1..3]);
     }
 }

@@ -8,7 +8,7 @@ use anyhow::Result;
 use futures::future::join_all;
 use stela_client::Client;
 use stela_proto::tablet::{LostFile, LostListRequest};
-use stela_types::ids::{PartitionKey, StreamId};
+use stela_types::ids::{StreamId, TableId};
 use stela_types::schema::Table as Definition;
 use stela_types::wire;
 
@@ -83,20 +83,19 @@ pub(super) async fn run(cluster: &Cluster) -> Result<ExitCode> {
     cluster.print_answer(&answer)
 }
 
-/// Lists the files of a tablet, or only those of one partition.
+/// Lists the files of a tablet, or only those of one table.
 pub(super) async fn files(
     endpoint: &str,
-    key: Option<PartitionKey>,
+    tid: Option<TableId>,
     timeout: Duration,
 ) -> Result<Vec<LostFile>> {
-    let tid = key.map(|key| key.tid.0);
-    let pid = key.map(|key| key.pid.0);
+    let tid = tid.map(|tid| tid.0);
     let mut tablet = connect(endpoint, timeout)?;
 
     let mut files = Vec::<LostFile>::new();
     loop {
         let after = files.last().map(|file| file.name.clone()).unwrap_or_default();
-        let page = tablet.lost_list(LostListRequest { tid, pid, after, snapshots: true }).await;
+        let page = tablet.lost_list(LostListRequest { tid, pid: None, after, snapshots: true }).await;
         let page = page.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner();
         wire::outcome(page.status.as_ref())?;
 

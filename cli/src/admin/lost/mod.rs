@@ -4,8 +4,8 @@
 //! A *tail* is a file of consecutive log entries. A *save* is the set of files that a replica wrote on one occasion.
 //! The *divergence* is the last offset that the saved log shares with the table's current log.
 //!
-//! [`file`](mod@file) reads a file as it was saved. [`rows`] and [`replay`] work out which of its rows were still
-//! stored in the end, for [`export`] and [`insert`].
+//! [`file`](mod@file) reads a file as it was saved, and [`saves`] relates it to the table's other files. [`rows`] and
+//! [`replay`] work out which of its rows were still stored in the end, for [`export`] and [`insert`].
 //!
 //! Invariants: only `remove` deletes a file, and no command holds a large file in memory.
 
@@ -15,6 +15,7 @@ mod insert;
 mod list;
 mod replay;
 mod rows;
+mod saves;
 mod show;
 
 use std::process::ExitCode;

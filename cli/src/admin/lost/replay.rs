@@ -12,6 +12,7 @@ use stela_proto::tablet::{LostDelete, LostDimension, LostEntry, LostRow};
 use stela_types::point::Layout;
 use stela_types::row;
 use stela_types::schema::Table;
+use stela_types::split::KeySpace;
 
 /// The memory of one index entry in a buffer, besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
@@ -26,7 +27,7 @@ pub(super) struct IndexEntry {
 }
 
 impl IndexEntry {
-    fn new(dimension: &LostDimension, value_hash: u64) -> Self {
+    pub(super) fn new(dimension: &LostDimension, value_hash: u64) -> Self {
         Self { index: dimension.index, key: dimension.key.clone(), ts: dimension.ts, value_hash }
     }
 
@@ -48,6 +49,8 @@ pub(super) struct RowKey {
     pub is_saved: bool,
     /// Whether the row was deleted from this index.
     pub is_deleted: bool,
+    /// Whether the key has moved to a child, whose saved snapshot has the row too.
+    pub is_in_child_snapshot: bool,
     /// The number of identical rows that the index must have in order to include this one.
     pub copies: u64,
 }
@@ -63,6 +66,8 @@ pub(super) struct SavedRow {
     pub is_if_absent: bool,
     /// Whether the row is from a put of points.
     pub is_point: bool,
+    /// Whether a file is missing that may have deleted or replaced the row.
+    pub lacks_later_file: bool,
     /// Whether the replica stored the row at all. A put-if-absent of an existing row leaves this false.
     is_stored: bool,
 }
@@ -95,6 +100,8 @@ pub(super) struct ReplayBuffer<'a> {
     points: HashMap<IndexEntry, IndexEntry>,
     /// The bytes of the table's [`Layout`], if it can have points.
     layout: Option<Vec<u8>>,
+    /// The keys of the partition whose log is being replayed, at this point of that log. `None` stands for all keys.
+    pub key_space: Option<KeySpace>,
     /// An estimate of the memory in use.
     pub bytes: usize,
 }
@@ -108,6 +115,7 @@ impl<'a> ReplayBuffer<'a> {
             stored: BTreeMap::new(),
             points: HashMap::new(),
             layout: stela_types::point::layout_of(table),
+            key_space: None,
             bytes: 0,
         }
     }
@@ -130,6 +138,7 @@ impl<'a> ReplayBuffer<'a> {
             entry: IndexEntry::new(dimension, value_hash),
             is_saved: position < row.dimensions.len(),
             is_deleted: false,
+            is_in_child_snapshot: false,
             copies: 1,
         };
         let keys: Vec<_> = row.dimensions.iter().chain(&derived).enumerate().map(key).collect();
@@ -145,6 +154,7 @@ impl<'a> ReplayBuffer<'a> {
             is_uncertain: false,
             is_if_absent: false,
             is_point: false,
+            lacks_later_file: false,
             is_stored: false,
         });
     }
@@ -179,6 +189,44 @@ impl<'a> ReplayBuffer<'a> {
         if let Some(everywhere) = entry.everywhere {
             for delete in &entry.deletes {
                 self.delete(delete, everywhere);
+            }
+        }
+    }
+
+    /// Returns the stored entries that belong to the current [key space](Self::key_space).
+    pub(super) fn owned_entries(&self) -> impl Iterator<Item = &IndexEntry> {
+        self.stored.keys().filter(|entry| self.owns(entry))
+    }
+
+    fn owns(&self, entry: &IndexEntry) -> bool {
+        self.key_space.is_none_or(|keys| keys.contains(&entry.key))
+    }
+
+    /// Records that the rest of the current partition's log is unknown.
+    pub(super) fn mark_log_missing(&mut self) {
+        let owned: Vec<IndexEntry> = self.owned_entries().cloned().collect();
+        for entry in owned {
+            for position in &self.stored[&entry].rows {
+                let row = &mut self.rows[*position];
+                row.lacks_later_file |= row.keys.iter().any(|key| key.is_saved && key.entry == entry);
+            }
+        }
+    }
+
+    /// Replaces the entries that a child's snapshot has absorbed with their outcome, which is the number of `copies`
+    /// that it has.
+    pub(super) fn apply_snapshot(&mut self, copies: HashMap<IndexEntry, u64>) {
+        for (entry, count) in copies {
+            let Some(stored) = self.stored.get_mut(&entry) else { continue };
+            stored.count = stored.count.min(count);
+            for position in &stored.rows {
+                for key in self.rows[*position].keys.iter_mut().filter(|key| key.entry == entry) {
+                    key.is_deleted |= count == 0;
+                    key.is_in_child_snapshot = true;
+                }
+            }
+            if count == 0 {
+                self.stored.remove(&entry);
             }
         }
     }
@@ -263,7 +311,7 @@ impl<'a> ReplayBuffer<'a> {
         }
     }
 
-    /// Returns the stored entries that a delete selects. An empty key selects all keys.
+    /// Returns the stored entries that a delete selects. An empty key selects all keys of the partition.
     fn selected_by(&self, delete: &LostDelete) -> Vec<IndexEntry> {
         let LostDelete { index, key, value_hash, .. } = delete;
         let oldest = delete.oldest.map_or(0, |excluded| excluded.saturating_add(1));
@@ -276,6 +324,7 @@ impl<'a> ReplayBuffer<'a> {
         let is_selected = |entry: &&IndexEntry| {
             (oldest..=newest).contains(&entry.ts)
                 && value_hash.is_none_or(|hash| hash == entry.value_hash)
+                && (!key.is_empty() || self.owns(entry))
         };
         candidates.filter(is_selected).cloned().collect()
     }

@@ -1,15 +1,25 @@
-//! Reads the rows of a file one [`ReplayBuffer`] at a time, and replays the tails of the same save over each buffer.
+//! Reads the rows of a file one [`ReplayBuffer`] at a time, and replays the table's later saved entries over each buffer.
+//!
+//! The replay follows the file's partition to the end of its longest save, and then each child that split off on the
+//! way. The keys of these partitions are disjoint after a split, so their order does not matter.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
 use anyhow::Result;
-use stela_proto::tablet::{LostFile, LostRow};
+use stela_engine::entry::hash;
+use stela_proto::tablet::{LostFile, LostKind, LostRow, LostSplit};
+use stela_types::ids::PartitionId;
+use stela_types::split::KeySpace;
 
 use super::file::{Pages, SavedFile};
-use super::replay::{ReplayBuffer, SavedRow};
+use super::replay::{IndexEntry, ReplayBuffer, SavedRow};
+use super::saves::Save;
 
 /// The size of a buffer. In a snapshot, it also takes all further rows with the key and time of its last one.
 const BUFFER_BYTES: usize = 128 << 20;
+
+/// A split, and the file of the parent that has it.
+type Split<'a> = (&'a LostFile, LostSplit);
 
 /// A reader of the rows of one file.
 pub(super) struct RowReader<'a> {
@@ -23,9 +33,9 @@ pub(super) struct RowReader<'a> {
 }
 
 impl<'a> RowReader<'a> {
-    pub(super) fn new(file: &'a SavedFile, assumes_success: bool) -> Self {
-        let pages = file.pages(&file.listing);
-        Self { file, pages, unread: VecDeque::new(), rows_before: 0, assumes_success }
+    pub(super) fn new(file: &'a SavedFile, assumes_success: bool) -> Result<Self> {
+        let pages = file.pages()?;
+        Ok(Self { file, pages, unread: VecDeque::new(), rows_before: 0, assumes_success })
     }
 
     /// Returns a note if some of the rows so far were unreadable.
@@ -47,14 +57,9 @@ impl<'a> RowReader<'a> {
             }
         }
 
-        // A tail with rows of other times cannot affect the buffer, unless it has deletions.
-        let times = buffer.times();
-        for tail in &self.file.tails {
-            let overlaps = tail.oldest.is_none_or(|oldest| oldest <= *times.end())
-                && tail.newest.is_none_or(|newest| newest >= *times.start());
-            if tail.deletes > 0 || (tail.rows > 0 && overlaps) {
-                self.replay(tail, &mut buffer).await?;
-            }
+        let mut children = self.replay_own_partition(&mut buffer).await?;
+        while let Some((parent, split)) = children.pop() {
+            children.extend(self.replay_child(parent, split, &mut buffer).await?);
         }
 
         self.rows_before += buffer.len();
@@ -82,20 +87,151 @@ impl<'a> RowReader<'a> {
         }
     }
 
+    /// Replays the rest of the file's partition. Returns the splits on the way.
+    async fn replay_own_partition(&self, buffer: &mut ReplayBuffer<'_>) -> Result<Vec<Split<'a>>> {
+        let SavedFile { save, saves, listing, .. } = self.file;
+        let snapshot_end = if self.file.is_tail() { 0 } else { listing.last };
+        let mut splits = self.replay_tails(save, snapshot_end, buffer).await?;
+
+        let longer = saves.continuation(save);
+        if let Some(longer) = longer {
+            splits.extend(self.replay_tails(longer, save.last_file().last, buffer).await?);
+        }
+        if longer.unwrap_or(save).lacks_end() {
+            buffer.mark_log_missing();
+        }
+        Ok(splits)
+    }
+
+    /// Replays the save of a child over the rows whose keys have moved to it. Returns the child's own splits.
+    async fn replay_child(
+        &self,
+        parent: &LostFile,
+        split: LostSplit,
+        buffer: &mut ReplayBuffer<'_>,
+    ) -> Result<Vec<Split<'a>>> {
+        buffer.key_space = Some(self.keys_of_child(split));
+        if buffer.owned_entries().next().is_none() {
+            return Ok(Vec::new());
+        }
+        let save = self.file.saves.of_child(parent, split).filter(|save| save.is_intact());
+        let Some(save) = save else {
+            buffer.mark_log_missing();
+            return Ok(Vec::new());
+        };
+
+        let mut splits = Vec::new();
+        let mut after = split.offset.saturating_sub(1);
+
+        // A seed adds nothing to the entries that were replayed, unless the parent's snapshot has absorbed some of them.
+        let hides_entries = |snapshot: &&LostFile| {
+            snapshot.last >= split.offset || parent.kind() == LostKind::Snapshot
+        };
+        if let Some(snapshot) = save.snapshot().filter(hides_entries) {
+            // The snapshot lacks the keys that the child had passed on by then.
+            for own_split in snapshot.splits.iter().filter(|own| own.child > split.child) {
+                splits.push((snapshot, *own_split));
+                self.pass_split(snapshot, *own_split, buffer);
+            }
+            self.apply_snapshot(save, snapshot, buffer).await?;
+            after = snapshot.last;
+        }
+
+        splits.extend(self.replay_tails(save, after, buffer).await?);
+        if save.lacks_end() {
+            buffer.mark_log_missing();
+        }
+        Ok(splits)
+    }
+
+    /// Removes the rows that a child's snapshot no longer has. The entries that removed them were not saved.
+    async fn apply_snapshot(
+        &self,
+        save: &Save,
+        snapshot: &LostFile,
+        buffer: &mut ReplayBuffer<'_>,
+    ) -> Result<()> {
+        let mut copies: HashMap<IndexEntry, u64> =
+            buffer.owned_entries().map(|entry| (entry.clone(), 0)).collect();
+
+        let mut pages = self.file.pages_of(save, snapshot)?;
+        while let Some(entries) = pages.next().await? {
+            for row in entries.iter().flat_map(|entry| &entry.rows) {
+                let value_hash = hash(&row.value);
+                for dimension in &row.dimensions {
+                    let entry = IndexEntry::new(dimension, value_hash);
+                    copies.entry(entry).and_modify(|count| *count += 1);
+                }
+            }
+        }
+
+        if pages.damage.is_empty() {
+            buffer.apply_snapshot(copies);
+        } else {
+            buffer.mark_log_missing();
+        }
+        Ok(())
+    }
+
+    /// Replays the entries of a save after an offset. Returns the splits among them.
+    async fn replay_tails(
+        &self,
+        save: &'a Save,
+        after: u64,
+        buffer: &mut ReplayBuffer<'_>,
+    ) -> Result<Vec<Split<'a>>> {
+        let times = buffer.times();
+        let mut splits = Vec::new();
+        for tail in save.tails().filter(|tail| tail.last > after) {
+            // A tail with rows of other times cannot affect the buffer, unless it has deletions.
+            let overlaps = tail.oldest.is_none_or(|oldest| oldest <= *times.end())
+                && tail.newest.is_none_or(|newest| newest >= *times.start());
+            if tail.deletes > 0 || (tail.rows > 0 && overlaps) {
+                self.replay(save, tail, after, buffer).await?;
+            }
+
+            for split in tail.splits.iter().filter(|split| split.offset > after) {
+                splits.push((tail, *split));
+                self.pass_split(tail, *split, buffer);
+            }
+        }
+        Ok(splits)
+    }
+
     /// Replays a tail over the buffer. Only rows of the file itself can have a position in the buffer.
-    async fn replay(&self, tail: &LostFile, buffer: &mut ReplayBuffer<'_>) -> Result<()> {
-        let own_rows = if tail.name == self.file.listing.name { buffer.len() } else { 0 };
+    async fn replay(
+        &self,
+        save: &Save,
+        tail: &LostFile,
+        after: u64,
+        buffer: &mut ReplayBuffer<'_>,
+    ) -> Result<()> {
+        let is_own = save.endpoint == self.file.save.endpoint && tail.name == self.file.listing.name;
+        let own_rows = if is_own { buffer.len() } else { 0 };
         let mut positions =
             std::iter::repeat_n(None, self.rows_before).chain((0..own_rows).map(Some));
-        let snapshot_end = if self.file.is_tail() { 0 } else { self.file.listing.last };
+        let mut splits = tail.splits.iter().peekable();
 
-        let mut pages = self.file.pages(tail);
+        let mut pages = self.file.pages_of(save, tail)?;
         while let Some(entries) = pages.next().await? {
-            for mut entry in entries.into_iter().filter(|entry| entry.offset > snapshot_end) {
+            for mut entry in entries.into_iter().filter(|entry| entry.offset > after) {
+                while let Some(split) = splits.next_if(|split| split.offset <= entry.offset) {
+                    self.pass_split(tail, *split, buffer);
+                }
                 entry.if_newest &= !self.assumes_success;
                 buffer.replay(&entry, || positions.next().flatten());
             }
         }
         Ok(())
+    }
+
+    /// Narrows the replay to the keys that the partition of a file keeps in a split.
+    fn pass_split(&self, parent: &LostFile, split: LostSplit, buffer: &mut ReplayBuffer<'_>) {
+        let modulus = self.keys_of_child(split).modulus;
+        buffer.key_space = Some(KeySpace { pid: PartitionId(parent.pid), modulus });
+    }
+
+    fn keys_of_child(&self, split: LostSplit) -> KeySpace {
+        self.file.table.partitioning().first_key_space(PartitionId(split.child))
     }
 }

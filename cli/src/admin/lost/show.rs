@@ -22,7 +22,7 @@ pub(super) async fn run(cluster: &Cluster, file: &SavedFile, deletes: bool) -> R
     let style = Style::untruncated(cluster.output == "json");
     let mut printer = Printer { part, style, bytes: 0, has_open_array: false };
 
-    let mut pages = file.pages(&file.listing);
+    let mut pages = file.pages()?;
     while let Some(entries) = pages.next().await? {
         for entry in entries {
             if deletes {

@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use stela_common::fs::{Disk, File};
 use stela_common::log::{self, Kind};
-use stela_engine::entry::{Content, Entry, Row, RowSelector};
+use stela_engine::entry::{Content, Entry, Row, RowSelector, SplitEntry};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Origin;
@@ -187,8 +187,9 @@ impl TailFile {
         let mut count = TailCounts::default();
         let mut position = 0;
         loop {
-            let outcome = self.read(position, |(offset, _, entry)| {
+            let outcome = self.read(position, |(offset, epoch, entry)| {
                 count.entries += 1;
+                count.last_epoch = epoch;
                 match entry.content() {
                     Content::Rows(rows) => {
                         for row in Origin::stored_rows(origin, offset, rows) {
@@ -200,10 +201,8 @@ impl TailFile {
                             .filter(|delete| delete.which != RowSelector::Nothing)
                             .count() as u64;
                     }
-                    Content::Expiry(_)
-                    | Content::ExpiryRules(_)
-                    | Content::Marker(_)
-                    | Content::Split(_) => {}
+                    Content::Split(split) => count.splits.push(split),
+                    Content::Expiry(_) | Content::ExpiryRules(_) | Content::Marker(_) => {}
                 }
             });
 
@@ -216,7 +215,7 @@ impl TailFile {
 }
 
 /// Totals of the content of a saved tail.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct TailCounts {
     /// The number of entries.
     pub entries: u64,
@@ -228,6 +227,10 @@ pub struct TailCounts {
     pub oldest: Option<u64>,
     /// The time of the newest row in any index.
     pub newest: Option<u64>,
+    /// The epoch of the last entry.
+    pub last_epoch: Epoch,
+    /// The split entries.
+    pub splits: Vec<SplitEntry>,
 }
 
 impl TailCounts {

@@ -106,10 +106,10 @@ pub(super) async fn run(file: &SavedFile, target: &Target, policy: Policy) -> Re
 
 impl Pass<'_> {
     async fn insert_all(&mut self) -> Result<()> {
-        let mut reader = RowReader::new(self.file, self.policy.overwrites);
+        let mut reader = RowReader::new(self.file, self.policy.overwrites)?;
         while let Some(rows) = reader.next().await? {
             if self.policy.replaces_older && !self.policy.overwrites {
-                self.unchanged = UnchangedRows::new(&self.file.listing, &rows);
+                self.unchanged = UnchangedRows::new(self.file.file_of_divergence(), &rows);
             }
             if self.policy.reads_logs {
                 let mapped = rows.iter().filter_map(|row| self.mapping.map(row));
@@ -198,6 +198,8 @@ impl Pass<'_> {
         } else if is_conflict && !self.policy.overwrites {
             self.report.name_conflict(first);
             self.skip(saved, Skipped::Conflict);
+        } else if saved.lacks_later_file && !self.policy.writes_deleted {
+            self.skip(saved, Skipped::LaterFileMissing);
         } else if !self.policy.writes_missing && !self.policy.overwrites {
             self.skip(saved, Skipped::PossiblyDeleted);
         } else {
@@ -310,6 +312,9 @@ impl Pass<'_> {
         }
         if saved.is_uncertain {
             return Some(Skipped::Uncertain);
+        }
+        if saved.lacks_later_file && !self.policy.writes_deleted {
+            return Some(Skipped::LaterFileMissing);
         }
 
         match self.replaced_entry(existing, row) {

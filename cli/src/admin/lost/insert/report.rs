@@ -18,6 +18,7 @@ pub(super) enum Skipped {
     PossiblyDeleted,
     SelectedByDelete,
     LogTrimmed,
+    LaterFileMissing,
     Identical,
     PossiblyIdentical,
     Uncertain,
@@ -46,6 +47,9 @@ impl Skipped {
             }
             Self::LogTrimmed => {
                 "rows are missing, and the table's log no longer shows whether they were deleted since: write them with --all-missing, or to a new table with --table NAME --create"
+            }
+            Self::LaterFileMissing => {
+                "rows may have been deleted by saved entries whose file is missing: start its tablet, or write them with --all-missing"
             }
             Self::Identical => {
                 "rows equal rows that the table had before the histories diverged: write them as further copies with --duplicates"
