@@ -318,6 +318,93 @@ fn lost_writes_to_a_child_are_restored_unless_they_were_deleted() {
     assert!(restored.len() == 2 && restored[0].starts_with(&kept), "{restored:?}");
 }
 
+/// Returns an old primary that has saved puts, a split of `t` into four, and later deletes and updates, and the new
+/// primary that lacks them. With `flushes`, the children have saved only snapshots of the later changes.
+fn failover_that_loses_a_split(flushes: bool) -> (Cluster, Cluster) {
+    let split = |cluster: &Cluster| {
+        wait_until("the split", || {
+            cluster.try_stela(&["table", "split", "t", "--partitions=4", "--wait"]).status == 0
+        });
+    };
+    let lines = |prefix: &str, value: &str| -> Vec<String> {
+        (0..12).map(|n| format!("{prefix}{n},{value}")).collect()
+    };
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create t 0 1 1 replace=time");
+    replicate(&east, &west);
+    put(&east, "t", "key,value", &lines("updated", "shared"));
+    wait_until("the standby has the rows", || content(&west, "t").len() == 12);
+
+    stop(&mut west);
+    let lost_rows = ["kept", "updated", "erased"].map(|prefix| lines(prefix, "old"));
+    put(&east, "t", "key,value", &lost_rows.concat());
+    split(&east);
+    put(&east, "t", "key,value", &lines("updated", "new"));
+    for n in 0..12 {
+        east.command(&format!("delete t erased{n}"));
+    }
+    if flushes {
+        east.stela(&["table", "merge", "t"]);
+    }
+
+    stop(&mut east);
+    restart(&mut west);
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    split(&west);
+    restart(&mut east);
+    wait_until("the old primary follows", || {
+        let followed = content(&east, "t");
+        followed.len() == 12 && followed == content(&west, "t")
+    });
+    (east, west)
+}
+
+fn assert_is_final_state(rows: &[String]) {
+    let count = |prefix: &str, value: &str| {
+        rows.iter().filter(|row| row.starts_with(prefix) && row.contains(value)).count()
+    };
+    assert_eq!((rows.len(), count("kept", "old"), count("updated", "new")), (24, 12, 12), "{rows:?}");
+}
+
+#[test]
+fn a_table_that_has_split_is_exported_inserted_and_removed_without_options() {
+    for flushes in [false, true] {
+        let (east, west) = failover_that_loses_a_split(flushes);
+        assert_is_final_state(&sorted_rows(&east.stela(&["lost", "export", "t", "--to=-"]).out));
+
+        for text in ["24 rows written", "\"0 rows written"] {
+            let inserted = east.stela(&["lost", "insert", "t", "--yes"]);
+            assert!(inserted.out.contains(text), "{inserted:?}");
+        }
+        assert_is_final_state(&content(&west, "t"));
+
+        east.stela(&["lost", "remove", "t", "--yes"]);
+        assert!(files(&east, "t").is_empty());
+        let outcome = east.try_stela(&["lost", "insert", "t", "--yes"]);
+        assert!(outcome.status == 1 && outcome.err.contains("no tablet has a file"), "{outcome:?}");
+    }
+}
+
+#[test]
+fn rows_whose_later_file_was_removed_are_not_written() {
+    let (east, west) = failover_that_loses_a_split(false);
+    let (parent, children): (Vec<_>, Vec<_>) =
+        files(&east, "t").into_iter().partition(|file| file["pid"] == 0);
+    for file in &children {
+        assert_eq!(lost(&east, "remove", file, &["--yes"]).status, 0);
+    }
+
+    insert(&east, &parent[0], &[], 1, "whose file is missing");
+    let table = content(&west, "t");
+    let is_outdated = |row: &String| {
+        row.starts_with("erased") || (row.starts_with("updated") && row.contains("old"))
+    };
+    assert!(!table.iter().any(is_outdated), "{table:?}");
+}
+
 #[test]
 fn the_log_that_a_repair_saved_does_not_restore_deleted_rows() {
     let east = Cluster::start(1);

@@ -1,4 +1,4 @@
-//! `stela lost export`: writes the rows of a file in the formats of `stela export`.
+//! `stela lost export`: writes the selected rows in the formats of `stela export`.
 
 use std::process::ExitCode;
 
@@ -8,13 +8,15 @@ use stela_terminal::eprint_status;
 
 use super::file::SavedFile;
 use super::rows::RowReader;
+use super::selection::Selection;
 
 /// Exports the rows of one index, so that the files of all partitions together have each row once.
 pub(super) async fn run(
-    file: &SavedFile,
+    selection: &Selection,
     index: Option<&str>,
     output: &Output,
 ) -> Result<ExitCode> {
+    let file = selection.newest_definition();
     let mut table = file.table.clone();
     let number = match index {
         Some(name) => table.index(name).with_context(|| {
@@ -30,7 +32,9 @@ pub(super) async fn run(
 
     let mut report = Report::default();
     let read_rows = async |sink: &mut RowSink<'_>| {
-        report = write_rows(file, number, sink).await?;
+        for file in &selection.files {
+            report.write_rows(file, number, selection.is_table, sink).await?;
+        }
         Ok(())
     };
     write_file(output, &table, read_rows).await?;
@@ -41,7 +45,7 @@ pub(super) async fn run(
         (report.undecided, "rows may have been deleted by saved entries whose file is missing"),
         (report.uncertain, "rows are from compare-and-puts that may have failed"),
         (
-            file.listing.deletes,
+            selection.deletes(),
             "deletes in the file are not exported; stela lost show --deletes prints them",
         ),
     ] {
@@ -71,22 +75,33 @@ struct Report {
     damage: Option<String>,
 }
 
-async fn write_rows(file: &SavedFile, index: usize, sink: &mut RowSink<'_>) -> Result<Report> {
-    let mut report = Report::default();
-    let assumes_success = false;
-    let mut reader = RowReader::new(file, assumes_success)?;
-    while let Some(rows) = reader.next().await? {
-        for row in &rows {
-            match row.surviving_keys().find(|key| key.entry.index as usize == index) {
-                Some(key) => {
-                    report.uncertain += u64::from(row.is_uncertain);
-                    report.undecided += u64::from(row.lacks_later_file);
-                    sink.write((key.entry.key.clone(), key.entry.ts, row.value.clone()))?;
+impl Report {
+    /// Writes and counts the rows of a file. `with_children` means that the files of its children are exported too.
+    async fn write_rows(
+        &mut self,
+        file: &SavedFile,
+        index: usize,
+        with_children: bool,
+        sink: &mut RowSink<'_>,
+    ) -> Result<()> {
+        let assumes_success = false;
+        let mut reader = RowReader::new(file, assumes_success)?;
+        while let Some(rows) = reader.next().await? {
+            for row in &rows {
+                match row.surviving_keys().find(|key| key.entry.index as usize == index) {
+                    Some(key) if with_children && key.is_in_child_snapshot => {}
+                    Some(key) => {
+                        self.uncertain += u64::from(row.is_uncertain);
+                        self.undecided += u64::from(row.lacks_later_file);
+                        sink.write((key.entry.key.clone(), key.entry.ts, row.value.clone()))?;
+                    }
+                    None if row.surviving_keys().next().is_some() => self.other_indexes += 1,
+                    None => self.superseded += 1,
                 }
-                None if row.surviving_keys().next().is_some() => report.other_indexes += 1,
-                None => report.superseded += 1,
             }
         }
+
+        self.damage = self.damage.take().or(reader.damage_note());
+        Ok(())
     }
-    Ok(Report { damage: reader.damage_note(), ..report })
 }

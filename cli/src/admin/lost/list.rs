@@ -37,6 +37,15 @@ impl Catalog {
         file.table.as_ref().is_none_or(|saved| saved.created == table.created).then_some(table)
     }
 
+    /// Returns the name of the table from which a file was saved.
+    pub(super) fn name_of(&self, file: &LostFile) -> String {
+        match (self.table_of(file), &file.table) {
+            (Some(table), _) => format!("{}.{}", table.db, table.name),
+            (None, Some(saved)) => format!("{}.{}", saved.db, saved.name),
+            (None, None) => format!("({} is gone)", file.tid),
+        }
+    }
+
     pub(super) fn visible_with_stream(&self, stream: StreamId) -> Option<&Definition> {
         self.0.values().find(|table| table.stream == Some(stream) && table.hidden.is_none())
     }
@@ -108,12 +117,7 @@ pub(super) async fn files(
 }
 
 fn row(endpoint: &str, tables: &Catalog, file: LostFile) -> Vec<Cell> {
-    let table = match (tables.table_of(&file), &file.table) {
-        (Some(table), _) => format!("{}.{}", table.db, table.name),
-        (None, Some(saved)) => format!("{}.{}", saved.db, saved.name),
-        (None, None) => format!("({} is gone)", file.tid),
-    };
-
+    let table = tables.name_of(&file);
     vec![
         Cell::text(endpoint),
         Cell::text(file.name),

@@ -4,6 +4,7 @@
 //! A *tail* is a file of consecutive log entries. A *save* is the set of files that a replica wrote on one occasion.
 //! The *divergence* is the last offset that the saved log shares with the table's current log.
 //!
+//! A [`selection`] is a table or a single file.
 //! [`file`](mod@file) reads a file as it was saved, and [`saves`] relates it to the table's other files. [`rows`] and
 //! [`replay`] work out which of its rows were still stored in the end, for [`export`] and [`insert`].
 //!
@@ -16,23 +17,26 @@ mod list;
 mod replay;
 mod rows;
 mod saves;
+mod selection;
 mod show;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use stela_client::Client;
 use stela_client::secure::{self, Channel};
 use stela_files::export::Output;
 use stela_proto::nameserver::TabletRow;
 use stela_proto::tablet::LostRemoveRequest;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::plural::pluralize;
 use stela_types::wire;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
 use self::file::SavedFile;
+use self::selection::{SavedTable, Selector};
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::Answer;
 
@@ -63,18 +67,19 @@ pub(crate) enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Write the rows of one file to a CSV or Parquet file
+    /// Write the saved rows of a table, or of one file, to a CSV or Parquet file
     #[command(after_help = "\
 The formats are those of stela export, and stela import reads them. Rows that later saved entries deleted or replaced \
 are omitted.
 
-Example: stela lost export 10.0.0.2:9527 3_1_7_101-120 --to lost.csv --nameservers 10.0.0.1:6527")]
+Example: stela lost export shop.orders --to lost.csv --nameservers 10.0.0.1:6527")]
+    #[command(
+        override_usage = "stela lost export [OPTIONS] --to <FILE> <TABLE>\n       stela lost export [OPTIONS] --to <FILE> <ENDPOINT> <NAME>"
+    )]
     Export {
-        /// The tablet that has the file
-        endpoint: String,
-        /// The file name, as shown by list
-        name: String,
-        /// Export the rows that the file has in this index (default: the first index)
+        #[command(flatten)]
+        selector: Selector,
+        /// Export the rows that the files have in this index (default: the first index)
         #[arg(long, value_name = "INDEX")]
         index: Option<String>,
         #[command(flatten)]
@@ -82,33 +87,33 @@ Example: stela lost export 10.0.0.2:9527 3_1_7_101-120 --to lost.csv --nameserve
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Reinsert the rows of one file into their table
+    /// Reinsert the saved rows of a table, or of one file
     #[command(after_help = "\
 A row that is in the table already, with that key, time and value, is skipped, so the command can be repeated. It exits \
-with an error if rows need a decision, such as a conflict with a row that may be newer. Deletes in the file are reported \
-but not applied to the table. On a standby cluster, the rows are written to its primary. The file stays until \
-`stela lost remove` deletes it.
+with an error if rows need a decision, such as a conflict with a row that may be newer. Saved deletes are reported \
+but not applied to the table. On a standby cluster, the rows are written to its primary. The files stay until \
+`stela lost remove` deletes them.
 
-Example: stela lost insert 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:6527")]
+Example: stela lost insert shop.orders --nameservers 10.0.0.1:6527")]
+    #[command(
+        override_usage = "stela lost insert [OPTIONS] <TABLE>\n       stela lost insert [OPTIONS] <ENDPOINT> <NAME>"
+    )]
     Insert {
-        /// The tablet that has the file
-        endpoint: String,
-        /// The file name, as shown by list
-        name: String,
+        #[command(flatten)]
+        selector: Selector,
         #[command(flatten)]
         options: insert::Options,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Delete a file whose rows are no longer needed
+    /// Delete the files of a table, or one file, whose rows are no longer needed
+    #[command(after_help = "Example: stela lost remove shop.orders --nameservers 10.0.0.1:6527")]
     #[command(
-        after_help = "Example: stela lost remove 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:6527"
+        override_usage = "stela lost remove [OPTIONS] <TABLE>\n       stela lost remove [OPTIONS] <ENDPOINT> <NAME>"
     )]
     Remove {
-        /// The tablet that has the file
-        endpoint: String,
-        /// The file name, as shown by list
-        name: String,
+        #[command(flatten)]
+        selector: Selector,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
@@ -126,31 +131,47 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         match command {
             Command::List { cluster } => list::run(&cluster).await,
             Command::Show { endpoint, name, deletes, cluster } => {
-                let file = open_file(&cluster, &endpoint, &name).await?;
+                let client = cluster.connect().await?;
+                let timeout = cluster.request_timeout();
+                let file = SavedFile::open(&client, &endpoint, &name, timeout).await?;
                 show::run(&cluster, &file, deletes).await
             }
-            Command::Export { endpoint, name, index, output, cluster } => {
-                let file = open_file(&cluster, &endpoint, &name).await?;
-                export::run(&file, index.as_deref(), &output).await
+            Command::Export { selector, index, output, cluster } => {
+                let selection = selector.open(&cluster, &cluster.connect().await?).await?;
+                Box::pin(export::run(&selection, index.as_deref(), &output)).await
             }
-            Command::Insert { endpoint, name, options, cluster } => {
-                Box::pin(insert::run(&cluster, &endpoint, &name, &options)).await
+            Command::Insert { selector, options, cluster } => {
+                Box::pin(insert::run(&cluster, &selector, &options)).await
             }
-            Command::Remove { endpoint, name, yes, cluster } => {
-                check_tablet(&cluster.connect().await?, &endpoint).await?;
-                if !confirm(&format!("{name} at {endpoint} will be deleted permanently."), yes)? {
-                    bail!("nothing was changed");
-                }
-                remove(&endpoint, &name, cluster.request_timeout()).await?;
-                cluster.print_answer(&Answer::done(format!("{name} is deleted")))
-            }
+            Command::Remove { selector, yes, cluster } => match &selector.name {
+                Some(name) => remove_file(&cluster, &selector.endpoint, name, yes).await,
+                None => remove_table(&cluster, &selector.endpoint, yes).await,
+            },
         }
     })
 }
 
-async fn open_file(cluster: &Cluster, endpoint: &str, name: &str) -> Result<SavedFile> {
-    let client = cluster.connect().await?;
-    SavedFile::open(&client, endpoint, name, cluster.request_timeout()).await
+async fn remove_file(cluster: &Cluster, endpoint: &str, name: &str, yes: bool) -> Result<ExitCode> {
+    check_tablet(&cluster.connect().await?, endpoint).await?;
+    let prompt = format!("{name} at {endpoint} will be deleted permanently.");
+    ensure!(confirm(&prompt, yes)?, "nothing was changed");
+
+    remove(endpoint, name, cluster.request_timeout()).await?;
+    cluster.print_answer(&Answer::done(format!("{name} is deleted")))
+}
+
+async fn remove_table(cluster: &Cluster, table: &str, yes: bool) -> Result<ExitCode> {
+    let timeout = cluster.request_timeout();
+    let saved = SavedTable::find(&cluster.connect().await?, table, timeout).await?;
+    let files = saved.all_files();
+    let count = pluralize(files.len() as u64, "saved file", "saved files");
+    let prompt = format!("The {count} of {table} will be deleted permanently.");
+    ensure!(confirm(&prompt, yes)?, "nothing was changed");
+
+    for (endpoint, name) in files {
+        remove(endpoint, name, timeout).await?;
+    }
+    cluster.print_answer(&Answer::done(format!("deleted {count} of {table}")))
 }
 
 /// The connect timeout for callers that retry, and the minimum for the others.

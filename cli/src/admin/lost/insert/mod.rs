@@ -1,4 +1,4 @@
-//! `stela lost insert`: writes the rows of a file that a table lacks, through the normal write path.
+//! `stela lost insert`: writes the saved rows that a table lacks, through the normal write path.
 //!
 //! Rows are compared index by index, in these terms:
 //! * An *entry* is a row's key, time and value in one index. Identical rows are *copies* of one entry.
@@ -23,8 +23,10 @@ use anyhow::{Result, ensure};
 use stela_types::schema::Table;
 
 use self::pass::Policy;
-use self::target::UnopenedTarget;
+use self::report::Report;
+use self::target::{Target, UnopenedTarget};
 use super::file::SavedFile;
+use super::selection::Selector;
 use crate::admin::{Cluster, confirm};
 
 /// The options of an insert.
@@ -52,22 +54,22 @@ pub(crate) struct Options {
 
 pub(super) async fn run(
     cluster: &Cluster,
-    endpoint: &str,
-    name: &str,
+    selector: &Selector,
     options: &Options,
 ) -> Result<ExitCode> {
     let client = cluster.connect().await?;
-    let mut file = SavedFile::open(&client, endpoint, name, cluster.request_timeout()).await?;
+    let mut selection = selector.open(cluster, &client).await?;
+    let name = selector.name.as_ref().unwrap_or(&selector.endpoint);
+    let file = selection.newest_definition();
     ensure!(
         file.is_defined || !options.create,
         "{name} does not record the definition of its table: create the table yourself, and omit --create"
     );
 
-    let unopened = UnopenedTarget::find(cluster, client, &file, options.table.as_deref()).await?;
-    let prompt = format!(
-        "{} rows of {name} are to be written into {}.{}.",
-        file.listing.rows, unopened.db, unopened.name
-    );
+    let unopened = UnopenedTarget::find(cluster, client, file, options.table.as_deref()).await?;
+    let rows: u64 = selection.files.iter().map(|file| file.listing.rows).sum();
+    let prompt =
+        format!("{rows} rows of {name} are to be written into {}.{}.", unopened.db, unopened.name);
     ensure!(confirm(&prompt, options.yes)?, "nothing was changed");
 
     if options.create {
@@ -75,8 +77,19 @@ pub(super) async fn run(
     }
     let target = unopened.open().await?;
 
+    let mut report = Report::default();
+    for file in &mut selection.files {
+        report.add(Box::pin(insert_file(file, &target, options)).await?);
+    }
+
+    let nameservers = cluster.nameservers.join(",");
+    let remove = format!("stela lost remove {} --nameservers {nameservers}", selector.text());
+    cluster.print_answer(&report.into_answer(selection.deletes(), &remove))
+}
+
+async fn insert_file(file: &mut SavedFile, target: &Target, options: &Options) -> Result<Report> {
     // A row that the table once shared with the file may be absent because it was deleted on purpose.
-    let is_same_table = continues_saved_table(&target.table, &file, options);
+    let is_same_table = continues_saved_table(&target.table, file, options);
     let has_shared_rows = file.divergence().is_none() && !file.listing.shares_no_rows;
     let policy = Policy {
         writes_missing: options.all_missing || !(is_same_table && has_shared_rows),
@@ -90,19 +103,14 @@ pub(super) async fn run(
     if !file.is_defined {
         file.table = target.table.clone();
     }
-    let mut report = Box::pin(pass::run(&file, &target, policy)).await?;
+    let mut report = Box::pin(pass::run(file, target, policy)).await?;
 
     // Under a TTL by count, later rows may have displaced earlier ones. A second pass recounts the expired rows. It
     // uses the default policy, which writes nothing.
     if report.written > 0 && target.table.live_indexes().any(|(_, index)| index.ttl.lat != 0) {
-        report.update_expired(Box::pin(pass::run(&file, &target, Policy::default())).await?);
+        report.update_expired(Box::pin(pass::run(file, target, Policy::default())).await?);
     }
-
-    let remove = format!(
-        "stela lost remove {endpoint} {name} --nameservers {}",
-        cluster.nameservers.join(",")
-    );
-    cluster.print_answer(&report.into_answer(file.listing.deletes, &remove))
+    Ok(report)
 }
 
 /// Returns whether the target is the file's table or a copy of it, so that its deletes concern the saved rows.

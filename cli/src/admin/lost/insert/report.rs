@@ -67,7 +67,7 @@ impl Skipped {
     }
 }
 
-/// The results of one pass over a file.
+/// The results of a pass over a file, or their sum.
 #[derive(Default)]
 pub(super) struct Report {
     pub written: u64,
@@ -94,6 +94,19 @@ impl Report {
         if self.conflicts.len() < MAX_EXAMPLES && !self.conflicts.contains(&line) {
             self.conflicts.push(line);
         }
+    }
+
+    /// Adds the results of another file.
+    pub(super) fn add(&mut self, other: Self) {
+        for reason in other.skipped.keys() {
+            *self.skipped.entry(*reason).or_default().entry(None).or_default() += other.count(*reason);
+        }
+
+        self.written += other.written;
+        self.unverified += other.unverified;
+        self.damage = self.damage.take().or(other.damage);
+        self.conflicts.extend(other.conflicts);
+        self.conflicts.truncate(MAX_EXAMPLES);
     }
 
     /// Takes the count of expired rows from a later pass.
