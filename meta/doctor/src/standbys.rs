@@ -7,7 +7,7 @@ use stela_types::units::age;
 use crate::names::table_name;
 use crate::quoting::quoted;
 
-/// A standby that lags this much, and knows of nothing to fetch or has a problem, has lost track of the primary.
+/// A standby that lags this much, and knows of nothing to fetch, has lost track of the primary.
 const STALE_LAG_MS: u64 = 5000;
 
 /// Returns whether the estimate of the bytes that a standby lacks is current. The standby itself learns of new writes
@@ -20,9 +20,8 @@ pub fn is_backlog_known(status: &ShowReplicationReply, standby: &SiteRow) -> boo
 
     let reaches_primary = status.clusters.iter().any(|row| row.is_primary && row.connected);
     let is_current = standby.lag_ms.is_some_and(|lag_ms| lag_ms < STALE_LAG_MS);
-    let is_fetching =
-        standby.lag_bytes > 0 && standby.tables.iter().all(|table| table.problem.is_empty());
-    reaches_primary && (is_current || is_fetching)
+    let can_fetch = standby.tables.iter().all(|table| table.problem.is_empty());
+    reaches_primary && can_fetch && (is_current || standby.lag_bytes > 0)
 }
 
 /// Returns the alias of the primary if `role` is that of a standby.

@@ -11,8 +11,8 @@ pub(super) struct StandbySummary {
     is_self: bool,
     /// `null` until the first copy is complete.
     lag_ms: Option<u64>,
-    lag_bytes: u64,
-    /// If this is false, `lag_bytes` is only the last estimate.
+    /// `null` unless `lag_bytes_known` is true.
+    lag_bytes: Option<u64>,
     lag_bytes_known: bool,
 }
 
@@ -21,7 +21,7 @@ pub(super) fn standbys(status: &ShowReplicationReply) -> Vec<StandbySummary> {
         alias: row.alias.clone(),
         is_self: row.is_self,
         lag_ms: row.lag_ms,
-        lag_bytes: row.lag_bytes,
+        lag_bytes: is_backlog_known(status, row).then_some(row.lag_bytes),
         lag_bytes_known: is_backlog_known(status, row),
     });
     summaries.collect()
@@ -54,7 +54,7 @@ mod tests {
                 alias: "west".into(),
                 is_self: true,
                 lag_ms: Some(45_000),
-                lag_bytes: 7,
+                lag_bytes: None,
                 lag_bytes_known: false
             }]
         );

@@ -117,10 +117,13 @@ pub(crate) fn lag_cell(lag_ms: Option<u64>) -> Cell {
     lag_ms.map_or_else(Cell::none, Cell::age)
 }
 
-/// Returns the cell of the bytes that a standby lacks. JSON always holds a number, which is the last estimate.
+/// Returns the cell of the bytes that a standby lacks, which is `null` in JSON while they are unknown.
 fn backlog_cell(reply: &ShowReplicationReply, standby: &SiteRow, bytes: u64) -> Cell {
-    let cell = size::cell(bytes);
-    if is_backlog_known(reply, standby) { cell } else { Cell { text: "unknown".into(), ..cell } }
+    if is_backlog_known(reply, standby) {
+        size::cell(bytes)
+    } else {
+        Cell { text: "unknown".into(), ..Cell::none() }
+    }
 }
 
 fn problem_cell(problem: &str) -> Cell {
@@ -180,5 +183,15 @@ mod tests {
         assert_eq!(column(&clusters(&reply), 6), ["", "table shop/a: disk is full", ""]);
         assert_eq!(column(&tables(&reply), 3), ["no complete copy", "2023-11-14T22:13:20.500Z"]);
         assert_eq!(column(&tables(&reply), 4), ["", "2s"]);
+    }
+
+    #[test]
+    fn backlog_of_a_standby_that_is_cut_off_is_no_number() {
+        let own = SiteRow { is_self: true, lag_ms: Some(60_000), ..SiteRow::default() };
+        let primary = SiteRow { is_primary: true, connected: false, ..SiteRow::default() };
+        let reply = ShowReplicationReply { clusters: vec![primary], ..Default::default() };
+
+        let cell = backlog_cell(&reply, &own, 0);
+        assert_eq!((cell.text.as_str(), cell.json.is_null()), ("unknown", true));
     }
 }
