@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use stela_common::clock::wall_ms;
 use stela_common::guard::{Caller, may_read};
 use stela_common::metrics::{Labels, MetricsText};
+use stela_doctor::standbys::is_backlog_known;
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::placement::table_survival;
 use stela_meta_state::state::State;
-use stela_doctor::standbys::is_backlog_known;
 use stela_proto::nameserver::{ShowReplicationReply, SiteRow};
 
 use crate::console::{DegradedWrites, PartitionHealth};
@@ -88,7 +88,8 @@ fn write_replication_metrics(status: &ShowReplicationReply, text: &mut MetricsTe
         row.diverged_tables().count() as f64
     });
 
-    let help = "The estimated size of the data that a standby lacks; NaN on a standby that is cut off.";
+    let help =
+        "The estimated size of the data that a standby lacks; NaN on a standby that is cut off.";
     write_site_gauges(text, "stela_replication_lag_bytes", help, &standbys, |row| {
         if is_backlog_known(status, row) { row.lag_bytes as f64 } else { f64::NAN }
     });

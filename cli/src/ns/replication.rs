@@ -111,7 +111,8 @@ pub(super) async fn switchmode(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-/// Sets the mode. On a standby, `leader` is a failover, and `normal` makes the cluster independent.
+/// Sets the mode. On a standby, `leader` is a failover, and `normal` makes the cluster independent. Either opens a
+/// removed standby.
 async fn set_mode(session: &Session, is_leader: bool) -> Result<(), Refusal> {
     let admin = session.client.admin();
     let status = match admin.show_replication().await {
@@ -119,6 +120,10 @@ async fn set_mode(session: &Session, is_leader: bool) -> Result<(), Refusal> {
         Err(e) if e.code == Code::LevelTooLow && !is_leader => return Ok(()),
         status => status?,
     };
+
+    if status.read_only.is_some() {
+        admin.change_replication(Change::Open(true)).await?;
+    }
 
     let change = match status.mode() {
         ReplicationMode::Standby if is_leader => {

@@ -366,7 +366,11 @@ fn assert_is_final_state(rows: &[String]) {
     let count = |prefix: &str, value: &str| {
         rows.iter().filter(|row| row.starts_with(prefix) && row.contains(value)).count()
     };
-    assert_eq!((rows.len(), count("kept", "old"), count("updated", "new")), (24, 12, 12), "{rows:?}");
+    assert_eq!(
+        (rows.len(), count("kept", "old"), count("updated", "new")),
+        (24, 12, 12),
+        "{rows:?}"
+    );
 }
 
 #[test]

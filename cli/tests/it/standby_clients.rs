@@ -46,6 +46,31 @@ fn removal_rejects_new_clients_and_keeps_running_ones_on_the_primary() {
 }
 
 #[test]
+fn removed_standby_rejects_writes_until_it_is_opened() {
+    let (east, west, _) = clusters();
+    let runtime = Runtime::new().unwrap();
+    let client = runtime.block_on(Client::connect(west.nameserver_endpoint().as_str())).unwrap();
+    wait_until("the standby has the table", || runtime.block_on(client.table("db", "t")).is_ok());
+    let open = || west.try_stela(&["replication", "open"]);
+    assert!(open().err.contains("still a standby"));
+
+    east.stela(&["replication", "remove", "west", "--yes"]);
+    let write = || west.try_http("POST", "/dbs/db/tables/t/rows", r#"{"key": "k", "value": "v"}"#);
+    wait_until("the tablet learns of the removal", || {
+        let (status, body) = write();
+        status == 421 && body.to_string().contains("replication open")
+    });
+    assert_eq!(runtime.block_on(put(client.clone())), Err(Code::Standby));
+    let created = west.try_stela(&["table", "create", "db.u"]);
+    assert!(created.status == 1 && created.err.contains("removed standby"), "{created:?}");
+    assert!(west.finding("standby").unwrap().to_string().contains("replication open"));
+
+    assert_eq!(open().status, 0);
+    wait_until("the standby accepts writes", || runtime.block_on(put(client.clone())).is_ok());
+    assert!(west.finding("standby").is_none());
+}
+
+#[test]
 fn waiting_write_goes_to_a_promoted_standby_but_not_to_a_detached_one() {
     let runtime = Runtime::new().unwrap();
     for (command, expected) in

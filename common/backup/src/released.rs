@@ -211,11 +211,10 @@ fn token_and_checkpoint_match_released_format() {
 /// The cluster stores these records as JSON in its settings.
 #[test]
 fn backup_records_match_released_format() {
-    let made =
-        since_level(3, |level| {
-            let gap_ms = if level >= 6 { 5 } else { 0 };
-            vec![("setting".into(), LastBackup { time: NOW, elsewhere: true, gap_ms })]
-        });
+    let made = since_level(3, |level| {
+        let gap_ms = if level >= 6 { 5 } else { 0 };
+        vec![("setting".into(), LastBackup { time: NOW, elsewhere: true, gap_ms })]
+    });
     assert_golden_round_trip(
         FILE,
         "Made",

@@ -282,7 +282,11 @@ async fn create_backup(control: &Control, schedule: &Schedule) -> Result<u64, Er
     };
     check_lag(&backup)?;
     for gap in &backup.gaps {
-        tracing::warn!(name = backup.name, warning = gap.warning(), "a scheduled backup follows a gap");
+        tracing::warn!(
+            name = backup.name,
+            warning = gap.warning(),
+            "a scheduled backup follows a gap"
+        );
     }
 
     tracing::info!(

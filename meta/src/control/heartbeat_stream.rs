@@ -21,7 +21,7 @@ use stela_meta_state::apply::ACCESS;
 use stela_meta_state::observed::{Phase, Report};
 use stela_meta_state::plan::{Drain, SplitPreparation};
 use stela_meta_state::state::State;
-use stela_proto::common::ReplicationRole;
+use stela_proto::common::{ReadOnly, ReplicationRole};
 use stela_proto::heartbeat as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
@@ -263,6 +263,8 @@ struct HeartbeatSession {
     quotas: Option<pb::QuotaGrants>,
     /// The cluster's role in replication that was last sent to the tablet.
     role: Option<ReplicationRole>,
+    /// The read-only databases that were last sent to the tablet.
+    read_only: Option<ReadOnly>,
     /// The primary's routes that were last sent to the tablet.
     sources: Option<Arc<pb::Sources>>,
 }
@@ -300,6 +302,7 @@ impl HeartbeatSession {
             access: String::new(),
             quotas: None,
             role: None,
+            read_only: None,
             sources: None,
         })
     }
@@ -390,7 +393,9 @@ impl HeartbeatSession {
     async fn send_changes(&mut self, sender: &HeartbeatSender) -> Result<(), Refusal> {
         let update = self.next_update();
         // Writes are paused until the tablets learn of a switchover's next step.
-        if !update.is_empty() || self.current_role() != self.role {
+        let has_new_role =
+            self.current_role() != self.role || self.current_read_only() != self.read_only;
+        if !update.is_empty() || has_new_role {
             self.send(sender, update, None).await?;
         }
         Ok(())
@@ -438,6 +443,10 @@ impl HeartbeatSession {
 
     fn current_role(&self) -> Option<ReplicationRole> {
         self.control.group.store().read(State::replication).as_ref().map(sites::wire::role)
+    }
+
+    fn current_read_only(&self) -> Option<ReadOnly> {
+        self.control.group.store().read(State::read_only).map(Into::into)
     }
 
     fn drains(&self) -> Vec<pb::Drain> {
@@ -520,6 +529,7 @@ impl HeartbeatSession {
         };
 
         self.role = self.current_role();
+        self.read_only = self.current_read_only();
         let (sources, standbys_complete_until) = self.control.sites.for_tablets();
         let sources = self.take_changed_sources(sources);
 
@@ -549,6 +559,7 @@ impl HeartbeatSession {
             quotas,
             lifecycle: Some(lifecycle),
             role: self.role.clone(),
+            read_only: self.read_only.clone(),
             sources: sources.as_deref().cloned(),
             standbys_complete_until,
             repairs,

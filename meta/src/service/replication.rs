@@ -65,6 +65,7 @@ impl NameserverService {
             Change::AbortSwitchover(_) => ReplicationChange::AbortSwitchover(None),
             Change::Failover(generation) => ReplicationChange::FailOver(generation.into()),
             Change::Detach(_) => ReplicationChange::Leave(None),
+            Change::Open(_) => ReplicationChange::Open,
             Change::LeaderMode(is_leader) => ReplicationChange::SetLeaderMode(is_leader),
             Change::Allow(consent) => {
                 self.control().allow_join(consent);

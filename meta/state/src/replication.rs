@@ -15,6 +15,7 @@ use stela_types::defaults::{DEFAULTS_LEVEL, TableDefaults};
 use stela_types::ids::{Epoch, PartitionId, PartitionKey, StreamId, TableId, TabletId};
 use stela_types::level::Level;
 use stela_types::schema::Table;
+use stela_types::standby::read_only::{READ_ONLY_LEVEL, ReadOnly};
 
 use crate::divergence::{CatalogRecord, Repair, RestoredTable};
 use crate::state::State;
@@ -23,6 +24,8 @@ use crate::state::State;
 pub(crate) const REPLICATION: &str = "replication";
 /// The setting that holds a standby's [`Watermarks`].
 pub(crate) const WATERMARKS: &str = "replication_watermarks";
+/// The setting that holds the [`ReadOnly`] state of a removed standby.
+pub(crate) const READ_ONLY: &str = "read_only";
 /// The setting that exists after `switchmode leader`.
 pub(crate) const LEADER_MODE: &str = "leader_mode";
 
@@ -162,7 +165,8 @@ pub enum ReplicationChange {
         /// The clusters of the group, including this one.
         membership: Membership,
     },
-    /// Makes this standby an independent cluster. If the primary orders that, it names its generation.
+    /// Makes this standby an independent cluster. If the primary orders that, it names its generation, and the cluster
+    /// stays [`ReadOnly`].
     Leave(Option<Generation>),
     /// Adopts a generation that another cluster has announced (X2).
     Observe {
@@ -213,6 +217,8 @@ pub enum ReplicationChange {
     },
     /// Cancels the repair with this ID, unless it has finished.
     CancelRepair(u64),
+    /// Lets a removed standby accept writes.
+    Open,
 }
 
 impl ReplicationChange {
@@ -234,6 +240,7 @@ impl ReplicationChange {
             | Self::BeginRepair { .. }
             | Self::EndRepair { .. }
             | Self::CancelRepair(_) => REPAIR_LEVEL,
+            Self::Open => READ_ONLY_LEVEL,
             _ => Level(4),
         }
     }
@@ -269,6 +276,12 @@ impl State {
     #[must_use]
     pub fn replication(&self) -> Option<Replication> {
         serde_json::from_str(&self.config.get(REPLICATION)?.value).ok()
+    }
+
+    /// Returns the databases that reject writes, if this cluster is a removed standby that has not been opened.
+    #[must_use]
+    pub fn read_only(&self) -> Option<ReadOnly> {
+        serde_json::from_str(&self.config.get(READ_ONLY)?.value).ok()
     }
 
     /// Returns whether OpenMLDB's mode is `leader`.

@@ -70,5 +70,15 @@ fn compressed_replies_of_a_release_are_read() {
 
     let data = Bytes::from(b"run ".repeat(20));
     let crc32c = crc32c::crc32c(&data);
-    compare("CopyChunk", &FetchChunk { snapshot_id: 7, total: 1 << 33, offset: 300, data, crc32c, is_history: false });
+    compare(
+        "CopyChunk",
+        &FetchChunk {
+            snapshot_id: 7,
+            total: 1 << 33,
+            offset: 300,
+            data,
+            crc32c,
+            is_history: false,
+        },
+    );
 }

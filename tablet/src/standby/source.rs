@@ -159,15 +159,9 @@ impl Source for SourceService {
 
         let peer = transfer_id(caller);
         let file_request = FileRequest { snapshot_id, run_id, offset, history };
-        let file = Outgoing::open(
-            &standby.maintenance,
-            key,
-            peer,
-            file_request,
-            Offset(reaching),
-            permit,
-        )
-        .await?;
+        let file =
+            Outgoing::open(&standby.maintenance, key, peer, file_request, Offset(reaching), permit)
+                .await?;
         self.check_level(caller.as_ref())?;
 
         let chunks = stream::try_unfold((file, standby), async |(mut file, standby)| {

@@ -84,6 +84,10 @@ pub(super) fn validate_write(
     let ClientWrite { request, id, .. } = *write;
     check_leadership(replica, write)?;
     replica.store.check_signature(Signature(write.target.signature))?;
+    // A removed standby finishes the backfills that its primary had begun.
+    if !matches!(request, Request::Put(put) if put.filling) {
+        node.cluster.sites.check_open(&replica.store.table().db)?;
+    }
     prepare_append(node, replica, write.key(), work)?;
     let table_version = replica.store.table().version();
     check_definition(replica.store.table(), table_version, request)?;

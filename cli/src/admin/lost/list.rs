@@ -104,7 +104,8 @@ pub(super) async fn files(
     let mut files = Vec::<LostFile>::new();
     loop {
         let after = files.last().map(|file| file.name.clone()).unwrap_or_default();
-        let page = tablet.lost_list(LostListRequest { tid, pid: None, after, snapshots: true }).await;
+        let page =
+            tablet.lost_list(LostListRequest { tid, pid: None, after, snapshots: true }).await;
         let page = page.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner();
         wire::outcome(page.status.as_ref())?;
 

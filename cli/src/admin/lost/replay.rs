@@ -208,7 +208,8 @@ impl<'a> ReplayBuffer<'a> {
         for entry in owned {
             for position in &self.stored[&entry].rows {
                 let row = &mut self.rows[*position];
-                row.lacks_later_file |= row.keys.iter().any(|key| key.is_saved && key.entry == entry);
+                row.lacks_later_file |=
+                    row.keys.iter().any(|key| key.is_saved && key.entry == entry);
             }
         }
     }

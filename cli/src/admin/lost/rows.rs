@@ -206,7 +206,8 @@ impl<'a> RowReader<'a> {
         after: u64,
         buffer: &mut ReplayBuffer<'_>,
     ) -> Result<()> {
-        let is_own = save.endpoint == self.file.save.endpoint && tail.name == self.file.listing.name;
+        let is_own =
+            save.endpoint == self.file.save.endpoint && tail.name == self.file.listing.name;
         let own_rows = if is_own { buffer.len() } else { 0 };
         let mut positions =
             std::iter::repeat_n(None, self.rows_before).chain((0..own_rows).map(Some));

@@ -101,7 +101,8 @@ impl Saves {
         tid: Option<TableId>,
         timeout: Duration,
     ) -> Result<Self> {
-        let tablets = client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
+        let tablets =
+            client.admin().show_tablet().await.map_err(with_prefix("no tablets"))?.tablets;
 
         // The requests run concurrently, so that unreachable tablets cost the timeout only once.
         let replies = join_all(tablets.iter().map(|tablet| files(&tablet.endpoint, tid, timeout)));
@@ -211,7 +212,10 @@ fn tails_saved_with(file: &LostFile, listings: &[LostFile]) -> Vec<LostFile> {
     let is_of_same_save = |other: &&LostFile| {
         let has_entries = other.first <= other.last;
         let is_same_partition = (other.tid, other.pid) == (file.tid, file.pid);
-        is_same_partition && other.kind() == LostKind::Tail && other.save_id == file.save_id && has_entries
+        is_same_partition
+            && other.kind() == LostKind::Tail
+            && other.save_id == file.save_id
+            && has_entries
     };
     let candidates = listings.iter().filter(is_of_same_save);
 

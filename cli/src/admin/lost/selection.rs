@@ -93,7 +93,9 @@ impl SavedTable {
         let mut files = saves.listings.iter().flat_map(|(_, listings)| listings).filter(has_name);
 
         let Some(sample) = files.next().cloned() else {
-            bail!("no tablet has a file of table {name}; stela lost list shows the tables that have");
+            bail!(
+                "no tablet has a file of table {name}; stela lost list shows the tables that have"
+            );
         };
         ensure!(
             files.all(|file| is_same_table(file, &sample)),

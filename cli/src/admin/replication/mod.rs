@@ -115,7 +115,7 @@ The clusters continue if this command is interrupted.
 
 Example: stela replication repair --table shop.orders --from west --nameservers 10.0.0.1:6527")]
     Repair(repair::Args),
-    /// Remove a standby, which keeps its tables and accepts writes from then on
+    /// Remove a standby, which keeps its tables and stays read-only until it is opened
     #[command(after_help = "\
 To add the cluster again later, you must drop its tables, which are then copied again.
 
@@ -124,12 +124,21 @@ Example: stela replication remove west --nameservers 10.0.0.1:6527")]
         /// The standby to remove; run this on the primary
         #[arg(required_unless_present = "detach")]
         alias: Option<String>,
-        /// Make this standby independent instead, if its primary cannot do so
+        /// Make this standby independent and writable instead, if its primary cannot remove it
         #[arg(long, conflicts_with = "alias")]
         detach: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Let a removed standby accept writes
+    #[command(after_help = "\
+First take its nameservers out of the lists of the clients that should keep writing to the primary.
+
+Example: stela replication open --nameservers 10.1.0.1:6527")]
+    Open {
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -193,6 +202,10 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Command::Failover { yes, cluster } => promote::fail_over(&cluster, yes).await,
             Command::Repair(args) => repair::run(args).await,
             Command::Remove { alias, yes, cluster, .. } => remove(&cluster, alias, yes).await,
+            Command::Open { cluster } => {
+                let done = "this cluster accepts writes";
+                apply(&cluster, Change::Open(true), "cannot open this cluster", done.into()).await
+            }
             Command::Verify { alias, table, cluster } => {
                 verify::run(&cluster, alias.as_deref(), table.as_deref()).await
             }

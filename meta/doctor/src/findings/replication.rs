@@ -28,6 +28,18 @@ pub(super) fn check(facts: &Facts, findings: &mut Findings) {
     }
 
     let status = &facts.replication;
+    if let Some(read_only) = &status.read_only {
+        findings
+            .add(
+                "standby",
+                Level::Note,
+                format!("this cluster is a removed standby of {}", read_only.former_primary),
+                "The tables that it had replicated are read-only, and no longer change.",
+                "open it if it is meant to accept writes",
+            )
+            .suggest(facts.command("replication open"));
+    }
+
     if status.mode() == ReplicationMode::Draining {
         let title = format!("a switchover to {} is running", status.successor);
         let impact = "Writes to replicated tables are paused.";

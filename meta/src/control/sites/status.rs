@@ -59,6 +59,7 @@ impl Control {
             status: wire::ok(),
             leader_mode,
             consent: self.join_consent(),
+            read_only: self.group.store().read(State::read_only).map(Into::into),
             ..status.unwrap_or(pb::ShowReplicationReply { time, ..Default::default() })
         }
     }

@@ -11,6 +11,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{StreamId, TableId};
 use stela_types::route::murmur64;
 use stela_types::schema::check_name;
+use stela_types::standby::read_only::{READ_ONLY_LEVEL, ReadOnly};
 
 use super::{Outcome, Step};
 use crate::command::{AccessChange, Command};
@@ -19,7 +20,8 @@ use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, TableRef};
 use crate::replication::{
-    LEADER_MODE, Membership, REPLICATION, Replication, ReplicationChange, Site, WATERMARKS,
+    LEADER_MODE, Membership, READ_ONLY, REPLICATION, Replication, ReplicationChange, Site,
+    WATERMARKS,
 };
 use crate::reply::Reply;
 use crate::state::{Setting, State};
@@ -53,6 +55,12 @@ impl State {
     pub fn check_new_standby(&self, alias: &str) -> Result<(), Refusal> {
         self.site_id()?;
         check_name("standby", alias).map_err(|error| invalid(error.to_string()))?;
+
+        if self.read_only().is_some() {
+            return Err(invalid(
+                "this cluster is a removed standby: run stela replication open first",
+            ));
+        }
 
         let Some(replication) = self.replication() else { return Ok(()) };
         replication.check_writable()?;
@@ -101,6 +109,12 @@ impl State {
         if databases.is_empty() && !changes_users {
             return Ok(false);
         }
+
+        // The tables of a removed standby must be dropped before it can be added again.
+        let is_drop = matches!(command, Command::DropTable { .. } | Command::DropDatabase { .. });
+        if let Some(read_only) = self.read_only().filter(|_| !is_drop) {
+            databases.iter().try_for_each(|db| read_only.check_writable(db))?;
+        }
         let Some(replication) = self.replication() else { return Ok(false) };
 
         let membership = &replication.membership;
@@ -124,6 +138,7 @@ impl Step<'_> {
                 self.join(*group, *generation, membership)?;
             }
             ReplicationChange::Leave(ordered_in) => self.leave(*ordered_in)?,
+            ReplicationChange::Open => self.open()?,
             ReplicationChange::Observe { group, generation, primary } => {
                 self.observe_generation(*group, *generation, primary)?
             }
@@ -416,6 +431,7 @@ impl Step<'_> {
         };
         self.store_setting(REPLICATION, &replication);
         self.remove_setting(LEADER_MODE);
+        self.remove_setting(READ_ONLY);
         Ok(())
     }
 
@@ -425,6 +441,25 @@ impl Step<'_> {
             return Err(invalid("the standby follows a newer primary"));
         }
         self.end_replication();
+
+        // A cluster that has copied nothing is only being released from an addition that has failed.
+        let is_removed = ordered_in.is_some() && replication.mirrored.is_some();
+        if is_removed && self.state.level >= READ_ONLY_LEVEL {
+            let membership = replication.membership;
+            let former_primary = membership.alias_of(replication.role.generation().primary);
+            let read_only = ReadOnly { databases: membership.databases, former_primary };
+            self.store_setting(READ_ONLY, &read_only);
+        }
+        Ok(())
+    }
+
+    fn open(&mut self) -> Result<(), Refusal> {
+        if self.state.replication().is_some_and(|replication| replication.is_standby()) {
+            return Err(invalid(
+                "this cluster is still a standby: remove it on the primary, or run stela replication remove --detach here",
+            ));
+        }
+        self.remove_setting(READ_ONLY);
         Ok(())
     }
 

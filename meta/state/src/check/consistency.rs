@@ -14,7 +14,7 @@ use crate::event::TIMELINE_LEVEL;
 use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
-use crate::replication::{LEADER_MODE, REPLICATION, WATERMARKS};
+use crate::replication::{LEADER_MODE, READ_ONLY, REPLICATION, WATERMARKS};
 use crate::roster::ROSTER;
 use crate::state::{
     AUTO_BALANCE, BACKUP_SETTINGS, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER,
@@ -388,9 +388,16 @@ fn settings(state: &State) -> Result<(), InvariantViolation> {
 
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|name| key == name);
-        let is_known =
-            [ACCESS, CLUSTER_ID, DEFAULT_MIN_INSYNC, REPLICATION, WATERMARKS, LEADER_MODE]
-                .contains(&&**key);
+        let is_known = [
+            ACCESS,
+            CLUSTER_ID,
+            DEFAULT_MIN_INSYNC,
+            REPLICATION,
+            WATERMARKS,
+            LEADER_MODE,
+            READ_ONLY,
+        ]
+        .contains(&&**key);
         let of_divergence = divergence::SETTINGS.contains(&&**key);
         if is_known || key.starts_with(QUOTA_PREFIX) || of_backups || of_divergence {
             continue;

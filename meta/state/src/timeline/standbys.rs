@@ -21,6 +21,10 @@ pub(super) fn replication(state: &State, change: &ReplicationChange) -> Option<E
             REQUESTED,
         ),
         Leave(None) => event("became an independent cluster", REQUESTED),
+        Open => {
+            state.read_only()?;
+            event("the removed standby was opened for writes", REQUESTED)
+        }
         Leave(Some(_)) => {
             event("became an independent cluster", "the primary removed this standby")
         }

@@ -66,6 +66,7 @@ fn replication_changes() -> Variants<ReplicationChange> {
         4: SetLeaderMode AddStandby RemoveStandby Join Leave Observe SetNameservers BeginSwitchover CompleteSwitchover
            AbortSwitchover FailOver Mirror RecordWatermarks ResetPartition;
         5: AdvanceCatalog RecordClockSkew RecordDivergence BeginRepair EndRepair CancelRepair;
+        6: Open;
     })
 }
 

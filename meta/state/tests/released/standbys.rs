@@ -104,6 +104,7 @@ pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
         ("", BeginRepair { stream: STREAM, repair: repair(), restored: Some(Box::new(restored)) }),
         ("", EndRepair { id: 7, partitions: repair().partitions }),
         ("", CancelRepair(7)),
+        ("", Open),
     ]
 }
 

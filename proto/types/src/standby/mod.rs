@@ -7,5 +7,6 @@
 //! * [`wire`] converts both to and from messages.
 
 pub mod generation;
+pub mod read_only;
 pub mod role;
 pub mod wire;

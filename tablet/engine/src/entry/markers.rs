@@ -63,7 +63,8 @@ impl MarkerEntry {
         let lineage = Lineage { failovers, first_primary: ClusterId(first_primary) };
         let generation = Generation { lineage, switchovers, primary: ClusterId(primary) };
         let marker = Marker { generation, epoch: Epoch(epoch), is_seal: seal == 1, nonce };
-        let entry = Self { stream: StreamId(stream), offset: Offset(offset), marker, uncleans: None };
+        let entry =
+            Self { stream: StreamId(stream), offset: Offset(offset), marker, uncleans: None };
         (offset != 0).then_some(entry)
     }
 }
@@ -147,7 +148,12 @@ mod tests {
         let generation = Generation::first(ClusterId(1));
         let nonce = NonZeroU64::new(5);
         let marker = Marker { generation, epoch: Epoch(2), is_seal: true, nonce };
-        MarkerEntry { stream: StreamId(3), offset: Offset(offset), marker, uncleans: Some(uncleans) }
+        MarkerEntry {
+            stream: StreamId(3),
+            offset: Offset(offset),
+            marker,
+            uncleans: Some(uncleans),
+        }
     }
 
     #[test]

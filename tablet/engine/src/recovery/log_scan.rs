@@ -257,7 +257,12 @@ impl RecoveredReplica {
                 self.offset_index = OffsetIndex::default();
                 self.last_obsolete = None;
             }
-            Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note | Kind::Inherited => {}
+            Kind::Truncate
+            | Kind::EpochStart
+            | Kind::Ends
+            | Kind::Vote
+            | Kind::Note
+            | Kind::Inherited => {}
         }
     }
 

@@ -15,6 +15,7 @@ use stela_standby::role::{Mode, Role};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, StreamId};
 use stela_types::level::Level;
+use stela_types::standby::read_only::ReadOnly;
 use stela_types::wire::Malformed;
 
 use self::retention::LogRetention;
@@ -45,6 +46,8 @@ impl Sources {
 pub(crate) struct Sites {
     /// The cluster's role, and the message from which it was decoded.
     role: RwLock<Option<(Role, common::ReplicationRole)>>,
+    /// The databases that reject writes, if the cluster is a removed standby.
+    read_only: RwLock<Option<ReadOnly>>,
     sources: RwLock<Arc<Sources>>,
     repairs: RwLock<BTreeMap<(StreamId, PartitionId), heartbeat::RepairOrder>>,
     /// The nonce of the markers that this process writes (X3).
@@ -57,6 +60,7 @@ impl Sites {
     pub(crate) fn new() -> Self {
         Self {
             role: RwLock::default(),
+            read_only: RwLock::default(),
             sources: RwLock::default(),
             repairs: RwLock::default(),
             nonce: rand::random(),
@@ -72,6 +76,7 @@ impl Sites {
             .iter()
             .map(|order| ((StreamId(order.stream), PartitionId(order.pid)), order.clone()));
         *self.repairs.write() = repairs.collect();
+        *self.read_only.write() = down.read_only.clone().map(Into::into);
 
         let previous = std::mem::replace(&mut *self.role.write(), role.zip(down.role.clone()));
         if previous.map(|(role, _)| role) != role {
@@ -138,6 +143,11 @@ impl Sites {
         let current_role = self.role.read();
         let (role, message) = current_role.as_ref().ok_or(Code::NotServing)?;
         role.check_writable(&message.primary_alias, &message.primary_nameservers).map(|()| *role)
+    }
+
+    /// Fails if the cluster is a removed standby that has not been opened for the writes of clients.
+    pub(crate) fn check_open(&self, db: &str) -> Result<(), Refusal> {
+        self.read_only.read().as_ref().map_or(Ok(()), |read_only| read_only.check_writable(db))
     }
 
     /// Returns how this tablet identifies its cluster, which is at `level`, to the primary.

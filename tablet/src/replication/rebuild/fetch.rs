@@ -274,7 +274,10 @@ impl<S: Sender> Source<'_, S> {
     }
 
     /// Waits for `work`, and cancels it if the snapshot is no longer needed.
-    pub(super) async fn while_wanted<T>(&self, work: impl Future<Output = T>) -> Result<T, RebuildError> {
+    pub(super) async fn while_wanted<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, RebuildError> {
         let mut work = std::pin::pin!(work);
         while self.sender.is_wanted() {
             tokio::select! {

@@ -99,7 +99,8 @@ impl Report {
     /// Adds the results of another file.
     pub(super) fn add(&mut self, other: Self) {
         for reason in other.skipped.keys() {
-            *self.skipped.entry(*reason).or_default().entry(None).or_default() += other.count(*reason);
+            *self.skipped.entry(*reason).or_default().entry(None).or_default() +=
+                other.count(*reason);
         }
 
         self.written += other.written;

@@ -276,7 +276,9 @@ async fn fail_over_and_remove(east: &mut Cluster, west: &mut Cluster) -> Result<
     await_rows(&old_primary, 8).await?;
 
     expect(east, "removerepcluster west", "remove replica cluster ok")?;
-    until_ok("the removed standby accepts writes", WAIT_TIMEOUT, async || {
+    ensure!(put_once(&old_primary, 9).await.is_err(), "the removed standby accepts writes");
+    site::run(west, "replication open").await?;
+    until_ok("the opened standby accepts writes", WAIT_TIMEOUT, async || {
         put_once(&old_primary, 9).await
     })
     .await?;
