@@ -14,6 +14,7 @@ mod deployment;
 mod drill;
 mod environment;
 mod health;
+mod history;
 mod http;
 mod idempotency;
 mod identity;
