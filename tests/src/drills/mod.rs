@@ -174,10 +174,14 @@ pub enum Drill {
     Split,
     /// the write pause and the disk space of a split, and a scaleout after it
     SplitCost,
+    /// the index memory of a split into 256 partitions, beside that of a split into 2
+    SplitMemory,
     /// standbys follow a split through a switchover, a failover and an outage
     SplitStandby,
     /// a table is restored to times before, during and after its split
     SplitBackup,
+    /// backups and watches continue across moves, splits, rebuilds and a switchover
+    ContinuousBackup,
     /// several clients correct readings in a table with replace=time, while servers fail and an index is added
     #[value(alias = "corrections")]
     RowReplacement,
@@ -412,8 +416,10 @@ impl Drill {
             Self::WriteAmplification => scale::write_amplification::run(plan).await?,
             Self::IndexBackfill => operations::index_backfill::run(plan).await?,
             Self::Split => operations::split::run(plan).await?,
+            Self::SplitMemory => scale::split_memory::run(plan).await?,
             Self::SplitCost => scale::split_cost::run(plan).await?,
             Self::SplitStandby => operations::standby_disasters::splits::run(plan).await?,
+            Self::ContinuousBackup => operations::continuous_backup::run(plan).await?,
             Self::SplitBackup => operations::split_backup::run(plan).await?,
             Self::RowReplacement => faults::row_replacement::run(plan).await?,
             Self::DataRoundTrip => operations::data_round_trip::run(plan).await?,

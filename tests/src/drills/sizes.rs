@@ -20,7 +20,7 @@ pub struct Sizes {
     /// write-amplification, backup-speed: the amount of row data to store, in MB
     #[arg(long, value_name = "MB", default_value_t = 10_000)]
     pub stored_mb: u64,
-    /// split-cost: the number of rows in the larger table
+    /// split-cost, split-memory: the number of rows in the largest table
     #[arg(long, value_name = "N", default_value_t = 10_000_000)]
     pub split_rows: u64,
     /// slow-copy: the size of the replica that is copied, in MB

@@ -92,6 +92,7 @@ pub fn short_form(drill: Drill) -> ShortForm {
         ReplicaCount => (Correctness, 30, ""),
         MetadataLoss => (Correctness, 10, ""),
         OneReplica => (Correctness, 10, "--rounds 2"),
+        ContinuousBackup => (Correctness, 60, ""),
         OpenmldbAcceptance => (Correctness, 130, ""),
         OpenmldbFaults => (Correctness, 30, ""),
         OpenmldbHistory => (Correctness, 20, "--rounds 24"),
@@ -126,6 +127,8 @@ pub fn short_form(drill: Drill) -> ShortForm {
         // The leader sends a snapshot only if the rows exceed one log segment.
         SlowCopy => (Speed, 50, "--copied-mb 80"),
         SplitCost => (Speed, 110, "--split-rows 500000"),
+        // With fewer rows, the fixed memory of each partition would dominate.
+        SplitMemory => return ShortForm { group: Speed, arguments: None, seconds: 0 },
         StartupTime => (Speed, 10, "--rounds 100"),
         WorstRequests => (Speed, 150, "--seconds 1"),
         WriteAmplification => (Speed, 30, "--stored-mb 300 --log-keep-mb 64"),

@@ -5,6 +5,7 @@ pub(super) mod alerts;
 pub(super) mod authorization;
 pub(super) mod backup;
 pub(super) mod backup_location;
+pub(super) mod continuous_backup;
 pub(super) mod data_round_trip;
 pub(super) mod documented_commands;
 pub(super) mod enable_security;

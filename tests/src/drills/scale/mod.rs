@@ -7,6 +7,7 @@ pub(super) mod mass_failure;
 pub(super) mod noisy_neighbor;
 pub(super) mod openmldb_speed;
 pub(super) mod split_cost;
+pub(super) mod split_memory;
 pub(super) mod startup_time;
 pub(super) mod steady_state;
 pub(super) mod unread_responses;
