@@ -105,7 +105,7 @@ fn attach_services(
         Arc::new(NameserverService::new(group.clone(), control.clone(), config.min_password));
 
     routes.add_service(service::nameserver(nameserver.clone()));
-    routes.add_service(service::sites(nameserver.clone()));
+    routes.add_service(service::standby_peers(nameserver.clone()));
     routes.add_service(service::registry(group.clone(), control));
     discovery::attach(routes, "stela.nameserver.Nameserver");
 

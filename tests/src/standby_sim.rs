@@ -1,6 +1,6 @@
 //! The `standby-sim` command: simulates replication between clusters.
 
-use stela_sim::sites::{Mistake, run_batch, trace};
+use stela_sim::standby::{Mistake, run_batch, trace};
 
 use crate::check::Outcome;
 

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use stela_client::Client;
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
-use super::replication::repair;
+use super::standby::repair;
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 

@@ -12,7 +12,7 @@ use stela_client::Admin;
 use stela_doctor::names::table_name;
 use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 
-use super::replication::repair;
+use super::standby::repair;
 use super::{Cluster, block_on, confirm, with_prefix};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 

@@ -1,6 +1,6 @@
 //! The administrative commands, which OpenMLDB does not have.
 //!
-//! * [`cluster`], [`ops`] and [`replication`] manage servers, replicas and standby clusters.
+//! * [`cluster`], [`ops`] and [`standby`] manage servers, replicas and standby clusters.
 //! * [`table`], [`defaults`] and [`quota`] manage tables and databases.
 //! * [`access`], [`user`] and [`cert`] manage authentication and TLS.
 //! * [`backup`] and [`lost`] save and recover rows, and [`doctor`] and [`inspect`] diagnose problems.
@@ -33,10 +33,10 @@ mod placement;
 pub(crate) mod quota;
 mod recover;
 mod replace_machine;
-pub(crate) mod replication;
 mod row_history;
 mod size;
 mod split;
+pub(crate) mod standby;
 pub(crate) mod table;
 mod time;
 mod timeline;

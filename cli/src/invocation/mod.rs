@@ -189,8 +189,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     clap_command(
         "replication",
         "replicate to standby clusters, and switch or fail over to one of them",
-        group::<admin::replication::Command>,
-        |matches| Ok(admin::replication::run(read(matches)?)),
+        group::<admin::standby::Command>,
+        |matches| Ok(admin::standby::run(read(matches)?)),
     ),
     clap_command(
         "lost",

@@ -2,8 +2,7 @@
 //! handler.
 
 use super::{
-    Session, alter, conf, create, data, database, manual, partition, replication, servers, table,
-    view,
+    Session, alter, conf, create, data, database, manual, partition, servers, standby, table, view,
 };
 use crate::print::Answer;
 use crate::shell::commands::ArgKind::{self, Database, Endpoint, Free, Table};
@@ -390,7 +389,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["addrepcluster zk_endpoints zk_path cluster_alias"],
         &["addrepcluster 10.1.1.1:2181,10.1.1.2:2181 /openmldb_cluster prod_dc01"],
         &[],
-        |session, args, _| Box::pin(replication::addrepcluster(session, args)),
+        |session, args, _| Box::pin(standby::addrepcluster(session, args)),
     ),
     Command::new(
         "showrepcluster",
@@ -398,7 +397,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["showrepcluster"],
         &["showrepcluster"],
         &[],
-        |session, _, _| Box::pin(replication::showrepcluster(session)),
+        |session, _, _| Box::pin(standby::showrepcluster(session)),
     ),
     Command::new(
         "removerepcluster",
@@ -406,7 +405,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["removerepcluster cluster_alias"],
         &["removerepcluster prod_dc01"],
         &[],
-        |session, args, prompt| Box::pin(replication::removerepcluster(session, args, prompt)),
+        |session, args, prompt| Box::pin(standby::removerepcluster(session, args, prompt)),
     ),
     Command::new(
         "switchmode",
@@ -414,7 +413,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["switchmode normal|leader"],
         &["switchmode normal", "switchmode leader"],
         &[],
-        |session, args, _| Box::pin(replication::switchmode(session, args)),
+        |session, args, _| Box::pin(standby::switchmode(session, args)),
     ),
     Command::new(
         "synctable",
@@ -422,7 +421,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &["synctable table_name cluster_alias [pid]"],
         &["synctable test bj", "synctable test bj 0"],
         &[Table],
-        |session, args, _| Box::pin(replication::synctable(session, args)),
+        |session, args, _| Box::pin(standby::synctable(session, args)),
     ),
     Command::new(
         "deleteindex",

@@ -15,8 +15,8 @@ mod manual;
 mod names;
 mod partition;
 mod qualified;
-mod replication;
 mod servers;
+mod standby;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Derives findings from the collected state of a cluster.
 //!
 //! [`servers`] checks individual servers, [`tables`] checks nameservers, tablets and partitions, [`placement`] checks
-//! failure domains, [`capacity`] checks space, moves and quotas, [`replication`] checks the standby clusters, and
+//! failure domains, [`capacity`] checks space, moves and quotas, [`standby`] checks the standby clusters, and
 //! [`cluster`] checks other cluster-wide state. [`quorum`] explains missing facts, [`writes`] finds stalled servers,
 //! [`network`] finds tablets that are cut off, and [`repairs`] finds rows that only another cluster has. [`leaderless`]
 //! chooses the remedies for partitions that are not served, and [`start`] suggests how to start a server.
@@ -21,9 +21,9 @@ mod placement;
 pub(crate) mod quorum;
 mod repairs;
 mod replica_counts;
-mod replication;
 mod servers;
 mod splits;
+mod standby;
 mod start;
 mod tables;
 #[cfg(test)]
@@ -249,7 +249,7 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
     splits::check(facts, &mut findings);
     replica_counts::check(facts, &mut findings);
     repairs::check(facts, &mut findings);
-    replication::check(facts, &mut findings);
+    standby::check(facts, &mut findings);
     drills::check(facts, &mut findings);
     cluster::cluster(facts, &mut findings);
 

@@ -21,7 +21,7 @@ use super::operations::{Operations, operations};
 use super::partitions::{self, HealthCounts, Mapper, PartitionMap};
 use super::placement::{DiskUsage, FailureDomains};
 use super::standbys::{self, StandbySummary};
-use crate::control::{backups, sites};
+use crate::control::{backups, standby};
 
 /// The maximum number of tablets in a response.
 const MAX_TABLETS: usize = 500;
@@ -177,7 +177,7 @@ pub(super) fn answer(
 
     let nameservers = nameservers(live, &local);
     let (running, failed) = operations(state, local.now / 1000);
-    let role = state.replication().as_ref().map(sites::wire::role);
+    let role = state.replication().as_ref().map(standby::wire::role);
     ConsoleData {
         at: local.now,
         version: version::with_commit(),

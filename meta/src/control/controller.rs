@@ -97,7 +97,7 @@ async fn run_as_controller(control: &Arc<Control>, cause: &str) -> OutcomeUnknow
     let mut background = JoinSet::new();
     background.spawn(backups::run_schedule(control.clone()));
     background.spawn(backups::run_test_restores(control.clone()));
-    background.spawn(super::sites::run(control.clone()));
+    background.spawn(super::standby::run(control.clone()));
     background.spawn(handover::run(control.clone()));
     background.spawn(timeline::watch_nameservers(control.clone()));
 

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use super::detectors::failure_detector::StreamId;
 use super::updates::{TabletUpdate, UpdateTracker};
 use super::volatile_state::VolatileState;
-use super::{ActiveController, Control, sites};
+use super::{ActiveController, Control, standby};
 
 /// The maximum number of heartbeats per tablet that wait for a linearizable read.
 const MAX_PENDING_HEARTBEATS: usize = 64;
@@ -442,7 +442,7 @@ impl HeartbeatSession {
     }
 
     fn current_role(&self) -> Option<ReplicationRole> {
-        self.control.group.store().read(State::replication).as_ref().map(sites::wire::role)
+        self.control.group.store().read(State::replication).as_ref().map(standby::wire::role)
     }
 
     fn current_read_only(&self) -> Option<ReadOnly> {
@@ -530,7 +530,7 @@ impl HeartbeatSession {
 
         self.role = self.current_role();
         self.read_only = self.current_read_only();
-        let (sources, standbys_complete_until) = self.control.sites.for_tablets();
+        let (sources, standbys_complete_until) = self.control.standby.for_tablets();
         let sources = self.take_changed_sources(sources);
 
         // The final expression holds the lock of the volatile state, which must be taken after that of the sites.

@@ -9,7 +9,7 @@
 //!
 //! * [`controller`]: acquiring and losing the controller role, and the planning passes.
 //! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
-//! * [`backups`]: scheduled backups. [`sites`]: replication between clusters.
+//! * [`backups`]: scheduled backups. [`standby`]: replication between clusters.
 //! * [`manual_election`]: manual elections requested by operators.
 //! * [`execute`]: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
 //! * [`volatile_state`]: the controller's unreplicated state, and planning.
@@ -40,7 +40,7 @@ pub mod manual_election;
 mod op_timeouts;
 pub mod quotas;
 mod recent_operations;
-pub(crate) mod sites;
+pub(crate) mod standby;
 pub mod synced_logs;
 mod tablet_usage;
 mod timeline;
@@ -98,7 +98,7 @@ pub struct Control {
     drain_wakeup: watch::Sender<()>,
     probes: ProbeCache,
     calls: execute::InFlightCalls,
-    sites: sites::Sites,
+    standby: standby::StandbyControl,
     handovers: Mutex<handover::HandoverBackoff>,
     streams: AtomicU64,
 }
@@ -123,7 +123,7 @@ impl Control {
             drain_wakeup: watch::Sender::new(()),
             probes: ProbeCache::default(),
             calls: execute::InFlightCalls::default(),
-            sites: sites::Sites::default(),
+            standby: standby::StandbyControl::default(),
             handovers: Mutex::default(),
             streams: AtomicU64::new(0),
         });
@@ -260,7 +260,7 @@ impl Control {
 
     fn reset_volatile_state(&self) {
         *self.volatile.lock() = VolatileState::new(self.timing, Millis::now());
-        self.sites.reset();
+        self.standby.reset();
     }
 
     fn incarnation_of(&self, tablet: TabletId) -> Incarnation {

@@ -6,7 +6,7 @@
 //! * [`orders`]: operator commands. [`replicas`]: those that remove or hold a replica. [`manual`]: manual elections and
 //!   table options. [`members`]: Raft membership. [`access`]: users and their roles. [`split`]: partition splits.
 //! * [`listings`], [`show`], [`placement`], [`quotas`], [`timeline`]: reports. [`metadata`]: exporting the metadata.
-//! * [`replication`]: operator commands for replication between clusters. [`mod@sites`]: requests from other clusters.
+//! * [`standby_admin`]: operator commands for standbys. [`mod@standby_peers`]: requests from other clusters.
 //! * [`mod@registry`]: requests from tablets to the active controller.
 
 mod access;
@@ -23,10 +23,10 @@ mod placement;
 mod quotas;
 mod registry;
 mod replicas;
-mod replication;
 mod show;
-mod sites;
 mod split;
+mod standby_admin;
+mod standby_peers;
 mod stopping;
 mod table_changes;
 mod timeline;
@@ -41,7 +41,7 @@ use stela_types::schema::limits;
 pub(crate) use self::access::{AUTH_PROBE_TIMEOUT, peers_have_auth_disabled, sync_access_policy};
 pub use self::nameserver::NameserverService;
 pub use self::registry::RegistryService;
-pub use self::sites::SitesService;
+pub use self::standby_peers::StandbyPeerService;
 use crate::control::Control;
 use crate::group::Group;
 
@@ -57,9 +57,9 @@ pub fn nameserver(service: Arc<NameserverService>) -> NameserverServer<Nameserve
 }
 
 /// Returns the gRPC server for the requests of other clusters.
-pub fn sites(service: Arc<NameserverService>) -> SitesServer<SitesService> {
-    SitesServer::new(SitesService(service))
-        .max_decoding_message_size(crate::control::sites::MAX_MESSAGE_BYTES)
+pub fn standby_peers(service: Arc<NameserverService>) -> SitesServer<StandbyPeerService> {
+    SitesServer::new(StandbyPeerService(service))
+        .max_decoding_message_size(crate::control::standby::MAX_MESSAGE_BYTES)
 }
 
 /// Returns the gRPC server for tablet requests.

@@ -36,7 +36,7 @@ use super::forward::{Forwarder, Peer, Routed};
 use super::orders::IntoOrder;
 use super::{manual, orders};
 use crate::control::failpoints::{self, When};
-use crate::control::{Control, backups, sites};
+use crate::control::{Control, backups, standby};
 use crate::group::Committed;
 use crate::group::Group;
 
@@ -240,7 +240,7 @@ impl Nameserver for NameserverService {
             build: version::with_commit(),
             cluster_id: self.group.store().read(|state| state.cluster_id().to_owned()),
             tablets: u32::try_from(tablets).unwrap_or(u32::MAX),
-            role: self.group.store().read(State::replication).as_ref().map(sites::wire::role),
+            role: self.group.store().read(State::replication).as_ref().map(standby::wire::role),
         }))
     }
 

@@ -23,8 +23,8 @@ use stela_types::wire::Member;
 use crate::event::{ATTRIBUTION_LEVEL, TIMELINE_LEVEL};
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
-use crate::replication::ReplicationChange;
 use crate::roster::Roster;
+use crate::standby::StandbyChange;
 use crate::state::{AUTO_BALANCE, DEFAULT_MIN_INSYNC};
 
 /// The format level from which a table can be created while some of its tablets are unavailable.
@@ -296,7 +296,7 @@ pub enum Command {
         write_bytes_per_second: Option<u64>,
     },
     /// Changes the replication between clusters.
-    Replication(ReplicationChange),
+    Replication(StandbyChange),
     /// Records that an eligible replica has the entry at the commit limit, so that it can be elected (R48).
     ConfirmEligible {
         /// The partition.

@@ -12,10 +12,10 @@
 //! 2. **State.** [`state`]: the replicated metadata. [`object`]: the same metadata as keyed records for storage.
 //!    [`observed`]: the tablets' reports, which are not replicated.
 //! 3. **Rules.** [`eligibility`]: replicas outside the in-sync set that may lead. [`queue`]: the operations that may
-//!    start. [`divergence`] and [`replication`]: replication between clusters. [`recovery`]: the state after a loss of
+//!    start. [`divergence`] and [`standby`]: replication between clusters. [`recovery`]: the state after a loss of
 //!    quorum. [`split`]: when a table may split. [`mutations`]: deliberate violations of the rules, for the simulation.
 //! 4. **Commands.** [`order`]: operator commands. [`command`]: all commands of the Raft log.
-//! 5. **Policies.** [`placement`]: where replicas and leaders go. [`mirror`]: how a standby follows its primary.
+//! 5. **Policies.** [`placement`]: where replicas and leaders go. [`standby_catalog`]: how a standby follows its primary.
 //! 6. **Transitions.** [`timeline`]: derives events from commands. [`apply`]: applies commands. [`check`]: verifies the
 //!    result.
 //! 7. **Planning.** [`plan`]: chooses the next commands.
@@ -30,7 +30,6 @@ pub mod divergence;
 mod eligibility;
 pub mod event;
 pub mod job;
-pub mod mirror;
 pub mod mutations;
 pub mod object;
 pub mod observed;
@@ -41,10 +40,11 @@ pub mod placement;
 pub mod plan;
 mod queue;
 pub mod recovery;
-pub mod replication;
 pub mod reply;
 pub mod roster;
 mod split;
+pub mod standby;
+pub mod standby_catalog;
 pub mod state;
 pub mod timeline;
 pub mod unassigned;

@@ -32,9 +32,9 @@ mod registration;
 mod released;
 mod replica_count;
 mod replica_safety;
-mod replication;
 mod split;
 mod stale_replicas;
+mod standby;
 mod table_ids;
 mod timeline;
 

@@ -86,7 +86,7 @@ pub(crate) async fn scan_step(
             .shard
             .partitions
             .get_mut(&key)
-            .filter(|replica| !node.cluster.sites.is_standby_of(replica))?;
+            .filter(|replica| !node.cluster.standby.is_standby_of(replica))?;
 
         // Do not start a new scan until the expiry entries of the previous scan have been applied.
         let leader_may_scan = || {

@@ -141,7 +141,7 @@ impl Maintenance {
 
     /// Returns the position from which the log is kept for standby clusters, within their limit.
     fn retained_for_standbys(&self) -> Option<Position> {
-        let needed = self.node.cluster.sites.needed_log_position()?;
+        let needed = self.node.cluster.standby.needed_log_position()?;
         if self.node.resources.is_disk_low() {
             return None;
         }

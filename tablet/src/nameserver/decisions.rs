@@ -303,7 +303,7 @@ fn apply_message(
     }
 
     // The role comes first, so that no replica leads under an older one than its predecessor.
-    node.cluster.sites.update(down).map_err(|error| {
+    node.cluster.standby.update(down).map_err(|error| {
         tracing::error!(%error, "the nameserver's message is invalid");
         HeartbeatEnd::Reconnect(String::new())
     })?;

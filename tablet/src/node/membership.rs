@@ -9,7 +9,7 @@ use stela_types::ids::{Incarnation, TabletId};
 use crate::directory::level::DirectoryLevel;
 use crate::node::Address;
 use crate::node::lifecycle::Lifecycle;
-use crate::node::sites::Sites;
+use crate::node::standby::StandbyView;
 
 /// The tablet's identity and its peers. Its locks may be taken while a shard is locked.
 pub(crate) struct Membership {
@@ -26,7 +26,7 @@ pub(crate) struct Membership {
     /// The nameserver endpoints learned from the cluster, in addition to the configured ones.
     pub(crate) known_nameservers: RwLock<Vec<String>>,
     /// The state of replication between clusters.
-    pub(crate) sites: Sites,
+    pub(crate) standby: StandbyView,
 }
 
 impl Membership {
@@ -39,7 +39,7 @@ impl Membership {
             lifecycle: Lifecycle::default(),
             addresses: RwLock::default(),
             known_nameservers: RwLock::default(),
-            sites: Sites::new(),
+            standby: StandbyView::new(),
         }
     }
 }

@@ -15,7 +15,7 @@
 //! * **Replicas**: [`load`] fills their stores. [`discard`] is the only path by which their data is deleted, and
 //!   [`origin`] describes the entries that are first saved in `lost+found`.
 //! * **Cluster**: [`membership`] has the tablet's identity and peers, [`lease`] its lease, and [`time`] the cluster
-//!   time. [`lifecycle`] tracks its start and stop, and [`sites`] the replication between clusters.
+//!   time. [`lifecycle`] tracks its start and stop, and [`standby`] the replication between clusters.
 //! * **Resources**: [`resources`] records whether memory and disk space suffice. [`pins`] retains the log, [`transfer`]
 //!   tracks and throttles copies between tablets, and [`workers`] has the low-priority threads.
 
@@ -31,7 +31,7 @@ pub(crate) mod pins;
 mod resources;
 mod shard;
 mod signals;
-pub(crate) mod sites;
+pub(crate) mod standby;
 mod time;
 pub(crate) mod transfer;
 pub(crate) mod workers;

@@ -6,7 +6,7 @@
 //! * [`snapshots`] tracks the running snapshot, and [`disk_wait`] the read that an entry waits for.
 //! * [`appended_rules`] caches the expiry rules at the end of a leader's log.
 //! * [`split`] has the keys that it serves, and [`split_assignments`] the children for which it keeps rows.
-//! * [`remote_state`] is the replica's state in replication between clusters.
+//! * [`standby_state`] is the replica's state in replication between clusters.
 //! * [`partition_load`] counts the work done for clients, and [`creation`] bounds the time to create a table.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
@@ -15,11 +15,11 @@ mod appended_rules;
 pub(crate) mod creation;
 mod disk_wait;
 pub(crate) mod partition_load;
-pub(crate) mod remote_state;
 mod row_counts;
 pub(crate) mod snapshots;
 pub(crate) mod split;
 pub(crate) mod split_assignments;
+pub(crate) mod standby_state;
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -51,11 +51,11 @@ use tokio::sync::Notify;
 use self::appended_rules::AppendedRules;
 use self::disk_wait::DiskWait;
 use self::partition_load::WorkCounter;
-use self::remote_state::RemoteState;
 use self::row_counts::RecentRowCounts;
 use self::snapshots::SnapshotState;
 use self::split::SplitPreparation;
 use self::split_assignments::SplitAssignments;
+use self::standby_state::StandbyState;
 use crate::admission::batch_queue::BatchQueue;
 use crate::admission::waiters::Waiter;
 
@@ -91,7 +91,7 @@ pub struct LocalReplica {
     pub(crate) reads_wait_for: Offset,
     appended_rules: Option<AppendedRules>,
     /// The state of replication between clusters.
-    pub(crate) remote: RemoteState,
+    pub(crate) standby: StandbyState,
     /// The work done for clients since the load was last measured.
     pub(crate) work: WorkCounter,
     /// The order to prepare for a split, while there is one.
@@ -207,7 +207,7 @@ impl LocalReplica {
             last_own_entry: Offset(0),
             reads_wait_for: Offset(0),
             appended_rules: None,
-            remote: RemoteState::default(),
+            standby: StandbyState::default(),
             work: WorkCounter::default(),
             split_preparation: None,
             child_rows_saved_in: Epoch(0),

@@ -220,7 +220,7 @@ pub(super) fn locate_rows<R: Read>(node: &Node, request: &R, since: Millis) -> R
     if let Some(loading) = replica.loading() {
         return ReadStep::park(replica, loading.refusal(), target.metadata_with_leader());
     }
-    if node.cluster.sites.awaits_first_copy(replica, key.pid) {
+    if node.cluster.standby.awaits_first_copy(replica, key.pid) {
         let text = "table is loading: the partition has not received its first copy from the other cluster";
         let refusal = Refusal::new(Code::TableLoading, text);
         return ReadStep::reject(refusal, target.metadata_with_leader());

@@ -17,7 +17,7 @@ use super::seed::{self, SeedAttempts};
 use crate::background::Maintenance;
 use crate::node::{Node, ShardContext};
 use crate::write::prepare_append;
-use crate::write::replicated_leader::prepare_write;
+use crate::write::standby_leader::prepare_write;
 
 /// How often to check the parents for which children are waiting.
 const SEED_POLL_INTERVAL: Duration = Duration::from_millis(25);

@@ -27,7 +27,7 @@ use super::reset::{self, Goal};
 use super::source::ttl_hash;
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
-use crate::write::replicated_leader::Leader;
+use crate::write::standby_leader::Leader;
 
 /// The delay after a failed request.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -38,7 +38,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const ENTRIES_PER_LOCK: usize = 256;
 
 /// A validated entry of the primary.
-struct RemoteEntry {
+struct SourceEntry {
     offset: Offset,
     request: RequestId,
     body: Bytes,
@@ -53,7 +53,7 @@ pub(super) fn with_leader<T>(
 ) -> Option<T> {
     node.with_shard(key, |ShardContext { shard, work: pending, .. }| {
         let replica = shard.partitions.get_mut(&key)?;
-        let mut leader = Leader::new(node, replica, key, node.cluster.sites.role()?)
+        let mut leader = Leader::new(node, replica, key, node.cluster.standby.role()?)
             .filter(Leader::is_copying)?;
         Some(work(&mut leader, pending))
     })
@@ -62,7 +62,7 @@ pub(super) fn with_leader<T>(
 /// Records why a partition makes no progress, and delays its next request.
 pub(super) fn record_problem(node: &Node, key: PartitionKey, problem: String) {
     with_leader(node, key, |leader, _| {
-        let state = &mut leader.replica.remote.fetch;
+        let state = &mut leader.replica.standby.fetch;
         state.problem = Some(problem);
         state.next_request_at = Millis::now().plus(RETRY_DELAY);
     });
@@ -161,7 +161,7 @@ fn record_comparison(leader: &mut Leader<'_>, offer: &Offer, source: &History) {
         leader.finish_repair();
     }
 
-    let previous = leader.replica.remote.fetch.is_diverged.replace(is_diverged);
+    let previous = leader.replica.standby.fetch.is_diverged.replace(is_diverged);
     if is_diverged && previous != Some(true) {
         tracing::error!(key = %leader.key, "the primary lacks entries that this standby has; keeping them until the table is repaired");
     }
@@ -187,7 +187,7 @@ fn decide(
 
     match *offer {
         Offer::Error(_) | Offer::NeedsAllMarkers(_) => Next::Wait,
-        _ if leader.is_paused(&node.cluster.sites.sources()) => Next::Wait,
+        _ if leader.is_paused(&node.cluster.standby.sources()) => Next::Wait,
         // A log that is replaced from its start takes a snapshot of the whole history, whatever was offered.
         _ if leader.view.compare(&log, source) == Comparison::ReplaceAfter(Offset(0)) => {
             copy(source.last())
@@ -211,12 +211,12 @@ fn defer_to_split(leader: &mut Leader<'_>, split: Option<pb::MissingSplit>, next
         Next::Reset(goal) => matches!(goal, Goal::Copy { .. }),
         Next::Wait => false,
     });
-    leader.replica.remote.fetch.awaited_child = awaited.map(|split| PartitionId(split.child));
+    leader.replica.standby.fetch.awaited_child = awaited.map(|split| PartitionId(split.child));
     if awaited.is_some() { Next::Wait } else { next }
 }
 
 /// Verifies the checksums of the records, and that they match the history and the definition in the reply.
-fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>, Refusal> {
+fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<SourceEntry>, Refusal> {
     let mut entries = Vec::new();
     for record in log::parse(&data.records) {
         let record = record.map_err(|error| invalid_entry(&error))?;
@@ -248,7 +248,7 @@ fn parse(data: &pb::PartitionData, source: &History) -> Result<Vec<RemoteEntry>,
 
         let request = RequestId { session: entry.session(), seq: entry.seq() };
         let body = data.records.slice_ref(record.body);
-        entries.push(RemoteEntry { offset: record.offset, request, body, marker });
+        entries.push(SourceEntry { offset: record.offset, request, body, marker });
     }
     Ok(entries)
 }
@@ -281,7 +281,7 @@ fn check_capacity(
 fn record_reply(leader: &mut Leader<'_>, data: &pb::PartitionData, source: &History, count: usize) {
     let committed = leader.committed();
     let now = Millis::now();
-    let state = &mut leader.replica.remote.fetch;
+    let state = &mut leader.replica.standby.fetch;
     state.problem = None;
     state.source_last = source.last();
     state.sends_all_markers = matches!(data.offer, Some(Offer::NeedsAllMarkers(_)));
@@ -309,14 +309,14 @@ fn append(
     leader: &mut Leader<'_>,
     work: &mut PendingWork<LocalReplica>,
     source: &History,
-    entries: &[RemoteEntry],
+    entries: &[SourceEntry],
 ) -> Result<bool, Refusal> {
-    let is_resetting = leader.replica.remote.reset.is_some();
+    let is_resetting = leader.replica.standby.reset.is_some();
     if is_resetting || leader.view.on_entries(&leader.log(), Offset(0), source) != Action::Append {
         return Ok(false);
     }
 
-    leader.replica.remote.fetch.is_saved = false;
+    leader.replica.standby.fetch.is_saved = false;
     for entry in entries {
         if entry.offset != leader.replica.core.last().next()
             || entry.marker.is_some_and(|marker| marker.stream != leader.stream)

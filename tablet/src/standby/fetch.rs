@@ -25,7 +25,7 @@ use super::append::{self, RETRY_DELAY, with_leader};
 use super::compression::{MAX_MESSAGE_BYTES, decompress};
 use crate::admission::Admission;
 use crate::node::Node;
-use crate::write::replicated_leader::Leader;
+use crate::write::standby_leader::Leader;
 
 /// The minimum time between two requests while the standby keeps up. Batching saves CPU time on both sides.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,7 +54,7 @@ pub(super) async fn run(standby: Arc<Standby>, admission: Arc<Admission>, endpoi
         }
 
         let request =
-            pb::FetchRequest { caller: node.cluster.sites.caller(node.level()), partitions };
+            pb::FetchRequest { caller: node.cluster.standby.caller(node.level()), partitions };
         let outcome = match &mut client {
             Ok(client) => fetch(client, request)
                 .await
@@ -114,7 +114,8 @@ pub(super) async fn fetch_history(
         partition_num: leader.replica.store.table().partition_num,
     });
     let partitions = vec![partition.ok_or(Code::NotServing)?];
-    let request = pb::FetchRequest { caller: node.cluster.sites.caller(node.level()), partitions };
+    let request =
+        pb::FetchRequest { caller: node.cluster.standby.caller(node.level()), partitions };
 
     let unreachable = |error: RemoteError| Refusal::new(Code::RpcFailed, error.to_string());
     let mut client = connect(node, endpoint).map_err(unreachable)?;
@@ -132,15 +133,15 @@ pub(super) async fn fetch_history(
 /// Returns the requests for the partitions that the tablet at `endpoint` leads. Their order is random, because the
 /// first ones may use up the reply.
 fn pending_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::PartitionFetch)> {
-    let Some(role) = node.cluster.sites.standby_role() else { return Vec::new() };
-    let sources = node.cluster.sites.sources();
+    let Some(role) = node.cluster.standby.standby_role() else { return Vec::new() };
+    let sources = node.cluster.standby.sources();
     let now = Millis::now();
 
     let mut requests = Vec::new();
     for mut shard in node.shards() {
         for (key, replica) in &mut shard.partitions {
             let Some(leader) = Leader::new(node, replica, *key, role) else { continue };
-            let state = &leader.replica.remote;
+            let state = &leader.replica.standby;
             if state.reset.is_some()
                 || now < state.fetch.next_request_at
                 || leader.replica.waiting.len() >= MAX_UNCOMMITTED_ENTRIES

@@ -12,7 +12,7 @@
 //! * [`mod@verify`] compares the rows of both sides. [`compression`] encodes their messages.
 //!
 //! These tasks share a [`Standby`]. Writes need the cluster's role and the markers in a leader's log too, so those are
-//! in [`sites`](crate::node::sites) and [`replicated_leader`](crate::write::replicated_leader).
+//! in [`standby`](crate::node::standby) and [`standby_leader`](crate::write::standby_leader).
 
 mod append;
 mod compression;
@@ -57,11 +57,11 @@ pub(crate) async fn run(standby: Arc<Standby>, admission: Arc<Admission>) {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
 
-        node.cluster.sites.sample_log(node.time.now(), node.log.start(), node.log.end());
+        node.cluster.standby.sample_log(node.time.now(), node.log.start(), node.log.end());
         release_after_demotion(node);
 
         // Fetchers are stopped and started as the primary's leaders move between tablets.
-        let sources = node.cluster.sites.sources();
+        let sources = node.cluster.standby.sources();
         fetchers.retain(|endpoint, fetcher| {
             let is_needed = sources.endpoints.contains(endpoint);
             if !is_needed {
@@ -83,8 +83,8 @@ pub(crate) async fn run(standby: Arc<Standby>, admission: Arc<Admission>) {
 /// On a standby, releases the log once no replica ends with writes that this cluster has accepted as the primary. Until
 /// then, the log tells exactly which writes the new primary lacks.
 fn release_after_demotion(node: &Node) {
-    let Some(role) = node.cluster.sites.standby_role() else { return };
-    if node.cluster.sites.needed_log_position().is_none() {
+    let Some(role) = node.cluster.standby.standby_role() else { return };
+    if node.cluster.standby.needed_log_position().is_none() {
         return;
     }
 
@@ -95,6 +95,6 @@ fn release_after_demotion(node: &Node) {
             || last.is_some_and(|(_, marker)| marker.generation.primary == role.cluster())
     };
     if !node.shards().any(|shard| shard.partitions.values().any(may_have_own_writes)) {
-        node.cluster.sites.release_log();
+        node.cluster.standby.release_log();
     }
 }

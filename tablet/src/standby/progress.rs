@@ -6,8 +6,8 @@ use stela_proto::heartbeat as pb;
 
 use super::reset::{self, Goal};
 use super::{Standby, repair};
-use crate::replica::remote_state::Reset;
-use crate::write::replicated_leader::Leader;
+use crate::replica::standby_state::Reset;
+use crate::write::standby_leader::Leader;
 
 /// Collects the reports, and triggers a heartbeat when the nameserver is waiting for one of them.
 #[derive(Default)]
@@ -27,12 +27,12 @@ struct AwaitedCounts {
 impl Reporter {
     pub(super) fn report(&mut self, standby: &Arc<Standby>) {
         let node = &standby.node;
-        let Some(role) = node.cluster.sites.copying_role() else {
+        let Some(role) = node.cluster.standby.copying_role() else {
             self.awaited = AwaitedCounts::default();
             return;
         };
 
-        let sources = node.cluster.sites.sources();
+        let sources = node.cluster.standby.sources();
         let mut partitions = Vec::new();
         let mut goals = Vec::new();
         for mut shard in node.shards() {
@@ -42,7 +42,7 @@ impl Reporter {
                 .filter_map(|(key, replica)| Leader::new(node, replica, *key, role));
             for leader in leaders.filter(Leader::is_copying) {
                 let must_save = sources.abandoned.contains(&leader.stream)
-                    && !leader.replica.remote.fetch.is_saved;
+                    && !leader.replica.standby.fetch.is_saved;
                 let goal = repair::pending_goal(node, &leader).or(must_save.then_some(Goal::Save));
                 if let Some(goal) = goal {
                     goals.push((leader.key, goal));
@@ -72,8 +72,8 @@ impl Reporter {
 fn report(leader: &Leader<'_>) -> pb::StandbyReport {
     let committed = leader.committed();
     let generation = leader.view.role.generation();
-    let state = &leader.replica.remote.fetch;
-    let reset = leader.replica.remote.reset;
+    let state = &leader.replica.standby.fetch;
+    let reset = leader.replica.standby.reset;
     let watermark = state.completeness.latest(generation, &committed);
     let missing_entries = state.source_last.0.saturating_sub(committed.last().0);
 
@@ -91,7 +91,7 @@ fn report(leader: &Leader<'_>) -> pb::StandbyReport {
         saved: state.is_saved,
         problem: state.problem.clone().unwrap_or_default(),
         diverged: state.is_diverged,
-        repaired: leader.replica.remote.repaired,
+        repaired: leader.replica.standby.repaired,
         awaited_child: state.awaited_child.map_or(0, |child| child.0),
     }
 }

@@ -11,14 +11,14 @@ use super::fetch::fetch_history;
 use super::reset::Goal;
 use crate::node::Node;
 use crate::replication::rebuild::RebuildError;
-use crate::write::replicated_leader::Leader;
+use crate::write::standby_leader::Leader;
 
 /// Returns the reset that a primary's leader has to start, once it knows the standby's leader.
 pub(super) fn pending_goal(node: &Node, leader: &Leader<'_>) -> Option<Goal> {
     if leader.view.role.mode() == Mode::Standby || leader.repair.is_none() {
         return None;
     }
-    let endpoint = node.cluster.sites.source_of(leader.stream, leader.key.pid)?;
+    let endpoint = node.cluster.standby.source_of(leader.stream, leader.key.pid)?;
     Some(Goal::Repair { endpoint })
 }
 
@@ -34,7 +34,7 @@ pub(super) async fn history_to_copy(
     let is_needed = with_leader(node, key, |leader, _| {
         // The repair may have been canceled during the request.
         pending_goal(node, leader)?;
-        leader.replica.remote.fetch.problem = None;
+        leader.replica.standby.fetch.problem = None;
         let is_needed = leader.view.compare(&leader.log(), &source) != Comparison::Stale;
         if !is_needed {
             leader.finish_repair();

@@ -39,11 +39,11 @@ use crate::background::lost_found::PeerLog;
 use crate::background::snapshot::SnapshotError;
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
-use crate::replica::remote_state::Reset;
+use crate::replica::standby_state::Reset;
 use crate::replication::rebuild::{
     self, Chunks, FileRequest, RebuildError, Sender, Source, blocking,
 };
-use crate::write::replicated_leader::Leader;
+use crate::write::standby_leader::Leader;
 
 /// How long a leader waits for the nameserver to start the new epoch, and how often it checks.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,7 +79,7 @@ struct Grant {
 pub(super) fn start(standby: &Arc<Standby>, key: PartitionKey, goal: Goal) {
     let node = &standby.node;
     let begin = |leader: &mut Leader<'_>, _: &mut _| {
-        let reset = &mut leader.replica.remote.reset;
+        let reset = &mut leader.replica.standby.reset;
         if reset.is_some() {
             return None;
         }
@@ -124,13 +124,13 @@ async fn finish(node: &Node, key: PartitionKey, outcome: Result<(), RebuildError
 
 /// Replaces the stage of a partition's reset, and returns the previous one.
 fn set_stage(node: &Node, key: PartitionKey, stage: Option<Reset>) -> Option<Reset> {
-    std::mem::replace(&mut node.shard(key).partitions.get_mut(&key)?.remote.reset, stage)
+    std::mem::replace(&mut node.shard(key).partitions.get_mut(&key)?.standby.reset, stage)
 }
 
 /// Suspends a replica before it receives the view with the epoch that it has requested.
 pub(crate) fn on_view(context: &mut ShardContext<'_>, view: &View) {
     let Some(replica) = context.shard.partitions.get_mut(&view.key) else { return };
-    let Some(Reset::Requested(epoch, last)) = replica.remote.reset else { return };
+    let Some(Reset::Requested(epoch, last)) = replica.standby.reset else { return };
     if view.epoch <= epoch {
         return;
     }
@@ -146,7 +146,7 @@ pub(crate) fn on_view(context: &mut ShardContext<'_>, view: &View) {
     let is_granted =
         is_reset_epoch && is_reelected && is_log_unchanged && !replica.health.is_suspended();
 
-    replica.remote.reset = Some(if is_granted { Reset::Granted } else { Reset::Canceled });
+    replica.standby.reset = Some(if is_granted { Reset::Granted } else { Reset::Canceled });
     if is_granted {
         suspend(context, view.key, Duration::MAX);
     }
@@ -167,7 +167,7 @@ async fn run(
                 Ok(maintenance.save_divergent_data(key, &PeerLog::default())?)
             };
             standby.maintenance.with_snapshot_lock(save).await.map_err(failed)?;
-            with_leader(node, key, |leader, _| leader.replica.remote.fetch.is_saved = true);
+            with_leader(node, key, |leader, _| leader.replica.standby.fetch.is_saved = true);
             Ok(())
         }
         Goal::Rewind { source } => {
@@ -182,14 +182,14 @@ async fn run(
                 .map_err(failed)
         }
         Goal::Copy { endpoint, reaching, source } => {
-            let sender = RemoteLeader { node, key, stream, endpoint, reaching };
+            let sender = SourceLeader { node, key, stream, endpoint, reaching };
             copy_partition(standby, sender, &source).await
         }
         Goal::Repair { endpoint } => {
             let Some(source) = repair::history_to_copy(node, key, &endpoint).await? else {
                 return Ok(());
             };
-            let sender = RemoteLeader { node, key, stream, endpoint, reaching: source.last() };
+            let sender = SourceLeader { node, key, stream, endpoint, reaching: source.last() };
             copy_partition(standby, sender, &source).await
         }
     }
@@ -198,10 +198,10 @@ async fn run(
 /// Replaces the partition with the sender's. After a failure, the files are kept if this tablet will try again.
 async fn copy_partition(
     standby: &Standby,
-    sender: RemoteLeader<'_>,
+    sender: SourceLeader<'_>,
     source: &History,
 ) -> Result<(), RebuildError> {
-    let RemoteLeader { node, key, .. } = sender;
+    let SourceLeader { node, key, .. } = sender;
     let outcome = replace(standby, sender, source).await;
 
     let is_still_leader = with_leader(node, key, |_, _| ()).is_some();
@@ -229,7 +229,7 @@ async fn request_epoch(
 
         let epoch = leader.view.epoch;
         let replica = &mut *leader.replica;
-        replica.remote.reset = Some(Reset::Requested(epoch, replica.core.last()));
+        replica.standby.reset = Some(Reset::Requested(epoch, replica.core.last()));
         let epochs = replica.entries.epochs.clone();
         let created_index = replica.store.table().created_index;
         let repair = leader.repair.as_ref().map(|order| order.id);
@@ -241,7 +241,7 @@ async fn request_epoch(
     let decision = async {
         loop {
             let stage =
-                node.shard(key).partitions.get(&key).and_then(|replica| replica.remote.reset);
+                node.shard(key).partitions.get(&key).and_then(|replica| replica.standby.reset);
             match stage {
                 Some(Reset::Requested(..)) => sleep(GRANT_POLL_INTERVAL).await,
                 Some(Reset::Granted) => return Ok(grant),
@@ -287,10 +287,10 @@ fn rewind(
 /// Fetches and installs the primary's snapshot. `source` is the history from the reply that offered it.
 async fn replace(
     standby: &Standby,
-    sender: RemoteLeader<'_>,
+    sender: SourceLeader<'_>,
     source: &History,
 ) -> Result<(), RebuildError> {
-    let RemoteLeader { node, key, stream, reaching, .. } = sender;
+    let SourceLeader { node, key, stream, reaching, .. } = sender;
     let _permit = standby.incoming_copies.acquire().await;
     // Creation indexes are local to a cluster, so the stream ID identifies the table in the names of partial files.
     let transfer = Source { node, key, created: stream.0, sender };
@@ -345,7 +345,7 @@ async fn install(
         blocking(move || localize(&node, key, &fetched_path, grant)).await?
     };
 
-    let is_granted = |replica: &LocalReplica| replica.remote.reset == Some(Reset::Granted);
+    let is_granted = |replica: &LocalReplica| replica.standby.reset == Some(Reset::Granted);
     let outcome =
         maintenance.install_snapshot(key, local_path.clone(), Some(common), is_granted).await;
     if fs::exists(&local_path) {
@@ -356,7 +356,7 @@ async fn install(
     if let Some(id) = repair
         && let Some(replica) = node.shard(key).partitions.get_mut(&key)
     {
-        replica.remote.repaired = id;
+        replica.standby.repaired = id;
     }
     tracing::info!(%key, %offset, "installed the other cluster's snapshot");
     Ok(())
@@ -399,7 +399,7 @@ fn localize(
 }
 
 /// The leader of a partition in the other cluster, from which a snapshot is fetched.
-struct RemoteLeader<'a> {
+struct SourceLeader<'a> {
     node: &'a Arc<Node>,
     key: PartitionKey,
     stream: StreamId,
@@ -407,12 +407,12 @@ struct RemoteLeader<'a> {
     reaching: Offset,
 }
 
-impl Sender for RemoteLeader<'_> {
+impl Sender for SourceLeader<'_> {
     async fn request(&self, file: FileRequest) -> Result<Chunks, RebuildError> {
         let Self { node, key, stream, ref endpoint, reaching } = *self;
         let FileRequest { snapshot_id, run_id, offset, history } = file;
         let request = pb::CopyRequest {
-            caller: node.cluster.sites.caller(node.level()),
+            caller: node.cluster.standby.caller(node.level()),
             stream: stream.0,
             pid: key.pid.0,
             reaching: reaching.0,
@@ -429,7 +429,7 @@ impl Sender for RemoteLeader<'_> {
     }
 
     fn is_wanted(&self) -> bool {
-        let source = self.node.cluster.sites.source_of(self.stream, self.key.pid);
+        let source = self.node.cluster.standby.source_of(self.stream, self.key.pid);
         source.as_ref() == Some(&self.endpoint)
             && with_leader(self.node, self.key, |leader, _| leader.stream) == Some(self.stream)
     }

@@ -29,7 +29,7 @@ use super::{Standby, verify};
 use crate::node::{Node, Shard, ShardContext};
 use crate::replica::LocalReplica;
 use crate::replication::rebuild::{FileRequest, Outgoing};
-use crate::write::replicated_leader::Leader;
+use crate::write::standby_leader::Leader;
 
 /// A reply has about this many bytes of entries per partition, and `MAX_REPLY_BYTES` in total.
 const MAX_PARTITION_BYTES: usize = 1 << 20;
@@ -63,7 +63,7 @@ impl SourceService {
         caller: Option<&pb::Caller>,
     ) -> Result<(Role, BTreeMap<u64, TableId>), Status> {
         let node = &self.0.node;
-        if !caller.is_some_and(|caller| node.cluster.sites.is_member(caller)) {
+        if !caller.is_some_and(|caller| node.cluster.standby.is_member(caller)) {
             return Err(Status::failed_precondition(
                 "this tablet's cluster does not have that standby",
             ));
@@ -76,7 +76,7 @@ impl SourceService {
         };
         let role = node
             .cluster
-            .sites
+            .standby
             .role()
             .filter(|role| role.mode() != Mode::Standby || is_from_primary(role));
         let role =

@@ -65,7 +65,7 @@ fn not_led() -> Refusal {
 fn source_of(node: &Node, stream: StreamId, key: PartitionKey) -> Result<String, Refusal> {
     let text = "the standby does not know the primary's leader of the partition";
     node.cluster
-        .sites
+        .standby
         .source_of(stream, key.pid)
         .ok_or_else(|| Refusal::new(Code::NotServing, text))
 }
@@ -78,7 +78,7 @@ async fn catch_up(node: &Node, key: PartitionKey) -> Result<(), Refusal> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let state = with_leader(node, key, |leader, _| {
-            (leader.committed(), leader.replica.remote.fetch.problem.clone())
+            (leader.committed(), leader.replica.standby.fetch.problem.clone())
         });
         let (committed, problem) = state.ok_or_else(not_led)?;
         let shared = committed.common_offset(&primary);
@@ -134,7 +134,7 @@ async fn fetch_checksums(
     history: &History,
 ) -> Result<Vec<pb::IndexChecksum>, Refusal> {
     let request = pb::ChecksumRequest {
-        caller: node.cluster.sites.caller(node.level()),
+        caller: node.cluster.standby.caller(node.level()),
         stream: stream.0,
         pid: key.pid.0,
         history: Some(history.into()),

@@ -84,7 +84,7 @@ fn open_on(disk: Disk, config: Config) -> Parts {
     parts.maintenance.load(pending);
     parts.node.set_tablet_id(ME);
     // A tablet keeps its log until a nameserver has told it that there are no standby clusters.
-    parts.node.cluster.sites.update(&stela_proto::heartbeat::HeartbeatDown::default()).unwrap();
+    parts.node.cluster.standby.update(&stela_proto::heartbeat::HeartbeatDown::default()).unwrap();
     parts
 }
 

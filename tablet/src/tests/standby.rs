@@ -20,7 +20,7 @@ const OWN_CLUSTER: ClusterId = ClusterId(1);
 fn set_primary(running: &Running, primary: ClusterId) {
     let generation = Some(Generation::first(primary).into());
     let role = Some(ReplicationRole { cluster: OWN_CLUSTER.0, generation, ..Default::default() });
-    running.node.cluster.sites.update(&HeartbeatDown { role, ..Default::default() }).unwrap();
+    running.node.cluster.standby.update(&HeartbeatDown { role, ..Default::default() }).unwrap();
 }
 
 /// Starts a primary's tablet that leads a replicated table in `epoch`.

@@ -47,7 +47,7 @@ fn may_log(node: &Node, replica: &LocalReplica) -> bool {
     node.level() >= EXPIRY_RULES_LEVEL
         && replica.core.serving()
         && !replica.health.is_suspended()
-        && !node.cluster.sites.is_standby_of(replica)
+        && !node.cluster.standby.is_standby_of(replica)
 }
 
 /// Returns whether the rules at the end of a leader's log would remove rows that the table's TTLs retain.

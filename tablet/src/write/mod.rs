@@ -6,14 +6,14 @@
 //! * [`routing`] decides about the writes that a split has overtaken.
 //! * [`own_entries`] appends the entries for which no client waits.
 //! * [`expiry_rules`] decides when a leader logs the rules by which rows expire.
-//! * [`replicated_leader`] adds the checks and markers of tables that are replicated between clusters.
+//! * [`standby_leader`] adds the checks and markers of tables that are replicated between clusters.
 
 mod client;
 mod encode;
 pub(crate) mod expiry_rules;
 mod own_entries;
-pub(crate) mod replicated_leader;
 mod routing;
+pub(crate) mod standby_leader;
 mod validate;
 
 use stela_replica::message;

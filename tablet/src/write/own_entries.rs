@@ -13,7 +13,7 @@ use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::Table;
 use tokio::sync::oneshot;
 
-use super::{code_of, replicated_leader};
+use super::{code_of, standby_leader};
 use crate::admission::waiters::{Caller, Waiter};
 use crate::node::{Node, ShardContext};
 use crate::replica::LocalReplica;
@@ -74,7 +74,7 @@ pub(crate) fn prepare_append(
         return Ok(());
     }
 
-    replicated_leader::prepare_write(node, replica, key, work)?;
+    standby_leader::prepare_write(node, replica, key, work)?;
     while let Some(parent) = replica.owed_split(replica.ownership(key.pid)) {
         if replica.must_save_child_rows(parent) {
             return Err(Code::NotServing.into());

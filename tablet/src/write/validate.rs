@@ -22,7 +22,7 @@ use stela_types::schema::{Ack, Signature, Table};
 use super::encode::{encode, level_too_low};
 use super::own_entries::prepare_append;
 use super::routing::check_routing;
-use super::{MAX_WAITING_WRITES, expiry_rules, replicated_leader};
+use super::{MAX_WAITING_WRITES, expiry_rules, standby_leader};
 use crate::admission::Admission;
 use crate::admission::large_write::EncodedWrite;
 use crate::admission::request::Request;
@@ -86,7 +86,7 @@ pub(super) fn validate_write(
     replica.store.check_signature(Signature(write.target.signature))?;
     // A removed standby finishes the backfills that its primary had begun.
     if !matches!(request, Request::Put(put) if put.filling) {
-        node.cluster.sites.check_open(&replica.store.table().db)?;
+        node.cluster.standby.check_open(&replica.store.table().db)?;
     }
     prepare_append(node, replica, write.key(), work)?;
     let table_version = replica.store.table().version();
@@ -121,7 +121,7 @@ pub(super) fn validate_write(
         }
         metered_table = check_quotas(admission, replica.store.table(), write)?;
         expiry_rules::lift_before_write(node, replica, write.key(), work)?;
-    } else if is_in_log && !replicated_leader::may_answer_retry(node, replica) {
+    } else if is_in_log && !standby_leader::may_answer_retry(node, replica) {
         return Err(Code::NotServing.into());
     } else if replica.dedup.is_reused(id.session, id.seq) {
         return Err(Code::IdempotencyKeyReused.into());

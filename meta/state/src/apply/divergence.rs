@@ -13,7 +13,7 @@ use stela_types::route::murmur64;
 use stela_types::schema::{Index, OptionChanges, Table};
 
 use super::Step;
-use super::replication::{invalid, not_replicating};
+use super::standby_group::{invalid, not_replicating};
 use crate::divergence::{
     CATALOG, CatalogRecord, DIVERGENCE, Divergence, Durability, PEERS, PeerRecord, Repair,
     RestoredTable,

@@ -12,15 +12,15 @@ use super::{Step, stale};
 use crate::divergence::CatalogRecord;
 use crate::object::Key;
 use crate::op::OpKind;
-use crate::replication::{CatalogVersion, MirrorChange, REPLICATION, WATERMARKS};
 use crate::reply::Reply;
+use crate::standby::{CatalogChange, CatalogVersion, REPLICATION, WATERMARKS};
 use crate::state::{Leadership, MAX_HISTORY_EPOCHS};
 
 impl Step<'_> {
     pub(super) fn mirror(
         &mut self,
         version: CatalogVersion,
-        change: &MirrorChange,
+        change: &CatalogChange,
     ) -> Result<(), Refusal> {
         let mut replication = self.standby()?;
         let is_outdated = replication.mirrored.is_some_and(|mirrored| version < mirrored);
@@ -29,26 +29,26 @@ impl Step<'_> {
         }
 
         match change {
-            MirrorChange::Membership(membership) => {
+            CatalogChange::Membership(membership) => {
                 let previous = std::mem::replace(&mut replication.membership, membership.clone());
                 let removed =
                     previous.sites.into_keys().filter(|id| !membership.sites.contains_key(id));
                 self.update_peer_record(|record| record.removed.extend(removed));
             }
-            MirrorChange::Users(users) => self.replace_users(users)?,
-            MirrorChange::CreateDatabase(name) => drop(self.create_database(name)?),
-            MirrorChange::DropDatabase(name) => drop(self.drop_database(name)?),
-            MirrorChange::CreateTable(table, placement) => {
+            CatalogChange::Users(users) => self.replace_users(users)?,
+            CatalogChange::CreateDatabase(name) => drop(self.create_database(name)?),
+            CatalogChange::DropDatabase(name) => drop(self.drop_database(name)?),
+            CatalogChange::CreateTable(table, placement) => {
                 self.create_mirror(table, placement)?;
                 self.count_failovers(version.generation);
             }
-            MirrorChange::TableDefaults(db, defaults) => {
+            CatalogChange::TableDefaults(db, defaults) => {
                 self.replace_table_defaults(db, defaults)?
             }
-            MirrorChange::Redefine(table) => self.redefine_mirror(table)?,
-            MirrorChange::Unlink(stream) => self.unlink(*stream)?,
-            MirrorChange::Reconciled => replication.reconciled = version.generation.lineage,
-            MirrorChange::Record(record) => {
+            CatalogChange::Redefine(table) => self.redefine_mirror(table)?,
+            CatalogChange::Unlink(stream) => self.unlink(*stream)?,
+            CatalogChange::Reconciled => replication.reconciled = version.generation.lineage,
+            CatalogChange::Record(record) => {
                 self.follow_replica_counts(record);
                 self.update_catalog_record(|stored| stored.clone_from(record))
             }

@@ -14,8 +14,8 @@ use crate::event::TIMELINE_LEVEL;
 use crate::job::JobKind;
 use crate::op::{Op, OpKind, OpStatus};
 use crate::queue::RECOVERY_PRECEDENCE_LEVEL;
-use crate::replication::{LEADER_MODE, READ_ONLY, REPLICATION, WATERMARKS};
 use crate::roster::ROSTER;
+use crate::standby::{LEADER_MODE, READ_ONLY, REPLICATION, WATERMARKS};
 use crate::state::{
     AUTO_BALANCE, BACKUP_SETTINGS, CLUSTER_ID, DEFAULT_MIN_INSYNC, LEADERS_TOGETHER,
     MAX_HISTORY_EPOCHS, MAX_PAST_INCARNATIONS, MAX_RETAINED_JOBS, MAX_RETAINED_OPS, MAX_SESSIONS,

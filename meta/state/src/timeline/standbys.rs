@@ -5,12 +5,12 @@ use stela_standby::role::Mode;
 
 use super::REQUESTED;
 use crate::event::{Event, EventKind};
-use crate::replication::{ReplicationChange, Site};
+use crate::standby::{Site, StandbyChange};
 use crate::state::State;
 
 /// Describes a change, given the state before it.
-pub(super) fn replication(state: &State, change: &ReplicationChange) -> Option<Event> {
-    use ReplicationChange::*;
+pub(super) fn replication(state: &State, change: &StandbyChange) -> Option<Event> {
+    use StandbyChange::*;
     let event = |text: &str, reason: &str| Event::new(EventKind::Switchover, text, reason);
 
     Some(match change {

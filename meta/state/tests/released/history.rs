@@ -15,7 +15,7 @@ use stela_golden::{self as golden, Variants};
 use stela_meta_state::command::{Batch, Command};
 use stela_meta_state::order::{Alter, Order, Row, TableRef};
 use stela_meta_state::plan::plan;
-use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::standby::StandbyChange;
 use stela_meta_state::state::State;
 use stela_types::ids::PartitionKey;
 use stela_types::level::Level;
@@ -230,7 +230,7 @@ fn replay(history: &str) -> BTreeSet<Name> {
                 Command::Order(order) => carried_out.insert(name(&orders, order)),
                 Command::ChangeAccess(change) => carried_out.insert(name(&access_changes, change)),
                 Command::Replication(change) => {
-                    if let ReplicationChange::Mirror(_, mirrored) = change {
+                    if let StandbyChange::Mirror(_, mirrored) = change {
                         carried_out.insert(name(&mirror_changes(), mirrored));
                     }
                     carried_out.insert(name(&replication_changes(), change))

@@ -25,8 +25,8 @@ use stela_meta_state::job::JobKind;
 use stela_meta_state::object::{Key, Object};
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::{Alter, Candidate, Order, TableRef, Which};
-use stela_meta_state::replication::{MirrorChange, ReplicationChange};
 use stela_meta_state::reply::Reply;
+use stela_meta_state::standby::{CatalogChange, StandbyChange};
 use stela_meta_state::state::{Doubt, Setting, State};
 use stela_types::access::Role;
 use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
@@ -61,8 +61,8 @@ fn access_changes() -> Variants<AccessChange> {
     variants!(AccessChange { 2: Switch Create Change Remove; 3: ServersTls Bring; })
 }
 
-fn replication_changes() -> Variants<ReplicationChange> {
-    variants!(ReplicationChange {
+fn replication_changes() -> Variants<StandbyChange> {
+    variants!(StandbyChange = ReplicationChange {
         4: SetLeaderMode AddStandby RemoveStandby Join Leave Observe SetNameservers BeginSwitchover CompleteSwitchover
            AbortSwitchover FailOver Mirror RecordWatermarks ResetPartition;
         5: AdvanceCatalog RecordClockSkew RecordDivergence BeginRepair EndRepair CancelRepair;
@@ -70,8 +70,8 @@ fn replication_changes() -> Variants<ReplicationChange> {
     })
 }
 
-fn mirror_changes() -> Variants<MirrorChange> {
-    variants!(MirrorChange {
+fn mirror_changes() -> Variants<CatalogChange> {
+    variants!(CatalogChange = MirrorChange {
         4: Membership Users CreateDatabase DropDatabase CreateTable Redefine Unlink Reconciled;
         5: Record TableDefaults;
     })

@@ -86,9 +86,9 @@ pub(super) fn commands(level: u32) -> Vec<(&'static str, Command)> {
         ),
         (
             "",
-            Command::Replication(
-                stela_meta_state::replication::ReplicationChange::BeginSwitchover("west".into()),
-            ),
+            Command::Replication(stela_meta_state::standby::StandbyChange::BeginSwitchover(
+                "west".into(),
+            )),
         ),
         ("", Command::TakeOver { node: node() }),
         (

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stela_meta_state::command::Command;
 use stela_meta_state::divergence::{CatalogRecord, Durability, Repair, RestoredTable};
-use stela_meta_state::replication::{
-    CatalogVersion, Membership, MirrorChange, Replication, ReplicationChange, Site, Watermarks,
+use stela_meta_state::standby::{
+    CatalogChange, CatalogVersion, Membership, Site, StandbyChange, StandbyGroup, Watermarks,
 };
 use stela_meta_state::state::CLUSTER_ID;
 use stela_standby::generation::{ClusterId, Generation};
@@ -48,8 +48,8 @@ fn membership() -> Membership {
     }
 }
 
-pub(super) fn standby() -> Replication {
-    Replication {
+pub(super) fn standby() -> StandbyGroup {
+    StandbyGroup {
         group: GROUP,
         role: Role::new(WEST, generation()),
         membership: membership(),
@@ -58,10 +58,10 @@ pub(super) fn standby() -> Replication {
     }
 }
 
-pub(super) fn draining_primary() -> Replication {
+pub(super) fn draining_primary() -> StandbyGroup {
     let mut role = Role::new(EAST, generation());
     role.begin_switchover(WEST).unwrap();
-    Replication { role, mirrored: None, ..standby() }
+    StandbyGroup { role, mirrored: None, ..standby() }
 }
 
 pub(super) fn watermarks() -> Watermarks {
@@ -69,8 +69,8 @@ pub(super) fn watermarks() -> Watermarks {
     Watermarks { lineage: generation().lineage, tables }
 }
 
-pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
-    use ReplicationChange::*;
+pub(super) fn changes() -> Vec<(&'static str, StandbyChange)> {
+    use StandbyChange::*;
     let version = CatalogVersion { generation: generation(), index: 1 << 33 };
     let restored = RestoredTable { table: objects::table(5), placement: vec![vec![tablet(1)]] };
     vec![
@@ -95,7 +95,7 @@ pub(super) fn changes() -> Vec<(&'static str, ReplicationChange)> {
         ("", AbortSwitchover(Some(generation()))),
         ("any", AbortSwitchover(None)),
         ("", FailOver(generation())),
-        ("", Mirror(version, Box::new(MirrorChange::Reconciled))),
+        ("", Mirror(version, Box::new(CatalogChange::Reconciled))),
         ("", RecordWatermarks(watermarks())),
         ("", ResetPartition(key(), Epoch(4))),
         ("", RecordClockSkew(EAST, -20_000)),
@@ -130,7 +130,7 @@ fn catalog_record() -> CatalogRecord {
 
 /// A standby that diverges, is repaired, and is promoted.
 pub(super) fn repair_history() -> World {
-    use ReplicationChange::*;
+    use StandbyChange::*;
     let mut world = cluster(WEST);
     world.done(Command::SetLevel { level: Level(5) });
     apply(&mut world, Join { group: GROUP, generation: generation(), membership: membership() });
@@ -139,10 +139,10 @@ pub(super) fn repair_history() -> World {
     let copy = Table { stream: Some(STREAM), ..table("t", 1, 1) };
     let defaults = serde_json::from_str(r#"{"ttl_minutes":"60"}"#).unwrap();
     for change in [
-        Mirror(version, Box::new(MirrorChange::Record(catalog_record()))),
-        Mirror(version, Box::new(MirrorChange::CreateDatabase("second".into()))),
-        Mirror(version, Box::new(MirrorChange::TableDefaults("second".into(), defaults))),
-        Mirror(version, Box::new(MirrorChange::CreateTable(copy, vec![vec![tablet(1)]]))),
+        Mirror(version, Box::new(CatalogChange::Record(catalog_record()))),
+        Mirror(version, Box::new(CatalogChange::CreateDatabase("second".into()))),
+        Mirror(version, Box::new(CatalogChange::TableDefaults("second".into(), defaults))),
+        Mirror(version, Box::new(CatalogChange::CreateTable(copy, vec![vec![tablet(1)]]))),
         RecordDivergence(BTreeMap::from([(STREAM, repair().partitions)])),
         BeginRepair { stream: STREAM, repair: Repair { id: 6, ..repair() }, restored: None },
         CancelRepair(6),
@@ -157,19 +157,19 @@ pub(super) fn repair_history() -> World {
     world
 }
 
-pub(super) fn mirror_changes(level: u32) -> Vec<(&'static str, MirrorChange)> {
+pub(super) fn mirror_changes(level: u32) -> Vec<(&'static str, CatalogChange)> {
     let defaults = serde_json::from_str(r#"{"ttl_minutes":"60"}"#).unwrap();
     vec![
-        ("", MirrorChange::Membership(membership())),
-        ("", MirrorChange::Users(level_2::access().users)),
-        ("", MirrorChange::CreateDatabase("db1".into())),
-        ("", MirrorChange::DropDatabase("db1".into())),
-        ("", MirrorChange::CreateTable(objects::table(level), vec![vec![tablet(1), tablet(2)]])),
-        ("", MirrorChange::Redefine(objects::table(level))),
-        ("", MirrorChange::Unlink(StreamId(u64::MAX - 2))),
-        ("", MirrorChange::Reconciled),
-        ("", MirrorChange::Record(catalog_record())),
-        ("", MirrorChange::TableDefaults("db1".into(), defaults)),
+        ("", CatalogChange::Membership(membership())),
+        ("", CatalogChange::Users(level_2::access().users)),
+        ("", CatalogChange::CreateDatabase("db1".into())),
+        ("", CatalogChange::DropDatabase("db1".into())),
+        ("", CatalogChange::CreateTable(objects::table(level), vec![vec![tablet(1), tablet(2)]])),
+        ("", CatalogChange::Redefine(objects::table(level))),
+        ("", CatalogChange::Unlink(StreamId(u64::MAX - 2))),
+        ("", CatalogChange::Reconciled),
+        ("", CatalogChange::Record(catalog_record())),
+        ("", CatalogChange::TableDefaults("db1".into(), defaults)),
     ]
 }
 
@@ -181,7 +181,7 @@ fn cluster(id: ClusterId) -> World {
     world
 }
 
-fn apply(world: &mut World, change: ReplicationChange) {
+fn apply(world: &mut World, change: StandbyChange) {
     world.done(Command::Replication(change));
 }
 
@@ -191,7 +191,7 @@ fn current_generation(world: &World) -> Generation {
 
 /// A primary that hands over, becomes the primary again, and removes its standby.
 pub(super) fn primary_history() -> World {
-    use ReplicationChange::*;
+    use StandbyChange::*;
     let mut world = cluster(EAST);
 
     // Tables get their stream IDs when the standby is added, or when they are created later.
@@ -220,7 +220,7 @@ pub(super) fn primary_history() -> World {
 
 /// A standby that follows its primary, is promoted, is deposed again, and leaves.
 pub(super) fn standby_history() -> World {
-    use ReplicationChange::*;
+    use StandbyChange::*;
     let mut world = cluster(WEST);
     apply(&mut world, Join { group: GROUP, generation: generation(), membership: membership() });
     follow_catalog(&mut world);
@@ -242,19 +242,19 @@ pub(super) fn standby_history() -> World {
 fn follow_catalog(world: &mut World) {
     let mirror = |world: &mut World, change| {
         let version = CatalogVersion { generation: generation(), index: world.state.applied };
-        apply(world, ReplicationChange::Mirror(version, Box::new(change)));
+        apply(world, StandbyChange::Mirror(version, Box::new(change)));
     };
-    mirror(world, MirrorChange::Membership(membership()));
-    mirror(world, MirrorChange::Users(level_2::access().users));
-    mirror(world, MirrorChange::CreateDatabase("second".into()));
-    mirror(world, MirrorChange::DropDatabase("second".into()));
+    mirror(world, CatalogChange::Membership(membership()));
+    mirror(world, CatalogChange::Users(level_2::access().users));
+    mirror(world, CatalogChange::CreateDatabase("second".into()));
+    mirror(world, CatalogChange::DropDatabase("second".into()));
 
     for (stream, name) in [(StreamId(11), "kept"), (StreamId(12), "abandoned")] {
         let table = Table { stream: Some(stream), ..table(name, 1, 1) };
-        mirror(world, MirrorChange::CreateTable(table, vec![vec![tablet(1)]]));
+        mirror(world, CatalogChange::CreateTable(table, vec![vec![tablet(1)]]));
     }
     let renamed = Table { name: "renamed".into(), ..world.state.tables[&TableId(1)].clone() };
-    mirror(world, MirrorChange::Redefine(renamed));
-    mirror(world, MirrorChange::Unlink(StreamId(12)));
-    mirror(world, MirrorChange::Reconciled);
+    mirror(world, CatalogChange::Redefine(renamed));
+    mirror(world, CatalogChange::Unlink(StreamId(12)));
+    mirror(world, CatalogChange::Reconciled);
 }

@@ -2,4 +2,4 @@
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod replication;
-mod sites;
+mod standby;

@@ -1,6 +1,6 @@
 //! Runs the simulation of replication between clusters.
 
-use stela_sim::sites::{Mistake, run_batch};
+use stela_sim::standby::{Mistake, run_batch};
 
 const SEEDS: u64 = 200;
 

@@ -10,7 +10,7 @@ use crate::control::quotas::stored_bytes;
 impl Control {
     /// On a primary, returns why it cannot hand over to this standby now.
     pub(crate) fn switchover_obstacle(&self, alias: &str) -> Option<String> {
-        let obstacle = self.with_sites(|sites, state, replication| {
+        let obstacle = self.with_group(|sites, state, replication| {
             replication.check_writable().ok()?;
             let (successor, _) = replication.membership.find(alias)?;
             let reported = &sites.peers.get(&successor)?.site.obstacle;

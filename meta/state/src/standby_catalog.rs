@@ -21,7 +21,7 @@ use stela_types::split::SPLIT_LEVEL;
 
 use crate::divergence::{CatalogRecord, Divergence, Durability};
 use crate::observed::SplitRequest;
-use crate::replication::{CatalogVersion, Membership, MirrorChange, Replication};
+use crate::standby::{CatalogChange, CatalogVersion, Membership, StandbyGroup};
 use crate::state::State;
 
 const NAME_IN_USE: &str = "the standby still has an earlier table with this name";
@@ -52,7 +52,7 @@ pub struct Catalog {
 impl Catalog {
     /// Extracts the catalog from a primary's state.
     #[must_use]
-    pub fn of(state: &State, replication: &Replication) -> Self {
+    pub fn of(state: &State, replication: &StandbyGroup) -> Self {
         let membership = replication.membership.clone();
         let CatalogRecord { revisions, declared, .. } = state.catalog_record();
         let definition = |(stream, table): (StreamId, &Table)| {
@@ -109,9 +109,9 @@ pub struct TableReadiness {
 
 /// The next steps of a standby.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct MirrorPlan {
+pub struct CatalogPlan {
     /// The changes to propose, in order.
-    pub changes: Vec<MirrorChange>,
+    pub changes: Vec<CatalogChange>,
     /// The tables whose entries may be fetched.
     pub followed: BTreeSet<StreamId>,
     /// The tables that must be saved to `lost+found` before they are dropped.
@@ -132,19 +132,19 @@ pub fn plan(
     readiness: impl Fn(TableId) -> TableReadiness,
     place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
     now: u64,
-) -> MirrorPlan {
-    let mut plan = MirrorPlan::default();
+) -> CatalogPlan {
+    let mut plan = CatalogPlan::default();
     let Some(replication) = state.replication() else { return plan };
     let catalog = &*catalog.at_level(state.level);
 
     // Databases are created before their tables, and dropped after them.
     if replication.membership != catalog.membership {
-        plan.changes.push(MirrorChange::Membership(catalog.membership.clone()));
+        plan.changes.push(CatalogChange::Membership(catalog.membership.clone()));
     }
     let new_users = catalog.users.as_ref().filter(|users| **users != state.access().users);
-    plan.changes.extend(new_users.cloned().map(MirrorChange::Users));
+    plan.changes.extend(new_users.cloned().map(CatalogChange::Users));
     let missing = catalog.databases.iter().filter(|db| !state.databases.contains_key(*db));
-    plan.changes.extend(missing.cloned().map(MirrorChange::CreateDatabase));
+    plan.changes.extend(missing.cloned().map(CatalogChange::CreateDatabase));
     if state.level >= DEFAULTS_LEVEL {
         plan.copy_table_defaults(state, catalog);
     }
@@ -162,7 +162,7 @@ pub fn plan(
     let is_incomplete = plan.redefine_followed_tables(state, catalog, readiness, now);
     let follows_all = plan.followed.len() == state.replicated_tables().count();
     if records.has_failed_over && follows_all {
-        plan.changes.push(MirrorChange::Reconciled);
+        plan.changes.push(CatalogChange::Reconciled);
     }
     plan.add_missing_tables(state, catalog, place);
 
@@ -171,7 +171,7 @@ pub fn plan(
     let surplus = state.databases.keys().filter(|db| {
         catalog.membership.covers(db) && !catalog.databases.contains(*db) && is_unused(db)
     });
-    plan.changes.extend(surplus.cloned().map(MirrorChange::DropDatabase));
+    plan.changes.extend(surplus.cloned().map(CatalogChange::DropDatabase));
 
     // The record comes first, so that the standby never has a table that is newer than its history.
     let is_applied = plan.changes.is_empty() && plan.problems.is_empty() && follows_all;
@@ -182,7 +182,7 @@ pub fn plan(
         declared: declared_durability(state, catalog),
     };
     if records.can_repair && record != records.record {
-        plan.changes.insert(0, MirrorChange::Record(record));
+        plan.changes.insert(0, CatalogChange::Record(record));
     }
 
     plan.is_current = is_applied
@@ -260,13 +260,13 @@ impl StandbyRecords {
     }
 }
 
-impl MirrorPlan {
+impl CatalogPlan {
     /// Adds a change for each database whose defaults differ from the catalog's.
     fn copy_table_defaults(&mut self, state: &State, catalog: &Catalog) {
         for db in &catalog.databases {
             let defaults = catalog.table_defaults.get(db).cloned().unwrap_or_default();
             if defaults != state.table_defaults(db) {
-                self.changes.push(MirrorChange::TableDefaults(db.clone(), defaults));
+                self.changes.push(CatalogChange::TableDefaults(db.clone(), defaults));
             }
         }
     }
@@ -307,7 +307,7 @@ impl MirrorPlan {
                 _ = self.followed.insert(stream)
             }
             Disposal::Save if !readiness.is_saved => _ = self.abandoned.insert(stream),
-            Disposal::Save | Disposal::Discard => self.changes.push(MirrorChange::Unlink(stream)),
+            Disposal::Save | Disposal::Discard => self.changes.push(CatalogChange::Unlink(stream)),
         }
     }
 
@@ -336,7 +336,7 @@ impl MirrorPlan {
 
             // Names are released before they are taken, because two tables may have swapped theirs.
             if mirrored.hidden.is_some() {
-                self.changes.push(MirrorChange::Redefine(mirrored));
+                self.changes.push(CatalogChange::Redefine(mirrored));
                 continue;
             }
 
@@ -348,9 +348,9 @@ impl MirrorPlan {
             // A renamed table releases its old name by being hidden first.
             if mirrored.name != local.name && local.hidden.is_none() {
                 let hidden = Some(Hidden::Dropped(now));
-                self.changes.push(MirrorChange::Redefine(Table { hidden, ..local.clone() }));
+                self.changes.push(CatalogChange::Redefine(Table { hidden, ..local.clone() }));
             }
-            visible.push(MirrorChange::Redefine(mirrored));
+            visible.push(CatalogChange::Redefine(mirrored));
         }
 
         self.changes.append(&mut visible);
@@ -380,7 +380,7 @@ impl MirrorPlan {
                     "the standby needs format level {SPLIT_LEVEL} for a table that has split: upgrade its servers"
                 ),
                 Some(placement) => {
-                    return self.changes.push(MirrorChange::CreateTable(table, placement));
+                    return self.changes.push(CatalogChange::CreateTable(table, placement));
                 }
                 None => format!(
                     "the standby needs {replica_num} healthy tablets to create the table: start its tablets"

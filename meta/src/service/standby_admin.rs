@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::select_ok;
 use stela_client::secure::Channel;
 use stela_meta_state::command::Command;
-use stela_meta_state::replication::{Membership, Replication, ReplicationChange, Site};
+use stela_meta_state::standby::{Membership, Site, StandbyChange, StandbyGroup};
 use stela_meta_state::state::State;
 use stela_proto::common::{ReplicationMode, Status};
 use stela_proto::nameserver::change_replication_request::Change;
@@ -20,10 +20,8 @@ use stela_types::schema::check_name;
 use stela_types::wire::{self, Malformed};
 
 use super::nameserver::NameserverService;
-use crate::control::sites::{
-    self,
-    wire::{decode_site, encode_membership, encode_site},
-};
+use crate::control::standby::connect;
+use crate::control::standby::wire::{decode_site, encode_membership, encode_site};
 
 /// How long the nameservers of another cluster have to answer. A client's attempt lasts at most 8 s.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(3500);
@@ -52,7 +50,7 @@ impl NameserverService {
 
         let change = match request.change.ok_or(Malformed("change"))? {
             Change::Add(add) => self.join_standby(before.as_ref(), add).await?,
-            Change::Remove(alias) => ReplicationChange::RemoveStandby(alias),
+            Change::Remove(alias) => StandbyChange::RemoveStandby(alias),
             Change::Switchover(alias) => {
                 check_switchover(&self.control().replication_status(), &alias)?;
                 if let Some(obstacle) = self.control().switchover_obstacle(&alias) {
@@ -60,13 +58,13 @@ impl NameserverService {
                         format!("{obstacle}, so the switchover was not started: see stela doctor");
                     return Err(Refusal::new(Code::Behind, text));
                 }
-                ReplicationChange::BeginSwitchover(alias)
+                StandbyChange::BeginSwitchover(alias)
             }
-            Change::AbortSwitchover(_) => ReplicationChange::AbortSwitchover(None),
-            Change::Failover(generation) => ReplicationChange::FailOver(generation.into()),
-            Change::Detach(_) => ReplicationChange::Leave(None),
-            Change::Open(_) => ReplicationChange::Open,
-            Change::LeaderMode(is_leader) => ReplicationChange::SetLeaderMode(is_leader),
+            Change::AbortSwitchover(_) => StandbyChange::AbortSwitchover(None),
+            Change::Failover(generation) => StandbyChange::FailOver(generation.into()),
+            Change::Detach(_) => StandbyChange::Leave(None),
+            Change::Open(_) => StandbyChange::Open,
+            Change::LeaderMode(is_leader) => StandbyChange::SetLeaderMode(is_leader),
             Change::Allow(consent) => {
                 self.control().allow_join(consent);
                 return Ok(String::new());
@@ -78,10 +76,10 @@ impl NameserverService {
         wire::outcome(reply.status.as_ref())?;
 
         Ok(match (change, before) {
-            (ReplicationChange::RemoveStandby(alias), Some(before)) => {
+            (StandbyChange::RemoveStandby(alias), Some(before)) => {
                 self.release_standby(&before, &alias).await
             }
-            (ReplicationChange::AddStandby { membership, .. }, _) => {
+            (StandbyChange::AddStandby { membership, .. }, _) => {
                 self.group().store().read(|state| missing_database_warning(state, &membership))
             }
             _ => String::new(),
@@ -89,13 +87,9 @@ impl NameserverService {
     }
 
     /// Returns the change that starts or cancels a repair, and creates the database of a table that it restores.
-    async fn prepare_repair(
-        &self,
-        request: &pb::RepairTable,
-    ) -> Result<ReplicationChange, Refusal> {
+    async fn prepare_repair(&self, request: &pb::RepairTable) -> Result<StandbyChange, Refusal> {
         let change = self.control().plan_repair(request)?;
-        let restores_table =
-            matches!(change, ReplicationChange::BeginRepair { restored: Some(_), .. });
+        let restores_table = matches!(change, StandbyChange::BeginRepair { restored: Some(_), .. });
         let has_database = request.db.is_empty()
             || self.read(|state| state.databases.contains_key(&request.db)).await?;
 
@@ -110,9 +104,9 @@ impl NameserverService {
     /// Makes another cluster a standby, and returns the change that records it.
     async fn join_standby(
         &self,
-        before: Option<&Replication>,
+        before: Option<&StandbyGroup>,
         add: pb::AddStandby,
-    ) -> Result<ReplicationChange, Refusal> {
+    ) -> Result<StandbyChange, Refusal> {
         let (own_id, name, precheck) = self
             .read(|state| {
                 (state.site_id(), state.cluster.clone(), state.check_new_standby(&add.alias))
@@ -140,7 +134,7 @@ impl NameserverService {
         };
         if precheck.is_err() {
             // The state machine rejects this too, unless it is the retry of the request that added the standby.
-            return Ok(ReplicationChange::AddStandby { group, membership, cluster: own_id, site });
+            return Ok(StandbyChange::AddStandby { group, membership, cluster: own_id, site });
         }
         check_addition(&membership, &add)?;
 
@@ -168,7 +162,7 @@ impl NameserverService {
             }
             return Err(Refusal::new(Code::LevelTooLow, text));
         }
-        Ok(ReplicationChange::AddStandby { group, membership, cluster, site })
+        Ok(StandbyChange::AddStandby { group, membership, cluster, site })
     }
 
     /// Makes a standby of this group and generation an independent cluster.
@@ -191,7 +185,7 @@ impl NameserverService {
     }
 
     /// Tells a removed standby that it is independent. Returns a warning if that fails.
-    async fn release_standby(&self, before: &Replication, alias: &str) -> String {
+    async fn release_standby(&self, before: &StandbyGroup, alias: &str) -> String {
         let Some((cluster, site)) = before.membership.find(alias) else { return String::new() };
         match self.send_leave(before.group, before.role.generation(), cluster, site).await {
             Ok(()) => String::new(),
@@ -213,7 +207,7 @@ impl NameserverService {
         let guard = self.group().guard();
         let call = &call;
         let attempt = async |address: &String| {
-            let client = sites::connect(guard, address).map_err(|error| error.to_string())?;
+            let client = connect(guard, address).map_err(|error| error.to_string())?;
             let reply = tokio::time::timeout(REMOTE_TIMEOUT, call(client)).await;
             let reply =
                 reply.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer")));

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use stela_meta_state::divergence::{Repair, RestoredTable};
-use stela_meta_state::mirror;
-use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::standby::StandbyChange;
+use stela_meta_state::standby_catalog;
 use stela_standby::generation::ClusterId;
 use stela_standby::role::Mode;
 use stela_types::ids::PartitionId;
@@ -121,8 +121,8 @@ impl World {
         }
 
         let definition = match self.table(primary, partition) {
-            Some(primary_table) => mirror::restored(table, primary_table),
-            None => Some(mirror::new_copy(&self.clusters[primary].state, table, u32::MAX)),
+            Some(primary_table) => standby_catalog::restored(table, primary_table),
+            None => Some(standby_catalog::new_copy(&self.clusters[primary].state, table, u32::MAX)),
         };
         let definition = definition.filter(|_| keeps_standby);
         let source = if definition.is_some() { standby } else { primary };
@@ -139,7 +139,7 @@ impl World {
             is_forced: false,
             filled_version: None,
         };
-        if self.change(target, ReplicationChange::BeginRepair { stream, repair, restored }) {
+        if self.change(target, StandbyChange::BeginRepair { stream, repair, restored }) {
             let event = if target == primary { Event::PrimaryRepair } else { Event::StandbyRepair };
             self.record(event, target, format_args!("partition {partition} from {source}"));
             self.oracle.on_repair_order(target, partition);
@@ -165,7 +165,7 @@ impl World {
             if is_finished || lacks_source || !self.is_visible(cluster, partition) {
                 self.change(
                     cluster,
-                    ReplicationChange::EndRepair { id: repair.id, partitions: repair.partitions },
+                    StandbyChange::EndRepair { id: repair.id, partitions: repair.partitions },
                 );
             }
         }

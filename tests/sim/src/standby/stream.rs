@@ -1,7 +1,7 @@
 //! The messages between clusters, and the partition leaders that send and handle them.
 
-use stela_meta_state::mirror::Catalog;
-use stela_meta_state::replication::{ReplicationChange, Site};
+use stela_meta_state::standby::{Site, StandbyChange};
+use stela_meta_state::standby_catalog::Catalog;
 use stela_standby::generation::Generation;
 use stela_standby::history::History;
 use stela_standby::leader::{Action, Comparison, FetchRequest, Offer};
@@ -96,7 +96,7 @@ impl World {
         if generation > self.clusters[cluster].role.generation() {
             self.change(
                 cluster,
-                ReplicationChange::Observe { group: GROUP, generation, primary: Site::default() },
+                StandbyChange::Observe { group: GROUP, generation, primary: Site::default() },
             );
         }
     }
@@ -168,7 +168,7 @@ impl World {
                 let is_primary =
                     cluster.role.generation() == generation && cluster.role.mode() != Mode::Standby;
                 if is_primary && catalog_index > cluster.state.catalog_index() {
-                    self.change(to, ReplicationChange::AdvanceCatalog(catalog_index));
+                    self.change(to, StandbyChange::AdvanceCatalog(catalog_index));
                 }
             }
             Body::Repair { partition } => {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stela_common::clock::{Millis, wall_ms};
-use stela_meta_state::replication::Replication;
+use stela_meta_state::standby::StandbyGroup;
 use stela_meta_state::state::State;
 use stela_proto::common::ReplicationMode;
 use stela_proto::nameserver as pb;
@@ -15,7 +15,7 @@ use stela_types::ids::{PartitionKey, StreamId, TableId};
 use stela_types::schema::Table;
 use stela_types::wire;
 
-use super::{Control, SitesState, splits};
+use super::{Control, GroupState, splits};
 use crate::control::volatile_state::VolatileState;
 
 /// While a standby lags by less than this, the size of its latest entries is used to estimate the bytes that it lacks.
@@ -52,7 +52,7 @@ impl Control {
             (time, state.is_leader_mode(), sizes)
         });
 
-        let status = self.with_sites(|sites, state, replication| {
+        let status = self.with_group(|sites, state, replication| {
             sites.group_status(state, replication, &sizes, time)
         });
         pb::ShowReplicationReply {
@@ -65,12 +65,12 @@ impl Control {
     }
 }
 
-impl SitesState {
+impl GroupState {
     /// Describes the group and its clusters. `own_time` is this cluster's time in milliseconds.
     fn group_status(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         sizes: &BTreeMap<TableId, TableSize>,
         own_time: u64,
     ) -> pb::ShowReplicationReply {
@@ -108,7 +108,7 @@ impl SitesState {
     }
 
     /// Returns the aliases of the connected clusters that are missing from this cluster's membership.
-    fn unlisted_standbys(&self, replication: &Replication) -> Vec<String> {
+    fn unlisted_standbys(&self, replication: &StandbyGroup) -> Vec<String> {
         let connected = self.peers.iter().filter(|(_, peer)| peer.is_connected(Millis::now()));
         let unlisted = connected.filter(|(id, _)| !replication.membership.sites.contains_key(id));
         unlisted.map(|(_, peer)| peer.site.alias.clone()).collect()
@@ -123,7 +123,7 @@ impl SitesState {
     /// Names, for each table of this standby, the other standbys that have reported more of its entries.
     fn add_standbys_ahead(
         &self,
-        replication: &Replication,
+        replication: &StandbyGroup,
         streams: &BTreeMap<(&str, &str), StreamId>,
         row: &mut pb::SiteRow,
     ) {
@@ -144,7 +144,7 @@ impl SitesState {
     fn row(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         id: ClusterId,
         sizes: &BTreeMap<TableId, TableSize>,
         time: u64,
@@ -203,7 +203,7 @@ impl SitesState {
     fn add_own_tables(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         time: u64,
         row: &mut pb::SiteRow,
     ) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stela_meta_state::command::Command;
-use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::standby::StandbyChange;
 use stela_meta_state::state::State;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_proto::nameserver::{JoinConsent, ShowReplicationRequest};
@@ -16,13 +16,13 @@ use stela_types::wire::{self, Malformed};
 use tonic::{Request, Response, Status};
 
 use super::nameserver::NameserverService;
-use crate::control::sites::wire::{decode_membership, decode_site, encode_site};
+use crate::control::standby::wire::{decode_membership, decode_site, encode_site};
 
 /// The service for other clusters.
-pub struct SitesService(pub(super) Arc<NameserverService>);
+pub struct StandbyPeerService(pub(super) Arc<NameserverService>);
 
-impl SitesService {
-    async fn propose(&self, change: ReplicationChange) -> Result<(), Refusal> {
+impl StandbyPeerService {
+    async fn propose(&self, change: StandbyChange) -> Result<(), Refusal> {
         wire::outcome(self.0.write(Command::Replication(change), None).await.status.as_ref())
     }
 
@@ -51,7 +51,7 @@ impl SitesService {
         let consent = JoinConsent { primary: generation.primary.0, users: membership.users };
         self.check_consent(group, consent).await?;
 
-        self.propose(ReplicationChange::Join { group, generation, membership }).await?;
+        self.propose(StandbyChange::Join { group, generation, membership }).await?;
         Ok(encode_site(own_id, &site))
     }
 
@@ -99,13 +99,13 @@ impl SitesService {
 
         // The primary asks all nameservers, and another one may have been faster.
         let outcome =
-            self.propose(ReplicationChange::Leave(Some(generation(request.generation)?))).await;
+            self.propose(StandbyChange::Leave(Some(generation(request.generation)?))).await;
         if self.0.read(|state| state.replication().is_none()).await? { Ok(()) } else { outcome }
     }
 }
 
 #[tonic::async_trait]
-impl Sites for SitesService {
+impl Sites for StandbyPeerService {
     async fn join(
         &self,
         request: Request<pb::JoinRequest>,

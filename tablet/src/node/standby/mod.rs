@@ -43,7 +43,7 @@ impl Sources {
 }
 
 /// The tablet-wide state of replication between clusters. Its locks may be taken while a shard is locked.
-pub(crate) struct Sites {
+pub(crate) struct StandbyView {
     /// The cluster's role, and the message from which it was decoded.
     role: RwLock<Option<(Role, common::ReplicationRole)>>,
     /// The databases that reject writes, if the cluster is a removed standby.
@@ -55,7 +55,7 @@ pub(crate) struct Sites {
     retention: Mutex<LogRetention>,
 }
 
-impl Sites {
+impl StandbyView {
     /// Creates the state of a tablet that knows of no other cluster yet.
     pub(crate) fn new() -> Self {
         Self {

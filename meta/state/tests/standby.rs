@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use stela_meta_state::command::{Command, SplitPartition};
 use stela_meta_state::divergence::{Repair, RestoredTable};
-use stela_meta_state::mirror::{self, Catalog, MirrorPlan, TableReadiness};
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::order::{Alter, Order, TableRef};
-use stela_meta_state::replication::{
-    Membership, MirrorChange, ReplicationChange, Site, Watermarks,
-};
+use stela_meta_state::standby::{CatalogChange, Membership, Site, StandbyChange, Watermarks};
+use stela_meta_state::standby_catalog::{self, Catalog, CatalogPlan, TableReadiness};
 use stela_meta_state::state::CLUSTER_ID;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::surplus::Conflict;
@@ -47,7 +45,7 @@ fn membership(sites: usize) -> Membership {
 
 fn join() -> Command {
     let generation = Generation::first(site(0).0);
-    Command::Replication(ReplicationChange::Join {
+    Command::Replication(StandbyChange::Join {
         group: GROUP,
         generation,
         membership: membership(2),
@@ -59,7 +57,7 @@ fn pair() -> [World; 2] {
     let [mut primary, mut standby] = [1, 2].map(cluster);
     let (cluster, site) = site(1);
     standby.done(join());
-    primary.done(Command::Replication(ReplicationChange::AddStandby {
+    primary.done(Command::Replication(StandbyChange::AddStandby {
         group: GROUP,
         membership: membership(1),
         cluster,
@@ -75,24 +73,21 @@ fn generation(world: &World) -> Generation {
 fn observe(world: &mut World, other: &World) {
     let generation = generation(other);
     let primary = Site::default();
-    world.done(Command::Replication(ReplicationChange::Observe {
-        group: GROUP,
-        generation,
-        primary,
-    }));
+    world.done(Command::Replication(StandbyChange::Observe { group: GROUP, generation, primary }));
 }
 
 /// Applies the primary's catalog until the plan is empty, and returns that plan.
-fn follow(standby: &mut World, primary: &World, readiness: TableReadiness) -> MirrorPlan {
+fn follow(standby: &mut World, primary: &World, readiness: TableReadiness) -> CatalogPlan {
     let catalog = Catalog::of(&primary.state, &primary.state.replication().unwrap());
     let place = |table: &Table| Some(vec![vec![TabletId(1)]; table.partition_num as usize]);
     for _ in 0..20 {
-        let plan = mirror::plan(&standby.state, &catalog, |_| readiness, place, standby.now);
+        let plan =
+            standby_catalog::plan(&standby.state, &catalog, |_| readiness, place, standby.now);
         if plan.changes.is_empty() {
             return plan;
         }
         for change in plan.changes {
-            standby.done(Command::Replication(ReplicationChange::Mirror(
+            standby.done(Command::Replication(StandbyChange::Mirror(
                 catalog.version,
                 Box::new(change),
             )));
@@ -169,7 +164,7 @@ proptest! {
             match event {
                 0 => end_backfills(&mut primary),
                 1 => {
-                    standby.done(Command::Replication(ReplicationChange::FailOver(generation(&standby))));
+                    standby.done(Command::Replication(StandbyChange::FailOver(generation(&standby))));
                     observe(&mut primary, &standby);
                     std::mem::swap(&mut primary, &mut standby);
                 }
@@ -182,9 +177,9 @@ proptest! {
             if event == 2 {
                 let successor = ALIASES[standby.state.site_id().unwrap().0 as usize - 1];
                 let sealed = generation(&primary);
-                primary.done(Command::Replication(ReplicationChange::BeginSwitchover(successor.into())));
+                primary.done(Command::Replication(StandbyChange::BeginSwitchover(successor.into())));
                 primary.refused(create("db", "v"), Code::Standby);
-                primary.done(Command::Replication(ReplicationChange::CompleteSwitchover(sealed)));
+                primary.done(Command::Replication(StandbyChange::CompleteSwitchover(sealed)));
                 observe(&mut standby, &primary);
                 std::mem::swap(&mut primary, &mut standby);
             }
@@ -218,7 +213,7 @@ fn added_index_is_unreadable_until_its_backfill_has_arrived() {
 fn table_that_the_new_primary_lacks_is_dropped_only_after_it_was_saved() {
     let [mut old, mut new] = pair();
     old.done(create("db", "t"));
-    new.done(Command::Replication(ReplicationChange::FailOver(generation(&new))));
+    new.done(Command::Replication(StandbyChange::FailOver(generation(&new))));
     observe(&mut old, &new);
     assert_eq!(follow(&mut old, &new, TableReadiness::default()).abandoned.len(), 1);
     assert!(old.state.table("db", "t").is_some());
@@ -233,7 +228,7 @@ fn only_a_standby_resets_a_partition_and_only_once_per_request() {
     follow(&mut standby, &primary, READY);
     let key = PartitionKey::new(1, 0);
     let epoch = standby.of(key).epoch;
-    let reset = || Command::Replication(ReplicationChange::ResetPartition(key, epoch));
+    let reset = || Command::Replication(StandbyChange::ResetPartition(key, epoch));
     primary.refused(reset(), Code::InvalidParameter);
     standby.done(reset());
     assert_eq!(standby.of(key).epoch, epoch.next().next());
@@ -266,7 +261,7 @@ fn lose_change(primary: &mut World, standby: &mut World, lost: Command) {
 
     let seen = std::mem::replace(&mut primary.state, snapshot).catalog_index();
     primary.now += 1;
-    primary.done(Command::Replication(ReplicationChange::AdvanceCatalog(seen)));
+    primary.done(Command::Replication(StandbyChange::AdvanceCatalog(seen)));
 }
 
 #[test]
@@ -297,7 +292,7 @@ fn standby_holds_a_table_whose_change_the_primary_has_lost() {
             is_forced: false,
             filled_version: None,
         };
-        standby.done(Command::Replication(ReplicationChange::BeginRepair {
+        standby.done(Command::Replication(StandbyChange::BeginRepair {
             stream,
             repair,
             restored: None,
@@ -326,7 +321,7 @@ fn drop_reaches_the_standby_unless_the_table_has_diverged() {
         let [mut primary, mut standby] = pair_with_table();
         let diverged = standby.state.replicated_tables().filter(|_| has_diverged);
         let diverged = diverged.map(|(stream, _)| (stream, [PartitionId(0)].into())).collect();
-        standby.done(Command::Replication(ReplicationChange::RecordDivergence(diverged)));
+        standby.done(Command::Replication(StandbyChange::RecordDivergence(diverged)));
 
         primary.done(drop_table());
         primary.done(Command::Purge { tid: 1.into() });
@@ -363,8 +358,8 @@ fn repair_backfills_the_indexes_that_the_standby_lacked() {
         is_forced: false,
         filled_version: Some(0),
     };
-    let end = ReplicationChange::EndRepair { id: 1, partitions: repair.partitions.clone() };
-    primary.done(Command::Replication(ReplicationChange::BeginRepair {
+    let end = StandbyChange::EndRepair { id: 1, partitions: repair.partitions.clone() };
+    primary.done(Command::Replication(StandbyChange::BeginRepair {
         stream,
         repair,
         restored: None,
@@ -388,15 +383,15 @@ fn cancellation_is_recorded_until_the_next_repair() {
             is_forced: false,
             filled_version: None,
         };
-        ReplicationChange::BeginRepair { stream, repair, restored: None }
+        StandbyChange::BeginRepair { stream, repair, restored: None }
     };
 
     for (change, is_canceled) in [
         (begin(1), false),
-        (ReplicationChange::CancelRepair(1), true),
+        (StandbyChange::CancelRepair(1), true),
         (begin(2), false),
-        (ReplicationChange::EndRepair { id: 2, partitions: partitions() }, false),
-        (ReplicationChange::CancelRepair(2), false),
+        (StandbyChange::EndRepair { id: 2, partitions: partitions() }, false),
+        (StandbyChange::CancelRepair(2), false),
     ] {
         primary.done(Command::Replication(change));
         assert_eq!(primary.state.peer_record().canceled_repairs.contains(&stream), is_canceled);
@@ -441,7 +436,8 @@ fn split_once(world: &mut World, target: u32) {
 /// Returns the child that the standby creates next in `t`, if that is due.
 fn due_child(standby: &World, primary: &World, is_awaited: bool) -> Option<u32> {
     let catalog = Catalog::of(&primary.state, &primary.state.replication().unwrap());
-    let request = mirror::next_split(&standby.state, &catalog, table_t(standby), is_awaited);
+    let request =
+        standby_catalog::next_split(&standby.state, &catalog, table_t(standby), is_awaited);
     request.map(|request| request.child.0)
 }
 
@@ -453,17 +449,15 @@ fn standby_splits_when_its_leader_asks_and_never_ahead_of_the_primary() {
     assert_eq!(due_child(&standby, &primary, false), None);
     assert_eq!(due_child(&standby, &primary, true), Some(1));
 
-    let unsplit = Box::new(MirrorChange::Redefine(table_t(&standby).clone()));
+    let unsplit = Box::new(CatalogChange::Redefine(table_t(&standby).clone()));
     split_once(&mut standby, 4);
     assert!(follow(&mut standby, &primary, READY).is_current);
     assert_eq!(due_child(&standby, &primary, true), None);
 
     // A change that was planned before the split must not undo it.
     let version = standby.state.replication().unwrap().mirrored.unwrap();
-    standby.refused(
-        Command::Replication(ReplicationChange::Mirror(version, unsplit)),
-        Code::StaleEpoch,
-    );
+    standby
+        .refused(Command::Replication(StandbyChange::Mirror(version, unsplit)), Code::StaleEpoch);
 }
 
 #[test]
@@ -484,7 +478,7 @@ fn old_primary_holds_a_split_table_until_the_new_one_repeats_the_split() {
     let [mut old, mut new] = pair_with_table();
     split_once(&mut old, 4);
     split_once(&mut old, 4);
-    new.done(Command::Replication(ReplicationChange::FailOver(generation(&new))));
+    new.done(Command::Replication(StandbyChange::FailOver(generation(&new))));
     observe(&mut old, &new);
     assert!(follow(&mut old, &new, READY).held.into_values().eq([Conflict::Definition]));
 
@@ -501,16 +495,16 @@ fn repair_splits_the_primary_while_its_source_stays_held() {
     let from = generation(&old).primary;
     split_once(&mut old, 4);
     split_once(&mut old, 4);
-    new.done(Command::Replication(ReplicationChange::FailOver(generation(&new))));
+    new.done(Command::Replication(StandbyChange::FailOver(generation(&new))));
     observe(&mut old, &new);
     follow(&mut old, &new, READY);
 
-    let table = mirror::restored(table_t(&old), table_t(&new)).unwrap();
+    let table = standby_catalog::restored(table_t(&old), table_t(&new)).unwrap();
     let stream = table.stream.unwrap();
     let restored = Some(Box::new(RestoredTable { table, placement: Vec::new() }));
     let partitions = (0..3).map(PartitionId).collect();
     let repair = Repair { id: 1, from, partitions, is_forced: false, filled_version: None };
-    let begin = ReplicationChange::BeginRepair { stream, repair: repair.clone(), restored };
+    let begin = StandbyChange::BeginRepair { stream, repair: repair.clone(), restored };
     new.done(Command::Replication(begin));
     let (job, _) = new.state.split_job(table_t(&new).tid).unwrap();
 
@@ -529,11 +523,11 @@ fn child_inherits_the_repair_and_the_watermark_of_its_parent() {
     split_once(&mut primary, 2);
     let key = PartitionKey::new(1, 0);
     let epoch = standby.of(key).epoch;
-    standby.done(Command::Replication(ReplicationChange::ResetPartition(key, epoch)));
+    standby.done(Command::Replication(StandbyChange::ResetPartition(key, epoch)));
 
     let lineage = generation(&standby).lineage;
     let tables = BTreeMap::from([(key.tid, (500, standby.state.rollbacks(key.tid)))]);
-    standby.done(Command::Replication(ReplicationChange::RecordWatermarks(Watermarks {
+    standby.done(Command::Replication(StandbyChange::RecordWatermarks(Watermarks {
         lineage,
         tables,
     })));
@@ -546,7 +540,7 @@ fn child_inherits_the_repair_and_the_watermark_of_its_parent() {
         is_forced: true,
         filled_version: None,
     };
-    standby.done(Command::Replication(ReplicationChange::BeginRepair {
+    standby.done(Command::Replication(StandbyChange::BeginRepair {
         stream,
         repair,
         restored: None,

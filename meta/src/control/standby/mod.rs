@@ -12,21 +12,21 @@
 //! next exchange.
 //!
 //! * [`exchange`] sends and receives the states, which [`wire`] converts.
-//! * [`primary`] publishes the catalog, and ends switchovers, whose preconditions [`obstacles`] checks.
-//! * [`standby`] applies the catalog, and [`progress`] collects the reports of its tablets.
+//! * [`primary_role`] publishes the catalog, and ends switchovers, whose preconditions [`obstacles`] checks.
+//! * [`standby_role`] applies the catalog, and [`progress`] collects the reports of its tablets.
 //! * [`splits`] makes a standby's partitions split.
 //! * [`repair`] copies a table again, in either direction.
 //! * [`status`] describes the group for operators.
 
 mod exchange;
 mod obstacles;
-mod primary;
+mod primary_role;
 mod progress;
 #[cfg(test)]
 mod released;
 mod repair;
 mod splits;
-mod standby;
+mod standby_role;
 mod status;
 pub(crate) mod wire;
 
@@ -37,7 +37,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
 use stela_meta_state::command::Command;
-use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::standby::{StandbyChange, StandbyGroup};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat;
 use stela_proto::nameserver::{AddStandby, JoinConsent};
@@ -51,9 +51,9 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use self::exchange::Peer;
 pub(crate) use self::exchange::{MAX_MESSAGE_BYTES, connect};
-use self::primary::PrimaryState;
+use self::primary_role::PrimaryState;
 use self::progress::Progress;
-use self::standby::StandbyState;
+use self::standby_role::StandbyState;
 use super::Control;
 use super::level::Process;
 
@@ -67,8 +67,8 @@ const CONSENT_DURATION: Duration = Duration::from_secs(3600);
 /// The controller's state of replication between clusters. Its lock is taken before the volatile and the replicated
 /// state.
 #[derive(Default)]
-pub(super) struct Sites {
-    state: Mutex<SitesState>,
+pub(super) struct StandbyControl {
+    state: Mutex<GroupState>,
     /// Notified when a pass may have something to do.
     pass_wakeup: Notify,
     /// Changes when the other clusters should receive this one's state immediately.
@@ -76,7 +76,7 @@ pub(super) struct Sites {
 }
 
 #[derive(Default)]
-struct SitesState {
+struct GroupState {
     /// The group to which the other fields refer.
     group: Option<u64>,
     /// A random ID of this state, and the number of times that it has been sent to another cluster.
@@ -94,7 +94,7 @@ struct SitesState {
     sources: Option<Arc<heartbeat::Sources>>,
 }
 
-impl Sites {
+impl StandbyControl {
     fn offer_group(&self, add: &AddStandby) -> u64 {
         let mut state = self.state.lock();
         if let Some((earlier, group)) = &state.offered_group
@@ -109,7 +109,7 @@ impl Sites {
     }
 
     pub(super) fn reset(&self) {
-        *self.state.lock() = SitesState::default();
+        *self.state.lock() = GroupState::default();
     }
 
     /// Returns the routes for the tablets, and the time before which all standbys have every write.
@@ -121,22 +121,22 @@ impl Sites {
 
 impl Control {
     /// Runs `work` on the state of replication, if this cluster belongs to a group.
-    fn with_sites<T>(
+    fn with_group<T>(
         &self,
-        work: impl FnOnce(&mut SitesState, &State, &Replication) -> T,
+        work: impl FnOnce(&mut GroupState, &State, &StandbyGroup) -> T,
     ) -> Option<T> {
-        let mut sites = self.sites.state.lock();
+        let mut sites = self.standby.state.lock();
         self.group.store().read(|state| {
             let replication = state.replication();
 
             // Nothing that was learned in one group may be used in another.
             let group = replication.as_ref().map(|replication| replication.group);
             if sites.group != group {
-                *sites = SitesState {
+                *sites = GroupState {
                     group,
                     series: rand::random(),
                     sources: Some(Arc::default()),
-                    ..SitesState::default()
+                    ..GroupState::default()
                 };
             }
             let replication = replication?;
@@ -147,25 +147,25 @@ impl Control {
     /// Records an admin's consent that a primary makes this cluster its standby.
     pub(crate) fn allow_join(&self, consent: JoinConsent) {
         // The state of a group that the cluster has just left is cleared first.
-        self.with_sites(|_, _, _| ());
-        self.sites.state.lock().consent = Some((consent, Millis::now().plus(CONSENT_DURATION)));
+        self.with_group(|_, _, _| ());
+        self.standby.state.lock().consent = Some((consent, Millis::now().plus(CONSENT_DURATION)));
     }
 
     /// Returns the ID of the group that a first standby joins. An equal request gets the same ID, because an
     /// interrupted attempt may have used up the standby's consent, after which the standby accepts no other group.
     pub(crate) fn offer_group(&self, add: &AddStandby) -> u64 {
         // The state of a group that the cluster has just left is cleared first.
-        self.with_sites(|_, _, _| ());
-        self.sites.offer_group(add)
+        self.with_group(|_, _, _| ());
+        self.standby.offer_group(add)
     }
 
     /// Ensures that the ID of a group that exists is never offered for another one.
     pub(crate) fn forget_offered_group(&self) {
-        self.sites.state.lock().offered_group = None;
+        self.standby.state.lock().offered_group = None;
     }
 
     fn join_consent(&self) -> Option<JoinConsent> {
-        let (consent, expires_at) = self.sites.state.lock().consent?;
+        let (consent, expires_at) = self.standby.state.lock().consent?;
         (Millis::now() < expires_at).then_some(consent)
     }
 
@@ -175,17 +175,17 @@ impl Control {
         tablet: TabletId,
         reports: &heartbeat::StandbyReports,
     ) {
-        let record = |sites: &mut SitesState, state: &State, replication: &Replication| {
+        let record = |sites: &mut GroupState, state: &State, replication: &StandbyGroup| {
             sites.progress.record(state, replication.role.generation(), tablet, reports)
         };
-        if self.with_sites(record) == Some(true) {
-            self.sites.pass_wakeup.notify_one();
+        if self.with_group(record) == Some(true) {
+            self.standby.pass_wakeup.notify_one();
         }
     }
 
     /// On a standby, returns the time before which each replicated table has every write, or 0 if there is none.
     pub(crate) fn complete_until(&self) -> BTreeMap<TableId, u64> {
-        let times = self.with_sites(|sites, state, replication| {
+        let times = self.with_group(|sites, state, replication| {
             replication
                 .is_standby()
                 .then(|| sites.progress.complete_until(state, replication.role.generation()))
@@ -195,12 +195,12 @@ impl Control {
 
     /// Lists the other clusters of the group, each with the highest level that it lets this cluster activate (X14).
     pub(super) fn other_clusters(&self) -> Vec<Process> {
-        self.with_sites(|sites, _, replication| sites.other_clusters(replication))
+        self.with_group(|sites, _, replication| sites.other_clusters(replication))
             .unwrap_or_default()
     }
 
     /// Proposes changes as one batch. Returns the first error.
-    async fn change_replication(&self, changes: Vec<ReplicationChange>) -> Result<(), Refusal> {
+    async fn change_replication(&self, changes: Vec<StandbyChange>) -> Result<(), Refusal> {
         let commands = changes.into_iter().map(Command::Replication).collect();
         let replies = self.group.propose_batch(commands).await?.reply;
         replies.iter().find_map(|reply| reply.refusal()).map_or(Ok(()), Err)
@@ -214,9 +214,9 @@ enum Announcement {
     Standby { role: Role, is_drained: bool },
 }
 
-impl SitesState {
+impl GroupState {
     /// See [`Control::other_clusters`]. A disconnected cluster has no level.
-    fn other_clusters(&self, replication: &Replication) -> Vec<Process> {
+    fn other_clusters(&self, replication: &StandbyGroup) -> Vec<Process> {
         let own_id = replication.role.cluster();
         let mut clusters = Vec::new();
         for id in replication.membership.sites.keys().filter(|id| **id != own_id) {
@@ -232,7 +232,7 @@ impl SitesState {
         clusters
     }
 
-    fn announcement(&mut self, state: &State, replication: &Replication) -> Announcement {
+    fn announcement(&mut self, state: &State, replication: &StandbyGroup) -> Announcement {
         let role = replication.role;
         if replication.is_standby() {
             Announcement::Standby { role, is_drained: self.is_drained(state, replication) }
@@ -254,7 +254,7 @@ struct Exchanges {
 
 impl Exchanges {
     /// Starts and aborts loops, so that each other cluster of the group has exactly one.
-    fn reconcile(&mut self, control: &Arc<Control>, replication: Option<&Replication>) {
+    fn reconcile(&mut self, control: &Arc<Control>, replication: Option<&StandbyGroup>) {
         let others = replication.into_iter().flat_map(|replication| {
             replication.membership.sites.keys().filter(|id| **id != replication.role.cluster())
         });
@@ -283,26 +283,26 @@ pub(super) async fn run(control: Arc<Control>) {
     let mut announced = None;
 
     loop {
-        let replication = control.with_sites(|_, _, replication| replication.clone());
+        let replication = control.with_group(|_, _, replication| replication.clone());
         exchanges.reconcile(&control, replication.as_ref());
         splits::request(&control);
         match replication {
-            Some(replication) if replication.is_standby() => standby::pass(&control).await,
-            Some(_) => primary::pass(&control).await,
+            Some(replication) if replication.is_standby() => standby_role::pass(&control).await,
+            Some(_) => primary_role::pass(&control).await,
             None => {}
         }
 
         // A change that the other clusters are waiting for is sent immediately.
-        let announcement = control.with_sites(SitesState::announcement);
+        let announcement = control.with_group(GroupState::announcement);
         if announcement != announced {
             announced = announcement;
-            control.sites.exchange_wakeup.send_replace(());
+            control.standby.exchange_wakeup.send_replace(());
         }
 
         tokio::time::sleep(MIN_PASS_INTERVAL).await;
         tokio::select! {
             () = tokio::time::sleep(PASS_INTERVAL) => {}
-            () = control.sites.pass_wakeup.notified() => {}
+            () = control.standby.pass_wakeup.notified() => {}
             _ = applied.changed() => {}
         }
     }
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn only_a_repeated_request_is_offered_the_same_group() {
-        let sites = Sites::default();
+        let sites = StandbyControl::default();
         let add = AddStandby { alias: "west".into(), ..AddStandby::default() };
         let group = sites.offer_group(&add);
         assert_eq!(sites.offer_group(&add), group);

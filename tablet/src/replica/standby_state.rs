@@ -7,7 +7,7 @@ use stela_types::ids::{Epoch, Offset, PartitionId};
 
 /// The state of one replica in replication between clusters. None of it is stored.
 #[derive(Default)]
-pub(crate) struct RemoteState {
+pub(crate) struct StandbyState {
     /// The epoch in which this replica last led, and the markers that it appended in it.
     pub(crate) appended: (Epoch, Markers),
     /// The state of a standby's leader in that epoch.

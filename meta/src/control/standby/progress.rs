@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::mirror::TableReadiness;
-use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::standby::{StandbyChange, StandbyGroup};
+use stela_meta_state::standby_catalog::TableReadiness;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat::{StandbyReport, StandbyReports};
 use stela_proto::standby::TableProgress;
@@ -195,8 +195,8 @@ impl Progress {
     pub(super) fn requested_resets<'a>(
         &'a self,
         state: &'a State,
-        replication: &'a Replication,
-    ) -> impl Iterator<Item = ReplicationChange> + 'a {
+        replication: &'a StandbyGroup,
+    ) -> impl Iterator<Item = StandbyChange> + 'a {
         self.0.iter().filter_map(|(key, entry)| {
             let partition = state.partitions.get(key)?;
             let epoch = Epoch(entry.report.epoch);
@@ -205,7 +205,7 @@ impl Progress {
                 && state.is_leader_running(partition);
             let is_permitted = || replication.is_standby() || state.awaits_repair(*key);
             (entry.report.wants_reset && is_possible && is_permitted())
-                .then_some(ReplicationChange::ResetPartition(*key, epoch))
+                .then_some(StandbyChange::ResetPartition(*key, epoch))
         })
     }
 

@@ -19,11 +19,10 @@ use crate::divergence;
 use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, TableRef};
-use crate::replication::{
-    LEADER_MODE, Membership, READ_ONLY, REPLICATION, Replication, ReplicationChange, Site,
-    WATERMARKS,
-};
 use crate::reply::Reply;
+use crate::standby::{
+    LEADER_MODE, Membership, READ_ONLY, REPLICATION, Site, StandbyChange, StandbyGroup, WATERMARKS,
+};
 use crate::state::{Setting, State};
 
 /// The maximum number of clusters in a group.
@@ -40,7 +39,7 @@ pub(super) fn not_replicating() -> Refusal {
 }
 
 /// Describes a rejected change of the role, with aliases instead of cluster IDs.
-fn role_error(replication: &Replication, error: RoleError) -> Refusal {
+fn role_error(replication: &StandbyGroup, error: RoleError) -> Refusal {
     let ids = replication.membership.sites.iter();
     invalid(
         ids.fold(error.to_string(), |text, (id, site)| text.replace(&id.to_string(), &site.alias)),
@@ -127,22 +126,22 @@ impl State {
 }
 
 impl Step<'_> {
-    pub(super) fn change_replication(&mut self, change: &ReplicationChange) -> Outcome {
+    pub(super) fn change_replication(&mut self, change: &StandbyChange) -> Outcome {
         match change {
-            ReplicationChange::SetLeaderMode(is_leader) => self.set_leader_mode(*is_leader)?,
-            ReplicationChange::AddStandby { group, membership, cluster, site } => {
+            StandbyChange::SetLeaderMode(is_leader) => self.set_leader_mode(*is_leader)?,
+            StandbyChange::AddStandby { group, membership, cluster, site } => {
                 self.add_standby(*group, membership, *cluster, site)?;
             }
-            ReplicationChange::RemoveStandby(alias) => self.remove_standby(alias)?,
-            ReplicationChange::Join { group, generation, membership } => {
+            StandbyChange::RemoveStandby(alias) => self.remove_standby(alias)?,
+            StandbyChange::Join { group, generation, membership } => {
                 self.join(*group, *generation, membership)?;
             }
-            ReplicationChange::Leave(ordered_in) => self.leave(*ordered_in)?,
-            ReplicationChange::Open => self.open()?,
-            ReplicationChange::Observe { group, generation, primary } => {
+            StandbyChange::Leave(ordered_in) => self.leave(*ordered_in)?,
+            StandbyChange::Open => self.open()?,
+            StandbyChange::Observe { group, generation, primary } => {
                 self.observe_generation(*group, *generation, primary)?
             }
-            ReplicationChange::SetNameservers(cluster, nameservers) => {
+            StandbyChange::SetNameservers(cluster, nameservers) => {
                 self.update_replication(|replication| {
                     replication.check_writable()?;
                     let site = replication
@@ -155,37 +154,35 @@ impl Step<'_> {
                 })?
             }
 
-            ReplicationChange::BeginSwitchover(alias) => self.begin_switchover(alias)?,
-            ReplicationChange::CompleteSwitchover(sealed) => {
+            StandbyChange::BeginSwitchover(alias) => self.begin_switchover(alias)?,
+            StandbyChange::CompleteSwitchover(sealed) => {
                 self.update_role(|role| role.complete_switchover([Some(*sealed)]))?
             }
-            ReplicationChange::AbortSwitchover(expected) => self.abort_switchover(*expected)?,
-            ReplicationChange::FailOver(expected) => {
+            StandbyChange::AbortSwitchover(expected) => self.abort_switchover(*expected)?,
+            StandbyChange::FailOver(expected) => {
                 self.update_role(|role| role.fail_over(*expected))?
             }
 
-            ReplicationChange::Mirror(version, change) => self.mirror(*version, change)?,
-            ReplicationChange::RecordWatermarks(watermarks) => {
+            StandbyChange::Mirror(version, change) => self.mirror(*version, change)?,
+            StandbyChange::RecordWatermarks(watermarks) => {
                 self.standby()?;
                 self.store_setting(WATERMARKS, watermarks);
             }
-            ReplicationChange::ResetPartition(key, epoch) => self.reset_partition(*key, *epoch)?,
-            ReplicationChange::RecordClockSkew(primary, skew_ms) => {
+            StandbyChange::ResetPartition(key, epoch) => self.reset_partition(*key, *epoch)?,
+            StandbyChange::RecordClockSkew(primary, skew_ms) => {
                 self.standby()?;
                 self.update_peer_record(|record| {
                     _ = record.clock_skews_ms.insert(*primary, *skew_ms)
                 });
             }
-            ReplicationChange::AdvanceCatalog(seen) => self.advance_catalog(*seen)?,
+            StandbyChange::AdvanceCatalog(seen) => self.advance_catalog(*seen)?,
 
-            ReplicationChange::RecordDivergence(partitions) => {
-                self.record_divergence(partitions)?
-            }
-            ReplicationChange::BeginRepair { stream, repair, restored } => {
+            StandbyChange::RecordDivergence(partitions) => self.record_divergence(partitions)?,
+            StandbyChange::BeginRepair { stream, repair, restored } => {
                 self.begin_repair(*stream, repair, restored.as_deref())?
             }
-            ReplicationChange::EndRepair { id, partitions } => self.end_repair(*id, partitions),
-            ReplicationChange::CancelRepair(id) => self.cancel_repair(*id),
+            StandbyChange::EndRepair { id, partitions } => self.end_repair(*id, partitions),
+            StandbyChange::CancelRepair(id) => self.cancel_repair(*id),
         }
         Ok(Reply::Done)
     }
@@ -242,8 +239,8 @@ impl Step<'_> {
     }
 
     /// Returns the replication metadata of a standby.
-    pub(super) fn standby(&self) -> Result<Replication, Refusal> {
-        let replication = self.state.replication().filter(Replication::is_standby);
+    pub(super) fn standby(&self) -> Result<StandbyGroup, Refusal> {
+        let replication = self.state.replication().filter(StandbyGroup::is_standby);
         replication.ok_or_else(|| invalid("this is not follower: the cluster is not a standby"))
     }
 
@@ -264,7 +261,7 @@ impl Step<'_> {
     /// Changes the replication metadata, and adapts the tables if the cluster is promoted or demoted.
     fn update_replication(
         &mut self,
-        change: impl FnOnce(&mut Replication) -> Result<(), Refusal>,
+        change: impl FnOnce(&mut StandbyGroup) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
         let mut replication = self.state.replication().ok_or_else(not_replicating)?;
         let was_standby = replication.is_standby();
@@ -334,7 +331,7 @@ impl Step<'_> {
 
         let own_id = self.state.site_id()?;
         let generation = Generation::first(own_id);
-        let mut replication = self.state.replication().unwrap_or_else(|| Replication {
+        let mut replication = self.state.replication().unwrap_or_else(|| StandbyGroup {
             group,
             role: Role::new(own_id, generation),
             membership: membership.clone(),
@@ -422,7 +419,7 @@ impl Step<'_> {
             ));
         }
 
-        let replication = Replication {
+        let replication = StandbyGroup {
             group,
             role: Role::new(own_id, generation),
             membership: membership.clone(),

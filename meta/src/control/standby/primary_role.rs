@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_meta_state::mirror::Catalog;
-use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::standby::{StandbyChange, StandbyGroup};
+use stela_meta_state::standby_catalog::Catalog;
 use stela_meta_state::state::State;
 use stela_proto::standby as pb;
 use stela_standby::REPAIR_LEVEL;
@@ -18,7 +18,7 @@ use stela_types::ids::StreamId;
 
 use super::obstacles::is_dropped_and_down;
 use super::wire::{encode_catalog, encode_routes};
-use super::{Control, SitesState};
+use super::{Control, GroupState};
 
 /// A switchover is aborted, and writes resume, if the successor has not caught up within this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -68,7 +68,7 @@ pub(super) struct PrimaryState {
 
 impl PrimaryState {
     /// Returns the current catalog and routes.
-    pub(super) fn publish(&mut self, state: &State, replication: &Replication) -> &Published {
+    pub(super) fn publish(&mut self, state: &State, replication: &StandbyGroup) -> &Published {
         self.published.take_if(|published| published.catalog.index != state.catalog_index());
         self.published.get_or_insert_with(|| Published {
             catalog: encode_catalog(&Catalog::of(state, replication)),
@@ -77,11 +77,11 @@ impl PrimaryState {
     }
 }
 
-impl SitesState {
+impl GroupState {
     /// Returns the last progress that a standby has reported in the current lineage.
     pub(super) fn reported_progress(
         &self,
-        replication: &Replication,
+        replication: &StandbyGroup,
         standby: ClusterId,
     ) -> BTreeMap<StreamId, &pb::TableProgress> {
         let lineage = replication.role.generation().lineage;
@@ -95,7 +95,7 @@ impl SitesState {
     }
 
     /// Returns the time before which all standbys have every write.
-    fn oldest_watermark(&self, state: &State, replication: &Replication) -> u64 {
+    fn oldest_watermark(&self, state: &State, replication: &StandbyGroup) -> u64 {
         let standbys =
             replication.membership.sites.keys().filter(|id| **id != replication.role.cluster());
         let oldest = |standby: &ClusterId| {
@@ -117,9 +117,9 @@ impl SitesState {
     fn end_switchover(
         &mut self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         successor: ClusterId,
-    ) -> Option<ReplicationChange> {
+    ) -> Option<StandbyChange> {
         let generation = replication.role.generation();
         let now = Millis::now();
         let catalog_hash = self.primary.publish(state, replication).catalog.hash;
@@ -144,9 +144,9 @@ impl SitesState {
         };
 
         if is_drained {
-            Some(ReplicationChange::CompleteSwitchover(generation))
+            Some(StandbyChange::CompleteSwitchover(generation))
         } else if now.since(drain.started) >= DRAIN_TIMEOUT {
-            Some(ReplicationChange::AbortSwitchover(Some(generation)))
+            Some(StandbyChange::AbortSwitchover(Some(generation)))
         } else {
             None
         }
@@ -156,7 +156,7 @@ impl SitesState {
     pub(super) fn index_before_rollback(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
     ) -> Option<u64> {
         let standbys = self
             .peers
@@ -167,11 +167,7 @@ impl SitesState {
     }
 
     /// Returns the changes that record new nameservers of any cluster. `own` lists those of this one.
-    fn address_changes(
-        &self,
-        replication: &Replication,
-        own: &Vec<String>,
-    ) -> Vec<ReplicationChange> {
+    fn address_changes(&self, replication: &StandbyGroup, own: &Vec<String>) -> Vec<StandbyChange> {
         let changes = replication.membership.sites.iter().filter_map(|(id, site)| {
             let current = if *id == replication.role.cluster() {
                 own
@@ -179,7 +175,7 @@ impl SitesState {
                 &self.peers.get(id)?.site.nameservers
             };
             (!current.is_empty() && *current != site.nameservers)
-                .then(|| ReplicationChange::SetNameservers(*id, current.clone()))
+                .then(|| StandbyChange::SetNameservers(*id, current.clone()))
         });
         changes.collect()
     }
@@ -188,7 +184,7 @@ impl SitesState {
 /// Runs one pass on a primary.
 pub(super) async fn pass(control: &Control) {
     let nameservers = control.nameservers();
-    let changes = control.with_sites(|sites, state, replication| {
+    let changes = control.with_group(|sites, state, replication| {
         // A primary's tablets must not keep the routes from its time as a standby.
         if sites.sources.as_ref().is_none_or(|sources| sources.routes.is_some()) {
             sites.sources = Some(Arc::default());
@@ -206,7 +202,7 @@ pub(super) async fn pass(control: &Control) {
         if state.level >= REPAIR_LEVEL
             && let Some(standby_index) = sites.index_before_rollback(state, replication)
         {
-            changes.push(ReplicationChange::AdvanceCatalog(standby_index));
+            changes.push(StandbyChange::AdvanceCatalog(standby_index));
         }
         changes.extend(sites.progress.requested_resets(state, replication));
         changes.extend(sites.finished_repairs(state, replication));
@@ -219,18 +215,18 @@ pub(super) async fn pass(control: &Control) {
     }
 }
 
-fn log_outcome(outcome: Result<(), Refusal>, change: &ReplicationChange) {
+fn log_outcome(outcome: Result<(), Refusal>, change: &StandbyChange) {
     match (outcome, change) {
         (Err(error), change) => {
             tracing::warn!(%error, ?change, "cannot change the replication; will retry")
         }
-        (Ok(()), ReplicationChange::CompleteSwitchover(_)) => {
+        (Ok(()), StandbyChange::CompleteSwitchover(_)) => {
             tracing::info!("the switchover is complete; this cluster is now a standby")
         }
-        (Ok(()), ReplicationChange::AbortSwitchover(_)) => {
+        (Ok(()), StandbyChange::AbortSwitchover(_)) => {
             tracing::warn!("the switchover timed out; accepting writes again")
         }
-        (Ok(()), ReplicationChange::AdvanceCatalog(_)) => {
+        (Ok(()), StandbyChange::AdvanceCatalog(_)) => {
             tracing::warn!("a standby knows newer metadata; this cluster was rolled back")
         }
         (Ok(()), _) => {}

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::{Millis, wall_ms};
-use stela_meta_state::mirror::{self, Catalog, MirrorPlan};
-use stela_meta_state::replication::{Replication, ReplicationChange, Watermarks};
+use stela_meta_state::standby::{StandbyChange, StandbyGroup, Watermarks};
+use stela_meta_state::standby_catalog::{self, Catalog, CatalogPlan};
 use stela_meta_state::state::State;
 use stela_proto::{heartbeat, standby as pb};
 use stela_standby::REPAIR_LEVEL;
@@ -27,7 +27,7 @@ use stela_types::wire::Malformed;
 
 use super::obstacles::is_dropped_and_down;
 use super::wire::decode_catalog;
-use super::{Control, SitesState};
+use super::{Control, GroupState};
 
 /// The interval at which the watermarks are stored. Only a standby that also loses its leaders depends on them.
 const WATERMARK_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ impl StandbyState {
     /// Stores a catalog and routes from the primary of the current generation, unless they are outdated.
     pub(super) fn receive(
         &mut self,
-        replication: &Replication,
+        replication: &StandbyGroup,
         catalog: Option<pb::Catalog>,
         routes: Option<pb::Routes>,
     ) -> Result<(), Malformed> {
@@ -99,7 +99,7 @@ impl StandbyState {
     }
 
     /// Returns the index below which the catalogs or the routes of the current generation are ignored.
-    fn highest_index(&self, replication: &Replication) -> u64 {
+    fn highest_index(&self, replication: &StandbyGroup) -> u64 {
         let generation = replication.role.generation();
         let received = self.catalog(generation).map(|(catalog, _)| catalog.version.index);
         let routes = self.routes(generation).map(|routes| routes.index);
@@ -108,10 +108,10 @@ impl StandbyState {
     }
 }
 
-impl SitesState {
+impl GroupState {
     /// Returns whether the standby has the primary's catalog, and all entries up to the seals (X9). A dropped table
     /// whose tablets are down does not count.
-    pub(super) fn is_drained(&self, state: &State, replication: &Replication) -> bool {
+    pub(super) fn is_drained(&self, state: &State, replication: &StandbyGroup) -> bool {
         self.has_drained(state, replication.role.generation(), |table| {
             !is_dropped_and_down(state, table)
         })
@@ -135,7 +135,7 @@ impl SitesState {
     pub(super) fn describe_standby(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         site: &mut pb::Site,
     ) {
         let generation = replication.role.generation();
@@ -171,7 +171,7 @@ impl SitesState {
             if let Some(conflict) = conflicts.get(&stream) {
                 let source = catalog.and_then(|catalog| catalog.tables.get(&stream));
                 progress.has_other_ttl = *conflict == Conflict::Ttl
-                    || source.is_some_and(|source| mirror::has_other_ttl(source, table));
+                    || source.is_some_and(|source| standby_catalog::has_other_ttl(source, table));
 
                 // The message's `held` field carries the held table's definition, and `problem` carries the conflict.
                 let own_definition = Table { before: Vec::new(), ..table.clone() };
@@ -206,31 +206,23 @@ impl SitesState {
     }
 
     /// Returns the change that stores the diverged partitions, if they have changed.
-    fn divergence_change(
-        &self,
-        state: &State,
-        generation: Generation,
-    ) -> Option<ReplicationChange> {
+    fn divergence_change(&self, state: &State, generation: Generation) -> Option<StandbyChange> {
         let diverged = self.progress.diverged_partitions(state, generation);
         let has_changed = state.level >= REPAIR_LEVEL && diverged != state.divergence().partitions;
-        has_changed.then_some(ReplicationChange::RecordDivergence(diverged))
+        has_changed.then_some(StandbyChange::RecordDivergence(diverged))
     }
 
     /// Returns the change that stores the skew of the primary's clock, if it has changed.
-    fn clock_skew_change(
-        &self,
-        state: &State,
-        generation: Generation,
-    ) -> Option<ReplicationChange> {
+    fn clock_skew_change(&self, state: &State, generation: Generation) -> Option<StandbyChange> {
         let measured_ms = self.peers.get(&generation.primary)?.clock_skew_ms?;
         let stored_ms = state.peer_record().clock_skews_ms.remove(&generation.primary).unwrap_or(0);
         let has_changed =
             state.level >= REPAIR_LEVEL && measured_ms.abs_diff(stored_ms) > SKEW_TOLERANCE_MS;
-        has_changed.then_some(ReplicationChange::RecordClockSkew(generation.primary, measured_ms))
+        has_changed.then_some(StandbyChange::RecordClockSkew(generation.primary, measured_ms))
     }
 
     /// Records the outcome of planning with the catalog that has this hash, and updates the routes for the tablets.
-    fn adopt_plan(&mut self, state: &State, generation: Generation, hash: u64, plan: &MirrorPlan) {
+    fn adopt_plan(&mut self, state: &State, generation: Generation, hash: u64, plan: &CatalogPlan) {
         self.standby.applied_hash = plan.is_current.then_some(hash);
         self.standby.missing_tables.clone_from(&plan.problems);
 
@@ -254,11 +246,7 @@ impl SitesState {
     }
 
     /// Returns the change that stores the watermarks, if it is due and they have advanced.
-    fn watermark_change(
-        &mut self,
-        state: &State,
-        generation: Generation,
-    ) -> Option<ReplicationChange> {
+    fn watermark_change(&mut self, state: &State, generation: Generation) -> Option<StandbyChange> {
         let now = Millis::now();
         if now < self.standby.next_watermarks_at {
             return None;
@@ -272,7 +260,7 @@ impl SitesState {
             times.iter().map(|(tid, time)| (*tid, (*time, state.rollbacks(*tid)))).collect();
 
         let has_advanced = times != state.watermarks(generation.lineage);
-        has_advanced.then_some(ReplicationChange::RecordWatermarks(Watermarks {
+        has_advanced.then_some(StandbyChange::RecordWatermarks(Watermarks {
             lineage: generation.lineage,
             tables,
         }))
@@ -291,27 +279,27 @@ fn describe_conflict(conflict: Conflict) -> &'static str {
 }
 
 /// Returns the next changes from the catalog.
-fn plan_mirror(control: &Control) -> Option<Vec<ReplicationChange>> {
-    let mut sites = control.sites.state.lock();
+fn plan_mirror(control: &Control) -> Option<Vec<StandbyChange>> {
+    let mut sites = control.standby.state.lock();
     control.read_state(|volatile, state| {
         let generation = state.replication()?.role.generation();
         let (catalog, hash) = sites.standby.catalog(generation)?;
         let readiness = |tid: TableId| sites.progress.readiness(state, generation, tid);
         let place = |table: &Table| volatile.place_table(state, table);
 
-        let plan = mirror::plan(state, catalog, readiness, place, wall_ms());
+        let plan = standby_catalog::plan(state, catalog, readiness, place, wall_ms());
         let version = catalog.version;
         let hash = *hash;
         sites.adopt_plan(state, generation, hash, &plan);
 
         let changes = plan.changes.into_iter();
-        Some(changes.map(|change| ReplicationChange::Mirror(version, Box::new(change))).collect())
+        Some(changes.map(|change| StandbyChange::Mirror(version, Box::new(change))).collect())
     })
 }
 
 /// Runs one pass on a standby.
 pub(super) async fn pass(control: &Control) {
-    let own_changes = control.with_sites(|sites, state, replication| {
+    let own_changes = control.with_group(|sites, state, replication| {
         let generation = replication.role.generation();
         let mut changes: Vec<_> = sites.progress.requested_resets(state, replication).collect();
         changes.extend(sites.watermark_change(state, generation));
@@ -340,7 +328,8 @@ pub(super) async fn pass(control: &Control) {
     // The error is kept for the status, and logged only when it changes.
     let error = first_refusal
         .map(|refusal| format!("the standby cannot apply a change of the primary: {refusal}"));
-    let previous = std::mem::replace(&mut control.sites.state.lock().standby.error, error.clone());
+    let previous =
+        std::mem::replace(&mut control.standby.state.lock().standby.error, error.clone());
     if let Some(error) = error {
         if previous.as_ref() != Some(&error) {
             tracing::warn!(error, "cannot follow the primary's catalog; will retry");

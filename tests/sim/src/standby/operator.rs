@@ -1,6 +1,6 @@
 //! The operator's commands, and the nameservers' part in a switchover.
 
-use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::standby::StandbyChange;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::Mode;
 
@@ -23,8 +23,8 @@ impl World {
     pub(super) fn act_as_operator(&mut self, cluster: usize) {
         let other = self.random.index(self.clusters.len());
         match self.random.below(10) {
-            0..5 => _ = self.change(cluster, ReplicationChange::BeginSwitchover(other.to_string())),
-            5 if self.change(cluster, ReplicationChange::AbortSwitchover(None)) => {
+            0..5 => _ = self.change(cluster, StandbyChange::BeginSwitchover(other.to_string())),
+            5 if self.change(cluster, StandbyChange::AbortSwitchover(None)) => {
                 let generation = self.clusters[cluster].role.generation();
                 self.record(Event::AbortedSwitchover, cluster, format_args!("{generation:?}"));
             }
@@ -77,7 +77,7 @@ impl World {
     }
 
     fn confirm_failover(&mut self, cluster: usize, preview: &FailoverPreview) {
-        if !self.change(cluster, ReplicationChange::FailOver(preview.generation)) {
+        if !self.change(cluster, StandbyChange::FailOver(preview.generation)) {
             return;
         }
 
@@ -134,7 +134,7 @@ impl World {
         let catalog = (current, state.state.catalog_record().revisions);
         let has_catalog = state.controller.applied.get(&(successor.0 as usize)) == Some(&catalog);
         let is_drained = has_catalog && seals.iter().all(|seal| *seal == Some(current));
-        if is_drained && self.change(cluster, ReplicationChange::CompleteSwitchover(current)) {
+        if is_drained && self.change(cluster, StandbyChange::CompleteSwitchover(current)) {
             // The old primary's leaders are most dangerous while they do not know of the successor.
             if self.random.chance(500) {
                 self.stalled = Some(cluster);

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stela_meta_state::command::{Batch, Command, Proposal, Register};
 use stela_meta_state::divergence::Divergence;
-use stela_meta_state::mirror::Catalog;
-use stela_meta_state::replication::{Membership, ReplicationChange, Site};
+use stela_meta_state::standby::{Membership, Site, StandbyChange};
+use stela_meta_state::standby_catalog::Catalog;
 use stela_meta_state::state::{CLUSTER_ID, State};
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::revisions::Revisions;
@@ -112,20 +112,20 @@ fn registration(number: u32) -> Register {
 }
 
 /// Returns the changes by which a cluster joins the group or, as its primary, adds the others.
-fn group_changes(id: u64, count: u64, generation: Generation) -> Vec<ReplicationChange> {
+fn group_changes(id: u64, count: u64, generation: Generation) -> Vec<StandbyChange> {
     let membership = |ids: std::ops::Range<u64>| Membership {
         sites: ids.map(|id| (ClusterId(id), site(id))).collect(),
         ..Membership::default()
     };
     if generation.primary.0 != id {
-        return vec![ReplicationChange::Join {
+        return vec![StandbyChange::Join {
             group: GROUP,
             generation,
             membership: membership(0..count),
         }];
     }
 
-    let add = |other| ReplicationChange::AddStandby {
+    let add = |other| StandbyChange::AddStandby {
         group: GROUP,
         membership: membership(id..id + 1),
         cluster: ClusterId(other),

@@ -9,7 +9,7 @@ use stela_proto::nameserver::{AddStandby, ShowReplicationReply};
 use stela_types::code::{Code, Refusal};
 
 use super::Session;
-use crate::admin::replication::status::lag_cell;
+use crate::admin::standby::status::lag_cell;
 use crate::print::{Answer, Cell, Table};
 use crate::shell::{Confirm, unsigned};
 

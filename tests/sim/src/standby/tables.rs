@@ -1,9 +1,9 @@
 //! Users change the tables of the primary, and the standbys follow its catalog with the real planner.
 
 use stela_meta_state::command::Command;
-use stela_meta_state::mirror::{self, Catalog, TableReadiness};
 use stela_meta_state::order::{Alter, Order, TableRef};
-use stela_meta_state::replication::{MirrorChange, ReplicationChange};
+use stela_meta_state::standby::{CatalogChange, StandbyChange};
+use stela_meta_state::standby_catalog::{self, Catalog, TableReadiness};
 use stela_standby::revisions::Revisions;
 use stela_standby::role::Mode;
 use stela_types::ids::{PartitionId, StreamId, TableId, TabletId};
@@ -166,7 +166,7 @@ impl World {
             }
         };
         let version = catalog.version;
-        let plan = mirror::plan(
+        let plan = standby_catalog::plan(
             &standby.state,
             catalog,
             readiness,
@@ -184,18 +184,17 @@ impl World {
 
         for change in plan.changes {
             if self.random.chance(100)
-                || !self
-                    .change(cluster, ReplicationChange::Mirror(version, Box::new(change.clone())))
+                || !self.change(cluster, StandbyChange::Mirror(version, Box::new(change.clone())))
             {
                 break;
             }
 
             match change {
-                MirrorChange::Unlink(stream) => self.erase(cluster, self.partition_of(stream)),
-                MirrorChange::CreateTable(table, _) => {
+                CatalogChange::Unlink(stream) => self.erase(cluster, self.partition_of(stream)),
+                CatalogChange::CreateTable(table, _) => {
                     self.update_view(cluster, self.partition_of(table.stream.unwrap_or_default()))
                 }
-                MirrorChange::Record(record) if !record.held.is_empty() => {
+                CatalogChange::Record(record) if !record.held.is_empty() => {
                     self.record(Event::TableHeld, cluster, format_args!("{:?}", record.held))
                 }
                 _ => {}
@@ -214,7 +213,7 @@ impl World {
             diverged.map(|partition| (self.streams[partition], [PartitionId(0)].into())).collect();
 
         if standby.divergence.partitions != diverged {
-            self.change(cluster, ReplicationChange::RecordDivergence(diverged));
+            self.change(cluster, StandbyChange::RecordDivergence(diverged));
         }
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use stela_common::clock::Millis;
 use stela_meta_state::divergence::{Repair, RestoredTable};
-use stela_meta_state::mirror;
-use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::standby::{StandbyChange, StandbyGroup};
+use stela_meta_state::standby_catalog;
 use stela_meta_state::state::State;
 use stela_proto::standby::TableProgress;
 use stela_proto::{heartbeat, nameserver as pb};
@@ -14,7 +14,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionId, PartitionKey, StreamId, TabletId};
 use stela_types::schema::Table;
 
-use super::{Control, SitesState};
+use super::{Control, GroupState};
 
 fn invalid(text: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidParameter, text)
@@ -22,11 +22,8 @@ fn invalid(text: impl Into<String>) -> Refusal {
 
 impl Control {
     /// Returns the change that starts or cancels a repair of this cluster.
-    pub(crate) fn plan_repair(
-        &self,
-        request: &pb::RepairTable,
-    ) -> Result<ReplicationChange, Refusal> {
-        let sites = self.sites.state.lock();
+    pub(crate) fn plan_repair(&self, request: &pb::RepairTable) -> Result<StandbyChange, Refusal> {
+        let sites = self.standby.state.lock();
         self.read_state(|volatile, state| {
             let replication = state
                 .replication()
@@ -59,7 +56,7 @@ impl Control {
 
         let mut orders = Vec::new();
         for (stream, repair) in repairs {
-            let sites = self.sites.state.lock();
+            let sites = self.standby.state.lock();
             let mut tables =
                 sites.peers.get(&repair.from).into_iter().flat_map(|peer| &peer.site.tables);
             let source = tables.find(|table| table.stream == stream.0);
@@ -77,11 +74,11 @@ impl Control {
     }
 }
 
-impl SitesState {
+impl GroupState {
     /// Returns the cluster with this alias, if this cluster can copy from it now.
     fn connected_source(
         &self,
-        replication: &Replication,
+        replication: &StandbyGroup,
         alias: &str,
     ) -> Result<ClusterId, Refusal> {
         let generation = replication.role.generation();
@@ -110,11 +107,11 @@ impl SitesState {
     fn repair_primary(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         from: ClusterId,
         request: &pb::RepairTable,
         place: impl Fn(&Table) -> Option<Vec<Vec<TabletId>>>,
-    ) -> Result<ReplicationChange, Refusal> {
+    ) -> Result<StandbyChange, Refusal> {
         let source = self.source_progress(state, replication, from, request)?;
 
         // The caller retries briefly, because the standby's report may predate the end of that repair.
@@ -161,7 +158,7 @@ impl SitesState {
             Some(own_table) => own_table.filled_version().min(source.filled_version),
             None => source.filled_version,
         });
-        Ok(ReplicationChange::BeginRepair { stream, repair, restored: restored.map(Box::new) })
+        Ok(StandbyChange::BeginRepair { stream, repair, restored: restored.map(Box::new) })
     }
 
     /// Returns a standby's progress on the requested table. Held tables are matched by name first, because the primary
@@ -169,7 +166,7 @@ impl SitesState {
     fn source_progress(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
         from: ClusterId,
         request: &pb::RepairTable,
     ) -> Result<&TableProgress, Refusal> {
@@ -197,8 +194,8 @@ impl SitesState {
     pub(super) fn finished_repairs(
         &self,
         state: &State,
-        replication: &Replication,
-    ) -> Vec<ReplicationChange> {
+        replication: &StandbyGroup,
+    ) -> Vec<StandbyChange> {
         let mut changes = Vec::new();
         for (stream, repair) in state.divergence().repairs {
             let Repair { id, mut partitions, .. } = repair;
@@ -214,7 +211,7 @@ impl SitesState {
             }
 
             if !partitions.is_empty() {
-                changes.push(ReplicationChange::EndRepair { id, partitions });
+                changes.push(StandbyChange::EndRepair { id, partitions });
             }
         }
         changes
@@ -224,7 +221,7 @@ impl SitesState {
     pub(super) fn repair_rows(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
     ) -> Vec<pb::RepairRow> {
         let describe = |(stream, repair): (StreamId, Repair)| {
             let table = state.table_of_stream(stream)?;
@@ -310,14 +307,14 @@ fn repair_standby(
     state: &State,
     from: ClusterId,
     request: &pb::RepairTable,
-) -> Result<ReplicationChange, Refusal> {
+) -> Result<StandbyChange, Refusal> {
     let (stream, table) = replicated_table(state, request)?;
     let is_held = state.catalog_record().held.contains_key(&stream);
     let partitions = requested_partitions(request, table.partition_num as usize, is_held)?;
 
     // Without a known divergence, the operator distrusts rows that the logs cannot tell apart.
     let is_forced = !is_held && !state.divergence().partitions.contains_key(&stream);
-    Ok(ReplicationChange::BeginRepair {
+    Ok(StandbyChange::BeginRepair {
         stream,
         repair: new_repair(from, partitions, is_forced),
         restored: None,
@@ -344,11 +341,12 @@ fn restored_table(
 
     if let Some(own_table) = state.table_of_stream(stream) {
         let text = "the clusters have made incompatible changes to the table's columns or indexes: repair the standby from the primary, and then merge its saved rows with stela lost insert --table";
-        let table = mirror::restored(held_table, own_table).ok_or_else(|| invalid(text))?;
+        let table =
+            standby_catalog::restored(held_table, own_table).ok_or_else(|| invalid(text))?;
         return Ok(RestoredTable { table, placement: Vec::new() });
     }
 
-    let table = mirror::new_copy(state, held_table, u32::MAX);
+    let table = standby_catalog::new_copy(state, held_table, u32::MAX);
     let placement = place(&table).ok_or_else(|| {
         invalid(format!(
             "this cluster needs {} healthy tablets to create the table: start its tablets",
@@ -361,9 +359,9 @@ fn restored_table(
 /// Returns the change that cancels the repair of the requested table.
 fn cancel(
     state: &State,
-    replication: &Replication,
+    replication: &StandbyGroup,
     request: &pb::RepairTable,
-) -> Result<ReplicationChange, Refusal> {
+) -> Result<StandbyChange, Refusal> {
     let is_requested = |(stream, _): &(StreamId, Repair)| {
         state
             .table_of_stream(*stream)
@@ -380,5 +378,5 @@ fn cancel(
             "the standby would then expire the rows that this repair restores: let the repair finish, or remove the standby",
         ));
     }
-    Ok(ReplicationChange::CancelRepair(repair.id))
+    Ok(StandbyChange::CancelRepair(repair.id))
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use stela_meta_state::mirror::Catalog;
-use stela_meta_state::replication::{CatalogVersion, Membership, Replication, Site};
+use stela_meta_state::standby::{CatalogVersion, Membership, Site, StandbyGroup};
+use stela_meta_state::standby_catalog::Catalog;
 use stela_meta_state::state::State;
 use stela_proto::{common, standby as pb};
 use stela_standby::generation::{ClusterId, Generation};
@@ -19,7 +19,7 @@ use stela_types::wire::Malformed;
 const UNKNOWN_POSITION: u32 = u32::MAX;
 
 /// Returns the role that is sent to tablets and clients.
-pub(crate) fn role(replication: &Replication) -> common::ReplicationRole {
+pub(crate) fn role(replication: &StandbyGroup) -> common::ReplicationRole {
     let role = replication.role;
     let membership = &replication.membership;
 

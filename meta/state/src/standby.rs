@@ -20,7 +20,7 @@ use stela_types::standby::read_only::{READ_ONLY_LEVEL, ReadOnly};
 use crate::divergence::{CatalogRecord, Repair, RestoredTable};
 use crate::state::State;
 
-/// The setting that holds the [`Replication`].
+/// The setting that holds the [`StandbyGroup`].
 pub(crate) const REPLICATION: &str = "replication";
 /// The setting that holds a standby's [`Watermarks`].
 pub(crate) const WATERMARKS: &str = "replication_watermarks";
@@ -93,7 +93,7 @@ pub struct CatalogVersion {
 
 /// The place of this cluster in a group of a primary and its standbys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Replication {
+pub struct StandbyGroup {
     /// A random number that identifies the group.
     pub group: u64,
     /// The role of this cluster.
@@ -106,7 +106,7 @@ pub struct Replication {
     pub reconciled: Lineage,
 }
 
-impl Replication {
+impl StandbyGroup {
     /// Returns whether this cluster is a standby.
     #[must_use]
     pub fn is_standby(&self) -> bool {
@@ -140,7 +140,7 @@ pub struct Watermarks {
 
 /// A change to the replication between clusters.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ReplicationChange {
+pub enum StandbyChange {
     /// Sets OpenMLDB's mode, `leader` or `normal`. Only `addrepcluster` depends on it.
     SetLeaderMode(bool),
     /// Adds a standby that has joined. With the first one, this cluster becomes a primary.
@@ -188,7 +188,7 @@ pub enum ReplicationChange {
     /// Promotes this standby, if it still follows this generation (X11).
     FailOver(Generation),
     /// Applies a change from the primary's catalog (X12).
-    Mirror(CatalogVersion, Box<MirrorChange>),
+    Mirror(CatalogVersion, Box<CatalogChange>),
     /// Stores a standby's watermarks.
     RecordWatermarks(Watermarks),
     /// Starts an epoch in which the leader of this epoch may rewind or replace its log (X7).
@@ -221,15 +221,15 @@ pub enum ReplicationChange {
     Open,
 }
 
-impl ReplicationChange {
+impl StandbyChange {
     /// Returns the format level that the change requires.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
             Self::Mirror(_, change) => match &**change {
-                MirrorChange::Record(_) => REPAIR_LEVEL,
-                MirrorChange::TableDefaults(..) => DEFAULTS_LEVEL,
-                MirrorChange::CreateTable(table, _) | MirrorChange::Redefine(table) => {
+                CatalogChange::Record(_) => REPAIR_LEVEL,
+                CatalogChange::TableDefaults(..) => DEFAULTS_LEVEL,
+                CatalogChange::CreateTable(table, _) | CatalogChange::Redefine(table) => {
                     table.declared_level().max(Level(4))
                 }
                 _ => Level(4),
@@ -248,7 +248,7 @@ impl ReplicationChange {
 
 /// One step by which a standby's metadata follows the primary's.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum MirrorChange {
+pub enum CatalogChange {
     /// Replaces the membership.
     Membership(Membership),
     /// Replaces the users.
@@ -274,7 +274,7 @@ pub enum MirrorChange {
 impl State {
     /// Returns the replication metadata, if this cluster is a primary or a standby.
     #[must_use]
-    pub fn replication(&self) -> Option<Replication> {
+    pub fn replication(&self) -> Option<StandbyGroup> {
         serde_json::from_str(&self.config.get(REPLICATION)?.value).ok()
     }
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use stela_golden::{assert_golden_round_trip, since_level};
-use stela_meta_state::mirror::Catalog;
-use stela_meta_state::replication::{CatalogVersion, Membership, Replication, Site};
+use stela_meta_state::standby::{CatalogVersion, Membership, Site, StandbyGroup};
+use stela_meta_state::standby_catalog::Catalog;
 use stela_proto::{common, standby as pb};
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::revisions::Revisions;
@@ -110,7 +110,7 @@ fn role_matches_the_released_encoding() {
     let message = |role| {
         let reconciled = generation().lineage;
         let membership = membership(false);
-        wire::role(&Replication { group: 7, role, membership, mirrored: None, reconciled })
+        wire::role(&StandbyGroup { group: 7, role, membership, mirrored: None, reconciled })
     };
     let mut draining = Role::new(EAST, generation());
     draining.begin_switchover(WEST).unwrap();

@@ -5,7 +5,7 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use stela_meta_state::command::Command;
-use stela_meta_state::replication::ReplicationChange;
+use stela_meta_state::standby::StandbyChange;
 use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::leader::Consent;
 use stela_standby::role::Mode;
@@ -104,7 +104,7 @@ impl World {
     }
 
     /// Changes a cluster's metadata, and returns whether that succeeded.
-    pub fn change(&mut self, cluster: usize, change: ReplicationChange) -> bool {
+    pub fn change(&mut self, cluster: usize, change: StandbyChange) -> bool {
         self.clusters[cluster].apply(Command::Replication(change), self.time_ms)
     }
 
@@ -239,7 +239,7 @@ impl World {
     /// Aborts a switchover that a diverged table stalls, and repairs such tables.
     fn intervene(&mut self, keeps_standbys: bool) {
         for cluster in 0..self.clusters.len() {
-            self.change(cluster, ReplicationChange::AbortSwitchover(None));
+            self.change(cluster, StandbyChange::AbortSwitchover(None));
             for partition in 0..self.streams.len() {
                 self.order_repair(cluster, partition, keeps_standbys);
             }

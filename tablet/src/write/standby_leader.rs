@@ -19,9 +19,9 @@ use stela_types::ids::{Epoch, Offset, PartitionKey, StreamId};
 
 use super::own_entries::append_without_caller;
 use crate::node::Node;
-use crate::node::sites::Sources;
+use crate::node::standby::Sources;
 use crate::replica::LocalReplica;
-use crate::replica::remote_state::FetchState;
+use crate::replica::standby_state::FetchState;
 
 /// A serving leader of a replicated table, which has applied all entries of its predecessors.
 pub(crate) struct Leader<'a> {
@@ -55,7 +55,7 @@ impl<'a> Leader<'a> {
 
         // The appended markers and the fetch state belong to one epoch.
         let last = replica.core.last();
-        let state = &mut replica.remote;
+        let state = &mut replica.standby;
         if state.appended.0 != epoch {
             state.appended = (epoch, Markers::default());
             state.fetch = FetchState::default();
@@ -65,8 +65,8 @@ impl<'a> Leader<'a> {
 
         // A primary rejects writes until the order is withdrawn, because its next leader would repeat the repair. A
         // standby is bound by the order only until it has finished the repair.
-        let order = node.cluster.sites.repair(stream, key.pid);
-        let is_unfinished = |order: &RepairOrder| order.id != replica.remote.repaired;
+        let order = node.cluster.standby.repair(stream, key.pid);
+        let is_unfinished = |order: &RepairOrder| order.id != replica.standby.repaired;
         let binding_order =
             order.as_ref().filter(|order| is_unfinished(order) || role.mode() != Mode::Standby);
         let consent = match binding_order {
@@ -93,7 +93,7 @@ impl<'a> Leader<'a> {
     /// Records that the partition needs no further repair.
     pub(crate) fn finish_repair(&mut self) {
         if let Some(order) = self.repair.take() {
-            self.replica.remote.repaired = order.id;
+            self.replica.standby.repaired = order.id;
         }
     }
 
@@ -102,7 +102,7 @@ impl<'a> Leader<'a> {
     }
 
     fn appended_markers(&self) -> &[(Offset, Marker)] {
-        self.replica.remote.appended.1.of(self.stream)
+        self.replica.standby.appended.1.of(self.stream)
     }
 
     fn last_marker(&self) -> Option<Marker> {
@@ -133,7 +133,7 @@ impl<'a> Leader<'a> {
     ) -> Result<(), Code> {
         append_without_caller(self.replica, self.key, work, request, body)?;
         if let Some(marker) = marker {
-            self.replica.remote.appended.1.push(marker);
+            self.replica.standby.appended.1.push(marker);
         }
         Ok(())
     }
@@ -155,7 +155,7 @@ impl<'a> Leader<'a> {
 }
 
 fn view(node: &Node, role: Role, epoch: Epoch, consent: Consent) -> LeaderView {
-    let nonce = (node.level() >= REPAIR_LEVEL).then_some(node.cluster.sites.nonce);
+    let nonce = (node.level() >= REPAIR_LEVEL).then_some(node.cluster.standby.nonce);
     LeaderView { role, epoch, nonce, consent }
 }
 
@@ -174,7 +174,7 @@ pub(crate) fn prepare_write(
         return Ok(());
     }
 
-    let role = node.cluster.sites.writable_role()?;
+    let role = node.cluster.standby.writable_role()?;
     let mut leader = Leader::new(node, replica, key, role).ok_or(Code::NotServing)?;
     if leader.view.is_repairing() {
         let text = "the partition is being repaired from a standby: see stela replication status";
@@ -196,5 +196,5 @@ pub(crate) fn may_answer_retry(node: &Node, replica: &LocalReplica) -> bool {
     let is_writable = |role| {
         view(node, role, replica.core.epoch(), Consent::None).is_writable(committed.last_marker())
     };
-    node.cluster.sites.role().is_some_and(is_writable)
+    node.cluster.standby.role().is_some_and(is_writable)
 }

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use stela_meta_state::mirror;
 use stela_meta_state::observed::SplitRequest;
-use stela_meta_state::replication::Replication;
+use stela_meta_state::standby::StandbyGroup;
+use stela_meta_state::standby_catalog;
 use stela_meta_state::state::State;
 use stela_types::ids::{PartitionKey, TableId};
 use stela_types::schema::Table;
 
-use super::{Control, SitesState};
+use super::{Control, GroupState};
 
 /// A standby that lacks partitions and lags by this much is not merely a step behind a running split.
 const MAX_SPLIT_LAG_MS: u64 = 10_000;
 
-impl SitesState {
+impl GroupState {
     /// Returns the next split of each table that is ready for it. Only a standby has a catalog of its generation.
     fn split_requests(
         &self,
         state: &State,
-        replication: &Replication,
+        replication: &StandbyGroup,
     ) -> BTreeMap<TableId, SplitRequest> {
         let generation = replication.role.generation();
         let Some((catalog, _)) = self.standby.catalog(generation) else { return BTreeMap::new() };
@@ -30,7 +30,7 @@ impl SitesState {
             let report = self.progress.current_report(state, generation, parent);
             let is_awaited =
                 report.is_some_and(|report| report.awaited_child == table.partition_num);
-            Some((table.tid, mirror::next_split(state, catalog, table, is_awaited)?))
+            Some((table.tid, standby_catalog::next_split(state, catalog, table, is_awaited)?))
         });
         requests.collect()
     }
@@ -39,7 +39,7 @@ impl SitesState {
 /// Passes the splits that are due to the planner, and withdraws all others.
 pub(super) fn request(control: &Control) {
     let requests = control
-        .with_sites(|sites, state, replication| sites.split_requests(state, replication))
+        .with_group(|sites, state, replication| sites.split_requests(state, replication))
         .unwrap_or_default();
     let has_changed = control.volatile.lock().request_splits(requests);
     if has_changed {

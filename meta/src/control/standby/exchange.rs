@@ -8,7 +8,7 @@ use std::time::Duration;
 use stela_client::secure::Channel;
 use stela_common::clock::{Millis, wall_ms};
 use stela_common::guard::{Guard, RemoteError};
-use stela_meta_state::replication::{Replication, ReplicationChange};
+use stela_meta_state::standby::{StandbyChange, StandbyGroup};
 use stela_meta_state::state::State;
 use stela_proto::standby as pb;
 use stela_proto::standby::sites_client::SitesClient;
@@ -21,7 +21,7 @@ use stela_types::wire::{self, Malformed};
 use tokio::time::{sleep, timeout};
 
 use super::wire::{decode_site, encode_site};
-use super::{Control, SitesState};
+use super::{Control, GroupState};
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before the next nameserver is tried.
@@ -106,9 +106,9 @@ pub(crate) fn connect(guard: &Guard, address: &str) -> Result<SitesClient<Channe
         .max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-impl SitesState {
+impl GroupState {
     /// Returns this cluster's state for another one.
-    fn describe(&mut self, state: &State, replication: &Replication, to: ClusterId) -> pb::Site {
+    fn describe(&mut self, state: &State, replication: &StandbyGroup, to: ClusterId) -> pb::Site {
         let generation = replication.role.generation();
         self.sequence += 1;
         let mut site = pb::Site {
@@ -142,7 +142,7 @@ impl SitesState {
     }
 
     /// Stores another cluster's state.
-    fn receive(&mut self, replication: &Replication, mut site: pb::Site) -> Result<(), Malformed> {
+    fn receive(&mut self, replication: &StandbyGroup, mut site: pb::Site) -> Result<(), Malformed> {
         let from = ClusterId(site.cluster);
         let own = replication.role.generation();
         let now = Millis::now();
@@ -186,7 +186,11 @@ fn check_sender(state: &State, site: &pb::Site) -> Result<(), Refusal> {
 
 /// Returns whether the sender and its primary belong to the group. They may have joined while this cluster was
 /// unreachable. Below format level 5, nothing would tell them from removed ones.
-fn is_member(state: &State, replication: &Replication, site: &pb::Site) -> Result<bool, Malformed> {
+fn is_member(
+    state: &State,
+    replication: &StandbyGroup,
+    site: &pb::Site,
+) -> Result<bool, Malformed> {
     let sender = ClusterId(site.cluster);
     let generation = generation(site.generation)?;
     let is_listed = |id: ClusterId| replication.membership.sites.contains_key(&id);
@@ -204,7 +208,7 @@ impl Control {
     /// Returns this cluster's state for another one, unless it has left the group.
     fn describe_for(&self, to: ClusterId) -> Option<pb::Site> {
         let site =
-            self.with_sites(|sites, state, replication| sites.describe(state, replication, to))?;
+            self.with_group(|sites, state, replication| sites.describe(state, replication, to))?;
         Some(pb::Site {
             nameservers: self.nameservers(),
             level: self.group.store().read(|state| state.level.0),
@@ -235,7 +239,7 @@ impl Control {
         if replication.is_some_and(|replication| replication.role.generation() < generation) {
             let (_, primary) = decode_site(site.primary.clone().ok_or(Malformed("primary"))?);
             let alias = primary.alias.clone();
-            let change = ReplicationChange::Observe { group: site.group, generation, primary };
+            let change = StandbyChange::Observe { group: site.group, generation, primary };
             self.change_replication(vec![change]).await?;
             tracing::info!(
                 primary = alias,
@@ -246,9 +250,9 @@ impl Control {
         }
 
         let needs_pass = site.drained || site.catalog.is_some() || site.routes.is_some();
-        self.with_sites(|sites, _, replication| sites.receive(replication, site)).transpose()?;
+        self.with_group(|sites, _, replication| sites.receive(replication, site)).transpose()?;
         if needs_pass {
-            self.sites.pass_wakeup.notify_one();
+            self.standby.pass_wakeup.notify_one();
         }
         Ok(())
     }
@@ -295,7 +299,7 @@ impl Control {
         let site = site.ok_or(Malformed("site")).map_err(Refusal::from)?;
 
         if let Some(skew_ms) = skew_ms(sent_ms, site.time, self.cluster_time_ms()) {
-            self.sites.state.lock().peers.entry(to).or_default().clock_skew_ms = Some(skew_ms);
+            self.standby.state.lock().peers.entry(to).or_default().clock_skew_ms = Some(skew_ms);
         }
         Ok(self.receive(site).await?)
     }
@@ -303,7 +307,7 @@ impl Control {
     /// Records and logs the failure of an exchange. An explanation from the other cluster is not replaced by the error
     /// of a nameserver that merely does not lead it.
     fn record_failure(&self, to: ClusterId, refusal: Refusal) {
-        self.with_sites(|sites, _, replication| {
+        self.with_group(|sites, _, replication| {
             let peer = sites.peers.entry(to).or_default();
             let keeps_explanation = refusal.code == Code::NotLeader && peer.error.is_some();
             if peer.is_connected(Millis::now()) || keeps_explanation {
@@ -322,11 +326,11 @@ impl Control {
 /// Exchanges states with one cluster until the task is aborted.
 pub(super) async fn run(control: Arc<Control>, to: ClusterId) {
     let mut clients: BTreeMap<String, SitesClient<Channel>> = BTreeMap::new();
-    let mut wakeup = control.sites.exchange_wakeup.subscribe();
+    let mut wakeup = control.standby.exchange_wakeup.subscribe();
     let mut position = 0_usize;
 
     loop {
-        let addresses = control.with_sites(|sites, _, replication| {
+        let addresses = control.with_group(|sites, _, replication| {
             sites.peers.entry(to).or_default();
             replication.membership.sites.get(&to).map(|site| site.addresses())
         });
