@@ -16,7 +16,6 @@ use stela_proto::nameserver::{ShowReplicationReply, SiteRow};
 
 use crate::console::{DegradedWrites, PartitionHealth};
 use crate::control::backups;
-use crate::control::quotas::stored_bytes;
 use crate::raft::node::RaftNode;
 use crate::service::NameserverService;
 
@@ -51,7 +50,7 @@ impl NameserverService {
             let values = tables.iter().map(|(labels, survival)| (&labels[..], f64::from(*survival as u8)));
             text.gauges("stela_table_survival", help, values);
 
-            let stored = stored_bytes(state, volatile.observed());
+            let stored = volatile.observed().stored_bytes(state);
             let quotas = state.quotas().filter(|(db, _)| is_controller && may_read(caller, db));
             let quotas: Vec<_> = quotas.map(|(db, quota)| ([("db", db)], quota, stored[db])).collect();
             let help = "The size of the rows of a database with a quota, not counting replicas.";

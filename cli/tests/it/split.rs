@@ -98,6 +98,22 @@ fn an_impossible_split_is_rejected_before_anything_changes() {
 }
 
 #[test]
+fn a_split_that_may_exceed_the_storage_quota_is_rejected() {
+    let cluster = Cluster::start(1);
+    cluster.command("createdb db");
+    cluster.command_in_db("create t 0 1 1 a:string:index b:string:index");
+    let row = |n| json!({"a": format!("{n:0500}"), "b": format!("b{n}")});
+    let batch: Value = (0..KEYS).map(row).collect();
+    cluster.http("POST", "/dbs/db/tables/t/rows", &batch.to_string());
+    let dry_run = || cluster.try_stela(&["table", "split", "db.t", "--partitions=2", "--dry-run"]);
+
+    cluster.stela(&["quota", "set", "db", "--max-bytes=100KB"]);
+    wait_until("the split is rejected", || dry_run().err.contains("storage quota"));
+    cluster.stela(&["quota", "set", "db", "--max-bytes=200KB"]);
+    wait_until("the split is accepted", || dry_run().status == 0);
+}
+
+#[test]
 fn a_table_that_cannot_split_gets_no_split_size() {
     let cluster = Cluster::start(1);
     let columns = "0 1 1 a:string:index b:string:index replace=time";

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stela_meta_state::observed::Observed;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
-use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::ids::TabletId;
 use stela_types::quota::Quota;
 
 /// The shares of all idle tablets add up to at most the write rate divided by this number. They cover a tablet's first
@@ -55,7 +55,7 @@ impl Quotas {
             }
         }
 
-        let stored = stored_bytes(state, observed);
+        let stored = observed.stored_bytes(state);
         let accounts = state.quotas().map(|(db, quota)| {
             let demand = |tablet: TabletId| self.demands.get(&tablet)?.get(db).copied();
             let demands = leaders
@@ -88,25 +88,6 @@ impl Quotas {
         });
         Some(pb::QuotaGrants { grants: grants.collect() })
     }
-}
-
-/// Returns the size of each database that has a quota. A partition counts with its largest in-sync replica, and dropped
-/// tables do not count.
-pub(crate) fn stored_bytes<'a>(state: &'a State, observed: &Observed) -> BTreeMap<&'a str, u64> {
-    let mut stored: BTreeMap<&str, u64> = state.quotas().map(|(db, _)| (db, 0)).collect();
-    for table in state.tables.values().filter(|table| table.hidden.is_none()) {
-        let Some(total) = stored.get_mut(table.db.as_str()) else { continue };
-        for (pid, partition) in state.partitions_of(table.tid) {
-            let key = PartitionKey { tid: table.tid, pid };
-            let reports = partition
-                .in_sync
-                .iter()
-                .filter_map(|member| observed.replicas.get(&(key, member.tablet)));
-            let largest = reports.map(|report| report.data_bytes).max().unwrap_or(0);
-            *total = total.saturating_add(largest);
-        }
-    }
-    stored
 }
 
 /// Divides a rate max-min fairly: no tablet gets more than its demand while another's is unmet. The remainder is split

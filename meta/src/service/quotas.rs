@@ -5,14 +5,13 @@ use stela_types::code::Refusal;
 use stela_types::wire;
 
 use super::nameserver::NameserverService;
-use crate::control::quotas::stored_bytes;
 
 impl NameserverService {
     /// Lists the databases that have a quota. Only the active controller knows their size.
     pub(super) async fn quotas(&self) -> Result<pb::ShowQuotasReply, Refusal> {
         self.group().linearizable().await?;
         Ok(self.control().read_state(|volatile, state| {
-            let stored = stored_bytes(state, volatile.observed());
+            let stored = volatile.observed().stored_bytes(state);
             let rows = state.quotas().map(|(db, quota)| pb::QuotaRow {
                 db: db.to_owned(),
                 quota: Some(quota.into()),

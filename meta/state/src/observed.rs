@@ -120,6 +120,26 @@ impl Observed {
         })
     }
 
+    /// Returns the size of each database that has a quota. A partition counts with its largest in-sync replica, and dropped
+    /// tables do not count.
+    #[must_use]
+    pub fn stored_bytes<'a>(&self, state: &'a State) -> BTreeMap<&'a str, u64> {
+        let mut stored: BTreeMap<&str, u64> = state.quotas().map(|(db, _)| (db, 0)).collect();
+        for table in state.tables.values().filter(|table| table.hidden.is_none()) {
+            let Some(total) = stored.get_mut(table.db.as_str()) else { continue };
+            for (pid, partition) in state.partitions_of(table.tid) {
+                let key = PartitionKey { tid: table.tid, pid };
+                let reports = partition
+                    .in_sync
+                    .iter()
+                    .filter_map(|member| self.replicas.get(&(key, member.tablet)));
+                let largest = reports.map(|report| report.data_bytes).max().unwrap_or(0);
+                *total = total.saturating_add(largest);
+            }
+        }
+        stored
+    }
+
     /// Returns the received bytes of the snapshot that a replica is fetching, or `None` if it fetches none.
     #[must_use]
     pub fn snapshot_bytes(&self, key: PartitionKey, tablet: TabletId) -> Option<u64> {

@@ -5,7 +5,6 @@ use stela_types::ids::{PartitionId, PartitionKey};
 use stela_types::schema::Table;
 
 use super::Control;
-use crate::control::quotas::stored_bytes;
 
 impl Control {
     /// On a primary, returns why it cannot hand over to this standby now.
@@ -26,7 +25,7 @@ impl Control {
     pub(super) fn promotion_obstacle(&self) -> Option<String> {
         self.read_state(|volatile, state| {
             let replication = state.replication().filter(|replication| replication.is_standby())?;
-            let stored = stored_bytes(state, volatile.observed());
+            let stored = volatile.observed().stored_bytes(state);
             let full_database = state.quotas().find(|(db, quota)| {
                 let is_full = quota.max_bytes != 0
                     && stored.get(db).is_some_and(|bytes| *bytes >= quota.max_bytes);

@@ -135,6 +135,7 @@ impl Pass<'_> {
             }
             self.check_space(&plan)?;
             self.check_indexes(table, target)?;
+            self.check_quota(table)?;
         }
         Ok(plan)
     }
@@ -210,6 +211,35 @@ impl Pass<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the database stays within its storage quota. A partition counts with its largest index, so a table
+    /// counts up to once for each index if a split separates their rows.
+    fn check_quota(&self, table: &Table) -> Result<(), Refusal> {
+        let quota = self.state.quotas().find(|(db, _)| *db == table.db);
+        let Some((db, quota)) = quota.filter(|(_, quota)| quota.max_bytes > 0) else {
+            return Ok(());
+        };
+
+        let mut table_bytes: u64 = 0;
+        for (pid, partition) in self.state.partitions_of(table.tid) {
+            let report = self.report(PartitionKey { tid: table.tid, pid }, partition.leader);
+            table_bytes += report.map_or(0, |report| report.data_bytes);
+        }
+        let other_indexes = (table.live_indexes().count() as u64).saturating_sub(1);
+        let stored_bytes = self.observed.stored_bytes(self.state).get(db).copied().unwrap_or(0);
+        let worst_bytes = stored_bytes.saturating_add(table_bytes.saturating_mul(other_indexes));
+        if stored_bytes > quota.max_bytes || worst_bytes <= quota.max_bytes {
+            return Ok(());
+        }
+
+        let text = format!(
+            "a row counts towards the storage quota in each partition that has one of its keys, so the database could \
+             grow to {}, but its quota is {}: raise the quota, and lower it again after the split if you can",
+            size(worst_bytes),
+            size(quota.max_bytes)
+        );
+        Err(Refusal::new(Code::QuotaExceeded, text))
     }
 
     /// Checks that the indexes of each tablet stay within the limits of their memory and their number.
