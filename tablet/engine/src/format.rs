@@ -40,5 +40,5 @@ pub const ENTRY_TIMES_LEVEL: Level = Level(6);
 pub const ANCHOR_LEVEL: Level = Level(6);
 
 /// The first format level at which a copied replica [inherits](crate::recovery::history) the log before its snapshot,
-/// and at which a seal carries over the tokens of readers.
+/// and at which markers carry the tokens of readers across clusters.
 pub const INHERITED_LOG_LEVEL: Level = Level(6);

@@ -7,6 +7,7 @@
 //! * [`appended_rules`] caches the expiry rules at the end of a leader's log.
 //! * [`split`] has the keys that it serves, and [`split_assignments`] the children for which it keeps rows.
 //! * [`standby_state`] is the replica's state in replication between clusters.
+//! * [`tokens`] validates the tokens of readers, which may come from another cluster.
 //! * [`partition_load`] counts the work done for clients, and [`creation`] bounds the time to create a table.
 //!
 //! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
@@ -20,6 +21,7 @@ pub(crate) mod snapshots;
 pub(crate) mod split;
 pub(crate) mod split_assignments;
 pub(crate) mod standby_state;
+mod tokens;
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};

@@ -115,15 +115,6 @@ pub(super) struct FoundChanges {
 }
 
 impl FoundChanges {
-    /// Keeps the token's count of unclean elections up to the seal of its cluster. The watch starts each child with that
-    /// count, and this cluster may have another one for each partition.
-    fn with_count_before(mut self, seal: Option<Offset>, uncleans: u64) -> Self {
-        if seal.is_some_and(|sealed_at| self.offset < sealed_at) {
-            self.uncleans = uncleans;
-        }
-        self
-    }
-
     /// Returns whether a watched row can no longer be looked up, because a split has moved its first key.
     fn has_moved(&self, row: &Row<'_>) -> bool {
         let Some(kept_keys) = self.kept_keys else { return false };
@@ -285,7 +276,7 @@ impl Read for pb::ChangesRequest {
         }
         splits::check_current_keys(self, replica)?;
 
-        let ReadPosition { unclean_elections: uncleans, offset: last } = replica.visible_position();
+        let ReadPosition { unclean_elections: uncleans, offset: last } = replica.watch_position();
         let index = self.index as usize;
         let keys = self.keys.iter().cloned().collect();
         let filter = replica.store.filter(self.filter.as_deref())?;
@@ -310,8 +301,7 @@ impl Read for pb::ChangesRequest {
         }
 
         let after = Offset(self.after.unwrap_or(last.0));
-        let seal = replica.store.markers().seal_of_token(after, self.uncleans);
-        let has_other_history = self.uncleans != uncleans && seal.is_none();
+        let has_other_history = !replica.has_watch_token(after, self.uncleans);
         let lost = self.after.is_some() && (has_other_history || after > last);
         let is_at_split = !lost && splits::is_next_entry(replica, after);
         if lost || (after.next() < replica.entries.history_floor() && !is_at_split) {
@@ -329,7 +319,7 @@ impl Read for pb::ChangesRequest {
             changes.offset = after.next();
             let watched = next_split.filter(|entry| entry.offset == changes.offset);
             changes.split = watched.map(|entry| splits::describe(&entry, replica)).transpose()?;
-            return Ok(changes.with_count_before(seal, self.uncleans));
+            return Ok(changes);
         }
 
         let key = key_of(self.target());
@@ -347,7 +337,7 @@ impl Read for pb::ChangesRequest {
             let skipped = SkippedRows::of(replica, &record, &changes)?;
             changes.records.push((record, skipped));
         }
-        Ok(changes.with_count_before(seal, self.uncleans))
+        Ok(changes)
     }
 
     fn is_bulky(changes: &FoundChanges) -> bool {

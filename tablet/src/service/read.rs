@@ -269,9 +269,10 @@ fn locate_on_any_replica<R: Read>(
         return capture_view(target, request, None);
     }
 
-    // A token from before a switchover has the count of the previous primary, whose sealed log this replica has applied.
-    let seal = replica.store.markers().seal_of_token(minimum.offset, minimum.unclean_elections);
-    if seal.is_some_and(|sealed_at| sealed_at <= replica.visible_position().offset) {
+    // The token may have the count of another cluster, which was the primary when it acknowledged the write.
+    if minimum.offset <= replica.visible_position().offset
+        && replica.markers_have_token(minimum.offset, minimum.unclean_elections)
+    {
         return capture_view(target, request, None);
     }
 

@@ -145,7 +145,7 @@ impl<'a> Leader<'a> {
         work: &mut PendingWork<LocalReplica>,
     ) -> Result<(), Code> {
         let Some(marker) = self.view.marker_to_append(self.last_marker()) else { return Ok(()) };
-        let is_counted = marker.is_seal && node.level() >= INHERITED_LOG_LEVEL;
+        let is_counted = node.level() >= INHERITED_LOG_LEVEL;
         let uncleans = self.replica.core.view().filter(|_| is_counted).map(|view| view.uncleans);
         let offset = self.replica.core.last().next();
         let entry = MarkerEntry { stream: self.stream, offset, marker, uncleans };

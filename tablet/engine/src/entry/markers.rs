@@ -4,7 +4,7 @@
 //! marker (kind 10, no items): now u64, stream u64, offset u64, failovers u64, first primary u64, switchovers u64,
 //!                             primary u64, epoch u64, seal u8
 //! unique marker (kind 12):    as kind 10, and nonce u64
-//! counted seal (kind 16):     as kind 12, and unclean elections u64
+//! counted marker (kind 16):   as kind 12, and unclean elections u64
 //! ```
 
 use std::num::NonZeroU64;
@@ -23,8 +23,8 @@ pub struct MarkerEntry {
     pub offset: Offset,
     /// The marker.
     pub marker: Marker,
-    /// For a seal, the count of unclean elections that the readers of its cluster have in their tokens (R35).
-    /// Requires format level 6.
+    /// The count of unclean elections that the readers of the marker's cluster have in their tokens (R35). Requires
+    /// format level 6.
     pub uncleans: Option<u64>,
 }
 
@@ -75,9 +75,9 @@ impl MarkerEntry {
 pub struct Markers {
     stream: StreamId,
     list: Vec<(Offset, Marker)>,
-    /// The offset of each counted seal, and its [count](MarkerEntry::uncleans).
+    /// The offset of each counted marker, and its [count](MarkerEntry::uncleans).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    seals: Vec<(Offset, u64)>,
+    counts: Vec<(Offset, u64)>,
 }
 
 impl Markers {
@@ -101,21 +101,31 @@ impl Markers {
 
         self.truncate(Offset(entry.offset.0.saturating_sub(1)));
         self.list.push((entry.offset, entry.marker));
-        self.seals.extend(entry.uncleans.map(|count| (entry.offset, count)));
+        self.counts.extend(entry.uncleans.map(|count| (entry.offset, count)));
     }
 
-    /// Returns the offset of the last seal that proves a reader's token valid. Each cluster counts its own unclean
-    /// elections, but a log that has a seal equals the log that was sealed, in which the token's count was current.
+    /// Returns the count of unclean elections that the primary had when it wrote the entry at `offset`, if its marker
+    /// has one. Unlike a cluster's own count, it is the same in all clusters.
     #[must_use]
-    pub fn seal_of_token(&self, offset: Offset, uncleans: u64) -> Option<Offset> {
-        let seal = self.seals.iter().rfind(|(_, count)| *count == uncleans);
-        seal.map(|(sealed_at, _)| *sealed_at).filter(|sealed_at| offset <= *sealed_at)
+    pub fn uncleans_at(&self, stream: StreamId, offset: Offset) -> Option<u64> {
+        let (marked, _) = self.of(stream).iter().rfind(|(marked, _)| *marked <= offset)?;
+        self.counts.iter().rfind(|(counted, _)| counted == marked).map(|(_, count)| *count)
+    }
+
+    /// Returns whether a reader's token belongs to this log. That holds for a token with the count of a marker, up to the
+    /// next marker, because the leader that wrote the former has written all entries in between (X3).
+    #[must_use]
+    pub fn has_token(&self, stream: StreamId, offset: Offset, uncleans: u64) -> bool {
+        let counted = self.counts.iter().rfind(|(_, count)| *count == uncleans);
+        let Some((counted, _)) = counted.filter(|_| self.stream == stream) else { return false };
+        let next_marker = self.list.iter().find(|(marked, _)| marked > counted);
+        next_marker.is_none_or(|(next, _)| offset < *next)
     }
 
     /// Removes the markers after `to`.
     pub fn truncate(&mut self, to: Offset) {
         self.list.truncate(self.list.partition_point(|(offset, _)| *offset <= to));
-        self.seals.retain(|(offset, _)| *offset <= to);
+        self.counts.retain(|(offset, _)| *offset <= to);
     }
 
     /// Returns the markers of a stream with their offsets, in log order.
@@ -157,24 +167,35 @@ mod tests {
     }
 
     #[test]
-    fn counted_seal_round_trips() {
+    fn counted_marker_round_trips() {
         let body = Writer::marker(77, &seal(9, 4)).finish();
         assert_eq!(Entry::parse(&body).unwrap().content(), Content::Marker(seal(9, 4)));
         assert_eq!(crate::entry::accepted_at(&body), 77);
     }
 
     #[test]
-    fn seal_vouches_for_earlier_tokens_with_its_count_until_it_is_truncated() {
+    fn a_token_is_valid_up_to_the_marker_that_follows_those_with_its_count() {
+        let stream = StreamId(3);
         let mut markers = Markers::default();
-        markers.push(seal(10, 0));
-        markers.push(seal(20, 1));
+        for (offset, uncleans) in [(5, 0), (10, 0), (20, 1)] {
+            markers.push(seal(offset, uncleans));
+        }
 
-        assert_eq!(markers.seal_of_token(Offset(10), 0), Some(Offset(10)));
-        assert_eq!(markers.seal_of_token(Offset(11), 0), None);
-        assert_eq!(markers.seal_of_token(Offset(3), 1), Some(Offset(20)));
-        assert_eq!(markers.seal_of_token(Offset(3), 2), None);
+        let counts = [4, 5, 19, 20].map(|offset| markers.uncleans_at(stream, Offset(offset)));
+        assert_eq!(counts, [None, Some(0), Some(0), Some(1)]);
+        for (offset, uncleans, is_valid) in [
+            (3, 0, true),
+            (19, 0, true),
+            (20, 0, false),
+            (3, 1, true),
+            (99, 1, true),
+            (3, 2, false),
+        ] {
+            assert_eq!(markers.has_token(stream, Offset(offset), uncleans), is_valid);
+        }
 
+        assert!(!markers.has_token(StreamId(4), Offset(3), 0));
         markers.truncate(Offset(19));
-        assert_eq!(markers.seal_of_token(Offset(3), 1), None);
+        assert!(!markers.has_token(stream, Offset(3), 1));
     }
 }

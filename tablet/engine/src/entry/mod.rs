@@ -81,7 +81,7 @@ const UNIQUE_MARKER: u8 = 12;
 const MERGING: u8 = 13;
 const SPLIT: u8 = 14;
 const PUT_IF_CONTENT_ABSENT: u8 = 15;
-const COUNTED_SEAL: u8 = 16;
+const COUNTED_MARKER: u8 = 16;
 const HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 /// The bytes of the header that hold the session and the sequence number.
 const REQUEST_ID_RANGE: std::ops::Range<usize> = 1..17;
@@ -129,7 +129,7 @@ fn is_timed(kind: u8) -> bool {
             | MERGING
             | MARKER
             | UNIQUE_MARKER
-            | COUNTED_SEAL
+            | COUNTED_MARKER
             | EXPIRY_RULES
             | SPLIT
     )
@@ -274,13 +274,13 @@ impl<'a> Entry<'a> {
                 cursor.u64().ok_or(TRUNCATED)?;
                 Content::ExpiryRules(LoggedRules(cursor))
             }
-            MARKER | UNIQUE_MARKER | COUNTED_SEAL => {
+            MARKER | UNIQUE_MARKER | COUNTED_MARKER => {
                 cursor.u64().ok_or(TRUNCATED)?;
                 let fields = cursor.array().ok_or(TRUNCATED)?;
                 let nonce = if kind == MARKER { 0 } else { cursor.u64().ok_or(TRUNCATED)? };
                 let marker = MarkerEntry::decode(fields, nonce.try_into().ok());
                 let mut marker = marker.ok_or(Malformed("the marker is invalid"))?;
-                if kind == COUNTED_SEAL {
+                if kind == COUNTED_MARKER {
                     marker.uncleans = Some(cursor.u64().ok_or(TRUNCATED)?);
                 }
                 Content::Marker(marker)
@@ -560,7 +560,7 @@ mod tests {
     #[test]
     fn unknown_kind_is_reported() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = COUNTED_SEAL + 1;
+        body[0] = COUNTED_MARKER + 1;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))

@@ -6,9 +6,10 @@ use stela_types::time_unit::Retention;
 
 use super::markers::MarkerEntry;
 use super::{
-    COUNTED_SEAL, DELETE, EVERYWHERE_BY_VALUE, EXPIRY, Expected, ExpiryRange, HEADER_BYTES, MARKER,
-    NO_TIMESTAMP, PLAIN_DELETE, PLAIN_PUT, PUT, PUT_AT, PUT_IF_ABSENT, PUT_IF_NEWEST, RowSelector,
-    SELECT_ALL_TIMES, SELECT_KEY, SELECT_NOTHING, SELECT_ROW, SELECT_TIMES, UNIQUE_MARKER,
+    COUNTED_MARKER, DELETE, EVERYWHERE_BY_VALUE, EXPIRY, Expected, ExpiryRange, HEADER_BYTES,
+    MARKER, NO_TIMESTAMP, PLAIN_DELETE, PLAIN_PUT, PUT, PUT_AT, PUT_IF_ABSENT, PUT_IF_NEWEST,
+    RowSelector, SELECT_ALL_TIMES, SELECT_KEY, SELECT_NOTHING, SELECT_ROW, SELECT_TIMES,
+    UNIQUE_MARKER,
 };
 
 /// Encodes the body of an entry.
@@ -109,7 +110,7 @@ impl Writer {
         let kind = match (marker.marker.nonce, marker.uncleans) {
             (None, None) => MARKER,
             (Some(_), None) => UNIQUE_MARKER,
-            (_, Some(_)) => COUNTED_SEAL,
+            (_, Some(_)) => COUNTED_MARKER,
         };
         let mut writer = Self::new(kind, 0, 0, 0);
         writer.bytes.extend_from_slice(&now.to_le_bytes());
