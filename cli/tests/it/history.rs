@@ -1,8 +1,10 @@
 //! The log that a copied replica inherits, and the report of a backup that cannot continue the log.
 
 use serde_json::{Value, json};
+use stela_client::{Client, WatchToken};
 use stela_common::clock::wall_ms;
 use stela_common::fs;
+use tokio::runtime::Runtime;
 
 use crate::process::run;
 use crate::settings::cluster::{Cluster, rows, wait_until};
@@ -62,6 +64,49 @@ fn a_moved_child_keeps_its_log_for_backups_across_flushes_and_restarts() {
     cluster.stela(&["restore", "--from", &location, "--table=t", "--as=before", "--at", &time]);
     let count = cluster.http("GET", "/tables/before/rows?count=true", "");
     assert_eq!(count["rows"][0]["count"], 2 * ROWS_PER_PUT);
+}
+
+#[test]
+fn tokens_from_before_the_standby_and_from_the_former_primary_are_valid_after_a_switchover() {
+    #[derive(serde::Deserialize)]
+    struct Seen {
+        time: u64,
+    }
+    async fn next(cluster: &Cluster, token: WatchToken) -> (u64, WatchToken) {
+        let client = Client::connect(cluster.nameserver_endpoint()).await.unwrap();
+        let table = client.table("db", "t").await.unwrap();
+        let mut watch = table.watch::<Seen>().after(token).await.unwrap();
+        let new = watch.next().await.unwrap().unwrap();
+        (new.row.time, (*new.token).clone())
+    }
+
+    // The standby does not get the first table, so it has another ID for the second.
+    let east = Cluster::start(1);
+    east.command("create local 0 1 1");
+    east.command("createdb db");
+    east.command_in_db("create t 0 1 1");
+    let runtime = Runtime::new().unwrap();
+    let first_token = runtime.block_on(async {
+        let client = Client::connect(east.nameserver_endpoint()).await.unwrap();
+        let table = client.table("db", "t").await.unwrap();
+        table.watch::<Seen>().await.unwrap().token().clone()
+    });
+    east.command_in_db("put t k 1 v");
+    east.stela(&["table", "merge", "db.t"]);
+
+    let west = east.start_standby();
+    east.stela(&["replication", "switchover", "west"]);
+    west.command_in_db("put t k 2 v");
+    west.command_in_db("put t k 3 v");
+
+    runtime.block_on(async {
+        let mut token = first_token;
+        for (cluster, expected) in [(&west, 1), (&east, 2), (&west, 3)] {
+            let time;
+            (time, token) = next(cluster, token).await;
+            assert_eq!(time, expected);
+        }
+    });
 }
 
 #[test]

@@ -217,7 +217,9 @@ async fn resume_assignment(
     keys: &[Bytes],
     token: &WatchToken,
 ) -> Result<Assignment, Refusal> {
-    let is_same_table = [table.tid(), token_table_id(table)].contains(&token.tid);
+    // A token from before the first standby has the table's ID in the cluster that was the primary then.
+    let origin = table.routes.definition().stream.map_or(table.tid(), |stream| stream.origin().0);
+    let is_same_table = [table.tid(), origin, token_table_id(table)].contains(&token.tid);
     let assignment = assignment::at_token(table.routes.partitioning(), keys, token);
     let Some(assignment) = assignment.filter(|_| is_same_table) else {
         let text = "the token belongs to another table, or to a watch of other keys";

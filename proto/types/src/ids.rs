@@ -132,3 +132,18 @@ impl fmt::Debug for PartitionKey {
         write!(f, "{self}")
     }
 }
+
+impl StreamId {
+    /// Creates the stream ID of a table. The upper half is the table's ID in this cluster, which the tokens of earlier
+    /// watches contain, and the lower half comes from `hash`.
+    #[must_use]
+    pub fn of_origin(tid: TableId, hash: u64) -> Self {
+        Self(u64::from(tid.0) << 32 | (hash & u64::from(u32::MAX)).max(1))
+    }
+
+    /// Returns the table ID that [`of_origin`](Self::of_origin) was given. It is random below format level 6.
+    #[must_use]
+    pub fn origin(self) -> TableId {
+        TableId((self.0 >> 32) as u32)
+    }
+}

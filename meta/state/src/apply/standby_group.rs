@@ -9,6 +9,7 @@ use stela_standby::generation::{ClusterId, Generation};
 use stela_standby::role::{Mode, Role, RoleError};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{StreamId, TableId};
+use stela_types::level::Level;
 use stela_types::route::murmur64;
 use stela_types::schema::check_name;
 use stela_types::standby::read_only::{READ_ONLY_LEVEL, ReadOnly};
@@ -25,6 +26,8 @@ use crate::standby::{
 };
 use crate::state::{Setting, State};
 
+/// The format level from which a stream ID contains the ID that its table has in its first cluster.
+const STREAM_ORIGIN_LEVEL: Level = Level(6);
 /// The maximum number of clusters in a group.
 const MAX_SITES: usize = 16;
 
@@ -486,6 +489,7 @@ impl Step<'_> {
 
         // A cluster that was rolled back reuses Raft indexes and table IDs. The time keeps its stream IDs distinct.
         let salt = if self.state.level >= REPAIR_LEVEL { self.now } else { 0 };
+        let names_origin = self.state.level >= STREAM_ORIGIN_LEVEL;
         let unreplicated = self
             .state
             .tables
@@ -495,7 +499,12 @@ impl Step<'_> {
             let origin = [replication.role.cluster().0, self.index, table.tid.0.into()];
             let hash =
                 murmur64(origin.map(u64::to_le_bytes).as_flattened(), replication.group ^ salt);
-            table.stream = Some(StreamId(hash.max(1)));
+            let stream = if names_origin {
+                StreamId::of_origin(table.tid, hash)
+            } else {
+                StreamId(hash.max(1))
+            };
+            table.stream = Some(stream);
             self.changed.insert(Key::Table(table.tid));
         }
 
