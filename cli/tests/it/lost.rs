@@ -410,6 +410,42 @@ fn rows_whose_later_file_was_removed_are_not_written() {
 }
 
 #[test]
+fn the_files_of_a_second_failover_decide_about_the_rows_of_the_first() {
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create t 0 1 1");
+    replicate(&east, &west);
+    put(&east, "t", "key,value", &["shared,v"]);
+    wait_until("the standby has the row", || content(&west, "t").len() == 1);
+
+    for round in 1..=2 {
+        stop(&mut west);
+        put(&east, "t", "key,value", &["twice,v"]);
+        if round == 1 {
+            put(&east, "t", "key,value", &["erased,v"]);
+        } else {
+            east.command("delete t erased");
+        }
+        stop(&mut east);
+
+        restart(&mut west);
+        wait_until("the failover", || {
+            west.try_stela(&["replication", "failover", "--yes"]).status == 0
+        });
+        restart(&mut east);
+        wait_until("the lost writes are saved", || files(&east, "t").len() == round);
+        wait_until("the switchover", || {
+            west.try_stela(&["replication", "switchover", "east"]).status == 0
+        });
+    }
+
+    east.stela(&["lost", "insert", "t", "--yes"]);
+    let table = content(&east, "t");
+    let keys: Vec<&str> = table.iter().filter_map(|row| row.split(',').next()).collect();
+    assert_eq!(keys, ["shared", "twice", "twice"]);
+}
+
+#[test]
 fn the_log_that_a_repair_saved_does_not_restore_deleted_rows() {
     let east = Cluster::start(1);
     let west = Cluster::start(1);

@@ -1,19 +1,20 @@
 //! Reads the rows of a file one [`ReplayBuffer`] at a time, and replays the table's later saved entries over each buffer.
 //!
 //! The replay follows the file's partition to the end of its longest save, and then each child that split off on the
-//! way. The keys of these partitions are disjoint after a split, so their order does not matter.
+//! way. The keys of these partitions are disjoint after a split, so their order does not matter. The saves of later
+//! failures come last.
 
 use std::collections::{HashMap, VecDeque};
 
 use anyhow::Result;
 use stela_engine::entry::hash;
-use stela_proto::tablet::{LostFile, LostKind, LostRow, LostSplit};
+use stela_proto::tablet::{LostEntry, LostFile, LostKind, LostRow, LostSplit};
 use stela_types::ids::PartitionId;
 use stela_types::split::KeySpace;
 
 use super::file::{Pages, SavedFile};
 use super::replay::{IndexEntry, ReplayBuffer, SavedRow};
-use super::saves::Save;
+use super::saves::{Save, is_same_table};
 
 /// The size of a buffer. In a snapshot, it also takes all further rows with the key and time of its last one.
 const BUFFER_BYTES: usize = 128 << 20;
@@ -57,10 +58,12 @@ impl<'a> RowReader<'a> {
             }
         }
 
-        let mut children = self.replay_own_partition(&mut buffer).await?;
+        let mut replayed = Vec::new();
+        let mut children = self.replay_own_partition(&mut replayed, &mut buffer).await?;
         while let Some((parent, split)) = children.pop() {
-            children.extend(self.replay_child(parent, split, &mut buffer).await?);
+            children.extend(self.replay_child(parent, split, &mut replayed, &mut buffer).await?);
         }
+        self.replay_later_saves(&replayed, &mut buffer).await?;
 
         self.rows_before += buffer.len();
         Ok(Some(buffer.finish()))
@@ -88,7 +91,11 @@ impl<'a> RowReader<'a> {
     }
 
     /// Replays the rest of the file's partition. Returns the splits on the way.
-    async fn replay_own_partition(&self, buffer: &mut ReplayBuffer<'_>) -> Result<Vec<Split<'a>>> {
+    async fn replay_own_partition(
+        &self,
+        replayed: &mut Vec<&'a Save>,
+        buffer: &mut ReplayBuffer<'_>,
+    ) -> Result<Vec<Split<'a>>> {
         let SavedFile { save, saves, listing, .. } = self.file;
         let snapshot_end = if self.file.is_tail() { 0 } else { listing.last };
         let mut splits = self.replay_tails(save, snapshot_end, buffer).await?;
@@ -97,6 +104,7 @@ impl<'a> RowReader<'a> {
         if let Some(longer) = longer {
             splits.extend(self.replay_tails(longer, save.last_file().last, buffer).await?);
         }
+        replayed.push(longer.unwrap_or(save));
         if longer.unwrap_or(save).lacks_end() {
             buffer.mark_log_missing();
         }
@@ -108,6 +116,7 @@ impl<'a> RowReader<'a> {
         &self,
         parent: &LostFile,
         split: LostSplit,
+        replayed: &mut Vec<&'a Save>,
         buffer: &mut ReplayBuffer<'_>,
     ) -> Result<Vec<Split<'a>>> {
         buffer.key_space = Some(self.keys_of_child(split));
@@ -119,6 +128,8 @@ impl<'a> RowReader<'a> {
             buffer.mark_log_missing();
             return Ok(Vec::new());
         };
+
+        replayed.push(save);
 
         let mut splits = Vec::new();
         let mut after = split.offset.saturating_sub(1);
@@ -142,6 +153,36 @@ impl<'a> RowReader<'a> {
             buffer.mark_log_missing();
         }
         Ok(splits)
+    }
+
+    /// Replays the entries that the partition and its descendants have lost in later failures. Epochs only rise within
+    /// a cluster, and a child continues those of its parent, so they order the entries of different saves.
+    async fn replay_later_saves(
+        &self,
+        replayed: &[&Save],
+        buffer: &mut ReplayBuffer<'_>,
+    ) -> Result<()> {
+        let SavedFile { saves, listing, table, .. } = self.file;
+        let partitioning = table.partitioning();
+        let mut later = saves.distinct(|file| is_same_table(file, listing));
+        later.retain(|save| !replayed.iter().any(|done| done.covers(save) || save.covers(done)));
+        later.sort_by_key(|save| save.last_file().last_epoch);
+
+        for save in later {
+            let pid = PartitionId(save.first_file().pid);
+            let lineage: Vec<PartitionId> =
+                std::iter::successors(Some(pid), |pid| partitioning.parent_of(*pid)).collect();
+            let files = replayed.iter().map(|done| done.last_file());
+            let earlier = files.filter(|file| lineage.contains(&PartitionId(file.pid)));
+
+            // A tablet before version 0.6 reports no epochs.
+            let Some(epoch @ 1..) = earlier.map(|file| file.last_epoch).max() else { continue };
+            buffer.key_space = Some(partitioning.first_key_space(pid));
+            for tail in save.tails().filter(|tail| tail.last_epoch > epoch) {
+                self.replay(save, tail, |entry| entry.epoch > epoch, buffer).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes the rows that a child's snapshot no longer has. The entries that removed them were not saved.
@@ -187,7 +228,7 @@ impl<'a> RowReader<'a> {
             let overlaps = tail.oldest.is_none_or(|oldest| oldest <= *times.end())
                 && tail.newest.is_none_or(|newest| newest >= *times.start());
             if tail.deletes > 0 || (tail.rows > 0 && overlaps) {
-                self.replay(save, tail, after, buffer).await?;
+                self.replay(save, tail, |entry| entry.offset > after, buffer).await?;
             }
 
             for split in tail.splits.iter().filter(|split| split.offset > after) {
@@ -203,7 +244,7 @@ impl<'a> RowReader<'a> {
         &self,
         save: &Save,
         tail: &LostFile,
-        after: u64,
+        is_later: impl Fn(&LostEntry) -> bool,
         buffer: &mut ReplayBuffer<'_>,
     ) -> Result<()> {
         let is_own =
@@ -215,7 +256,7 @@ impl<'a> RowReader<'a> {
 
         let mut pages = self.file.pages_of(save, tail)?;
         while let Some(entries) = pages.next().await? {
-            for mut entry in entries.into_iter().filter(|entry| entry.offset > after) {
+            for mut entry in entries.into_iter().filter(&is_later) {
                 while let Some(split) = splits.next_if(|split| split.offset <= entry.offset) {
                     self.pass_split(tail, *split, buffer);
                 }

@@ -1,7 +1,7 @@
 //! Groups the files of all tablets into saves, and relates the saves of one table to each other.
 //!
-//! The fate of a saved row may be decided in three places: by a later entry of the same save, by the longer save of
-//! another replica, or in the save of a child to which a split has moved the row's key.
+//! The fate of a saved row may be decided by a later entry of the same save, by the longer save of another replica, in
+//! the save of a child to which a split has moved the row's key, or by an entry that a later failure has lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,7 +64,7 @@ impl Save {
 
     /// Returns whether this save has all lost entries of the other. Two logs of a partition that end in the same epoch
     /// are identical up to the end of the shorter one.
-    fn covers(&self, other: &Self) -> bool {
+    pub(super) fn covers(&self, other: &Self) -> bool {
         let (own, others) = (self.last_file(), other.last_file());
         let is_same_log = is_same_table(own, others)
             && own.pid == others.pid
