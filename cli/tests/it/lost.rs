@@ -401,6 +401,7 @@ fn rows_whose_later_file_was_removed_are_not_written() {
         assert_eq!(lost(&east, "remove", file, &["--yes"]).status, 0);
     }
 
+    assert_eq!(lost(&east, "export", &parent[0], &["--to=-"]).status, 1);
     insert(&east, &parent[0], &[], 1, "whose file is missing");
     let table = content(&west, "t");
     let is_outdated = |row: &String| {

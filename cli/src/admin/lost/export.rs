@@ -42,7 +42,6 @@ pub(super) async fn run(
     for (count, note) in [
         (report.other_indexes, "entries of other indexes are omitted; --index exports them"),
         (report.superseded, "rows that later entries deleted or replaced are omitted"),
-        (report.undecided, "rows may have been deleted by saved entries whose file is missing"),
         (report.uncertain, "rows are from compare-and-puts that may have failed"),
         (
             selection.deletes(),
@@ -61,6 +60,10 @@ pub(super) async fn run(
 
     match report.damage {
         Some(note) => Err(anyhow::anyhow!(note)),
+        None if report.undecided > 0 => Err(anyhow::anyhow!(
+            "{} of the exported rows may have been deleted or replaced by saved entries whose file is missing: if a tablet is down, start it and repeat the command",
+            report.undecided
+        )),
         None => Ok(ExitCode::SUCCESS),
     }
 }
