@@ -283,7 +283,7 @@ fn bad_input_is_refused() {
 
 #[test]
 fn a_split_that_would_exceed_the_index_limits_of_a_tablet_is_refused() {
-    let (world, key, [leader, follower, _]) = cluster();
+    let (mut world, key, [leader, follower, _]) = cluster();
     let mut observed = serving(&world);
     let resources = Resources {
         memory_limit: 4 * MIB,
@@ -306,6 +306,13 @@ fn a_split_that_would_exceed_the_index_limits_of_a_tablet_is_refused() {
     observed.resources.clear();
     assert_eq!(outcome(&observed, 16_384), Ok(()));
     assert_eq!(outcome(&observed, 32_768), Err(Code::InvalidParameter));
+
+    // A running split counts with the partitions that it has yet to create.
+    world.create("other", &[&[leader]]);
+    let table = TableRef::Name { db: "db".into(), name: "other".into() };
+    world.done(Command::Order(Order::SplitTable { table, partitions: 16_384 }));
+    let plan = plan_split(&world.state, &serving(&world), definition(&world), 16_384);
+    assert_eq!(plan.unwrap_err().code, Code::InvalidParameter);
 }
 
 #[test]

@@ -242,27 +242,45 @@ impl Pass<'_> {
         Err(Refusal::new(Code::QuotaExceeded, text))
     }
 
-    /// Checks that the indexes of each tablet stay within the limits of their memory and their number.
+    /// Checks that the indexes of each tablet stay within the limits of their memory and their number, also once the
+    /// running splits have finished.
     fn check_indexes(&self, table: &Table, target: u32) -> Result<(), Refusal> {
-        let indexes = table.live_indexes().count() as u64;
-        let children = u64::from(target.div_ceil(table.partition_num)).saturating_sub(1);
-
         let mut growth: BTreeMap<TabletId, IndexGrowth> = BTreeMap::new();
+        self.add_index_growth(table, target, &mut growth);
+        let own_tablets: Vec<TabletId> = growth.keys().copied().collect();
+
+        for (_, split) in self.state.split_jobs() {
+            if let Some(other) = self.state.tables.get(&split.tid) {
+                self.add_index_growth(other, split.target, &mut growth);
+            }
+        }
+
+        for tablet in own_tablets {
+            self.check_index_memory(tablet, growth[&tablet])?;
+            self.check_index_count(tablet, growth[&tablet])?;
+        }
+        Ok(())
+    }
+
+    fn add_index_growth(
+        &self,
+        table: &Table,
+        target: u32,
+        growth: &mut BTreeMap<TabletId, IndexGrowth>,
+    ) {
+        let indexes = table.live_indexes().count() as u64;
         for (pid, partition) in self.state.partitions_of(table.tid) {
+            let modulus = table.partitioning().key_space(pid).modulus;
+            let children = u64::from(target.div_ceil(modulus)).saturating_sub(1);
             let report = self.report(PartitionKey { tid: table.tid, pid }, partition.leader);
             let rows = report.map_or(0, |report| report.records);
+
             for replica in &partition.replicas {
                 let growth = growth.entry(replica.tablet).or_default();
                 growth.indexes += children * indexes;
                 growth.shared_rows += rows * indexes;
             }
         }
-
-        for (tablet, growth) in growth {
-            self.check_index_memory(tablet, growth)?;
-            self.check_index_count(tablet, growth)?;
-        }
-        Ok(())
     }
 
     fn check_index_memory(&self, tablet: TabletId, growth: IndexGrowth) -> Result<(), Refusal> {
