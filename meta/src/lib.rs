@@ -48,3 +48,4 @@ pub use config::{Config, LONGEST_ROUND_TRIP_MS, RaftConfig};
 pub use error::StartError;
 pub use group::{Committed, Group, Leadership, NotLeading, ProposeError};
 pub use run::run;
+pub use stela_meta_state::plan::MAX_DROPPED_PARTITIONS;

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
+use stela_meta::MAX_DROPPED_PARTITIONS;
 use stela_proto::nameserver::SplitTableReply;
 use stela_types::code::Code;
 
@@ -30,7 +31,7 @@ pub(crate) struct Args {
     /// Check that the table can split, show the disk space that this needs, and change nothing
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Do not ask for confirmation if there would be over 256 partitions of under 1 MiB each
+    /// Do not ask for confirmation if there would be over 256 partitions of under 1 MiB each, or over 1,000 in all
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -78,18 +79,24 @@ fn confirm_if_implausible(table: &str, plan: &SplitTableReply, yes: bool) -> Res
     Ok(())
 }
 
-/// Describes a split whose count is probably a mistake.
+/// Describes a split whose count is probably a mistake, or has a consequence that the operator may not expect.
 fn describe_implausible(table: &str, plan: &SplitTableReply) -> Option<String> {
     let partitions = plan.target_partitions;
     let average_bytes = plan.data_bytes / u64::from(partitions.max(1));
-    let is_implausible =
-        partitions > MAX_UNQUESTIONED_PARTITIONS && average_bytes < MIN_PLAUSIBLE_BYTES;
-    is_implausible.then(|| {
-        format!(
+
+    let mut doubts = Vec::new();
+    if partitions > MAX_UNQUESTIONED_PARTITIONS && average_bytes < MIN_PLAUSIBLE_BYTES {
+        doubts.push(format!(
             "The {partitions} partitions of {table} would have only {} each, and a split cannot be undone.",
             size::format(average_bytes)
-        )
-    })
+        ));
+    }
+    if (plan.partitions as usize..partitions as usize).contains(&MAX_DROPPED_PARTITIONS) {
+        doubts.push(format!(
+            "With over {MAX_DROPPED_PARTITIONS} partitions, {table} would be purged as soon as it is dropped, so undrop could not recover it."
+        ));
+    }
+    (!doubts.is_empty()).then(|| doubts.join(" "))
 }
 
 /// Returns the output of a dry run. JSON has two lines: the tablets and the totals.

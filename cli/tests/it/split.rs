@@ -84,8 +84,9 @@ fn an_impossible_split_is_rejected_before_anything_changes() {
     assert_rejected(&cluster, "t", "32768", "indexes");
     assert_rejected(&cluster, "none", "4", "none");
 
-    let implausible = cluster.try_stela(&["table", "split", "t", "--partitions=512"]);
-    assert!(implausible.status == 1 && implausible.err.contains("--yes"), "{implausible:?}");
+    let implausible = cluster.try_stela(&["table", "split", "t", "--partitions=1024"]);
+    let has_all = ["would have only", "undrop", "--yes"].map(|text| implausible.err.contains(text));
+    assert!(implausible.status == 1 && has_all == [true; 3], "{implausible:?}");
 
     cluster.command("create replacing 0 1 1 a:string:index b:string:index replace=time");
     assert_rejected(&cluster, "replacing", "2", "replace=time");

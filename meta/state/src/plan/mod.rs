@@ -44,6 +44,7 @@ pub use self::eligibility::isolated_partitions;
 pub use self::impact::{Harm, Impact, Loss, Voter, impact, quorum_loss};
 pub use self::jobs::{JobProgress, progress, remaining, waits_for};
 pub use self::lifecycle::{Pending, pending_partitions};
+pub use self::purge::MAX_DROPPED_PARTITIONS;
 pub use self::purge::expired;
 pub use self::rebuild::rebuild_obstacles;
 pub use self::replica_count::{ReplicaChange, replica_change};

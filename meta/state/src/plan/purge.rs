@@ -12,7 +12,7 @@ use crate::command::Command;
 use crate::state::State;
 
 /// The maximum total number of partitions of retained dropped tables.
-const MAX_DROPPED_PARTITIONS: usize = 1_000;
+pub const MAX_DROPPED_PARTITIONS: usize = 1_000;
 /// A restore that has not finished after this time is abandoned.
 const RESTORE_TIMEOUT_MS: u64 = 24 * 3_600_000;
 
