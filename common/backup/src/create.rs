@@ -160,7 +160,7 @@ async fn run_backup(
     let previous_time =
         earlier.iter().filter_map(|backup| backup.complete_until()).max().unwrap_or(0);
     let finalized_drops = finalized_drops(&earlier);
-    let continues_log = options.log && !options.full && level >= TABLE_HISTORY_LEVEL;
+    let continues_log = options.log && level >= TABLE_HISTORY_LEVEL;
     let log_ends = if continues_log { LogEnds::of(&earlier) } else { LogEnds::default() };
 
     // Take the lease on a new folder, or on that of an interrupted backup.

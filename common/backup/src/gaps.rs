@@ -1,6 +1,7 @@
 //! Finds the tables that a backup with the log cannot restore to the times since the previous backup.
 //!
 //! A gap arises if a leader has trimmed that part of its log, or if a rollback or an unclean election has replaced it.
+//! A full backup has one unless the log is complete, because it builds on no earlier snapshot.
 //! The backup itself is complete, so it is kept, but it must not pass for a continuous one.
 
 use std::collections::BTreeMap;
@@ -70,7 +71,7 @@ impl LogGap {
     #[must_use]
     pub fn warning(&self) -> String {
         format!(
-            "table {} cannot be restored to the times between {} and {}, because its log was trimmed or lost: unless a failure explains that, back up more often or raise --log-keep-mb",
+            "table {} cannot be restored to the times between {} and {}, because the backup lacks that part of its log: unless --full or a failure explains that, back up more often or raise --log-keep-mb",
             self.table,
             format_timestamp(self.after),
             format_timestamp(self.before)

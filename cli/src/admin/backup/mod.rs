@@ -216,7 +216,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-/// Creates a backup. The exit status is an error if the backup is only partial, or if its log has a gap.
+/// Creates a backup. The exit status is an error if the backup is only partial, or if an incremental one follows a gap.
 async fn create_backup(
     to: &str,
     mut options: create::BackupOptions,
@@ -240,7 +240,8 @@ async fn create_backup(
         crate::eprint_error(&gap.warning());
     }
 
-    let is_partial = backup.complete_until().is_none() || !backup.gaps.is_empty();
+    let has_unexpected_gap = !backup.gaps.is_empty() && !options.full;
+    let is_partial = backup.complete_until().is_none() || has_unexpected_gap;
     let table = backup_list_table(&[BackupFolder::Complete(Box::new(backup))]);
     cluster.print_answer(&Answer::table(table))?;
     Ok(if is_partial { ExitCode::FAILURE } else { ExitCode::SUCCESS })

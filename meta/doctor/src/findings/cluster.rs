@@ -156,7 +156,7 @@ fn backups(facts: &Facts, metrics: &ClusterMetrics<'_>, findings: &mut Findings)
                 Level::Warning,
                 format!("the newest backup follows a gap of {} in the log", duration(gap)),
                 "Some tables cannot be restored to a time between the last two backups.",
-                "unless a failure explains it, back up more often or raise --log-keep-mb",
+                "unless --full or a failure explains it, back up more often or raise --log-keep-mb",
             )
             .suggest(facts.command("backup list --from LOCATION"));
     }
