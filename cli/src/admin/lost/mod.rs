@@ -108,6 +108,9 @@ Example: stela lost insert shop.orders --nameservers 10.0.0.1:6527")]
     },
     /// Delete the files of a table, or one file, whose rows are no longer needed
     #[command(after_help = "Example: stela lost remove shop.orders --nameservers 10.0.0.1:6527")]
+    #[command(
+        override_usage = "stela lost remove [OPTIONS] <TABLE>\n       stela lost remove [OPTIONS] <ENDPOINT> <NAME>"
+    )]
     Remove {
         #[command(flatten)]
         selector: Selector,
