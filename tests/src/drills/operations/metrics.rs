@@ -17,13 +17,14 @@ pub const ALERTS: &str = include_str!("../../../../deploy/monitoring/alerts.yml"
 pub const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.json");
 /// Metrics that a server exports only under certain conditions. For example, the first requires a certificate, the
 /// second a slow follower, and the two Raft metrics a response from other nameservers.
-const CONDITIONAL_METRICS: [&str; 9] = [
+const CONDITIONAL_METRICS: [&str; 10] = [
     "stela_certificate_left_seconds",
     "stela_tablet_slow_follower_seconds",
     "stela_raft_quorum_silent_seconds",
     "stela_raft_round_trip_seconds",
     "stela_backup_newest_age_seconds",
     "stela_backup_elsewhere",
+    "stela_backup_gap_seconds",
     "stela_backup_proven_age_seconds",
     "stela_database_stored_bytes",
     "stela_database_quota_bytes",
