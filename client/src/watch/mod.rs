@@ -12,7 +12,7 @@ mod assignment;
 mod partition;
 mod token;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -134,22 +134,22 @@ impl<'a, T> WatchRows<'a, T> {
         reserved.resize(DECODED_SIZE_FACTOR * (subscription.filter_bytes + key_bytes)).await?;
 
         let mut poll_memory = Reserved::default();
-        let (partitions, positions) = match self.after {
+        let (partitions, mut token) = match self.after {
             Some(token) => {
                 let assignment = resume_assignment(table, &keys, &token).await?;
-                (create_polls(&subscription, assignment, &mut poll_memory).await?, token.positions)
+                (create_polls(&subscription, assignment, &mut poll_memory).await?, token)
             }
             None => find_current_ends(table, &subscription, &keys, &mut poll_memory).await?,
         };
 
         // The cluster of an older table may have servers that cannot parse packed tokens.
-        let packed = table.schema().created > 0;
-        let token = WatchToken { tid: token_table_id(table), positions, packed };
+        token.packed = table.schema().created > 0;
+        token.tid = token_table_id(table);
 
         let mut batches = SelectAll::new();
         for partition in partitions {
             let position = token.positions.get(&partition.pid).copied().unwrap_or_default();
-            batches.push(partition.batches(position));
+            batches.push(partition.batches(position, token.time));
         }
         Ok(Watch {
             table,
@@ -186,28 +186,33 @@ async fn create_polls<'a>(
     Ok(assignment.into_iter().map(poll).collect())
 }
 
-/// Returns the polls of a new watch, and the current end of each of their partitions.
+/// Returns the polls of a new watch, and the token of their partitions' current ends.
 async fn find_current_ends<'a>(
     table: &TableHandle,
     subscription: &Subscription<'a>,
     keys: &[Bytes],
     reserved: &mut Reserved,
-) -> Result<(Vec<WatchedPartition<'a>>, BTreeMap<u32, Position>), Refusal> {
+) -> Result<(Vec<WatchedPartition<'a>>, WatchToken), Refusal> {
     loop {
         let partitioning = table.routes.partitioning();
         let assignment = assignment::current(partitioning, keys);
         let partitions = create_polls(subscription, assignment, reserved).await?;
 
-        let ends: Result<BTreeMap<u32, Position>, Refusal> = {
+        let ends: Result<Vec<(u32, Position, u64)>, Refusal> = {
             let requests = FuturesUnordered::new();
             for partition in &partitions {
                 requests.push(partition.current_position(partitioning));
             }
             requests.try_collect().await
         };
-        if !ends.as_ref().is_err_and(|error| error.code == Code::PartitionSplit) {
-            return Ok((partitions, ends?));
-        }
+        let ends = match ends {
+            Err(error) if error.code == Code::PartitionSplit => continue,
+            ends => ends?,
+        };
+
+        let time = ends.iter().map(|(_, _, time)| *time).max().unwrap_or(0);
+        let positions = ends.into_iter().map(|(pid, position, _)| (pid, position)).collect();
+        return Ok((partitions, WatchToken { tid: table.tid(), time, positions, packed: false }));
     }
 }
 
@@ -267,7 +272,11 @@ pub struct Watch<'a, T> {
 
 impl<'a, T> Watch<'a, T> {
     /// Queues the rows of a batch. The rows of a child therefore follow all that its parent had before the split.
-    fn enqueue(&mut self, Batch { pid, rows, end, split }: Batch<'a>) {
+    fn enqueue(&mut self, Batch { pid, rows, end, time, split }: Batch<'a>) {
+        let token = Arc::make_mut(&mut self.token);
+        token.time = token.time.max(time);
+        let time = token.time;
+
         for (after, row) in rows {
             self.buffered_bytes += row.key.len() + row.value.len();
             self.ready.push_back(Advance { pid, after: Some(after), row: Some(row) });
@@ -279,7 +288,7 @@ impl<'a, T> Watch<'a, T> {
         if let Some(split) = split {
             let Split { child, start, reserved, .. } = *split;
             self.ready.push_back(Advance { pid: child.pid, after: Some(start), row: None });
-            self.batches.push(child.batches(start));
+            self.batches.push(child.batches(start, time));
             self.reserved.push(reserved);
         }
     }
@@ -356,6 +365,8 @@ fn token_table_id(table: &TableHandle) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     fn at(offset: u64, rows: u64) -> Position {
@@ -365,7 +376,7 @@ mod tests {
     #[test]
     fn token_round_trips_as_a_string() {
         let positions = BTreeMap::from([(0, at(17, 0)), (7, at(u64::MAX, 3))]);
-        let token = WatchToken { tid: 5, positions, packed: false };
+        let token = WatchToken { tid: 5, time: 0, positions, packed: false };
         assert_eq!(token.to_string(), "5_0.17.0.2_7.18446744073709551615.3.2");
         assert_eq!(token.to_string().parse(), Ok(token));
         for bad in [

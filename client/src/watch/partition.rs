@@ -63,6 +63,8 @@ pub(super) struct WatchedPartition<'a> {
     subscription: Subscription<'a>,
     pub(super) pid: u32,
     keys: WatchedKeys,
+    /// The [time](super::WatchToken::time) of this partition's position.
+    time: u64,
 }
 
 /// New rows of one partition.
@@ -72,6 +74,8 @@ pub(super) struct Batch<'a> {
     pub(super) rows: Vec<(Position, pb::NewRow)>,
     /// The position after all rows, including those that the tablet filtered out.
     pub(super) end: Position,
+    /// The [time](super::WatchToken::time) of all positions up to `end`.
+    pub(super) time: u64,
     /// The split that follows the rows.
     pub(super) split: Option<Box<Split<'a>>>,
 }
@@ -88,7 +92,7 @@ pub(super) struct Split<'a> {
 
 impl<'a> WatchedPartition<'a> {
     pub(super) fn new(subscription: Subscription<'a>, pid: u32, keys: WatchedKeys) -> Self {
-        Self { subscription, pid, keys }
+        Self { subscription, pid, keys, time: 0 }
     }
 
     /// Long-polls for the rows after a position. Without one, the reply reports the partition's current end.
@@ -99,7 +103,7 @@ impl<'a> WatchedPartition<'a> {
     ) -> Result<pb::ChangesReply, Refusal> {
         let Subscription { table, index, ref filter, sends_filter, .. } = self.subscription;
         let partition = ReadTarget { table, scope, index, size: 0 };
-        let Position { offset, uncleans, .. } = after.unwrap_or_default();
+        let Position { offset, rows, uncleans } = after.unwrap_or_default();
         let sent_filter = if sends_filter { filter.as_deref() } else { None };
         let call = |epoch| {
             let (keys, modulus) = match &self.keys {
@@ -117,6 +121,8 @@ impl<'a> WatchedPartition<'a> {
                 with_deletes: false,
                 follows_splits: true,
                 modulus,
+                seen_offset: offset.saturating_add(u64::from(rows > 0)),
+                seen_time: self.time,
             })
         };
 
@@ -134,19 +140,24 @@ impl<'a> WatchedPartition<'a> {
         })
     }
 
-    /// Returns the partition's current end position, after which new rows appear. It fails with `PartitionSplit` if the
-    /// partitioning by which the keys were assigned is outdated.
+    /// Returns the partition's current end position, after which new rows appear, and its time. It fails with
+    /// `PartitionSplit` if the partitioning by which the keys were assigned is outdated.
     pub(super) async fn current_position(
         &self,
         partitioning: Partitioning,
-    ) -> Result<(u32, Position), Refusal> {
+    ) -> Result<(u32, Position, u64), Refusal> {
         let scope = Scope::KeySpace(partitioning.key_space(PartitionId(self.pid)));
-        let pb::ChangesReply { offset, uncleans, .. } = self.fetch_changes(scope, None).await?;
-        Ok((self.pid, Position { offset, rows: 0, uncleans }))
+        let pb::ChangesReply { offset, uncleans, time, .. } =
+            self.fetch_changes(scope, None).await?;
+        Ok((self.pid, Position { offset, rows: 0, uncleans }, time))
     }
 
-    /// Streams the rows after a position, in batches. The stream ends if all of its keys move.
-    pub(super) fn batches(self, from: Position) -> BoxStream<'a, Result<Batch<'a>, Refusal>> {
+    /// Streams the rows after a position with its time, in batches. The stream ends if all of its keys move.
+    pub(super) fn batches(
+        self,
+        from: Position,
+        time: u64,
+    ) -> BoxStream<'a, Result<Batch<'a>, Refusal>> {
         // Each step yields an item and the state for the next one, which is `None` after the last item.
         let next = |state: Option<(Self, Position)>| async move {
             let (mut this, from) = state?;
@@ -157,7 +168,7 @@ impl<'a> WatchedPartition<'a> {
             };
             Some((batch, resume_at.map(|position| (this, position))))
         };
-        stream::unfold(Some((self, from)), next).boxed()
+        stream::unfold(Some((Self { time, ..self }, from)), next).boxed()
     }
 
     /// Polls until the position advances.
@@ -179,6 +190,7 @@ impl<'a> WatchedPartition<'a> {
                 batch.split = Some(Box::new(self.split_off(child, start).await?));
             }
             if batch.end != from {
+                self.time = self.time.max(batch.time);
                 return Ok(batch);
             }
         }
@@ -220,7 +232,7 @@ pub(super) fn is_fatal(code: Code) -> bool {
 impl Batch<'_> {
     /// Gives each row of a reply the position after it, and drops the rows that `from` already covers.
     fn new(pid: u32, from: Position, reply: pb::ChangesReply) -> Self {
-        let pb::ChangesReply { rows, offset, uncleans, .. } = reply;
+        let pb::ChangesReply { rows, offset, uncleans, time, .. } = reply;
         let end = Position { offset, rows: 0, uncleans };
 
         let mut new_rows = Vec::with_capacity(rows.len());
@@ -242,7 +254,7 @@ impl Batch<'_> {
                 new_rows[i].0 = Position { offset: request_offset, rows: 0, uncleans };
             }
         }
-        Self { pid, rows: new_rows, end, split: None }
+        Self { pid, rows: new_rows, end, time, split: None }
     }
 }
 

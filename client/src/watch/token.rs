@@ -20,6 +20,8 @@ const PACK_THRESHOLD: usize = 64;
 const FORCED_PACK_THRESHOLD: usize = 500;
 /// The character that starts the packed part of a token.
 const PACKED_MARKER: char = '~';
+/// The character between the table ID and the time.
+const TIME_MARKER: char = '-';
 
 /// A position in the sequence of rows written to a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -36,6 +38,9 @@ pub(crate) struct Position {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchToken {
     pub(crate) tid: u32,
+    /// No entry up to the positions is newer than this cluster time, unless a rollback has replaced it. It is 0 if it is
+    /// unknown, as below format level 6.
+    pub(crate) time: u64,
     pub(crate) positions: BTreeMap<u32, Position>,
     /// Whether the token uses the packed form if it has many positions.
     pub(crate) packed: bool,
@@ -43,13 +48,17 @@ pub struct WatchToken {
 
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.tid)?;
+        if self.time > 0 {
+            write!(f, "{TIME_MARKER}{}", self.time)?;
+        }
+
         let threshold = if self.packed { PACK_THRESHOLD } else { FORCED_PACK_THRESHOLD };
         if self.positions.len() > threshold {
             let packed = BASE64_URL_SAFE_NO_PAD.encode(self.pack());
-            return write!(f, "{}{PACKED_MARKER}{packed}", self.tid);
+            return write!(f, "{PACKED_MARKER}{packed}");
         }
 
-        write!(f, "{}", self.tid)?;
         for (pid, Position { offset, rows, uncleans }) in &self.positions {
             write!(f, "_{pid}.{offset}.{rows}.{uncleans}")?;
         }
@@ -62,7 +71,7 @@ impl FromStr for WatchToken {
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
         let token = match text.split_once(PACKED_MARKER) {
-            Some((tid, encoded)) => parse_packed_form(tid, encoded),
+            Some((head, encoded)) => parse_packed_form(head, encoded),
             None => parse_long_form(text),
         };
 
@@ -73,20 +82,26 @@ impl FromStr for WatchToken {
     }
 }
 
-/// Parses the parts before and after the marker of a packed token.
-fn parse_packed_form(tid: &str, encoded: &str) -> Option<WatchToken> {
-    let tid = tid.parse().ok()?;
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
-    let positions = unpack(&bytes)?;
-    Some(WatchToken { tid, positions, packed: true })
+/// Parses the table ID and the time with which a token starts.
+fn parse_head(head: &str) -> Option<(u32, u64)> {
+    let (tid, time) = head.split_once(TIME_MARKER).unwrap_or((head, "0"));
+    tid.parse().ok().zip(time.parse().ok())
 }
 
-/// Parses a table ID that is followed by `_` and a position for each partition.
+/// Parses the parts before and after the marker of a packed token.
+fn parse_packed_form(head: &str, encoded: &str) -> Option<WatchToken> {
+    let (tid, time) = parse_head(head)?;
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    let positions = unpack(&bytes)?;
+    Some(WatchToken { tid, time, positions, packed: true })
+}
+
+/// Parses a head that is followed by `_` and a position for each partition.
 fn parse_long_form(text: &str) -> Option<WatchToken> {
-    let (tid, rest) = text.split_once('_')?;
-    let tid = tid.parse().ok()?;
+    let (head, rest) = text.split_once('_')?;
+    let (tid, time) = parse_head(head)?;
     let positions = rest.split('_').map(parse_position).collect::<Option<_>>()?;
-    Some(WatchToken { tid, positions, packed: false })
+    Some(WatchToken { tid, time, positions, packed: false })
 }
 
 /// Parses `pid.offset.rows.uncleans`.
@@ -200,7 +215,7 @@ mod tests {
         };
         let token = |count, packed| {
             let positions = (0..count).map(position).collect();
-            WatchToken { tid: 7, positions, packed }
+            WatchToken { tid: 7, time: 0, positions, packed }
         };
         assert_eq!(token(1, true).to_string(), "7_0.100000.0.0");
         assert!(token(300, false).to_string().starts_with("7_0.100000.0.0_1."));
@@ -219,8 +234,12 @@ mod tests {
     fn partitions_with_equal_offsets_are_run_length_encoded() {
         let position =
             |pid| (pid, Position { offset: 1 + u64::from(pid % 20 == 7), ..Position::default() });
-        let token =
-            WatchToken { tid: 7, positions: (0..2000).map(position).collect(), packed: true };
+        let token = WatchToken {
+            tid: 7,
+            time: 0,
+            positions: (0..2000).map(position).collect(),
+            packed: true,
+        };
         let text = token.to_string();
         assert!(text.len() < 600, "{}", text.len());
         assert_eq!(text.parse::<WatchToken>().unwrap(), token);
@@ -232,14 +251,15 @@ mod tests {
             places in prop_oneof![
                 prop::collection::btree_map(any::<u32>(), any::<(u64, u8, u8)>(), 1..200),
                 prop::collection::btree_map(0..220u32, (0..2u64, 0..1u8, 0..1u8), 1..200),
-            ]
+            ],
+            time in prop_oneof![Just(0), any::<u64>()],
         ) {
             let position = |(pid, (offset, rows, uncleans)): (u32, (u64, u8, u8))| {
                 (pid.min(u32::MAX - 1), Position { offset, rows: rows.into(), uncleans: uncleans.into() })
             };
             let positions = places.into_iter().map(position).collect::<BTreeMap<_, _>>();
             let packed = positions.len() > PACK_THRESHOLD;
-            let token = WatchToken { tid: 1, positions, packed };
+            let token = WatchToken { tid: 1, time, positions, packed };
             prop_assert_eq!(token.to_string().parse::<WatchToken>().unwrap(), token);
         }
     }

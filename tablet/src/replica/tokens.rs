@@ -3,8 +3,10 @@
 //! Each cluster counts its own unclean elections. In a table with standbys, tokens therefore have the count of the
 //! primary that has written their entries, which its markers carry to the other clusters.
 
+use stela_common::log::Log;
+use stela_engine::entry::accepted_at;
 use stela_shard::replica::ReadPosition;
-use stela_types::ids::Offset;
+use stela_types::ids::{Offset, PartitionKey};
 
 use super::LocalReplica;
 
@@ -28,6 +30,23 @@ impl LocalReplica {
     pub(crate) fn markers_have_token(&self, offset: Offset, uncleans: u64) -> bool {
         let stream = self.store.table().stream;
         stream.is_some_and(|stream| self.store.markers().has_token(stream, offset, uncleans))
+    }
+
+    /// Returns the cluster time at which an entry was accepted, if the log or the snapshot still tells. Offsets and
+    /// counts repeat after all disks of a cluster have been rolled back, but these times do not.
+    pub(crate) fn entry_time(&self, log: &Log, key: PartitionKey, offset: Offset) -> Option<u64> {
+        if offset == Offset(0) {
+            return Some(0);
+        }
+        if offset > self.last() {
+            return None;
+        }
+        if offset < self.entries.history_floor() {
+            return self.store.snapshot()?.header().entry_time(offset);
+        }
+
+        let records = self.entries.read_history(log, key, offset, 0).ok()?;
+        Some(accepted_at(records.first()?.body()))
     }
 
     fn marked_uncleans_at(&self, offset: Offset) -> Option<u64> {

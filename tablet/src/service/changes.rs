@@ -20,6 +20,7 @@ use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::log::{Log, RecordRef};
 use stela_engine::entry::{self, Content, Entry, Row};
+use stela_engine::format::ENTRY_TIMES_LEVEL;
 use stela_engine::read::view::KeyView;
 use stela_engine::rows::error::{ReadError, ReadFailure, ReadMemory};
 use stela_proto::tablet::{self as pb, answer};
@@ -107,6 +108,8 @@ pub(super) struct FoundChanges {
     filter: Option<RowFilter>,
     offset: Offset,
     uncleans: u64,
+    /// Upper bounds on the times of the entry at which the request starts, and of all up to `offset`.
+    times: Option<(u64, u64)>,
     with_deletes: bool,
     split: Option<pb::WatchedSplit>,
     split_points: Vec<SplitPoint>,
@@ -115,6 +118,14 @@ pub(super) struct FoundChanges {
 }
 
 impl FoundChanges {
+    /// Moves the end of the reply to an entry that was accepted at `time`.
+    fn advance(&mut self, offset: Offset, time: u64) {
+        self.offset = offset;
+        if let Some((_, latest)) = &mut self.times {
+            *latest = time.max(*latest);
+        }
+    }
+
     /// Returns whether a watched row can no longer be looked up, because a split has moved its first key.
     fn has_moved(&self, row: &Row<'_>) -> bool {
         let Some(kept_keys) = self.kept_keys else { return false };
@@ -127,6 +138,20 @@ impl FoundChanges {
 fn history_gone(reason: &str) -> Refusal {
     let text = format!("{reason}: read the table again, and watch from there");
     Refusal::new(Code::HistoryGone, text)
+}
+
+/// Returns whether a rollback has removed or replaced the last entry from which the caller has rows.
+fn was_rolled_back(log: &Log, replica: &LocalReplica, request: &pb::ChangesRequest) -> bool {
+    let seen = Offset(request.seen_offset);
+    let is_newer = |time: u64| time > request.seen_time;
+    request.seen_time > 0
+        && (seen > replica.last()
+            || replica.entry_time(log, key_of(request.target()), seen).is_some_and(is_newer))
+}
+
+/// Returns an upper bound on the time at which an entry was accepted.
+fn time_bound(node: &Node, replica: &LocalReplica, key: PartitionKey, offset: Offset) -> u64 {
+    replica.entry_time(&node.log, key, offset).unwrap_or_else(|| node.time.now())
 }
 
 /// Returns a row's key and timestamp in `index`, if the row is in that index and its key is watched.
@@ -280,7 +305,7 @@ impl Read for pb::ChangesRequest {
         let index = self.index as usize;
         let keys = self.keys.iter().cloned().collect();
         let filter = replica.store.filter(self.filter.as_deref())?;
-        let pid = key_of(self.target()).pid;
+        let key = key_of(self.target());
         let has_split = !replica.store.splits().is_empty();
         let mut changes = FoundChanges {
             records: vec![],
@@ -289,10 +314,11 @@ impl Read for pb::ChangesRequest {
             filter,
             offset: last,
             uncleans,
+            times: None,
             with_deletes: self.with_deletes,
             split: None,
             split_points: Vec::new(),
-            kept_keys: has_split.then(|| replica.store.key_space(pid)),
+            kept_keys: has_split.then(|| replica.store.key_space(key.pid)),
         };
         if self.after.is_none()
             && let Some(view) = replica.core.view()
@@ -301,12 +327,19 @@ impl Read for pb::ChangesRequest {
         }
 
         let after = Offset(self.after.unwrap_or(last.0));
-        let has_other_history = !replica.has_watch_token(after, self.uncleans);
+        let has_other_history = !replica.has_watch_token(after, self.uncleans)
+            || was_rolled_back(&node.log, replica, self);
         let lost = self.after.is_some() && (has_other_history || after > last);
         let is_at_split = !lost && splits::is_next_entry(replica, after);
         if lost || (after.next() < replica.entries.history_floor() && !is_at_split) {
             let reason = if lost { "rows were lost" } else { "the log does not go back that far" };
             return Err(history_gone(reason));
+        }
+
+        if node.level() >= ENTRY_TIMES_LEVEL {
+            let time = replica.entry_time(&node.log, key, after);
+            let next_time = || time_bound(node, replica, key, after.next());
+            changes.times = Some((time.unwrap_or_else(next_time), time.unwrap_or(node.time.now())));
         }
 
         let next_split = splits::next_watched(self, replica)?;
@@ -316,19 +349,18 @@ impl Read for pb::ChangesRequest {
 
         // The store remembers its split entries, so a watch passes them even on a replica that was copied since.
         if is_at_split {
-            changes.offset = after.next();
+            changes.advance(after.next(), time_bound(node, replica, key, after.next()));
             let watched = next_split.filter(|entry| entry.offset == changes.offset);
             changes.split = watched.map(|entry| splits::describe(&entry, replica)).transpose()?;
             return Ok(changes);
         }
 
-        let key = key_of(self.target());
         let records = replica.entries.read_history(&node.log, key, after.next(), READ_BATCH_BYTES);
         for record in records.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))? {
             if record.offset() > last {
                 break;
             }
-            changes.offset = record.offset();
+            changes.advance(record.offset(), entry::accepted_at(record.body()));
             if let Some(entry) = next_split.filter(|entry| entry.offset == record.offset()) {
                 changes.split = Some(splits::describe(&entry, replica)?);
                 break;
@@ -382,8 +414,11 @@ impl Read for pb::ChangesRequest {
             return Err(ReadFailure::NeedsMemory(size.bytes));
         }
 
+        let (after_time, time) = changes.times.unwrap_or_default();
         let reply = pb::ChangesReply {
             rows,
+            time,
+            after_time,
             offset: changes.offset.0,
             uncleans: changes.uncleans,
             deletes,

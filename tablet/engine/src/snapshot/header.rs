@@ -99,6 +99,13 @@ impl Header {
         times.split_off(times.len().saturating_sub(MAX_ENTRY_TIMES))
     }
 
+    /// Returns the time at which an entry was accepted, if it has ended this snapshot or a recorded predecessor.
+    #[must_use]
+    pub fn entry_time(&self, offset: Offset) -> Option<u64> {
+        let (_, time) = self.entry_times.iter().find(|(last, _)| *last == offset)?;
+        (1..u64::MAX).contains(time).then_some(*time)
+    }
+
     /// Returns whether the snapshot's entry at `offset` may have been accepted after `time`. Without recorded times, as
     /// below format level 6, it is taken to be older.
     #[must_use]
