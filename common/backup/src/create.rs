@@ -95,6 +95,8 @@ struct PartitionTask {
     pid: u32,
     /// The chunks of this partition that the location already has.
     stored: PartitionBackup,
+    /// The previous backup, if this one does not build on it. A rollback since then still limits the restorable times.
+    discarded: Option<PartitionBackup>,
     /// The time up to which the backup that `stored` comes from is complete, or 0 if there is none.
     previous_time: u64,
     /// Whether to request a snapshot.
@@ -167,7 +169,7 @@ async fn run_backup(
     let scope = scope(options.db.as_deref(), options.table.as_deref());
     let (location, lease, checkpoints) = probe::begin(location, &folders, &id, &scope).await?;
     let is_new = checkpoints.is_empty();
-    let mut bases = latest_partition_backups(folders, options.full);
+    let mut bases = latest_partition_backups(folders);
     apply_checkpoints(&mut bases, checkpoints, &lease, options.full);
 
     let coordinator = BackupCoordinator {
@@ -237,17 +239,24 @@ fn apply_checkpoints(
     lease: &BackupLease,
     full: bool,
 ) {
-    let folder = Backup::path(&lease.name, "");
     for PartitionCheckpoint { tid, pid, created_index, partition } in checkpoints {
-        // A full backup must not build on chunks of earlier backups, which may be corrupt.
-        if full && !partition.all_chunks().all(|chunk| chunk.path.starts_with(&folder)) {
+        if full && uses_earlier_chunks(&partition, lease) {
             continue;
         }
 
         let table: TableKey = (tid, created_index);
-        let (stored, _) = bases.entry((table, pid)).or_default();
+        let (stored, previous_time) = bases.entry((table, pid)).or_default();
         *stored = partition;
+        if full {
+            *previous_time = 0;
+        }
     }
+}
+
+/// Returns whether a partition has chunks of earlier backups. A full backup must not use these, as they may be corrupt.
+fn uses_earlier_chunks(partition: &PartitionBackup, lease: &BackupLease) -> bool {
+    let folder = Backup::path(&lease.name, "");
+    partition.all_chunks().any(|chunk| !chunk.path.starts_with(&folder))
 }
 
 /// Returns the dropped tables, with their drop times, that `backups` cover up to the drop.
@@ -287,6 +296,7 @@ impl PartitionTask {
             table: table.clone(),
             pid,
             stored: PartitionBackup::default(),
+            discarded: None,
             previous_time: 0,
             needs_snapshot: false,
             wrote_snapshot: false,
@@ -296,6 +306,14 @@ impl PartitionTask {
             parent_runs: Vec::new(),
         }
     }
+
+    /// Makes the task back up everything again.
+    fn discard_stored(&mut self) {
+        let started_over_at = self.stored.started_over_at;
+        let empty = PartitionBackup { started_over_at, ..PartitionBackup::default() };
+        self.discarded = Some(std::mem::replace(&mut self.stored, empty));
+        self.previous_time = 0;
+    }
 }
 
 /// Identifies a partition by its table and its partition ID.
@@ -304,12 +322,8 @@ type PartitionKey = (TableKey, u32);
 /// The stored state on which each partition builds, with the time up to which its backup is complete.
 type PartitionBases = BTreeMap<PartitionKey, (PartitionBackup, u64)>;
 
-/// Returns the latest backup of each partition, with its time. The result is empty for a full backup.
-fn latest_partition_backups(folders: Vec<BackupFolder>, full: bool) -> PartitionBases {
-    if full {
-        return PartitionBases::new();
-    }
-
+/// Returns the latest backup of each partition, with its time.
+fn latest_partition_backups(folders: Vec<BackupFolder>) -> PartitionBases {
     // The oldest backup comes first, so that later ones overwrite its entries.
     let mut complete: Vec<Backup> = catalog::complete(folders).collect();
     complete.sort_by_key(|backup| backup.time);
@@ -395,11 +409,12 @@ impl BackupCoordinator<'_> {
             for pid in 0..table.partition_num {
                 let key = (table_key(table), pid);
                 let (stored, previous_time) = bases.remove(&key).unwrap_or_default();
-                tasks.push(PartitionTask {
-                    stored,
-                    previous_time,
-                    ..PartitionTask::new(table, pid)
-                });
+                let mut task =
+                    PartitionTask { stored, previous_time, ..PartitionTask::new(table, pid) };
+                if self.options.full && uses_earlier_chunks(&task.stored, &self.lease) {
+                    task.discard_stored();
+                }
+                tasks.push(task);
             }
         }
 
@@ -415,8 +430,7 @@ impl BackupCoordinator<'_> {
                     pid,
                     "files of an earlier backup are missing: all rows are saved again"
                 );
-                task.stored = PartitionBackup::default();
-                task.previous_time = 0;
+                task.discard_stored();
             }
             task.needs_snapshot = task.stored.chunks.is_empty() || is_log_too_long(&task.stored);
         }

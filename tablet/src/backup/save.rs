@@ -67,6 +67,8 @@ struct BackupPlan {
     after: Offset,
     /// Whether the backup starts over, which makes earlier chunks obsolete.
     starts_over: bool,
+    /// Whether the retained log contradicts the previous backup.
+    has_other_history: bool,
     /// The table's partition count.
     partition_num: u32,
     /// The split points that are in the log.
@@ -92,7 +94,11 @@ impl BackupPlan {
                 && request.after_uncleans == uncleans
                 && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch)
                 && !was_rolled_back(log, replica, request));
-        let is_incremental = has_same_history && after.next() >= replica.entries.history_floor();
+        let floor = replica.entries.history_floor();
+        let has_other_history = !has_same_history && after.next() >= floor;
+
+        let after = if request.discards_earlier { Offset(0) } else { after };
+        let is_incremental = (has_same_history || after == Offset(0)) && after.next() >= floor;
 
         let needs_snapshot = request.whole || !is_incremental;
         let snapshot = if needs_snapshot { replica.store.snapshot().cloned() } else { None };
@@ -115,7 +121,15 @@ impl BackupPlan {
             last.offset <= replica.last()
                 && replica.entries.epochs.epoch_at(last.offset) == last.epoch
         });
-        Self { snapshot, after, starts_over, partition_num, split_points, _pin: None }
+        Self {
+            snapshot,
+            after,
+            starts_over,
+            has_other_history,
+            partition_num,
+            split_points,
+            _pin: None,
+        }
     }
 
     /// Returns the last entry up to `to` that a log chunk may have if it starts at `first`.
@@ -224,6 +238,7 @@ async fn save(
         finished: true,
         pieces: chunks.iter().map(Into::into).collect(),
         anew: plan.starts_over,
+        has_other_history: plan.has_other_history,
         last: last.0,
         last_epoch: task.epoch_at(last)?.0,
         uncleans,

@@ -3,13 +3,18 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use stela_client::{Client, WatchToken};
 use stela_common::clock::wall_ms;
 use stela_common::fs::{self, Disk};
+use stela_types::code::{Code, Refusal};
+use tokio::runtime::Runtime;
 
 use super::cluster::{Cluster, rows, wait_until};
 use crate::process::{run, spawn};
 use crate::servers::{as_strs, nameserver};
 
+const SAVE_DISKS: &str = "mkdir saved && cp -R nameserver tablet* saved";
+const RESTORE_DISKS: &str = "rm -r nameserver tablet* && mv saved/* .";
 const HOUR_MS: u64 = 3_600_000;
 /// Longer than the 5 s between two checks of the schedule, so that a nameserver that ignores the delay acts too early.
 const DELAY_MS: u64 = 5_500;
@@ -57,15 +62,51 @@ fn restart_after(cluster: &mut Cluster, script: &str) {
 
 #[test]
 fn a_backup_does_not_continue_the_history_that_a_rollback_has_abandoned() {
+    back_up_across_a_rollback(&[]);
+}
+
+#[test]
+fn a_full_backup_offers_no_time_before_a_rollback() {
+    back_up_across_a_rollback(&["--full"]);
+}
+
+#[test]
+fn a_watch_does_not_resume_in_the_history_after_a_rollback() {
+    let (mut cluster, _) = cluster_with_location();
+    let runtime = Runtime::new().unwrap();
+    let watch = |cluster: &Cluster, after: Option<WatchToken>| {
+        runtime.block_on(async {
+            let client = Client::connect(cluster.nameserver_endpoint()).await.unwrap();
+            let table = client.table("", "t").await?;
+            let Some(after) = after else {
+                return Ok(table.watch::<Value>().await?.token().clone());
+            };
+            let new = table.watch::<Value>().after(after).await?.next().await.unwrap()?;
+            Ok::<_, Refusal>((*new.token).clone())
+        })
+    };
+
+    restart_after(&mut cluster, SAVE_DISKS);
+    let shared = watch(&cluster, None).unwrap();
+    cluster.command("put t k 2 abandoned");
+    let abandoned = watch(&cluster, Some(shared.clone())).unwrap();
+
+    restart_after(&mut cluster, RESTORE_DISKS);
+    cluster.command("put t k 2 current");
+    cluster.command("put t k 3 current");
+    assert_eq!(watch(&cluster, Some(abandoned)).unwrap_err().code, Code::HistoryGone);
+    assert!(watch(&cluster, Some(shared)).is_ok());
+}
+
+fn back_up_across_a_rollback(flags: &[&str]) {
     let (mut cluster, location) = cluster_with_location();
-    let back_up = ["backup", "create", "--log", "--to", &location];
+    let back_up = [&["backup", "create", "--log", "--to", &location], flags].concat();
 
     // Both histories have a put with the same offset and epoch. The rollback also undoes the first backup.
     let mut backup_times = Vec::new();
-    for (script, value, has_gap) in [
-        ("mkdir saved && cp -R nameserver tablet* saved", "abandoned", false),
-        ("rm -r nameserver tablet* && mv saved/* .", "current", true),
-    ] {
+    for (script, value, has_gap) in
+        [(SAVE_DISKS, "abandoned", false), (RESTORE_DISKS, "current", flags.is_empty())]
+    {
         restart_after(&mut cluster, script);
         cluster.command(&format!("put t k 2 {value}"));
         let outcome = cluster.try_stela(&back_up);

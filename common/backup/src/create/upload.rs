@@ -17,7 +17,7 @@ use crate::chunk::BackupChunk;
 use crate::completeness::{COMPLETENESS_LEVEL, Watermarks};
 use crate::lease::PartitionCheckpoint;
 use crate::location::Error;
-use crate::manifest::Backup;
+use crate::manifest::{Backup, PartitionBackup};
 use crate::source::TABLE_HISTORY_LEVEL;
 use crate::tablets::{TabletConnection, call_error, is_retryable, location_message, should_retry};
 
@@ -201,6 +201,9 @@ impl BackupCoordinator<'_> {
             secret: self.lease.secret.clone(),
             ..location_message(self.location, &storage_reached)
         };
+        let may_check = task.stored.last == 0 && until == 0 && self.level >= STARTED_OVER_LEVEL;
+        let discarded = task.discarded.as_ref().filter(|_| may_check);
+        let previous = discarded.unwrap_or(&task.stored);
         let request = pb::BackupRequest {
             target: Some(pb::Target {
                 tid: task.table.tid.0,
@@ -211,15 +214,16 @@ impl BackupCoordinator<'_> {
                 signature: 0,
             }),
             place: Some(location),
-            after: task.stored.last,
-            after_epoch: task.stored.epoch,
-            after_uncleans: task.stored.uncleans,
+            after: previous.last,
+            after_epoch: previous.epoch,
+            after_uncleans: previous.uncleans,
+            discards_earlier: discarded.is_some(),
             whole: task.needs_snapshot,
             log: self.options.log,
             until,
             bytes_s: self.options.bytes_s,
             // Only the first pass continues the chunks of an earlier backup.
-            after_time: if until == 0 { task.stored_until() } else { 0 },
+            after_time: if until == 0 { stored_until(previous) } else { 0 },
             stored_runs: task.stored_runs(),
             accepts_runs: true,
         };
@@ -261,13 +265,13 @@ impl BackupCoordinator<'_> {
     }
 }
 
-impl PartitionTask {
-    /// Returns an upper bound on the time of the last stored entry, by which the leader recognizes another history.
-    fn stored_until(&self) -> u64 {
-        let last_chunks = self.stored.chunks.iter().filter(|chunk| chunk.last == self.stored.last);
-        last_chunks.map(|chunk| chunk.until).min().unwrap_or(0)
-    }
+/// Returns an upper bound on the time of the last stored entry, by which the leader recognizes another history.
+fn stored_until(stored: &PartitionBackup) -> u64 {
+    let last_chunks = stored.chunks.iter().filter(|chunk| chunk.last == stored.last);
+    last_chunks.map(|chunk| chunk.until).min().unwrap_or(0)
+}
 
+impl PartitionTask {
     /// Returns the runs that the location has.
     fn stored_runs(&self) -> Vec<pb::BackupPiece> {
         self.stored.runs().into_iter().chain(&self.parent_runs).map(Into::into).collect()
@@ -287,11 +291,12 @@ impl PartitionTask {
             Continuation::InOwnLog
         };
 
+        // The leader's log may not continue from the end of the previous backup.
+        let has_started_over = reply.has_other_history || (reply.anew && self.stored.last > 0);
+        if has_started_over && level >= STARTED_OVER_LEVEL {
+            self.stored.started_over_at = reply.time;
+        }
         if reply.anew {
-            // The leader's log does not continue from the end of the previous backup.
-            if self.stored.last > 0 && level >= STARTED_OVER_LEVEL {
-                self.stored.started_over_at = reply.time;
-            }
             self.stored.chunks.clear();
         }
         self.wrote_snapshot |= reply.pieces.iter().any(|chunk| chunk.rows);
