@@ -36,6 +36,8 @@ pub(super) struct History {
     pub(super) has_delete_everywhere: bool,
     /// Whether the log showed all puts and deletes after the requested offset.
     pub(super) is_complete: bool,
+    /// The cluster time of the newest trimmed entry after that offset, or 0 if there is none or it is unknown.
+    pub(super) trimmed_until: u64,
     /// Whether the history starts at the divergence. Otherwise it spans the whole retained log.
     pub(super) starts_at_divergence: bool,
 }
@@ -90,12 +92,16 @@ pub(super) async fn read(
             offset = span.last;
         }
 
+        let trimmed_until = search.trimmed_until;
         for ((key, time), values) in search.entries {
             // A split during the search may have moved the key to a log that was not read.
             let is_complete = has_all_spans && table.partition_of(&key) == pid;
             for (value, history) in values {
                 let entry = Entry { index, key: key.clone(), time, value };
-                histories.insert(entry, History { is_complete, starts_at_divergence, ..history });
+                histories.insert(
+                    entry,
+                    History { is_complete, trimmed_until, starts_at_divergence, ..history },
+                );
             }
         }
     }
@@ -107,6 +113,8 @@ pub(super) async fn read(
 struct Search {
     /// The histories by key and time, and then by value.
     entries: BTreeMap<(Bytes, Option<u64>), HashMap<Bytes, History>>,
+    /// See [`History::trimmed_until`].
+    trimmed_until: u64,
 }
 
 impl Search {
@@ -173,6 +181,9 @@ impl IndexLog<'_> {
             let Some(mut page) = self.read_after(offset).await? else {
                 is_complete = false;
                 offset = self.first_readable_after(offset).await?;
+                let retained = self.read_after(offset).await?;
+                let trimmed_until = retained.map_or(u64::MAX, |page| page.after_time);
+                search.trimmed_until = search.trimmed_until.max(trimmed_until);
                 continue;
             };
 

@@ -232,6 +232,48 @@ fn a_file_from_before_a_split_is_compared_with_the_logs_of_all_generations() {
 }
 
 #[test]
+fn a_row_is_not_written_if_the_log_of_its_other_index_was_trimmed() {
+    let partitioning = Partitioning::new(2, 2);
+    let keys_in = |pid: u32| {
+        let keys = (0..).map(|n| format!("k{n}"));
+        keys.filter(move |key| partitioning.partition_of(key.as_bytes()).0 == pid)
+    };
+    let own = keys_in(0).next().unwrap();
+    let [erased, filler] = [0, 1].map(|n| keys_in(1).nth(n).unwrap());
+
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create t 0 2 1 a:string:index b:string:index note:string");
+    replicate(&east, &west);
+    put(&east, "t", "a,b,note", &[format!("{own},{filler},shared")]);
+    wait_until("the standby has the row", || content(&west, "t").len() == 1);
+
+    stop(&mut west);
+    put(&east, "t", "a,b,note", &[format!("{own},{erased},lost")]);
+    stop(&mut east);
+    restart(&mut west);
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    wait_until("the new primary serves", || content(&west, "t").len() == 1);
+    restart(&mut east);
+    wait_until("the lost writes are saved", || files(&east, "t").len() == 2);
+
+    // The deletion finds no row, so only the other partition logs it, until its log is trimmed.
+    west.command(&format!("delete t {erased} b"));
+    west.tablets[0].kill();
+    west.tablets[0] = west.start_tablet(0, &["--log-keep-mb=1", "--standby-log-keep-mb=1"]);
+    let file = files(&east, "t").into_iter().find(|file| file["pid"] == 0).unwrap();
+    let large_row = format!("{filler},{filler},{}", "x".repeat(1 << 20));
+    wait_until("the deletion is trimmed", || {
+        put(&west, "t", "a,b,note", &[&large_row]);
+        let outcome = lost(&east, "insert", &file, &["--yes"]);
+        assert!(outcome.out.contains("0 rows written"), "{outcome:?}");
+        outcome.out.contains("no longer shows")
+    });
+}
+
+#[test]
 fn lost_fields_are_merged_into_their_point() {
     let write = |cluster: &Cluster, fields: &str| {
         let line = format!("m {fields} {TIME}");

@@ -116,6 +116,7 @@ fn describe_tail(
     file.deletes = counts.deletes;
     file.oldest = counts.oldest;
     file.newest = counts.newest;
+    file.first_time = counts.first_time;
     file.last_epoch = counts.last_epoch.0;
     file.splits = counts.splits.iter().map(encode_split).collect();
     if let TailReadOutcome::Damaged(reason) = outcome {

@@ -188,6 +188,9 @@ impl TailFile {
         let mut position = 0;
         loop {
             let outcome = self.read(position, |(offset, epoch, entry)| {
+                if count.first_time == 0 {
+                    count.first_time = entry.accepted_at();
+                }
                 count.entries += 1;
                 count.last_epoch = epoch;
                 match entry.content() {
@@ -227,6 +230,8 @@ pub struct TailCounts {
     pub oldest: Option<u64>,
     /// The time of the newest row in any index.
     pub newest: Option<u64>,
+    /// The cluster time at which the first entry was accepted, or 0 if no entry records it.
+    pub first_time: u64,
     /// The epoch of the last entry.
     pub last_epoch: Epoch,
     /// The split entries.

@@ -17,6 +17,8 @@ pub(super) struct Evidence {
     since_divergence: HashMap<Entry, History>,
     /// The other histories, which span the whole retained log.
     others: HashMap<Entry, History>,
+    /// The cluster time before which no saved row was written, or 0 if it is unknown.
+    first_time: u64,
 }
 
 impl Evidence {
@@ -38,7 +40,7 @@ impl Evidence {
 
         let (since_divergence, others) =
             histories.into_iter().partition(|(_, history)| history.starts_at_divergence);
-        Ok(Self { since_divergence, others })
+        Ok(Self { since_divergence, others, first_time: file.listing.first_time })
     }
 
     /// Returns whether a delete that may be newer than the row selects this entry.
@@ -46,6 +48,14 @@ impl Evidence {
         let entry = with_value(entry, row);
         let history = self.since_divergence.get(&entry).or_else(|| self.others.get(&entry));
         history.is_some_and(|history| history.has_delete)
+    }
+
+    /// Returns whether another partition has trimmed entries that may be newer than the row. A deletion through its
+    /// index found no such row, and so has left no trace in the file's own partition.
+    pub(super) fn may_lack_delete(&self, entry: &IndexEntry, row: &MappedRow) -> bool {
+        let history = self.others.get(&with_value(entry, row));
+        self.first_time > 0
+            && history.is_some_and(|history| history.trimmed_until >= self.first_time)
     }
 
     /// Returns whether the log fails to reach back to the divergence, and has no put of the row either.

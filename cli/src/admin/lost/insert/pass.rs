@@ -254,8 +254,12 @@ impl Pass<'_> {
             return None;
         }
 
-        if missing_entries(existing, row).iter().any(|entry| self.evidence.has_delete(entry, row)) {
+        let missing = missing_entries(existing, row);
+        if missing.iter().any(|entry| self.evidence.has_delete(entry, row)) {
             return Some(Skipped::SelectedByDelete);
+        }
+        if missing.iter().any(|entry| self.evidence.may_lack_delete(entry, row)) {
+            return Some(Skipped::LogTrimmed);
         }
         self.require_evidence(row, Skipped::LogTrimmed)
     }
