@@ -39,3 +39,8 @@ def test_pagination_continues_among_rows_at_time_zero(client: stela.Client, clus
                 break
             page = f"&page={response['next']}"
         assert found == list(expected), query
+
+    # A new row with the time 0 precedes the others, and would shift the next page.
+    page = http(cluster, "GET", f"/tables/{name}/rows?s=a&limit=2&to=0")["next"]
+    table.put({"s": "a", "at": 0, "v": 8})
+    assert "have changed" in http(cluster, "GET", f"/tables/{name}/rows?s=a&limit=2&to=0&page={page}")["msg"]

@@ -5,7 +5,8 @@
 //! at time 90, its token is `90.2.3`. From format level 6 on, such a token also carries the tablet's boundary, as in
 //! `90.2.3_3_nwwaKzxNXm9wgZKj`.
 //!
-//! Rows with time 0 need special cases throughout, because a tablet treats a bound of 0 as unbounded.
+//! Rows with time 0 need special cases throughout, because a tablet treats a bound of 0 as unbounded. A newest-first
+//! scan reads them from the start for each page, and its token has a hash of those that it has returned.
 
 use std::future::IntoFuture;
 use std::marker::PhantomData;
@@ -18,6 +19,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use stela_proto::tablet::Boundary;
 use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::route::murmur64;
 
 use super::{RowSelector, ScannedRow, selector_methods};
 use crate::fields;
@@ -28,6 +31,9 @@ use crate::sending::Sending;
 
 #[cfg(doc)]
 use crate::TableHandle;
+
+/// The format level from which a page token may have a hash of the rows with time 0.
+const ZEROS_HASH_LEVEL: Level = Level(6);
 
 selector_methods!(FindRow<T>, replicas);
 selector_methods!(ScanRows<T>, conditions);
@@ -110,6 +116,8 @@ pub struct ScanRows<'a, T> {
     only_time_zero: bool,
     /// The number of rows with time 0 that a newest-first scan has already returned.
     zeros_read: usize,
+    /// The hash of these rows, or `None` if the token has none.
+    zeros_hash: Option<u64>,
     /// Whether the range's upper bound comes from a page token.
     is_resumed: bool,
     limit: usize,
@@ -127,6 +135,7 @@ impl<'a, T> ScanRows<'a, T> {
             resume_time: None,
             only_time_zero: false,
             zeros_read: 0,
+            zeros_hash: Some(0),
             is_resumed: false,
             limit,
             row_type: PhantomData,
@@ -251,6 +260,9 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         } else if time == 0 {
             // A tablet cannot resume at time 0, so the scan reads from time 1 and skips rows on the client.
             self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
+            let anchor =
+                self.boundary.take().and_then(|boundary| boundary.anchor[..].try_into().ok());
+            self.zeros_hash = anchor.map(u64::from_le_bytes);
             self.range.st = 1;
             self.left = None;
             self.only_time_zero = true;
@@ -291,6 +303,12 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     }
 }
 
+/// Extends a hash by those of the rows that have the time 0.
+fn hash_zeros(hash: u64, rows: &[(u64, Bytes)]) -> u64 {
+    let zeros = rows.iter().filter(|(time, _)| *time == 0);
+    zeros.fold(hash, |hash, (_, value)| murmur64(value, hash))
+}
+
 /// Parses the part `left_anchor` of a page token.
 fn parse_boundary(ts: u64, text: &str) -> Option<Boundary> {
     let (left, anchor) = text.split_once('_')?;
@@ -308,9 +326,18 @@ impl<T> ScanRows<'_, T> {
     /// Released versions know only `time.skip`. For a table created after those versions, that form means that `left`
     /// is 0.
     fn page_token(&self) -> String {
+        if self.zeros_read > 0 {
+            let hash =
+                self.zeros_hash.filter(|_| self.selector.table.format_level() >= ZEROS_HASH_LEVEL);
+            let anchor = hash.map(|hash| BASE64_URL_SAFE_NO_PAD.encode(hash.to_le_bytes()));
+            return match anchor {
+                Some(anchor) => format!("0.{}_0_{anchor}", self.zeros_read),
+                None => format!("0.{}", self.zeros_read),
+            };
+        }
+
         let Range { st, skip, .. } = self.range;
         let position = match (self.resume_time, self.left) {
-            _ if self.zeros_read > 0 => return format!("0.{}", self.zeros_read),
             (Some(first), _) => format!("o{first}.{skip}"),
             (None, Some(0)) => format!("{st}.{skip}"),
             (None, Some(left)) => format!("{st}.{skip}.{left}"),
@@ -441,7 +468,15 @@ impl<T> ScanRows<'_, T> {
         let mut has_more_zeros = last_time == Some(0);
         if self.only_time_zero {
             rows.retain(|(time, _)| *time == 0);
-            rows.drain(..self.zeros_read.min(rows.len()));
+            let returned = rows.drain(..self.zeros_read.min(rows.len()));
+            let hash = hash_zeros(0, returned.as_slice());
+            drop(returned);
+            if self.zeros_hash.is_some_and(|expected| expected != hash) {
+                let text = "the rows with the time 0 have changed since the previous page: read again from the first page, or the oldest rows first";
+                return Err(Refusal::new(Code::HistoryGone, text));
+            }
+
+            self.zeros_hash = Some(hash);
             has_more_zeros |= rows.len() > self.limit;
             rows.truncate(self.limit);
         }
@@ -450,6 +485,7 @@ impl<T> ScanRows<'_, T> {
         // A tablet treats time 0 as unbounded, so every page restarts at the first row with time 0.
         if has_more_zeros && !self.oldest_first {
             self.zeros_read += rows.iter().filter(|(time, _)| *time == 0).count();
+            self.zeros_hash = self.zeros_hash.map(|hash| hash_zeros(hash, &rows));
             if self.limit > 0 {
                 let text = format!("more than {} rows of a key have the time 0", self.zeros_read);
                 return Err(Refusal::new(Code::TooLarge, text));
