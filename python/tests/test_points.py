@@ -108,6 +108,15 @@ def test_a_point_merges_after_it_has_expired_in_the_first_index(
     assert len(table.scan("m,host=h")) == 1
     assert [(row["a"], row["b"]) for row in table.scan("h", index="host")] == [(0, 0), (1, 2)]
 
+    # Concurrent lines for such a point lose none of their fields.
+    times = [START_NS - seconds * 10**9 for seconds in range(2, 42)]
+    for value in (3, 4):
+        lines = [[f"m,host=h {field}={value} {at}" for at in times] for field in "ab"]
+        with ThreadPoolExecutor() as pool:
+            for written in [pool.submit(write, *batch, server=1) for batch in lines]:
+                written.result()
+        assert [(row["a"], row["b"]) for row in table.scan("h", index="host")[2:]] == [(value, value)] * len(times)
+
 
 @pytest.mark.parametrize("path", [f"/write?db={DB}", f"/api/v2/write?bucket={DB}"])
 def test_a_truncated_body_is_retried(write: Write, cluster: Cluster, client: stela.Client, path: str) -> None:

@@ -11,6 +11,7 @@ use stela_types::row;
 use stela_types::schema::limits;
 
 use super::lookup::{self, Lookup, StoredPoint};
+use super::send::Outcome;
 use super::{Point, PointWrite, invalid_row};
 use crate::WriteError;
 use crate::metering::Reserved;
@@ -65,6 +66,89 @@ impl PointWrite<'_> {
             for (position, stored) in positions.into_iter().zip(other.points) {
                 lookup.points[position] =
                     stored.map(|stored| StoredPoint { is_expired: true, ..stored });
+            }
+        }
+        Ok(())
+    }
+
+    /// Given pairs of a patch and the version that was sent to the first index, merges those that have expired there
+    /// into the other indexes. Returns the other versions.
+    pub(super) async fn merge_expired_into_other_indexes(
+        &mut self,
+        versions: Vec<(&Point, Point)>,
+    ) -> Result<Vec<Point>, Refusal> {
+        let (patches, mut points): (Vec<&Point>, Vec<Point>) = versions.into_iter().unzip();
+        if self.indexes_with_more_history().is_empty() {
+            return Ok(points);
+        }
+
+        let mut patches = patches.into_iter();
+        let mut live = Vec::new();
+        let mut expired = Vec::new();
+        while !points.is_empty() {
+            let stored = self.look_up(self.first_index, &points).await?.points;
+            for ((point, stored), patch) in
+                points.drain(..stored.len()).zip(stored).zip(&mut patches)
+            {
+                match stored {
+                    Some(_) => live.push(point),
+                    None => expired.push((patch, point)),
+                }
+            }
+        }
+
+        for index in self.other_indexes() {
+            self.merge_into_index(index, &expired).await?;
+        }
+        Ok(live)
+    }
+
+    /// Applies each patch to its point in one index, or stores the paired version if the index lacks the point.
+    async fn merge_into_index(
+        &mut self,
+        index: u32,
+        versions: &[(&Point, Point)],
+    ) -> Result<(), Refusal> {
+        let mut patches = Vec::new();
+        let mut entries = Vec::new();
+        for (patch, version) in versions {
+            if let Some(entry) = self.entry_in(index, &version.value, version.time)? {
+                patches.push(&patch.value);
+                entries.push(entry);
+            }
+        }
+
+        // An index cannot be read during its backfill.
+        if self.table.routes.definition().indexes[index as usize].added.filling {
+            self.send(index, &entries, MergeMode::Any, &[]).await;
+            return Ok(());
+        }
+
+        while !entries.is_empty() {
+            let lookup = self.look_up(index, &entries).await?;
+            let count = lookup.points.len();
+            let mut changed = Vec::new();
+            let mut merged = Vec::new();
+            let mut expected = Vec::new();
+            for ((entry, patch), stored) in
+                entries.drain(..count).zip(patches.drain(..count)).zip(&lookup.points)
+            {
+                let value = match stored {
+                    Some(stored) => self.merge(&stored.newest, &[patch])?,
+                    None => entry.value.clone(),
+                };
+                if stored.as_ref().is_none_or(|stored| stored.newest != value) {
+                    merged.push(Point { value, ..entry.clone() });
+                    expected.push(stored.as_ref().map_or(0, StoredPoint::version));
+                    changed.push((entry, patch));
+                }
+            }
+
+            let outcomes = self.send(index, &merged, MergeMode::Expected, &expected).await;
+            for (entry, patch) in Outcome::Skipped.select(&outcomes, changed) {
+                self.check_deadline()?;
+                entries.push(entry);
+                patches.push(patch);
             }
         }
         Ok(())

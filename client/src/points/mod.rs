@@ -9,7 +9,8 @@
 //! writer reads the point, and sends the merged row on the condition that the point is unchanged.
 //!
 //! **Invariants**
-//! * The first index decides the content of a point. The other indexes receive copies of it.
+//! * The first index decides the content of a point. The other indexes receive copies of it. Once it has expired there,
+//!   each index that still has it decides for itself.
 //! * Repeating a write changes nothing, apart from completing it.
 
 mod indexes;
@@ -244,7 +245,7 @@ impl<'a> PointWrite<'a> {
             let mut point = patch.clone();
             if let Some(StoredPoint { newest, union, .. }) = stored {
                 if self.merge(union, &[&patch.value])? == union {
-                    unchanged.push(Point { value: newest.clone(), ..point });
+                    unchanged.push((patch, Point { value: newest.clone(), ..point }));
                     continue;
                 }
                 point.value = self.merge(newest, &[&patch.value])?;
@@ -279,8 +280,10 @@ impl<'a> PointWrite<'a> {
         self.remove_moved_entries(&replaced).await?;
 
         // An earlier attempt may have stored an unchanged point in only the first index.
-        unchanged.extend(Outcome::Stored.select(&outcomes, merged));
-        self.copy_to_other_indexes(unchanged.iter()).await?;
+        let patches = origins.iter().map(|(patch, _)| *patch);
+        unchanged.extend(Outcome::Stored.select(&outcomes, patches.zip(merged)));
+        let live = self.merge_expired_into_other_indexes(unchanged).await?;
+        self.copy_to_other_indexes(live.iter()).await?;
         Ok(Outcome::Skipped.select(&outcomes, origins).map(|(patch, _)| patch.clone()).collect())
     }
 
