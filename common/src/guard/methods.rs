@@ -129,7 +129,9 @@ fn tablet_requirement(method: &str) -> Option<RequiredAccess> {
         "GetTableStatus" | "GetFollower" | "TableSchema" => RequiredAccess::Cluster(Reader),
         "MakeSnapshot" | "FillIndex" | "LostList" | "LostRead" | "LostRemove" | "LoadTable"
         | "DropReplica" | "PauseSnapshot" | "RecoverSnapshot" | "SendSnapshot" | "SetExpire"
-        | "Backup" | "Restore" | "VerifyStandby" | "MergeRuns" => RequiredAccess::Cluster(Operator),
+        | "Backup" | "Restore" | "VerifyStandby" | "MergeRuns" | "LogExpiry" => {
+            RequiredAccess::Cluster(Operator)
+        }
         _ => return None,
     })
 }

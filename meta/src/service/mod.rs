@@ -14,6 +14,7 @@ mod create;
 mod defaults;
 mod forward;
 mod listings;
+mod longer_ttl;
 mod manual;
 mod members;
 mod metadata;

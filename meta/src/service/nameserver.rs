@@ -470,7 +470,7 @@ impl Nameserver for NameserverService {
             let (table, change) = orders::alteration(request)?;
             match &change {
                 Alter::AddIndex(index) => self.check_add_index(name, &index.name).await?,
-                Alter::Ttl { ttl, index } => self.check_set_ttl(name, *ttl, index).await?,
+                Alter::Ttl { ttl, index } => self.prepare_ttl(name, *ttl, index).await?,
                 _ => {}
             }
             Ok::<_, Refusal>((table, change))

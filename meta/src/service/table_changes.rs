@@ -14,14 +14,13 @@ use stela_proto::nameserver::nameserver_server::Nameserver as _;
 use stela_types::backoff::Backoff;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::TabletId;
-use stela_types::schema::{Table, Ttl};
 use stela_types::wire;
 use tonic::Request;
 
 use super::nameserver::{NameserverService, write_reply};
 
 /// How long a reply waits for the tablets. The change is committed, so the reply reports success after this time too.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 impl NameserverService {
@@ -44,7 +43,10 @@ impl NameserverService {
     }
 
     /// Returns the state of a table, or nothing if it does not exist.
-    async fn rows_of(&self, table: Option<pb::TableName>) -> Result<Vec<pb::TableRow>, Refusal> {
+    pub(super) async fn rows_of(
+        &self,
+        table: Option<pb::TableName>,
+    ) -> Result<Vec<pb::TableRow>, Refusal> {
         // A table that is given only by its ID is picked from the listing of all databases.
         let pb::TableName { db, name, tid } = table.unwrap_or_default();
         let all_databases = name.is_empty();
@@ -54,35 +56,6 @@ impl NameserverService {
             rows.retain(|row| row.table.as_ref().is_some_and(|table| table.tid == tid));
         }
         Ok(rows)
-    }
-
-    /// Checks that a TTL can be set. If it is longer, each leader must log which rows have expired until now, because
-    /// they would otherwise become visible again.
-    pub(super) async fn check_set_ttl(
-        &self,
-        table: Option<pb::TableName>,
-        ttl: Ttl,
-        index: &str,
-    ) -> Result<(), Refusal> {
-        let rows = self.rows_of(table).await?;
-        let Some(row) = rows.first() else { return Ok(()) };
-        let Some(Ok(table)) = row.table.as_ref().map(Table::try_from) else { return Ok(()) };
-        let mut changed =
-            table.live_indexes().filter(|(_, old)| index.is_empty() || old.name == index);
-        if !changed.any(|(_, old)| ttl.is_longer_than(&old.ttl)) {
-            return Ok(());
-        }
-
-        let cannot_write = |partition: &&pb::PartitionRow| {
-            let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
-            !partition.serving || in_sync < partition.min_insync as usize
-        };
-        let Some(partition) = row.partitions.iter().find(cannot_write) else { return Ok(()) };
-        let text = format!(
-            "partition {} accepts no writes, so a longer TTL would bring back its expired rows: retry when it has recovered",
-            partition.pid
-        );
-        Err(Refusal::new(Code::Busy, text))
     }
 
     /// Checks that an index can be added. Existing rows are indexed by their column values, which are unknown without a

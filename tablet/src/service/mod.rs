@@ -460,6 +460,15 @@ impl Tablet for Service {
         Ok(Response::new(replica::set_expire(&self.node, request.into_inner())))
     }
 
+    async fn log_expiry(
+        &self,
+        request: Request<pb::LogExpiryRequest>,
+    ) -> Result<Response<pb::ReplicaReply>, Status> {
+        Ok(Response::new(replica::reply(
+            replica::log_expiry(&self.node, request.into_inner()).await,
+        )))
+    }
+
     async fn identity(
         &self,
         _: Request<pb::IdentityRequest>,

@@ -5,6 +5,8 @@
 //!   startup, so the command only reports whether this one is open.
 //! * These commands delete nothing. The local replica may be the last one, and only the catalog knows about others.
 
+use std::time::Duration;
+
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
@@ -12,6 +14,10 @@ use stela_types::wire;
 
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
+use crate::write::expiry_rules;
+
+/// How often `LogExpiry` checks whether its entries are committed.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Builds the status-only reply that most commands return.
 pub(super) fn reply(outcome: Result<(), Refusal>) -> pb::ReplicaReply {
@@ -97,6 +103,31 @@ pub(super) fn drop(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply
         )),
         None => Ok(()),
     })
+}
+
+/// Logs which rows of these partitions have expired, and waits until that is committed or the caller gives up.
+pub(super) async fn log_expiry(node: &Node, request: pb::LogExpiryRequest) -> Result<(), Refusal> {
+    let mut ends = Vec::new();
+    for pid in request.pids {
+        let key = PartitionKey::new(request.tid, pid);
+        ends.push((key, expiry_rules::log_hidden_rows(node, key)?));
+        tokio::task::yield_now().await;
+    }
+
+    for (key, (epoch, last)) in ends {
+        let is_committed = || {
+            let mut shard = node.shard(key);
+            let core = &find(&mut shard, key)?.core;
+            if core.epoch() != epoch || !core.serving() {
+                return Err(Refusal::from(Code::NotServing));
+            }
+            Ok(core.commit() >= last)
+        };
+        while !is_committed()? {
+            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 /// Handles `setexpire`, which enables or disables expiry until the process exits. While it is disabled, expired rows

@@ -20,7 +20,7 @@ use stela_engine::write::expire::ExpiryCursor;
 use stela_shard::batch::PendingWork;
 use stela_shard::replica::RequestId;
 use stela_types::code::Code;
-use stela_types::ids::{Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::{Table, TtlKind};
 
 use super::own_entries::{append_without_caller, prepare_append};
@@ -146,21 +146,54 @@ pub(crate) fn before_definition_change(
     work: &mut PendingWork<LocalReplica>,
     new: &Table,
 ) {
-    if !may_log(node, replica) || replica.load_appended_rules(&node.log).is_err() {
-        return;
-    }
-
+    // The old rules matter only where the new TTL would retain rows that they hide.
     let now = node.time.now();
+    let is_longer = |index: usize, old: &ExpiryRules| {
+        let retention = new.indexes.get(index).map(|definition| definition.retention());
+        retention.is_some_and(|retention| !ExpiryRules::new(&retention, now).cover_all(old))
+    };
+
+    if may_log(node, replica) {
+        // The next write or sweep tries again.
+        let _ = log_exact_rules(node, replica, key, work, now, is_longer);
+    }
+}
+
+/// Removes the rows that have expired until now, before a nameserver commits a longer TTL, which this leader may not
+/// live to adopt. Returns its epoch and the end of its log.
+pub(crate) fn log_hidden_rows(node: &Node, key: PartitionKey) -> Result<(Epoch, Offset), Code> {
+    node.with_shard(key, |context| {
+        let replica = context.shard.partitions.get_mut(&key).ok_or(Code::NotServing)?;
+        if !may_log(node, replica) {
+            return Err(Code::NotServing);
+        }
+
+        log_exact_rules(node, replica, key, &mut context.work, node.time.now(), |_, _| true)?;
+        Ok((replica.core.epoch(), replica.core.last()))
+    })
+}
+
+/// Logs the rules of the selected indexes at the cluster time `now`, without a margin, unless they remove no row.
+fn log_exact_rules(
+    node: &Node,
+    replica: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut PendingWork<LocalReplica>,
+    now: u64,
+    is_selected: impl Fn(usize, &ExpiryRules) -> bool,
+) -> Result<(), Code> {
+    replica.load_appended_rules(&node.log)?;
     let mut by_index =
         due_unlogged_rules(replica).unwrap_or_else(|| replica.appended_rules().to_vec());
     by_index.resize_with(replica.store.table().indexes.len(), ExpiryRules::default);
 
-    // The old rules matter only where the new TTL would retain rows that they hide.
     let mut has_changed = false;
-    for (index, (rules, definition)) in by_index.iter_mut().zip(&new.indexes).enumerate() {
+    for (index, rules) in by_index.iter_mut().enumerate() {
         let old = replica.store.ttl_rules(index, now);
-        let is_longer = !ExpiryRules::new(&definition.retention(), now).cover_all(&old);
-        if is_longer && !rules.cover_all(&old) && replica.store.may_have_expired_rows(index, &old) {
+        if is_selected(index, &old)
+            && !rules.cover_all(&old)
+            && replica.store.may_have_expired_rows(index, &old)
+        {
             rules.extend(old.iter());
             has_changed = true;
         }
@@ -170,9 +203,8 @@ pub(crate) fn before_definition_change(
         let after = (replica.core.epoch(), replica.core.last());
         let rules = UnloggedRules { by_index, after, log_end: node.log.end() };
         replica.store.set_unlogged_rules(Some(rules));
-        // The next write or sweep tries again.
-        let _ = log_unlogged_rules(node, replica, key, work);
     }
+    log_unlogged_rules(node, replica, key, work)
 }
 
 /// Trims keys that have far more rows than their TTL retains. A leader logs the limit if it is not in force yet.

@@ -25,7 +25,7 @@ pub(super) enum Permission {
 }
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-pub(super) const CALLS: [(&str, Permission, &str); 110] = [
+pub(super) const CALLS: [(&str, Permission, &str); 111] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -118,6 +118,7 @@ pub(super) const CALLS: [(&str, Permission, &str); 110] = [
     ("tablet.Tablet/TableSchema", Global(1), ""),
     ("tablet.Tablet/MakeSnapshot", Global(3), ""),
     ("tablet.Tablet/MergeRuns", Global(3), ""),
+    ("tablet.Tablet/LogExpiry", Global(3), ""),
     ("tablet.Tablet/FillIndex", Global(3), ""),
     ("tablet.Tablet/LostList", Global(3), ""),
     ("tablet.Tablet/LostRead", Global(3), ""),

@@ -21,7 +21,7 @@ const METHODS_WITH_FIXED_WORK: &str = "
     ChangeReplication ChangeMembers ForgetTablet BeginRestore EndRestore AdoptTable SaveMetadata ShowAccess SetAccess
     ChangeUser SetTableDefaults ShowTimeline SplitTable
     Identity GetTableStatus GetFollower TableSchema MergeRuns FillIndex LostList LostRead LostRemove LoadTable DropReplica
-    PauseSnapshot RecoverSnapshot SendSnapshot SetExpire Backup Restore VerifyStandby";
+    PauseSnapshot RecoverSnapshot SendSnapshot SetExpire Backup Restore VerifyStandby LogExpiry";
 
 /// Returns whether a route takes a body or reads rows. The match has no wildcard, so a new route must be classified.
 fn needs_request(route: Route) -> bool {
