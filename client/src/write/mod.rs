@@ -8,6 +8,7 @@
 //! A future is as large as the largest one that it awaits, and each put allocates and copies one. The futures of rare
 //! cases are therefore boxed.
 
+mod added_indexes;
 mod counts;
 mod divide;
 mod idempotency;
@@ -146,12 +147,6 @@ impl PartitionWrite {
     fn count_rows(&self, index: u32) -> usize {
         let Self::Rows { rows, .. } = self else { return 0 };
         rows.iter().filter(|row| row.dimensions.clone().any(|key| key.index == index)).count()
-    }
-
-    fn skip_existing_rows(&mut self) {
-        if let Self::Rows { mode, .. } = self {
-            *mode = PutMode::IfAbsent;
-        }
     }
 
     /// Makes the write conditional on `row` being the newest row of its first key.
@@ -319,16 +314,16 @@ impl Client {
                 return Ok(report);
             }
         } else if once.is_some() && mode == PutMode::Always {
-            let mut added = take_parts_of_added_indexes(&mut parts, &definition);
+            let mut added = added_indexes::take_parts(&mut parts, &definition);
             if !added.is_empty() {
                 let before =
                     if options.is_continuation { Stored::EarlierBatches } else { Stored::Nothing };
                 report = Box::pin(self.write_partitions(table, parts, size, once, before)).await?;
 
-                // An earlier call may have preceded these indexes. Their backfill has then copied its rows, and their
-                // partitions do not know its key.
                 if report.counts.is_none_or(|counts| counts.skipped > 0) {
-                    added.iter_mut().for_each(|(_, part)| part.skip_existing_rows());
+                    let restricted =
+                        Box::pin(self.restrict_to_missing_rows(table, &definition, &mut added));
+                    restricted.await.map_err(|error| WriteError::Unknown(error.text))?;
                 }
                 parts = added;
             }
@@ -494,27 +489,6 @@ fn add_missing_keys(
     table
         .add_new_index_keys(definition, rows)
         .map_err(|error| WriteError::Refused(Refusal::new(Code::PutFailed, error.to_string())))
-}
-
-/// Removes the parts that have only keys of indexes which were added after the first one, unless no others remain.
-fn take_parts_of_added_indexes(
-    parts: &mut Vec<(Destination, PartitionWrite)>,
-    definition: &Table,
-) -> Vec<(Destination, PartitionWrite)> {
-    let first = &definition.indexes[definition.first_index().unwrap_or_default()];
-    let has_original_key = |part: &PartitionWrite| {
-        let originals = (0..).zip(&definition.indexes);
-        let mut originals =
-            originals.filter(|(_, index)| index.added.version <= first.added.version);
-        originals.any(|(position, _)| part.has_index(Some(position)))
-    };
-
-    if definition.version() == first.added.version
-        || !parts.iter().any(|(_, part)| has_original_key(part))
-    {
-        return Vec::new();
-    }
-    parts.extract_if(.., |(_, part)| !has_original_key(part)).collect()
 }
 
 /// Removes the part of a compare-and-put that has its first key, and adds the comparison to it. That part is written
