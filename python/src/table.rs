@@ -331,11 +331,11 @@ impl Table {
 
         let delete = async move {
             let selection = selection.resolve(&table).await.map_err(not_sent)?;
-            let longer = table.indexes_with_more_history(selection.index.as_deref());
+            let index = selection.index.clone();
             let delete = restrict!(table.delete(selection.key), selection);
             let delete = if expired { delete.including_expired() } else { delete };
             delete.await.map_err(write_error)?;
-            Ok(if expired { Vec::new() } else { longer })
+            Ok(if expired { Vec::new() } else { table.indexes_with_more_history(index.as_deref()) })
         };
         run(py, blocking, delete, object)
     }

@@ -85,7 +85,7 @@ def test_a_deletion_reports_or_finds_the_rows_that_only_another_index_keeps(
 
     with pytest.warns(UserWarning, match="may remain in shop"):
         table.delete("ada")
-    wait_until(lambda: http(cluster, "DELETE", f"{TABLE}/rows?user=ada").get("may_remain_in") == ["shop"])
+    assert http(cluster, "DELETE", f"{TABLE}/rows?user=ada")["may_remain_in"] == ["shop"]
     assert users_of_shop() == ["ada"] * 2 + ["bob"] * 3
 
     # The rows stay expired, although the table no longer shows why.
@@ -235,8 +235,9 @@ def test_conditions_see_a_row_that_only_another_index_keeps(table: stela.Table, 
     table.set_ttl(**ttl, index="user")
     now = int(time.time() * 1000)
     table.put_all([(f"user{number}", "new", now) for number in range(9)])
-    for _ in range(2):
-        table.put_all([(f"user{number}", "x", now - 3_600_000) for number in range(9)], if_absent=True)
+    for expected in [(9, 0), (0, 9)]:
+        stored = table.put_all([(f"user{number}", "x", now - 3_600_000) for number in range(9)], if_absent=True)
+        assert (stored.added, stored.skipped) == expected
     assert table.count("x", index="shop") == 9
 
     if "minutes" in ttl:
@@ -288,3 +289,37 @@ def test_a_retry_after_a_new_index_stores_no_duplicate(client: stela.Client) -> 
     assert table.put_all(rows, once="second").added == 10
     assert [table.count(shop, index="shop") for _, shop, _ in rows] == [2] * 10
     client.drop_table("retried")
+
+
+def test_a_retry_after_a_new_index_does_not_bring_back_a_deleted_row(client: stela.Client) -> None:
+    table = client.create_table("erased", COLUMNS, [stela.Index("user", "at")], partitions=8)
+    rows = [(user, f"shop{number}", 1_768_464_000_000) for user in ("ada", "bob") for number in range(10)]
+    table.put_all(rows, once="first")
+    table.delete("ada")
+    table.add_index(stela.Index("shop", "at"))
+
+    table.put_all(rows, once="first")
+    assert [row["user"] for number in range(10) for row in table.scan(f"shop{number}", index="shop")] == ["bob"] * 10
+    client.drop_table("erased")
+
+
+def test_a_deletion_warns_right_after_another_client_has_changed_a_ttl(cluster: Cluster, table: stela.Table) -> None:
+    table.put(("ada", "x", 1_768_464_000_000))
+    stela.connect(cluster.nameservers).table("t", db=DB).set_ttl(rows=1, index="user")
+    with pytest.warns(UserWarning, match="may remain in shop"):
+        table.delete("ada")
+
+
+def test_a_longer_ttl_waits_for_the_successor_of_a_frozen_leader(tmp_path: Path) -> None:
+    host = harness.random_loopback_host()
+    nameserver = f"{host}:6527"
+    with harness.Processes(tmp_path) as processes:
+        pids = processes.start_cluster(STELA, [nameserver], [f"{host}:{port}" for port in (9527, 9528, 9529)])
+        table = stela.connect(nameserver).create_table("t", COLUMNS, INDEXES[:1], partitions=1, ttl_minutes=1)
+        (leader,) = (line.split()[3] for line in ns_client(nameserver, "showtable t").splitlines() if " leader " in line)
+        table.put(("ada", "x", int(time.time() * 1000) - 59_000))
+        wait_until(lambda: table.scan("ada") == [])
+
+        os.kill(pids[leader], signal.SIGSTOP)
+        wait_until(lambda: "ok" in ns_client(nameserver, "setttl t absolute 60"))
+        assert table.scan("ada") == []

@@ -3,6 +3,8 @@
 //! The other index is ordered by another key, so it must be read entirely. Each row that is found is deleted from all
 //! indexes, because it may also have been written just now.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
 use stela_types::row;
@@ -14,12 +16,14 @@ use crate::{Client, Deletion, TableHandle, WriteError};
 
 impl TableHandle {
     /// Returns the names of the indexes in which a deletion through `index` may leave rows, unless it
-    /// [includes expired rows](crate::DeleteRows::including_expired). `None` stands for the first index.
+    /// [includes expired rows](crate::DeleteRows::including_expired). `None` stands for the first index. Call
+    /// this after the deletion, whose reply reveals a recent change of a TTL.
     #[must_use]
     pub fn indexes_with_more_history(&self, index: Option<&str>) -> Vec<String> {
         let Ok(position) = self.index(index) else { return Vec::new() };
         let definition = self.routes.definition();
-        let longer = definition.indexes_with_other_rows(position as usize);
+        let has_ttl_changed = self.routes.has_ttl_changed.load(Ordering::Relaxed);
+        let longer = definition.indexes_with_other_rows(position as usize, has_ttl_changed);
         longer.into_iter().map(|other| definition.indexes[other].name.clone()).collect()
     }
 }

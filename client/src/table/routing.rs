@@ -142,6 +142,8 @@ pub(crate) struct Routes {
     level: Mutex<Level>,
     /// The level that was reported last. It is below `level` after a move to an older cluster.
     reported_level: AtomicU32,
+    /// Whether a tablet has reported a change of a TTL, which `definition` may still lack.
+    pub(crate) has_ttl_changed: AtomicBool,
     refreshing: AtomicBool,
     changed: watch::Sender<u64>,
 }
@@ -164,6 +166,7 @@ impl Routes {
             // Tables have a creation time from format level 3 on.
             level: Mutex::new(if table.created > 0 { Level(3) } else { Level::FIRST }),
             reported_level: AtomicU32::new(Level::FIRST.0),
+            has_ttl_changed: AtomicBool::new(false),
             refreshing: AtomicBool::new(false),
             changed: watch::Sender::new(0),
         };

@@ -1,6 +1,9 @@
 //! What a put has done with its rows.
 
 use stela_proto::tablet as pb;
+use stela_types::schema::Table;
+
+use super::{PartitionWrite, PutMode};
 
 /// What a put has done with its rows. Each row is counted once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,6 +38,12 @@ impl RowCounts {
         Some(Self { added, replaced, skipped, expired })
     }
 
+    /// Counts at least `existing` rows as skipped. The first index takes a row for new once it has expired there.
+    pub(super) fn with_existing(self, existing: usize) -> Self {
+        let mistaken = existing.saturating_sub(self.skipped).min(self.added);
+        Self { added: self.added - mistaken, skipped: self.skipped + mistaken, ..self }
+    }
+
     /// Adds the counts of two parts of a put. The sum is unknown if one of them is.
     #[must_use]
     pub fn sum(first: Option<Self>, second: Option<Self>) -> Option<Self> {
@@ -46,4 +55,32 @@ impl RowCounts {
             expired: first.expired + second.expired,
         })
     }
+}
+
+/// Counts the skipped rows of a put-if-absent in the index that keeps rows longest, unless that is the first one.
+/// `skipped` has the start and the end of each range of skipped rows, and `None` stands for all rows.
+pub(super) fn count_in_longest_index(
+    table: &Table,
+    part: &PartitionWrite,
+    skipped: Option<&[u32]>,
+) -> usize {
+    let PartitionWrite::Rows { rows, mode: PutMode::IfAbsent, newest: None, merge: None, .. } =
+        part
+    else {
+        return 0;
+    };
+    let longer = table.indexes_with_more_history(table.first_index().unwrap_or_default());
+    let longest = longer.into_iter().max_by_key(|position| {
+        let ttl = table.indexes[*position].ttl;
+        (ttl.lat == 0, ttl.abs == 0, ttl.abs)
+    });
+    let Some(longest) = longest else { return 0 };
+
+    // A position is within a range if an odd number of bounds are at or before it.
+    let is_skipped = |position: u32| {
+        skipped.is_none_or(|bounds| bounds.partition_point(|bound| *bound <= position) % 2 == 1)
+    };
+    let skipped_rows = (0..).zip(rows.iter()).filter(|(position, _)| is_skipped(*position));
+    let keys = skipped_rows.flat_map(|(_, row)| row.dimensions);
+    keys.filter(|key| key.index as usize == longest).count()
 }

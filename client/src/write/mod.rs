@@ -88,6 +88,8 @@ pub(crate) struct Acknowledgement {
     /// Whether all rows existed.
     existed: bool,
     pub(crate) counts: Option<RowCounts>,
+    /// The rows of a put-if-absent that exist in the index with the longest history, if that is not the first one.
+    found_in_longest_index: usize,
 }
 
 /// The options of a put.

@@ -2,6 +2,7 @@
 //! applied, which decides between a rejection and an unknown outcome.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use stela_proto::tablet as pb;
@@ -11,6 +12,7 @@ use stela_types::level::Level;
 use stela_types::quota::retry_after;
 use stela_types::wire;
 
+use super::counts::count_in_longest_index;
 use super::send::SingleRequestId;
 use super::{Acknowledgement, PartitionWrite, PendingWrite, PutMode, RowCounts, WriteToken};
 use crate::retry::attempts::{Attempts, RetryAction, missing_split_error};
@@ -178,8 +180,16 @@ pub(super) async fn write_part(
         };
 
         let Err(refusal) = wire::outcome(reply.status.as_ref()) else {
-            let acknowledgement =
+            let mut acknowledgement =
                 write.on_acknowledgement(pid, &reply, part.count_rows(table.first_index()));
+            if acknowledgement.existed || !reply.skipped_rows.is_empty() {
+                let skipped = (!acknowledgement.existed).then_some(&reply.skipped_rows[..]);
+                acknowledgement.found_in_longest_index =
+                    count_in_longest_index(&table.routes.definition(), part, skipped);
+            }
+            if reply.ttl_changed && matches!(part, PartitionWrite::Delete(_)) {
+                table.routes.has_ttl_changed.store(true, Ordering::Relaxed);
+            }
             *skipped_rows = reply.skipped_rows;
             return Ok(acknowledgement);
         };
@@ -263,7 +273,7 @@ impl<'a> WriteState<'a> {
         // The entry may stem from an earlier attempt of this call, or from an earlier call with the same key.
         let is_ambiguous = reply.repeated && self.maybe_applied;
         let counts = RowCounts::of_reply(reply, rows).filter(|_| !is_ambiguous);
-        Acknowledgement { token, existed, counts }
+        Acknowledgement { token, existed, counts, found_in_longest_index: 0 }
     }
 
     /// Prepares the next attempt, or fails if the rejection is final. Returns `false` once `attempts` gives up.

@@ -229,12 +229,14 @@ fn merge_outcomes(
     let mut errors = Vec::new();
     let mut all_existed = !results.is_empty();
     let mut counts = Some(RowCounts::default());
+    let mut existing = 0;
     for result in results {
         match result {
             Ok(acknowledgement) => {
                 parts.push(acknowledgement.token);
                 all_existed &= acknowledgement.existed;
                 counts = RowCounts::sum(counts, acknowledgement.counts);
+                existing += acknowledgement.found_in_longest_index;
             }
             Err(error) => errors.push(error),
         }
@@ -244,6 +246,7 @@ fn merge_outcomes(
     let is_unknown = |error: &WriteError| matches!(error, WriteError::Unknown(_));
     let gravest_error = errors.into_iter().reduce(|a, b| if is_unknown(&a) { a } else { b });
     let Some(error) = gravest_error else {
+        let counts = counts.map(|counts| counts.with_existing(existing));
         return Ok(PutReport { outcome: PutOutcome { parts, existed: all_existed }, counts });
     };
     let are_all_refused = parts.is_empty() && !is_unknown(&error);

@@ -510,6 +510,7 @@ impl LocalReplica {
             status: stela_types::wire::ok(),
             epoch: self.core.epoch().0,
             uncleans: self.core.view().map_or(0, |view| view.uncleans),
+            ttl_changed: self.store.table().ttl_changed != 0,
             ..pb::PutReply::default()
         }
     }

@@ -566,9 +566,9 @@ impl Table {
     }
 
     /// Returns the positions of the other indexes that may have a row which the one at `position` lacks, whether because
-    /// of its TTL, an earlier TTL or its backfill.
+    /// of its TTL, an earlier TTL or its backfill. `has_ttl_changed` stands for a change that this definition lacks.
     #[must_use]
-    pub fn indexes_with_other_rows(&self, position: usize) -> Vec<usize> {
+    pub fn indexes_with_other_rows(&self, position: usize, has_ttl_changed: bool) -> Vec<usize> {
         let Some(index) = self.indexes.get(position) else { return Vec::new() };
         let longer = self.indexes_with_more_history(position);
 
@@ -580,10 +580,11 @@ impl Table {
                 && (index.ts != self.indexes[other].ts || source_lacks.contains(&other))
         };
 
+        let has_ttl_changed = has_ttl_changed || self.ttl_changed != 0;
         let others = self.live_indexes().filter(|(_, other)| !other.added.filling);
         let others = others.map(|(other, _)| other).filter(|other| *other != position);
         others
-            .filter(|other| self.ttl_changed != 0 || longer.contains(other) || was_omitted(*other))
+            .filter(|other| has_ttl_changed || longer.contains(other) || was_omitted(*other))
             .collect()
     }
 
