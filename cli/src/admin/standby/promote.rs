@@ -7,8 +7,8 @@ use anyhow::{Result, bail, ensure};
 use stela_client::Admin;
 use stela_doctor::names::table_name;
 use stela_proto::common::ReplicationMode;
-use stela_proto::nameserver::ShowReplicationReply;
 use stela_proto::nameserver::change_replication_request::Change;
+use stela_proto::nameserver::{PartitionRow, ShowReplicationReply};
 
 use super::{fetch_status, retry_while_behind, status};
 use crate::admin::{Cluster, confirm, quoted, with_prefix};
@@ -41,6 +41,7 @@ fn progress(reply: &ShowReplicationReply, successor: &str) -> Progress {
 pub(super) async fn switch_over(cluster: &Cluster, alias: &str) -> Result<ExitCode> {
     let admin = cluster.connect().await?.admin();
     if progress(&fetch_status(&admin).await?, alias) == Progress::NotRunning {
+        warn_of_dropped_tables(&admin).await;
         retry_while_behind(&admin, &Change::Switchover(alias.to_owned()))
             .await
             .map_err(with_prefix("cannot start the switchover"))?;
@@ -64,6 +65,26 @@ pub(super) async fn switch_over(cluster: &Cluster, alias: &str) -> Result<ExitCo
                 "{alias} is to be the primary, but has not confirmed that: restore the connection between the clusters, or run stela replication failover on one of them"
             ),
             Progress::Draining | Progress::HandedOver => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Names the dropped tables for which a switchover does not wait, because their tablets are down.
+async fn warn_of_dropped_tables(admin: &Admin) {
+    // If the nameservers fail, so does the switchover.
+    let dropped = admin.show_dropped().await.map(|reply| reply.tables).unwrap_or_default();
+    for row in dropped {
+        let is_down = |partition: &PartitionRow| {
+            let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
+            !partition.serving || in_sync < partition.min_insync as usize
+        };
+        if let Some(table) = row.table.as_ref().filter(|table| table.stream != 0)
+            && row.partitions.iter().any(is_down)
+        {
+            crate::eprint_status(&format!(
+                "the dropped table {} is unavailable, so the new primary may lack its last rows: before an undrop, start its tablets and run stela lost list here",
+                table_name(&table.db, &table.name)
+            ));
         }
     }
 }
