@@ -1,5 +1,7 @@
 //! The log that a copied replica inherits, and the report of a backup that cannot continue the log.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use stela_client::{Client, WatchToken};
 use stela_common::clock::wall_ms;
@@ -96,6 +98,17 @@ fn tokens_from_before_the_standby_and_from_the_former_primary_are_valid_after_a_
 
     let west = east.start_standby();
     east.stela(&["replication", "switchover", "west"]);
+
+    // A poll passes the markers of both clusters before it waits for a row.
+    runtime.block_on(async {
+        let client = Client::connect(west.nameserver_endpoint()).await.unwrap();
+        let table = client.table("db", "t").await.unwrap();
+        let watch = table.watch::<Seen>().key("idle").after(first_token.clone());
+        let mut watch = watch.await.unwrap();
+        let outcome = tokio::time::timeout(Duration::from_secs(1), watch.next()).await;
+        assert!(outcome.is_err(), "the watch of a key without rows has ended");
+    });
+
     west.command_in_db("put t k 2 v");
     west.command_in_db("put t k 3 v");
 

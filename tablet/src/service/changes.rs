@@ -84,6 +84,7 @@ pub(super) async fn serve_changes(
 
         // The entries had no row for this client, but more may follow. Yield to other tasks first.
         request.after = Some(reply.offset);
+        request.uncleans = reply.uncleans;
         tokio::task::yield_now().await;
         if reply.offset == after
             && let Some(next) = next
