@@ -32,6 +32,8 @@ pub(super) struct History {
     pub(super) puts: u64,
     /// Whether a delete selects the entry, even if the index did not have it at that time.
     pub(super) has_delete: bool,
+    /// An upper bound on the cluster time of the last such delete.
+    pub(super) delete_time: u64,
     /// Whether such a delete may have been meant for all indexes.
     pub(super) has_delete_everywhere: bool,
     /// Whether the log showed all puts and deletes after the requested offset.
@@ -135,15 +137,14 @@ impl Search {
         for logged in &page.deletes {
             for delete in logged.deletes.iter().filter(|delete| delete.index == index) {
                 // A deletion reaches the other partitions of its rows as deletes by value.
-                self.record_delete(
-                    delete,
-                    logged.everywhere == Some(true) || delete.value_hash.is_some(),
-                );
+                let is_everywhere = logged.everywhere == Some(true) || delete.value_hash.is_some();
+                let time = if logged.time == 0 { u64::MAX } else { logged.time };
+                self.record_delete(delete, is_everywhere, time);
             }
         }
     }
 
-    fn record_delete(&mut self, delete: &LostDelete, is_everywhere: bool) {
+    fn record_delete(&mut self, delete: &LostDelete, is_everywhere: bool, delete_time: u64) {
         let oldest = delete.oldest.map_or(0, |excluded| excluded.saturating_add(1));
         let newest = delete.newest.unwrap_or(u64::MAX);
 
@@ -158,6 +159,7 @@ impl Search {
         for (value, history) in selected.flat_map(|(_, values)| values) {
             if delete.value_hash.is_none_or(|value_hash| value_hash == hash(value)) {
                 history.has_delete = true;
+                history.delete_time = history.delete_time.max(delete_time);
                 history.has_delete_everywhere |= is_everywhere;
             }
         }

@@ -245,11 +245,12 @@ fn a_row_is_not_written_if_the_log_of_its_other_index_was_trimmed() {
     let mut west = Cluster::start(1);
     east.command("create t 0 2 1 a:string:index b:string:index note:string");
     replicate(&east, &west);
+    east.command(&format!("delete t {filler} b"));
     put(&east, "t", "a,b,note", &[format!("{own},{filler},shared")]);
     wait_until("the standby has the row", || content(&west, "t").len() == 1);
 
     stop(&mut west);
-    put(&east, "t", "a,b,note", &[format!("{own},{erased},lost")]);
+    put(&east, "t", "a,b,note", &[format!("{own},{erased},lost"), format!("{own},{filler},lost")]);
     stop(&mut east);
     restart(&mut west);
     wait_until("the failover", || {
@@ -261,15 +262,17 @@ fn a_row_is_not_written_if_the_log_of_its_other_index_was_trimmed() {
 
     // The deletion finds no row, so only the other partition logs it, until its log is trimmed.
     west.command(&format!("delete t {erased} b"));
+    let file = files(&east, "t").into_iter().find(|file| file["pid"] == 0).unwrap();
+    insert(&east, &file, &[], 1, "1 rows written");
+
     west.tablets[0].kill();
     west.tablets[0] = west.start_tablet(0, &["--log-keep-mb=1", "--standby-log-keep-mb=1"]);
-    let file = files(&east, "t").into_iter().find(|file| file["pid"] == 0).unwrap();
     let large_row = format!("{filler},{filler},{}", "x".repeat(1 << 20));
     wait_until("the deletion is trimmed", || {
         put(&west, "t", "a,b,note", &[&large_row]);
         let outcome = lost(&east, "insert", &file, &["--yes"]);
         assert!(outcome.out.contains("0 rows written"), "{outcome:?}");
-        outcome.out.contains("no longer shows")
+        outcome.out.contains("whether they were deleted since")
     });
 }
 

@@ -112,6 +112,8 @@ pub(super) struct FoundChanges {
     /// Upper bounds on the times of the entry at which the request starts, and of all up to `offset`.
     times: Option<(u64, u64)>,
     with_deletes: bool,
+    /// The first entry after the last change of the primary cluster, if there was one.
+    generation_start: Option<Offset>,
     split: Option<pb::WatchedSplit>,
     split_points: Vec<SplitPoint>,
     /// The keys that the store has now, if a split has removed others.
@@ -317,6 +319,7 @@ impl Read for pb::ChangesRequest {
             uncleans,
             times: None,
             with_deletes: self.with_deletes,
+            generation_start: replica.store.markers().last_generation_start(),
             split: None,
             split_points: Vec::new(),
             kept_keys: has_split.then(|| replica.store.key_space(key.pid)),
@@ -393,7 +396,11 @@ impl Read for pb::ChangesRequest {
                 entry.map_err(|error| Refusal::new(Code::Quarantined, error.to_string()))?;
             let offset = record.offset().0;
             if changes.with_deletes {
-                deletes.extend(encode_deletes(&entry, offset, &mut size, memory));
+                let has_other_clock =
+                    changes.generation_start.is_some_and(|start| start.0 < offset);
+                let time = if has_other_clock { 0 } else { entry.accepted_at() };
+                let encoded = encode_deletes(&entry, offset, &mut size, memory);
+                deletes.extend(encoded.map(|encoded| pb::LostEntry { time, ..encoded }));
             }
 
             let Content::Rows(stored) = entry.content() else { continue };

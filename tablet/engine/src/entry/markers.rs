@@ -122,6 +122,14 @@ impl Markers {
         next_marker.is_none_or(|(next, _)| offset < *next)
     }
 
+    /// Returns the offset of the first marker of the last generation, unless that is the only one.
+    #[must_use]
+    pub fn last_generation_start(&self) -> Option<Offset> {
+        let change =
+            self.list.windows(2).rfind(|pair| pair[0].1.generation != pair[1].1.generation)?;
+        Some(change[1].0)
+    }
+
     /// Removes the markers after `to`.
     pub fn truncate(&mut self, to: Offset) {
         self.list.truncate(self.list.partition_point(|(offset, _)| *offset <= to));

@@ -46,8 +46,9 @@ impl Evidence {
     /// Returns whether a delete that may be newer than the row selects this entry.
     pub(super) fn has_delete(&self, entry: &IndexEntry, row: &MappedRow) -> bool {
         let entry = with_value(entry, row);
-        let history = self.since_divergence.get(&entry).or_else(|| self.others.get(&entry));
-        history.is_some_and(|history| history.has_delete)
+        let other =
+            self.others.get(&entry).filter(|history| history.delete_time >= self.first_time);
+        self.since_divergence.get(&entry).or(other).is_some_and(|history| history.has_delete)
     }
 
     /// Returns whether another partition has trimmed entries that may be newer than the row. A deletion through its
