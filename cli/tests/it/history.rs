@@ -154,3 +154,23 @@ fn a_gap_fails_the_backup_and_is_reported_until_the_next_one() {
     cluster.stela(&back_up);
     assert!(cluster.finding("backup-gap").is_none());
 }
+
+#[test]
+fn the_backups_of_a_standby_continue_after_its_promotion() {
+    let mut east = Cluster::start(1);
+    east.command("createdb db");
+    east.command_in_db("create t 0 1 1");
+    east.command_in_db("put t k 1 v");
+    let west = east.start_standby();
+    let location = location(&west);
+    let back_up = ["backup", "create", "--log", "--to", &location];
+    west.stela(&back_up);
+
+    east.tablets[0].kill();
+    east.nameserver.kill();
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    west.command_in_db("put t k 2 v");
+    assert_eq!(rows(&west.stela(&back_up))[0]["status"], "complete");
+}

@@ -6,12 +6,11 @@ use stela_types::ids::{Epoch, Incarnation, Offset, OpId, PartitionKey, TabletId,
 use stela_types::level::Level;
 use stela_types::options::majority_of;
 use stela_types::split::SplitPoint;
+use stela_types::standby::UNCLEANS_PER_FAILOVER;
 use stela_types::wire::{Member, View};
 
 /// The maximum number of epochs in a partition's history.
 pub const MAX_HISTORY_EPOCHS: usize = 64;
-/// The number of unclean elections that one failover between clusters counts as.
-const UNCLEANS_PER_FAILOVER: u64 = 1 << 40;
 
 /// A partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

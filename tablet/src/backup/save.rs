@@ -27,6 +27,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Hidden;
 use stela_types::split::SplitPoint;
+use stela_types::standby::UNCLEANS_PER_FAILOVER;
 use stela_types::wire;
 use tokio::time::Instant;
 use tonic::Status;
@@ -69,6 +70,8 @@ struct BackupPlan {
     starts_over: bool,
     /// Whether the retained log contradicts the previous backup.
     has_other_history: bool,
+    /// The cluster time since which neither a rollback nor an unclean election has happened.
+    epoch_since: u64,
     /// The table's partition count.
     partition_num: u32,
     /// The split points that are in the log.
@@ -88,25 +91,28 @@ impl BackupPlan {
         uncleans: u64,
     ) -> Self {
         // The previous backup can be continued if it ends in this log's history, and the next entry still exists.
+        // A failover between clusters raises the count, but replaces no entry unless it is followed by a reset.
         let after = Offset(request.after);
         let has_same_history = after == Offset(0)
             || (after <= to
-                && request.after_uncleans == uncleans
+                && request.after_uncleans % UNCLEANS_PER_FAILOVER
+                    == uncleans % UNCLEANS_PER_FAILOVER
                 && replica.entries.epochs.epoch_at(after) == Epoch(request.after_epoch)
                 && !was_rolled_back(log, replica, request));
         let floor = replica.entries.history_floor();
         let has_other_history = !has_same_history && after.next() >= floor;
 
-        let after = if request.discards_earlier { Offset(0) } else { after };
-        let is_incremental = (has_same_history || after == Offset(0)) && after.next() >= floor;
+        let is_discarded = request.discards_earlier || !has_same_history;
+        let after = if is_discarded { Offset(0) } else { after };
+        let is_incremental = after.next() >= floor;
 
-        let needs_snapshot = request.whole || !is_incremental;
+        let needs_snapshot = request.whole || !is_incremental || !has_same_history;
         let snapshot = if needs_snapshot { replica.store.snapshot().cloned() } else { None };
         let (after, starts_over) = match &snapshot {
             // Also back up the log between the previous backup and the snapshot.
-            Some(_) if is_incremental && request.log => (after, false),
+            Some(_) if is_incremental && request.log => (after, !has_same_history),
             Some(snapshot) => (snapshot.header().offset, true),
-            None if is_incremental => (after, false),
+            None if is_incremental => (after, !has_same_history),
             None => (Offset(0), true),
         };
 
@@ -126,6 +132,7 @@ impl BackupPlan {
             after,
             starts_over,
             has_other_history,
+            epoch_since: replica.epoch_since.1,
             partition_num,
             split_points,
             _pin: None,
@@ -239,6 +246,7 @@ async fn save(
         pieces: chunks.iter().map(Into::into).collect(),
         anew: plan.starts_over,
         has_other_history: plan.has_other_history,
+        epoch_since: plan.epoch_since,
         last: last.0,
         last_epoch: task.epoch_at(last)?.0,
         uncleans,

@@ -338,6 +338,11 @@ fn apply_partition_view(
         return false;
     }
 
+    if let Some(replica) = context.shard.partitions.get_mut(&key)
+        && replica.epoch_since.0 != view.epoch
+    {
+        replica.epoch_since = (view.epoch, node.time.now());
+    }
     standby::on_view(context, &view);
     apply_view(context, view)
 }

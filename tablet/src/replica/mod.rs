@@ -87,6 +87,8 @@ pub struct LocalReplica {
     pub watched: Arc<Notify>,
     /// How often applied entries have been rolled back or replaced.
     pub rebuild_count: u64,
+    /// The epoch of the last view, and the cluster time at which this process has first received it.
+    pub(crate) epoch_since: (Epoch, u64),
     /// The last entry that the leader wrote on its own initiative, to free memory.
     pub last_own_entry: Offset,
     /// The entry that reads wait for, because it removes rows that a longer TTL would make visible again.
@@ -206,6 +208,7 @@ impl LocalReplica {
             parked: Arc::new(Notify::new()),
             watched: Arc::new(Notify::new()),
             rebuild_count: 0,
+            epoch_since: (Epoch(0), 0),
             last_own_entry: Offset(0),
             reads_wait_for: Offset(0),
             appended_rules: None,

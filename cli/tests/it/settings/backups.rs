@@ -103,12 +103,17 @@ fn back_up_across_a_rollback(flags: &[&str]) {
     let back_up = [&["backup", "create", "--log", "--to", &location], flags].concat();
 
     // Both histories have a put with the same offset and epoch. The rollback also undoes the first backup.
+    let mut written_times = Vec::new();
     let mut backup_times = Vec::new();
     for (script, value, has_gap) in
         [(SAVE_DISKS, "abandoned", false), (RESTORE_DISKS, "current", flags.is_empty())]
     {
         restart_after(&mut cluster, script);
         cluster.command(&format!("put t k 2 {value}"));
+        written_times.push(wall_ms() + 500);
+        wait_until("that time has passed", || {
+            written_times.iter().all(|time| time + 500 < wall_ms())
+        });
         let outcome = cluster.try_stela(&back_up);
         assert_eq!(outcome.status, i32::from(has_gap), "{outcome:?}");
         backup_times.push(wall_ms());
@@ -120,7 +125,8 @@ fn back_up_across_a_rollback(flags: &[&str]) {
         cluster.try_stela(&["restore", "--from", &location, "--table=t", "--as=early", &at]);
     assert!(early.err.contains("point in time"), "{}", early.err);
 
-    cluster.stela(&["restore", "--from", &location, "--table=t", "--as=restored"]);
+    let at = format!("--at={}", written_times[1]);
+    cluster.stela(&["restore", "--from", &location, "--table=t", "--as=restored", &at]);
     assert_eq!(cluster.scan("restored", "k"), ["current", "v"]);
 }
 

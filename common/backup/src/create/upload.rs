@@ -294,7 +294,8 @@ impl PartitionTask {
         // The leader's log may not continue from the end of the previous backup.
         let has_started_over = reply.has_other_history || (reply.anew && self.stored.last > 0);
         if has_started_over && level >= STARTED_OVER_LEVEL {
-            self.stored.started_over_at = reply.time;
+            self.stored.started_over_at =
+                if reply.epoch_since > 0 { reply.epoch_since } else { reply.time };
         }
         if reply.anew {
             self.stored.chunks.clear();

@@ -10,3 +10,6 @@ pub mod generation;
 pub mod read_only;
 pub mod role;
 pub mod wire;
+
+/// The number of unclean elections that one failover between clusters counts as.
+pub const UNCLEANS_PER_FAILOVER: u64 = 1 << 40;
