@@ -51,6 +51,10 @@ impl State {
             return Ok(());
         }
 
+        // A removed standby only finishes the doubling that its primary had begun.
+        if let Some(read_only) = self.read_only().filter(|_| !table.is_splitting()) {
+            read_only.check_writable(&table.db)?;
+        }
         self.check_not_splitting(table)?;
         check_target(table, target)?;
         self.check_not_rewritten(table)?;
