@@ -12,6 +12,8 @@ use stela_client::{Client, TableHandle};
 use stela_engine::entry::hash;
 use stela_proto::tablet::{ChangesReply, ChangesRequest, LostDelete};
 use stela_types::code::{Code, Refusal};
+use stela_types::row;
+use stela_types::schema::Column;
 
 use self::lineage::LogSpan;
 
@@ -77,7 +79,11 @@ pub(super) async fn read(
 
     let mut histories = HashMap::new();
     for ((pid, index), mut search) in searches {
-        let spans = lineage::read(client, table, pid, index).await?;
+        // A dropped index cannot be read, but every page has its deletes.
+        let is_dropped =
+            table.schema().indexes.get(index as usize).is_some_and(|index| index.deleted);
+        let read_index = if is_dropped { table.first_index() } else { index };
+        let spans = lineage::read(client, table, pid, read_index).await?;
         let start = divergence.and_then(|divergence| {
             // If the table has split later than the saved replica, the divergence is in an ancestor's log.
             let candidates = &spans[..=divergence.position_in(&spans)?];
@@ -89,7 +95,7 @@ pub(super) async fn read(
 
         let mut has_all_spans = true;
         for span in &spans[first_span..] {
-            let log = IndexLog { client, table, index, span };
+            let log = IndexLog { client, table, index, read_index, span };
             has_all_spans &= log.replay(offset, &mut search).await?;
             offset = span.last;
         }
@@ -124,11 +130,16 @@ impl Search {
         self.entries.entry((entry.key, entry.time)).or_default().entry(entry.value).or_default();
     }
 
-    fn record_page(&mut self, index: u32, page: &ChangesReply) {
+    fn record_page(&mut self, columns: &[Column], index: u32, page: &ChangesReply) {
         for row in &page.rows {
             for time in [Some(row.ts), None] {
-                let values = self.entries.get_mut(&(row.key.clone(), time));
-                if let Some(history) = values.and_then(|values| values.get_mut(&row.value)) {
+                let Some(values) = self.entries.get_mut(&(row.key.clone(), time)) else { continue };
+                if let Some(history) = values.get_mut(&row.value) {
+                    history.puts += 1;
+                } else if let Some((_, history)) = values
+                    .iter_mut()
+                    .find(|(value, _)| differ_only_in_width(columns, value, &row.value))
+                {
                     history.puts += 1;
                 }
             }
@@ -166,11 +177,21 @@ impl Search {
     }
 }
 
+/// Returns whether two values are the same row, written before and after a column was added.
+fn differ_only_in_width(columns: &[Column], one: &[u8], other: &[u8]) -> bool {
+    let decode = |value| row::decode(columns, value).ok();
+    !columns.is_empty()
+        && row::columns_of(one) != row::columns_of(other)
+        && decode(one).is_some_and(|values| Some(values) == decode(other))
+}
+
 /// The changes to one index in the log of one partition.
 struct IndexLog<'a> {
     client: &'a Client,
     table: &'a TableHandle,
     index: u32,
+    /// The index whose puts are read, which is another one if `index` has been dropped.
+    read_index: u32,
     span: &'a LogSpan,
 }
 
@@ -190,12 +211,12 @@ impl IndexLog<'_> {
             };
 
             // After the split point, a parent's entries no longer concern the keys of its child.
-            page.rows.retain(|row| row.offset <= self.span.last);
+            page.rows.retain(|row| row.offset <= self.span.last && self.read_index == self.index);
             page.deletes.retain(|entry| entry.offset <= self.span.last);
 
             is_complete &= page.with_deletes;
             offset = page.offset;
-            search.record_page(self.index, &page);
+            search.record_page(&self.table.schema().columns, self.index, &page);
         }
         Ok(is_complete)
     }
@@ -216,7 +237,7 @@ impl IndexLog<'_> {
     /// Reads the page after an offset, or returns `None` if the log no longer has it.
     async fn read_after(&self, offset: u64) -> Result<Option<ChangesReply>, Refusal> {
         let request = ChangesRequest {
-            index: self.index,
+            index: self.read_index,
             after: Some(offset),
             uncleans: self.span.end.uncleans,
             with_deletes: true,

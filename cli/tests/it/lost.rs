@@ -277,6 +277,38 @@ fn a_row_is_not_written_if_the_log_of_its_other_index_was_trimmed() {
 }
 
 #[test]
+fn rows_are_counted_once_and_judged_across_changes_of_their_table() {
+    let mut east = Cluster::start(1);
+    let mut west = Cluster::start(1);
+    east.command("create t 0 4 1 a:string:index b:string:index c:string:index");
+    replicate(&east, &west);
+    put(&east, "t", "a,b,c", &["shared,shared,shared"]);
+    wait_until("the standby has the row", || content(&west, "t").len() == 1);
+
+    stop(&mut west);
+    let lines: Vec<_> = (0..12).map(|n| format!("a{n},b{n},c{n}")).collect();
+    put(&east, "t", "a,b,c", &lines);
+    stop(&mut east);
+    restart(&mut west);
+    wait_until("the failover", || {
+        west.try_stela(&["replication", "failover", "--yes"]).status == 0
+    });
+    wait_until("the new primary serves", || content(&west, "t").len() == 1);
+    restart(&mut east);
+    wait_until("the lost writes are saved", || files(&east, "t").len() == 4);
+
+    west.command("addtablefield t extra string");
+    put(&west, "t", "a,b,c", &lines[..2]);
+    west.command("delete t b2 b");
+    west.command("deleteindex t b");
+
+    let outcome = east.try_stela(&["lost", "insert", "t", "--yes"]);
+    assert!(outcome.out.contains("9 rows written, 2 were there already"), "{outcome:?}");
+    assert!(outcome.out.contains("1 rows conflict with deletes"), "{outcome:?}");
+    assert_eq!(content(&west, "t").len(), 12);
+}
+
+#[test]
 fn lost_fields_are_merged_into_their_point() {
     let write = |cluster: &Cluster, fields: &str| {
         let line = format!("m {fields} {TIME}");

@@ -30,6 +30,7 @@ impl Evidence {
         let mut entries = Vec::new();
         for row in rows {
             entries.extend(row.entries.iter().map(|(entry, _)| with_value(entry, &row)));
+            entries.extend(row.dropped_entries.iter().map(|entry| with_value(entry, &row)));
         }
 
         let divergence =

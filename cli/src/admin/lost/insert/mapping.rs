@@ -15,6 +15,8 @@ pub(super) struct MappedRow {
     pub value: Bytes,
     /// The row's entry in each index, with the number of copies that the index must have.
     pub entries: Vec<(IndexEntry, u64)>,
+    /// The entries that it would have in the dropped indexes, through which it may have been deleted.
+    pub dropped_entries: Vec<IndexEntry>,
 }
 
 /// Matches columns by name, and indexes by their columns.
@@ -91,7 +93,17 @@ impl<'a> Mapping<'a> {
         if entries.is_empty() {
             return None;
         }
-        Some(MappedRow { time: request_time.unwrap_or(0), value, entries })
+
+        let dropped = (0..)
+            .zip(&self.target.indexes)
+            .filter(|(_, index)| index.deleted && self.target.has_schema());
+        let dropped_entries = dropped.filter_map(|(number, index)| {
+            let ts =
+                if index.ts.is_some() { self.target.time(index, &values) } else { request_time }?;
+            Some(IndexEntry { index: number, key: self.target.key(index, &values), ts, value_hash })
+        });
+        let dropped_entries = dropped_entries.collect();
+        Some(MappedRow { time: request_time.unwrap_or(0), value, entries, dropped_entries })
     }
 
     /// Returns a row's key in an index of the target. Without a schema, only a saved key can be used.

@@ -23,7 +23,7 @@ use anyhow::{Result, ensure};
 use stela_types::schema::Table;
 
 use self::pass::Policy;
-use self::report::Report;
+use self::report::{CountedRows, Report};
 use self::target::{Target, UnopenedTarget};
 use super::file::SavedFile;
 use super::selection::Selector;
@@ -78,8 +78,9 @@ pub(super) async fn run(
     let target = unopened.open().await?;
 
     let mut report = Report::default();
+    let mut counted = CountedRows::default();
     for file in &mut selection.files {
-        report.add(Box::pin(insert_file(file, &target, options)).await?);
+        report.add(Box::pin(insert_file(file, &target, options, &mut counted)).await?);
     }
 
     let nameservers = cluster.nameservers.join(",");
@@ -87,7 +88,12 @@ pub(super) async fn run(
     cluster.print_answer(&report.into_answer(selection.deletes(), &remove))
 }
 
-async fn insert_file(file: &mut SavedFile, target: &Target, options: &Options) -> Result<Report> {
+async fn insert_file(
+    file: &mut SavedFile,
+    target: &Target,
+    options: &Options,
+    counted: &mut CountedRows,
+) -> Result<Report> {
     // A row that the table once shared with the file may be absent because it was deleted on purpose.
     let is_same_table = continues_saved_table(&target.table, file, options);
     let has_shared_rows = file.divergence().is_none() && !file.listing.shares_no_rows;
@@ -103,12 +109,12 @@ async fn insert_file(file: &mut SavedFile, target: &Target, options: &Options) -
     if !file.is_defined {
         file.table = target.table.clone();
     }
-    let mut report = Box::pin(pass::run(file, target, policy)).await?;
+    let mut report = Box::pin(pass::run(file, target, policy, counted)).await?;
 
     // Under a TTL by count, later rows may have displaced earlier ones. A second pass recounts the expired rows. It
     // uses the default policy, which writes nothing.
     if report.written > 0 && target.table.live_indexes().any(|(_, index)| index.ttl.lat != 0) {
-        report.update_expired(Box::pin(pass::run(file, target, Policy::default())).await?);
+        report.update_expired(Box::pin(pass::run(file, target, Policy::default(), counted)).await?);
     }
     Ok(report)
 }

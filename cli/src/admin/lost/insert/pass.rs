@@ -10,7 +10,7 @@ use stela_types::point;
 
 use super::evidence::Evidence;
 use super::mapping::{MappedRow, Mapping};
-use super::report::{Report, Skipped};
+use super::report::{CountedRows, Report, Skipped};
 use super::target::{ExistingRows, Target};
 use super::updates::UnchangedRows;
 use crate::admin::lost::file::SavedFile;
@@ -82,10 +82,16 @@ struct Pass<'a> {
     evidence: Evidence,
     pending: PendingPut,
     report: Report,
+    counted: &'a mut CountedRows,
 }
 
 /// Writes the rows that the table lacks, as far as the policy allows.
-pub(super) async fn run(file: &SavedFile, target: &Target, policy: Policy) -> Result<Report> {
+pub(super) async fn run(
+    file: &SavedFile,
+    target: &Target,
+    policy: Policy,
+    counted: &mut CountedRows,
+) -> Result<Report> {
     let mut pass = Pass {
         file,
         target,
@@ -95,6 +101,7 @@ pub(super) async fn run(file: &SavedFile, target: &Target, policy: Policy) -> Re
         evidence: Evidence::default(),
         pending: PendingPut::default(),
         report: Report::default(),
+        counted,
     };
 
     let outcome = pass.insert_all().await;
@@ -157,7 +164,10 @@ impl Pass<'_> {
             }
             match self.reason_to_skip(&existing, saved, row) {
                 Some(reason) => self.skip(saved, reason),
-                None => self.write_missing_copies(&mut existing, row, saved.is_point).await?,
+                None => {
+                    self.counted.record(self.file, saved, None);
+                    self.write_missing_copies(&mut existing, row, saved.is_point).await?;
+                }
             }
         }
         self.flush().await
@@ -254,7 +264,8 @@ impl Pass<'_> {
             return None;
         }
 
-        let missing = missing_entries(existing, row);
+        let mut missing = missing_entries(existing, row);
+        missing.extend(&row.dropped_entries);
         if missing.iter().any(|entry| self.evidence.has_delete(entry, row)) {
             return Some(Skipped::SelectedByDelete);
         }
@@ -333,6 +344,11 @@ impl Pass<'_> {
 
     /// Counts a row that is not written.
     fn skip(&mut self, row: &SavedRow, reason: Skipped) {
+        let is_new = self.counted.record(self.file, row, Some(reason));
+        if !is_new {
+            return;
+        }
+
         // A snapshot has a row once for each of its indexes in the partition.
         let SavedFile { table, listing, .. } = self.file;
         let is_repeated = |index: &u32| {

@@ -1,8 +1,10 @@
 //! Counts what an insert did with each row, and tells the operator what remains to be done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
 
-use crate::admin::lost::replay::IndexEntry;
+use crate::admin::lost::file::SavedFile;
+use crate::admin::lost::replay::{IndexEntry, SavedRow};
 use crate::print::{Answer, AnswerPart};
 
 /// The number of conflicts that are named.
@@ -64,6 +66,34 @@ impl Skipped {
                 "rows conflict with rows of the same key and time that may be newer: replace those with --overwrite"
             }
         }
+    }
+}
+
+/// The rows of saved logs that have been counted. A row is in the file of each partition that has one of its keys.
+#[derive(Default)]
+pub(super) struct CountedRows {
+    hasher: RandomState,
+    /// The partition that has first counted each row, and its reason, which is `None` for a written row.
+    rows: HashMap<u64, (u32, Option<Skipped>)>,
+}
+
+impl CountedRows {
+    /// Records the outcome of a row, and returns whether it says more than that of another partition's file.
+    pub(super) fn record(
+        &mut self,
+        file: &SavedFile,
+        row: &SavedRow,
+        reason: Option<Skipped>,
+    ) -> bool {
+        let first = row.keys.iter().map(|key| &key.entry).min();
+        let Some(first) = first.filter(|_| file.is_tail() && row.keys.len() > 1) else {
+            return true;
+        };
+
+        let id = self.hasher.hash_one((&first.key, first.ts, &row.value));
+        let pid = file.listing.pid;
+        let (counted_by, earlier_reason) = *self.rows.entry(id).or_insert((pid, reason));
+        counted_by == pid || (reason != earlier_reason && reason != Some(Skipped::Present))
     }
 }
 
