@@ -323,3 +323,31 @@ def test_a_longer_ttl_waits_for_the_successor_of_a_frozen_leader(tmp_path: Path)
         os.kill(pids[leader], signal.SIGSTOP)
         wait_until(lambda: "ok" in ns_client(nameserver, "setttl t absolute 60"))
         assert table.scan("ada") == []
+
+
+def test_an_earlier_ttl_hides_no_row_from_a_condition(client: stela.Client) -> None:
+    table = client.create_table("lengthened", COLUMNS, INDEXES, partitions=1)
+    row = ("ada", "x", int(time.time() * 1000) - 3_600_000)
+    table.put(row)
+    table.set_ttl(minutes=10, index="user")
+    table.set_ttl(index="user")
+
+    assert table.put_all([row], if_absent=True).skipped == 1
+    assert table.count("x", index="shop") == 1
+    client.drop_table("lengthened")
+
+
+@pytest.mark.usefixtures("table")
+def test_a_row_that_could_replace_nothing_is_rejected(cluster: Cluster, client: stela.Client) -> None:
+    columns = {"user": "string", "shop": "string", "time": "timestamp", "x": "double"}
+    indexes = [stela.Index("user", "time"), stela.Index("shop", "time")]
+    replacing = client.create_table("replacing", columns, indexes, db=DB, replace="time")
+    replacing.set_ttl(minutes=10, index="user")
+
+    old = int(time.time() * 1000) - 3_600_000
+    with pytest.raises(stela.NotStoredError, match="could not replace"):
+        replacing.put(("ada", "x", old, 1.0))
+    status, text = post(cluster.nameservers, f"/write?db={DB}&precision=ms", f"replacing,user=ada,shop=x x=1 {old}")
+    assert status == 400 and "dropped=1" in text
+    assert replacing.count("x", index="shop") == 0
+    client.drop_table("replacing", db=DB)

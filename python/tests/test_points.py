@@ -117,6 +117,11 @@ def test_a_point_merges_after_it_has_expired_in_the_first_index(
                 written.result()
         assert [(row["a"], row["b"]) for row in table.scan("h", index="host")[2:]] == [(value, value)] * len(times)
 
+    # The points stay expired in the first index when its TTL is lifted.
+    table.set_ttl(index="series")
+    write(*(f"m,host=h a=5 {at}" for at in times), server=2)
+    assert [(row["a"], row["b"]) for row in table.scan("h", index="host")[2:]] == [(5, 4)] * len(times)
+
 
 @pytest.mark.parametrize("path", [f"/write?db={DB}", f"/api/v2/write?bucket={DB}"])
 def test_a_truncated_body_is_retried(write: Write, cluster: Cluster, client: stela.Client, path: str) -> None:

@@ -29,10 +29,10 @@ impl PointWrite<'_> {
         others.map(|(number, _)| number).collect()
     }
 
-    /// Returns the readable indexes that may keep a point which has expired in the first one.
+    /// Returns the readable indexes that may keep a point which has expired in the first one, even by an earlier TTL.
     pub(super) fn indexes_with_more_history(&self) -> Vec<u32> {
         let definition = self.table.routes.definition();
-        let longer = definition.indexes_with_more_history(self.first_index as usize);
+        let longer = definition.indexes_with_other_rows(self.first_index as usize, false);
         let mut others = self.other_indexes();
         others.retain(|number| longer.contains(&(*number as usize)));
         others

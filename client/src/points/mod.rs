@@ -34,7 +34,7 @@ use tokio::sync::Semaphore;
 
 use self::lookup::StoredPoint;
 use self::send::Outcome;
-use crate::write::PutMode;
+use crate::write::{PutMode, is_irreplaceable};
 use crate::{Row, TableHandle, WriteError};
 
 /// The limits under which points are written.
@@ -53,7 +53,7 @@ pub struct Throttling<'a> {
 pub struct DroppedPoints {
     /// The rows whose merged point would be too large.
     pub oversized: usize,
-    /// The points that are too old for the TTL of every index.
+    /// The points that are too old for the TTL of every index, or of the first one with `replace=time`.
     pub expired: usize,
 }
 
@@ -89,10 +89,18 @@ impl TableHandle {
     /// Any number of the rows may be stored after an error. After [`Code::StaleTable`], the table must be opened again.
     pub async fn merge_points(
         &self,
-        rows: Vec<Row>,
+        mut rows: Vec<Row>,
         throttling: Throttling<'_>,
     ) -> Result<DroppedPoints, Refusal> {
+        // The TTL may have been lengthened since it was fetched.
+        let definition = self.routes.definition();
+        if rows.iter().any(|row| is_irreplaceable(&definition, row)) {
+            self.routes.refresh_now(&self.client.0).await?;
+        }
+
         let mut write = PointWrite::new(self, throttling);
+        write.dropped.expired =
+            rows.extract_if(.., |row| is_irreplaceable(&write.definition, row)).count();
         if write.layout.is_some() {
             write.merge_all(rows).await?;
         } else {

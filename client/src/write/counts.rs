@@ -69,7 +69,7 @@ pub(super) fn count_in_longest_index(
     else {
         return 0;
     };
-    let longer = table.indexes_with_more_history(table.first_index().unwrap_or_default());
+    let longer = table.indexes_with_other_rows(table.first_index().unwrap_or_default(), false);
     let longest = longer.into_iter().max_by_key(|position| {
         let ttl = table.indexes[*position].ttl;
         (ttl.lat == 0, ttl.abs == 0, ttl.abs)

@@ -284,7 +284,17 @@ impl Client {
             Some(Ack::Leader) => pb::AckLevel::Leader,
         };
 
-        let definition = table.routes.definition();
+        let mut definition = table.routes.definition();
+        if mode != PutMode::Backfill && rows.iter().any(|row| is_irreplaceable(&definition, row)) {
+            // The TTL may have been lengthened since it was fetched.
+            Box::pin(table.routes.refresh_now(&self.0)).await.map_err(WriteError::Refused)?;
+            definition = table.routes.definition();
+            if rows.iter().any(|row| is_irreplaceable(&definition, row)) {
+                let text = "a row is too old for the TTL of the first index, so it could not replace an earlier one in the others: give the first index the longest TTL";
+                return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
+            }
+        }
+
         add_missing_keys(table, &definition, &mut rows)?;
         let size = check_request_limits(&rows).map_err(WriteError::Refused)?;
 
@@ -480,6 +490,16 @@ fn outlives_first_index(definition: &Table, row: &Row) -> bool {
         !definition.indexes_with_more_history(first).is_empty()
             && is_too_old(definition, &definition.indexes[first], row)
     })
+}
+
+/// Returns whether a row of a `replace=time` table would be stored beside its earlier version, which is found only
+/// through the first index.
+pub(crate) fn is_irreplaceable(definition: &Table, row: &Row) -> bool {
+    let is_live_elsewhere =
+        || definition.live_indexes().any(|(_, index)| !is_too_old(definition, index, row));
+    !definition.options.replace.is_nothing()
+        && outlives_first_index(definition, row)
+        && is_live_elsewhere()
 }
 
 /// Gives the rows their keys in the indexes that were added after the table was opened.

@@ -17,7 +17,7 @@ struct DimensionGroup {
     pid: u32,
     mode: PutMode,
     /// The index, if its key is sent as a separate row. A tablet checks only a row's first key for existence, which
-    /// says nothing about an index that was added later.
+    /// says nothing about an index that was added later, or that an earlier TTL has left with more rows.
     separate_index: Option<u32>,
 }
 
@@ -30,9 +30,13 @@ pub(super) fn split_by_partition(
     mode_for_index: impl Fn(u32) -> PutMode,
 ) -> Vec<(Destination, PartitionWrite)> {
     let partitioning = table.routes.partitioning();
+    let may_differ = definition.ttl_changed != 0
+        && definition.has_schema()
+        && definition.options.replace.is_nothing();
     let group_of = |(index, key): &(u32, Bytes)| {
         let mode = mode_for_index(*index);
-        let is_separate = mode != PutMode::Always && is_added_index(definition, *index);
+        let is_separate =
+            mode != PutMode::Always && (may_differ || is_added_index(definition, *index));
         DimensionGroup {
             pid: partitioning.partition_of(key).0,
             mode,
