@@ -118,6 +118,8 @@ pub use self::nameservers::request_ids::{extend_idempotency_key, with_idempotenc
 #[cfg(feature = "internals")]
 pub use self::points::{DroppedPoints, Throttling};
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
+#[doc(hidden)]
+pub use self::requests::check_time_units;
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
 pub use self::requests::{ColumnScan, ScanBatch, ScanColumn, ScanColumns, ScanField};
 pub use self::table::{Row, TableHandle};

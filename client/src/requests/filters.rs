@@ -17,7 +17,10 @@ pub(super) const FILTER_LEVEL: Level = Level(3);
 const PLAUSIBLE_MILLIS: Range<i64> = 1_000_000_000_000..4_000_000_000_000;
 
 /// Rejects a filter that compares a time column in another unit with a time in ms, as a bound `datetime` is.
-pub(super) fn check_time_units(conditions: &[String], table: &Table) -> Result<(), Refusal> {
+///
+/// # Errors
+/// Fails for such a filter, or for an invalid one.
+pub fn check_time_units(conditions: &[String], table: &Table) -> Result<(), Refusal> {
     for (_, index) in table.live_indexes() {
         let unit = index.time_unit.filter(|unit| *unit != TimeUnit::Milliseconds);
         let Some((unit, name)) = unit.zip(index.ts.as_ref()) else { continue };

@@ -34,6 +34,7 @@ use crate::{Deletion, GivenKey, Key, TableHandle, WriteError, fields};
 
 pub use self::aggregate::AggregateRows;
 pub use self::columns::{ColumnScan, ScanBatch, ScanColumn, ScanColumns, ScanField};
+pub use self::filters::check_time_units;
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 #[cfg(feature = "internals")]
 pub(super) use self::write::reject_empty_keys;

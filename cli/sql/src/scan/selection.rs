@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use datafusion::arrow::datatypes::Schema;
 use datafusion::logical_expr::Operator;
-use stela_client::{GivenKey, TableHandle};
+use stela_client::{GivenKey, TableHandle, check_time_units};
 use stela_query::{Condition, RowFilter};
 use stela_types::schema::{Index, Table, TtlKind};
 use stela_types::time_unit;
@@ -267,6 +267,7 @@ fn row_filters(
 
         filters.push(predicate.to_filter(schema));
         if filters.iter().map(String::len).sum::<usize>() <= MAX_FILTER_BYTES
+            && check_time_units(&filters, table).is_ok()
             && let Ok(Some(condition)) = Condition::parse_all(&filters, &table.columns)
             && RowFilter::new(condition, table.clone()).is_ok()
         {
