@@ -1,10 +1,12 @@
 """Scans return the same rows with and without pushdown, and EXPLAIN shows what the tablets do."""
 
+import contextlib
 import math
 from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
+import psycopg
 import pytest
 
 import harness
@@ -262,13 +264,24 @@ def test_a_key_value_table(cluster: Cluster, db: str, connection: Connection) ->
     assert ids(connection, "SELECT key FROM t WHERE key IS NULL OR key = ''") == []
 
 
-def test_an_index_that_expires_other_rows_must_be_named(cluster: Cluster, db: str, connection: Connection) -> None:
+def test_a_filter_reads_the_index_that_it_names(cluster: Cluster, db: str, connection: Connection) -> None:
     indexes = [stela.Index("id"), stela.Index("shop", name="by_shop")]
     table = cluster.client.create_table("t", {"id": "int", "shop": "int"}, indexes, db=db, partitions=1, ttl_rows=1)
     table.put_all({"id": number, "shop": 7, "time": START_MS + number} for number in range(3))
 
-    check(connection, "SELECT id FROM t WHERE shop = 7", [0, 1, 2], "skipped_index=by_shop")
-    check(connection, 'SELECT id FROM "t/by_shop" WHERE shop = 7', [2], "index=by_shop, keys=1")
+    check(connection, "SELECT id FROM t WHERE shop = 7", [2], "index=by_shop, keys=1")
+    check(connection, "SELECT count(*) FROM t WHERE shop = 7", [1], "index=by_shop, keys=1")
+    check(connection, 'SELECT id FROM "t/id" WHERE shop = 7', [0, 1, 2], "index=id, keys=all")
+
+
+def test_a_filter_on_an_index_with_other_rows_and_columns_is_rejected(
+    cluster: Cluster, db: str, connection: Connection
+) -> None:
+    columns = {"id": "int", "shop": "int", "at": "timestamp"}
+    cluster.client.create_table("t", columns, [stela.Index("id"), stela.Index("shop", "at")], db=db, ttl_rows=1)
+
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match='as "t/id" or "t/shop"'):
+        connection.execute("SELECT id FROM t WHERE shop = 7")
 
 
 def test_a_backfilled_index_must_be_named(cluster: Cluster, db: str, connection: Connection) -> None:
@@ -278,6 +291,13 @@ def test_a_backfilled_index_must_be_named(cluster: Cluster, db: str, connection:
 
     check(connection, "SELECT id FROM t WHERE shop = 7", [1, 1], "skipped_index=by_shop")
     check(connection, 'SELECT id FROM "t/by_shop" WHERE shop = 7', [1], "index=by_shop, keys=1")
+
+    # The session's definition lacks the new TTL, but the first index does not stand in for the other any more.
+    table.put({"id": 1, "shop": 8, "time": START_MS + 1})
+    table.set_ttl(rows=1, index="id")
+    with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
+        assert ids(connection, "SELECT id FROM t WHERE shop = 7") == [1]
+    check(connection, "SELECT id FROM t WHERE shop = 7", [1], "index=by_shop, keys=1")
 
 
 def test_large_pages_are_divided_without_loss(cluster: Cluster, db: str, connection: Connection) -> None:

@@ -96,15 +96,14 @@ def test_a_scan_survives_a_split(cluster: Cluster, db: str, connection: Connecti
     assert sorted(first + finish_scan(connection)) == list(range(ROW_COUNT))
 
 
-@pytest.mark.parametrize("command", ["setttl t absolute 1 k", "deleteindex t k"])
-def test_a_scan_fails_if_its_index_changes(cluster: Cluster, db: str, connection: Connection, command: str) -> None:
+def test_a_scan_fails_if_its_index_is_deleted(cluster: Cluster, db: str, connection: Connection) -> None:
     columns = {"id": "int", "k": "int", "at": "timestamp", "padding": "string"}
     table = cluster.client.create_table("t", columns, [stela.Index("id", "at"), stela.Index("k", "at")], db=db)
     table.put_all({"id": number, "k": 0, "at": 10**12 + number, "padding": PADDING} for number in range(ROW_COUNT))
 
     start_scan(connection, "WHERE k = 0")
     started = time.monotonic()
-    assert "ok" in cluster.ns_client(command, db)
+    assert "ok" in cluster.ns_client("deleteindex t k", db)
     harness.wait_until("the scan is older than a cached definition", lambda: time.monotonic() > started + 1)
 
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="changed during the query; run it again"):

@@ -41,9 +41,9 @@ pub struct Selection {
     pub filters: Vec<String>,
     /// The position of the SQL column that holds the time of the index.
     pub time_column: Option<usize>,
-    /// The name of the index that defines the rows of the table.
+    /// The name of the index that is read unless a filter names the keys of another.
     base_index: String,
-    /// An index that would have avoided reading all keys, but may hold other rows than the table.
+    /// An index that would have avoided reading all keys, but may lack rows or the column `time`.
     skipped_index: Option<String>,
 }
 
@@ -53,29 +53,38 @@ impl Selection {
         self.keys.as_ref().is_some_and(Vec::is_empty)
     }
 
-    /// Checks after a read that its index still has the rows of the table, which a new TTL can change.
+    /// Returns the selection of all rows of the same index.
+    pub(super) fn unrestricted(self) -> Self {
+        Self { keys: None, start: None, end: None, filters: Vec::new(), ..self }
+    }
+
+    /// Checks after a read that the index which the filter names still exists, and expires no other rows if it was skipped.
     pub async fn verify_index(
         &self,
         handle: &TableHandle,
         started: Instant,
     ) -> Result<(), SqlError> {
-        if self.index == self.base_index || started.elapsed() < MAX_UNVERIFIED_TIME {
+        let may_be_deleted =
+            self.index != self.base_index && started.elapsed() >= MAX_UNVERIFIED_TIME;
+        if !may_be_deleted && self.skipped_index.is_none() {
             return Ok(());
         }
 
         // While the nameservers are down, the last known definition applies.
         let _ = tokio::time::timeout(VERIFICATION_TIMEOUT, Box::pin(handle.refresh())).await;
         let table = handle.schema();
-        if let Some((base, other)) = table.index(&self.base_index).zip(table.index(&self.index))
-            && holds_same_rows(table, &table.indexes[base], &table.indexes[other])
-        {
-            return Ok(());
-        }
-
-        let message = format!(
-            "the indexes of table \"{}\" changed during the query; run it again",
-            table.name
-        );
+        let find = |name: &str| table.index(name).map(|position| &table.indexes[position]);
+        let name = &table.name;
+        let message = match (find(&self.index), self.skipped_index.as_deref().and_then(find)) {
+            (None, _) => {
+                format!("the indexes of table \"{name}\" changed during the query; run it again")
+            }
+            (Some(read), Some(skipped)) if !expire_alike(read, skipped) => format!(
+                "the indexes of table \"{name}\" keep different rows; name one, as \"{name}/{}\" or \"{name}/{}\"",
+                read.name, skipped.name
+            ),
+            _ => return Ok(()),
+        };
         Err(SqlError::new(sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE, message))
     }
 
@@ -108,17 +117,18 @@ impl fmt::Display for Selection {
     }
 }
 
-/// Selects the rows of the index `base` that satisfy as many of the numbered predicates as possible. Also returns the
-/// numbers of those predicates.
+/// Selects the rows that satisfy as many of the numbered predicates as possible, in the index `base` or in one of the
+/// `candidates` whose keys they name. Also returns the numbers of those predicates.
 pub(super) fn select(
     table: &Arc<Table>,
     base: &Index,
+    candidates: &[Index],
     schema: &Schema,
     predicates: &[(usize, Predicate)],
 ) -> (Selection, Vec<usize>) {
     let mut best = IndexAccess::new(table, base, schema, predicates);
     let mut skipped_index = None;
-    for (_, index) in table.live_indexes() {
+    for index in candidates.iter().filter(|index| !index.deleted) {
         // The key of a key-value row is not part of the row, and is unrelated to its key in another index.
         if index.name == base.name || index.added.filling || !table.has_schema() {
             continue;
@@ -128,7 +138,7 @@ pub(super) fn select(
         if access.rank() <= best.rank() {
             continue;
         }
-        if holds_same_rows(table, base, index) {
+        if can_replace(table, base, index) {
             best = access;
         } else {
             skipped_index = Some(index.name.clone());
@@ -201,21 +211,26 @@ impl<'a> IndexAccess<'a> {
     }
 }
 
-/// Returns whether reading `other` instead of `base` gives the same result.
-fn holds_same_rows(table: &Table, base: &Index, other: &Index) -> bool {
+/// Returns whether a query reads `other` instead of `base` if its filter names the keys of the former. As in OpenMLDB,
+/// the TTL of that index then applies.
+fn can_replace(table: &Table, base: &Index, other: &Index) -> bool {
     let has_same_time = base.ts == other.ts;
-
-    // Any limit on the rows per key expires different rows in indexes with different keys.
-    let never_expires = |index: &Index| !index.ttl.expired(0, u64::MAX, u64::MAX);
-    let limits_only_age = base.ttl.kind == TtlKind::Absolute || base.ttl.lat == 0;
-    let expires_alike = (never_expires(base) && never_expires(other))
-        || (has_same_time && base.ttl == other.ttl && limits_only_age);
+    let has_all_columns = has_same_time || !shows_request_time(table, base);
 
     // A backfill omits rows without a time and merges identical rows. Only a replacing table has neither.
     let was_backfilled = base.added.version > 0 || other.added.version > 0;
     let is_complete = !was_backfilled || (has_same_time && !table.options.replace.is_nothing());
 
-    expires_alike && is_complete && (has_same_time || !shows_request_time(table, base))
+    has_all_columns && (is_complete || !expire_alike(base, other))
+}
+
+/// Returns whether two indexes expire the same rows.
+fn expire_alike(one: &Index, other: &Index) -> bool {
+    // Any limit on the rows per key expires different rows in indexes with different keys.
+    let never_expires = |index: &Index| !index.ttl.expired(0, u64::MAX, u64::MAX);
+    let limits_only_age = one.ttl.kind == TtlKind::Absolute || one.ttl.lat == 0;
+    (never_expires(one) && never_expires(other))
+        || (one.ts == other.ts && one.ttl == other.ttl && limits_only_age)
 }
 
 /// Returns the times that satisfy a predicate, if they form one range. An index has no negative times.

@@ -36,15 +36,17 @@ pub fn set_pushdown(config: &mut SessionConfig, is_enabled: bool) {
 pub struct StelaTable {
     handle: Arc<TableHandle>,
     definition: Arc<Table>,
-    /// The number of the index that defines which rows the table has.
+    /// The number of the index that is read unless a filter names the keys of another.
     base_index: usize,
+    /// Whether the statement has named that index, which rules out the others.
+    is_index_named: bool,
     schema: SchemaRef,
     is_pushdown_enabled: bool,
     row_estimate: Option<usize>,
 }
 
 impl StelaTable {
-    /// Presents the rows of the table's first index.
+    /// Presents the rows of the table's first index, or of the one whose keys a filter names.
     pub fn new(handle: Arc<TableHandle>, config: &SessionConfig) -> Self {
         let base_index = handle.first_index() as usize;
         Self::with_base_index(handle, base_index, config)
@@ -53,7 +55,7 @@ impl StelaTable {
     /// Presents the rows of the named index, or returns `None` if the table has no such index.
     pub fn of_index(handle: Arc<TableHandle>, index: &str, config: &SessionConfig) -> Option<Self> {
         let base_index = handle.schema().index(index)?;
-        Some(Self::with_base_index(handle, base_index, config))
+        Some(Self { is_index_named: true, ..Self::with_base_index(handle, base_index, config) })
     }
 
     fn with_base_index(
@@ -66,7 +68,15 @@ impl StelaTable {
         let schema = index_schema(&definition, base_index, &zone.into());
         let is_pushdown_enabled =
             config.get_extension::<PushdownEnabled>().is_none_or(|enabled| enabled.0);
-        Self { handle, definition, base_index, schema, is_pushdown_enabled, row_estimate: None }
+        Self {
+            handle,
+            definition,
+            base_index,
+            is_index_named: false,
+            schema,
+            is_pushdown_enabled,
+            row_estimate: None,
+        }
     }
 
     /// Sets the approximate number of rows, so that a join keeps its smaller input in memory.
@@ -101,13 +111,20 @@ impl StelaTable {
         parameters: &[ScalarValue],
     ) -> (Selection, Vec<&'a Expr>) {
         let translator = self.translator(parameters);
-        let offered = filters.iter().enumerate().filter(|_| self.is_pushdown_enabled);
+        let offered = filters.iter().enumerate();
         let translated =
             offered.filter_map(|(number, filter)| Some((number, translator.predicate(filter)?)));
         let predicates: Vec<_> = translated.take(MAX_PREDICATES).collect();
 
         let base = &self.definition.indexes[self.base_index];
-        let (selection, applied) = select(&self.definition, base, &self.schema, &predicates);
+        let candidates = if self.is_index_named { &[] } else { &self.definition.indexes[..] };
+        let (selection, applied) =
+            select(&self.definition, base, candidates, &self.schema, &predicates);
+        if !self.is_pushdown_enabled {
+            // The filters still choose the index, because that can change the result.
+            return (selection.unrestricted(), filters.iter().collect());
+        }
+
         let remaining = filters.iter().enumerate().filter(|(number, _)| !applied.contains(number));
         (selection, remaining.map(|(_, filter)| filter).collect())
     }
@@ -157,12 +174,10 @@ impl TableProvider for StelaTable {
         &self,
         filters: &[&Expr],
     ) -> Result<Vec<TableProviderFilterPushDown>> {
-        let support = |filter: &&Expr| {
-            if self.is_pushdown_enabled && self.translator(&[]).predicate(filter).is_some() {
-                TableProviderFilterPushDown::Exact
-            } else {
-                TableProviderFilterPushDown::Unsupported
-            }
+        let support = |filter: &&Expr| match self.translator(&[]).predicate(filter) {
+            None => TableProviderFilterPushDown::Unsupported,
+            Some(_) if self.is_pushdown_enabled => TableProviderFilterPushDown::Exact,
+            Some(_) => TableProviderFilterPushDown::Inexact,
         };
         Ok(filters.iter().map(support).collect())
     }
