@@ -214,6 +214,13 @@ impl IndexLog<'_> {
             page.rows.retain(|row| row.offset <= self.span.last && self.read_index == self.index);
             page.deletes.retain(|entry| entry.offset <= self.span.last);
 
+            // The delete of all keys in a dropped index only frees its memory.
+            if self.read_index != self.index {
+                for entry in &mut page.deletes {
+                    entry.deletes.retain(|delete| !delete.key.is_empty());
+                }
+            }
+
             is_complete &= page.with_deletes;
             offset = page.offset;
             search.record_page(&self.table.schema().columns, self.index, &page);

@@ -298,7 +298,7 @@ fn rows_are_counted_once_and_judged_across_changes_of_their_table() {
     wait_until("the lost writes are saved", || files(&east, "t").len() == 4);
 
     west.command("addtablefield t extra string");
-    put(&west, "t", "a,b,c", &lines[..2]);
+    put(&west, "t", "a,b,c,extra", &["a0,b0,c0,", "a1,b1,c1,"]);
     west.command("delete t b2 b");
     west.command("deleteindex t b");
 
