@@ -316,7 +316,9 @@ def test_a_longer_ttl_waits_for_the_successor_of_a_frozen_leader(tmp_path: Path)
     with harness.Processes(tmp_path) as processes:
         pids = processes.start_cluster(STELA, [nameserver], [f"{host}:{port}" for port in (9527, 9528, 9529)])
         table = stela.connect(nameserver).create_table("t", COLUMNS, INDEXES[:1], partitions=1, ttl_minutes=1)
-        (leader,) = (line.split()[3] for line in ns_client(nameserver, "showtable t").splitlines() if " leader " in line)
+        (leader,) = (
+            line.split()[3] for line in ns_client(nameserver, "showtable t").splitlines() if " leader " in line
+        )
         table.put(("ada", "x", int(time.time() * 1000) - 59_000))
         wait_until(lambda: table.scan("ada") == [])
 

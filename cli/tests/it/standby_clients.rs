@@ -61,8 +61,11 @@ fn removed_standby_rejects_writes_until_it_is_opened() {
         status == 421 && body.to_string().contains("replication open")
     });
     assert_eq!(runtime.block_on(put(client.clone())), Err(Code::Standby));
-    let created = west.try_stela(&["table", "create", "db.u"]);
-    assert!(created.status == 1 && created.err.contains("removed standby"), "{created:?}");
+    for command in [&["table", "create", "db.u"][..], &["table", "split", "db.t", "--partitions=2"]]
+    {
+        let outcome = west.try_stela(command);
+        assert!(outcome.status == 1 && outcome.err.contains("removed standby"), "{outcome:?}");
+    }
     assert!(west.finding("standby").unwrap().to_string().contains("replication open"));
 
     assert_eq!(open().status, 0);

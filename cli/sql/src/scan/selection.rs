@@ -58,7 +58,7 @@ impl Selection {
         Self { keys: None, start: None, end: None, filters: Vec::new(), ..self }
     }
 
-    /// Checks after a read that the index which the filter names still exists, and expires no other rows if it was skipped.
+    /// Checks after a read that its index still exists, and that a skipped index expires the same rows.
     pub async fn verify_index(
         &self,
         handle: &TableHandle,
