@@ -492,17 +492,26 @@ fn the_files_of_a_second_failover_decide_about_the_rows_of_the_first() {
     let mut east = Cluster::start(1);
     let mut west = Cluster::start(1);
     east.command("create t 0 1 1");
+    east.command("create indexed 0 4 1 a:string:index b:string:index");
     replicate(&east, &west);
     put(&east, "t", "key,value", &["shared,v"]);
-    wait_until("the standby has the row", || content(&west, "t").len() == 1);
+    let spread = |prefix: &str| -> Vec<String> {
+        (0..12).map(|n| format!("{prefix}a{n},{prefix}b{n}")).collect()
+    };
+    put(&east, "indexed", "a,b", &spread("shared"));
+    wait_until("the standby has the rows", || {
+        content(&west, "t").len() == 1 && content(&west, "indexed").len() == 12
+    });
 
     for round in 1..=2 {
         stop(&mut west);
         put(&east, "t", "key,value", &["twice,v"]);
         if round == 1 {
             put(&east, "t", "key,value", &["erased,v"]);
+            put(&east, "indexed", "a,b", &spread(""));
         } else {
             east.command("delete t erased");
+            (0..12).for_each(|n| drop(east.command(&format!("delete indexed b{n} b"))));
         }
         stop(&mut east);
 
@@ -511,7 +520,9 @@ fn the_files_of_a_second_failover_decide_about_the_rows_of_the_first() {
             west.try_stela(&["replication", "failover", "--yes"]).status == 0
         });
         restart(&mut east);
-        wait_until("the lost writes are saved", || files(&east, "t").len() == round);
+        wait_until("the lost writes are saved", || {
+            files(&east, "t").len() == round && files(&east, "indexed").len() == 4 * round
+        });
         wait_until("the switchover", || {
             west.try_stela(&["replication", "switchover", "east"]).status == 0
         });
@@ -521,6 +532,10 @@ fn the_files_of_a_second_failover_decide_about_the_rows_of_the_first() {
     let table = content(&east, "t");
     let keys: Vec<&str> = table.iter().filter_map(|row| row.split(',').next()).collect();
     assert_eq!(keys, ["shared", "twice", "twice"]);
+
+    // Only the partitions of the second index have logged these deletes.
+    east.stela(&["lost", "insert", "indexed", "--yes"]);
+    assert_eq!(content(&east, "indexed").len(), 12);
 }
 
 #[test]

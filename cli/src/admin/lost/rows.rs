@@ -155,8 +155,8 @@ impl<'a> RowReader<'a> {
         Ok(splits)
     }
 
-    /// Replays the entries that the partition and its descendants have lost in later failures. Epochs only rise within
-    /// a cluster, and a child continues those of its parent, so they order the entries of different saves.
+    /// Replays the entries that the table has lost in later failures. Epochs only rise within a cluster, and a child
+    /// continues those of its parent, so they order the saves of one lineage. Other partitions are ordered by time.
     async fn replay_later_saves(
         &self,
         replayed: &[&Save],
@@ -175,11 +175,24 @@ impl<'a> RowReader<'a> {
             let files = replayed.iter().map(|done| done.last_file());
             let earlier = files.filter(|file| lineage.contains(&PartitionId(file.pid)));
 
-            // A tablet before version 0.6 reports no epochs.
-            let Some(epoch @ 1..) = earlier.map(|file| file.last_epoch).max() else { continue };
             buffer.key_space = Some(partitioning.first_key_space(pid));
-            for tail in save.tails().filter(|tail| tail.last_epoch > epoch) {
-                self.replay(save, tail, |entry| entry.epoch > epoch, buffer).await?;
+            match earlier.map(|file| file.last_epoch).max() {
+                // A tablet before version 0.6 reports no epochs.
+                Some(0) => {}
+                Some(epoch) => {
+                    for tail in save.tails().filter(|tail| tail.last_epoch > epoch) {
+                        self.replay(save, tail, |entry| entry.epoch > epoch, buffer).await?;
+                    }
+                }
+                // A later deletion through another index has found no row, so only its own partition has logged it.
+                None => {
+                    for tail in save
+                        .tails()
+                        .filter(|tail| tail.deletes > 0 && tail.first_time > listing.saved)
+                    {
+                        self.replay(save, tail, |entry| entry.rows.is_empty(), buffer).await?;
+                    }
+                }
             }
         }
         Ok(())

@@ -85,8 +85,10 @@ impl CountedRows {
         row: &SavedRow,
         reason: Option<Skipped>,
     ) -> bool {
-        let first = row.keys.iter().map(|key| &key.entry).min();
-        let Some(first) = first.filter(|_| file.is_tail() && row.keys.len() > 1) else {
+        let is_in_first_index =
+            |entry: &&IndexEntry| Some(entry.index as usize) == file.table.first_index();
+        let first = row.keys.iter().map(|key| &key.entry).find(is_in_first_index);
+        let Some(first) = first.filter(|_| file.is_tail() && file.table.indexes.len() > 1) else {
             return true;
         };
 
