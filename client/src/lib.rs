@@ -117,14 +117,14 @@ pub use self::key::{GivenKey, Key};
 pub use self::nameservers::request_ids::{extend_idempotency_key, with_idempotency_key};
 #[cfg(feature = "internals")]
 pub use self::points::{DroppedPoints, Throttling};
-pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
+pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed, WriteToken};
 #[doc(hidden)]
 pub use self::requests::check_time_units;
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
 pub use self::requests::{ColumnScan, ScanBatch, ScanColumn, ScanColumns, ScanField};
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
-pub use self::write::{PutOutcome, PutReport, RowCounts, WriteToken};
+pub use self::write::{PutOutcome, PutReport, RowCounts};
 pub use stela_query::features::{
     FeatureDefinition, LookupDefinition, TrainingSet, WindowDefinition,
 };

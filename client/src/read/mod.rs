@@ -26,7 +26,7 @@ use crate::{Client, TableHandle};
 
 pub(crate) use self::cursor::KeySpaceCursor;
 pub(crate) use self::scope::Scope;
-pub use self::types::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
+pub use self::types::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed, WriteToken};
 pub(crate) use self::types::{PageEnd, ScanOptions, Selection};
 
 /// The fields of a read request that select the replicas which may serve it.

@@ -4,8 +4,6 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_query::RowFilter;
 
-use crate::write::WriteToken;
-
 /// How the time of a row compares with a requested time. Each field of this type documents what
 /// [`Default`](TimeMatch::Default) means for it.
 pub use pb::TimeMatch;
@@ -148,4 +146,18 @@ pub enum ReadFrom {
     /// Any replica that has this write, and therefore all earlier writes to the partition (R35). If a split has
     /// separated the token's partition from the one that is read, the leader serves the read.
     After(WriteToken),
+}
+
+/// Identifies an acknowledged write in one partition. A read [`After`](crate::ReadFrom::After) it sees the write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteToken {
+    /// The id of the partition.
+    pub pid: u32,
+    /// The offset of the write in the log of the partition.
+    pub offset: u64,
+    /// The epoch of the leader that acknowledged it.
+    pub epoch: u64,
+    /// The number of unclean elections in the partition before the write (R16). Together with the offset, it tells a
+    /// replica what to wait for (R35).
+    pub uncleans: u64,
 }

@@ -30,6 +30,7 @@ use stela_types::schema::{Ack, Table};
 use self::limits::check_request_limits;
 use self::send::{IdempotentIds, SingleRequestId, Stored};
 use self::split::split_by_partition;
+use crate::read::WriteToken;
 use crate::sending::Sending;
 use crate::table::added_since;
 use crate::table::destination::Destination;
@@ -40,20 +41,6 @@ pub(crate) use self::idempotency::IdempotencyKey;
 pub(crate) use self::limits::check_row_limits;
 pub(crate) use self::partition::needs_rerouting;
 pub(crate) use self::rows::PartRows;
-
-/// Identifies an acknowledged write in one partition. A read [`After`](crate::ReadFrom::After) it sees the write.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct WriteToken {
-    /// The id of the partition.
-    pub pid: u32,
-    /// The offset of the write in the log of the partition.
-    pub offset: u64,
-    /// The epoch of the leader that acknowledged it.
-    pub epoch: u64,
-    /// The number of unclean elections in the partition before the write (R16). Together with the offset, it tells a
-    /// replica what to wait for (R35).
-    pub uncleans: u64,
-}
 
 /// An acknowledged write: every partition involved has acknowledged its part.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
