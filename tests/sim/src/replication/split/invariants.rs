@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stela_meta_state::op::OpStatus;
 use stela_types::ids::{Offset, PartitionKey};
 
 use super::{TABLE, parent_of};
@@ -66,7 +67,16 @@ impl World {
 
     /// Describes what is left of the split, or returns `None` if it has finished.
     pub fn split_blocker(&self) -> Option<String> {
-        let target = self.context.profile.split_target?;
+        let ordered_target = self.context.profile.split_target?;
+
+        // A cancelation that arrives after the first switch ends the split with its current doubling.
+        let state = &self.nameserver.state;
+        let was_canceled =
+            state.jobs.values().any(|job| job.split.is_some() && job.status == OpStatus::Canceled);
+        let stored =
+            state.tables.get(&TABLE).and_then(|table| table.split).filter(|_| was_canceled);
+        let target = stored.map_or(ordered_target, |split| split.target);
+
         let partitioning = self.context.splits.partitioning();
         let job = self.nameserver.open_split_job().map(|id| &self.nameserver.state.jobs[&id]);
         if partitioning.count() != target || job.is_some() {
