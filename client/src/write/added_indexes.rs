@@ -60,8 +60,10 @@ impl Client {
             *mode = PutMode::IfAbsent;
         }
 
-        let has_rows = |part: &PartitionWrite| matches!(part, PartitionWrite::Rows { rows, .. } if rows.iter().next().is_some());
-        parts.retain(|(_, part)| has_rows(part));
+        parts.retain(|(_, part)| match part {
+            PartitionWrite::Rows { rows, .. } => rows.iter().next().is_some(),
+            PartitionWrite::Delete(_) => false,
+        });
         Ok(())
     }
 
