@@ -285,7 +285,7 @@ impl Features {
         &self,
         entities: impl IntoIterator<Item = &'e E>,
     ) -> Result<Vec<Entity>, Refusal> {
-        let now = stela_types::clock::wall_time();
+        let now = crate::clock::since_epoch();
         let max_entities =
             MAX_ENTITIES.min(MAX_RESULT_BYTES / FIELD_BYTES / self.plan.input.columns.len());
         let mut converted = Vec::new();

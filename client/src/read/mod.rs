@@ -4,6 +4,7 @@
 //! [`cursor`] continues a read of many keys across splits.
 
 mod cursor;
+mod entries;
 mod scope;
 mod types;
 

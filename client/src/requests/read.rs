@@ -328,7 +328,7 @@ impl<T> ScanRows<'_, T> {
     fn page_token(&self) -> String {
         if self.zeros_read > 0 {
             let hash =
-                self.zeros_hash.filter(|_| self.selector.table.format_level() >= ZEROS_HASH_LEVEL);
+                self.zeros_hash.filter(|_| self.selector.table.routes.level() >= ZEROS_HASH_LEVEL);
             let anchor = hash.map(|hash| BASE64_URL_SAFE_NO_PAD.encode(hash.to_le_bytes()));
             return match anchor {
                 Some(anchor) => format!("0.{}_0_{anchor}", self.zeros_read),
