@@ -83,24 +83,24 @@ pub async fn collect(
 
         // The length was not declared, so the reservation doubles. A body may wait only while it is small, because it
         // gives up its charge meanwhile. It becomes large once there is room for the longest permitted body.
-        let doubled = (2 * length).min(limit) * copies;
         if length * copies > charge.bytes() {
+            let doubled = (2 * length).min(limit) * copies;
             let is_small = doubled <= SMALL_BYTES;
-            if (is_small || has_passed_large_queue)
-                && account.has_capacity(doubled - charge.bytes())
-            {
-                charge.resize(doubled);
-            } else if has_passed_large_queue {
-                return Err(BodyError::Failed(account.reject()));
-            } else {
-                charge.resize(0);
+
+            // The body does not count against itself. Otherwise, one that exceeds the share would fail even alone.
+            charge.resize(0);
+            let may_grow = (is_small || has_passed_large_queue) && account.has_capacity(doubled);
+            if !may_grow {
+                if has_passed_large_queue {
+                    return Err(BodyError::Failed(account.reject()));
+                }
                 let reserved =
                     account.reserve(if is_small { doubled } else { limit * copies }).await;
                 charge = reserved.map_err(BodyError::Failed)?.in_transfer(true);
-                charge.resize(doubled);
                 has_passed_large_queue = !is_small;
                 deadline = Instant::now() + BODY_TIMEOUT;
             }
+            charge.resize(doubled);
         }
 
         // Each byte extends the deadline by the time that it would take at the minimum rate.

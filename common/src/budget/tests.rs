@@ -172,6 +172,16 @@ async fn a_chunked_body_never_waits_with_a_large_buffer() {
     assert_eq!(refusal.code, Code::Busy);
 }
 
+#[tokio::test]
+async fn a_chunked_body_that_exceeds_the_share_is_read_if_it_is_alone() {
+    let account = budget().account("ada", None).for_http();
+    let chunks = (0..32).map(|_| Ok::<_, std::io::Error>(vec![0_u8; MIB]));
+    let body = Body::from_stream(futures::stream::iter(chunks));
+
+    let read = collect(body, 32 * MIB, &account, 3, |_| MIB).await.unwrap();
+    assert_eq!(read.len(), 32 * MIB);
+}
+
 #[test]
 fn a_request_larger_than_the_budget_leaves_room_for_others() {
     let budget = budget();
