@@ -176,13 +176,18 @@ impl Nameservers {
 
             let (peer, count) = self.pick(is_write);
             let until = peer.deadline(state.attempt_timeout).min(deadline);
-            last_error = match self.attempt(&peer, until, &request).await {
+            let error = match self.attempt(&peer, until, &request).await {
                 Ok(reply) => match reply.outcome() {
                     Ok(()) => return Ok(reply),
                     Err(refusal) => self.on_rejection(&mut state, &peer, refusal)?,
                 },
                 Err(error) => self.on_failure(&mut state, &peer, error, count, tries)?,
             };
+
+            // An attempt that the deadline cuts short must not hide why the previous one was rejected.
+            if last_error.code != Code::Busy || Instant::now() < deadline {
+                last_error = error;
+            }
 
             // Do not back off during the first round, because only one nameserver may be down.
             let pause = if tries + 1 < count { Duration::ZERO } else { backoff(tries + 1 - count) };
