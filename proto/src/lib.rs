@@ -49,6 +49,14 @@ pub const DESCRIPTOR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descript
 pub const COMPACT_DESCRIPTOR: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/compact_descriptor.bin"));
 
+impl nameserver::PartitionRow {
+    /// Returns whether the leader serves, and has as many in-sync replicas as a write needs.
+    pub fn accepts_writes(&self) -> bool {
+        let in_sync = self.replicas.iter().filter(|replica| replica.in_sync).count();
+        self.serving && in_sync >= self.min_insync as usize
+    }
+}
+
 impl nameserver::ShowReplicationReply {
     /// Returns the standbys whose lag this reply has: all of them on the primary, and only itself on a standby.
     pub fn standbys(&self) -> impl Iterator<Item = &nameserver::SiteRow> {

@@ -60,9 +60,8 @@ impl NameserverService {
 
 /// Returns the endpoint of a partition's leader, if it can commit entries.
 fn writing_leader(partition: &pb::PartitionRow) -> Option<&str> {
-    let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
     let leader = partition.replicas.iter().find(|replica| replica.leader && replica.alive)?;
-    (partition.serving && in_sync >= partition.min_insync as usize).then_some(&leader.endpoint[..])
+    partition.accepts_writes().then_some(&leader.endpoint[..])
 }
 
 async fn log_expiry(

@@ -74,12 +74,8 @@ async fn warn_of_dropped_tables(admin: &Admin) {
     // If the nameservers fail, so does the switchover.
     let dropped = admin.show_dropped().await.map(|reply| reply.tables).unwrap_or_default();
     for row in dropped {
-        let is_down = |partition: &PartitionRow| {
-            let in_sync = partition.replicas.iter().filter(|replica| replica.in_sync).count();
-            !partition.serving || in_sync < partition.min_insync as usize
-        };
         if let Some(table) = row.table.as_ref().filter(|table| table.stream != 0)
-            && row.partitions.iter().any(is_down)
+            && !row.partitions.iter().all(PartitionRow::accepts_writes)
         {
             crate::eprint_status(&format!(
                 "the dropped table {} is unavailable, so the new primary may lack its last rows: before an undrop, start its tablets and run stela lost list here",
