@@ -5,8 +5,6 @@
 //!   startup, so the command only reports whether this one is open.
 //! * These commands delete nothing. The local replica may be the last one, and only the catalog knows about others.
 
-use std::time::Duration;
-
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
@@ -15,9 +13,6 @@ use stela_types::wire;
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
 use crate::write::expiry_rules;
-
-/// How often `LogExpiry` checks whether its entries are committed.
-const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Builds the status-only reply that most commands return.
 pub(super) fn reply(outcome: Result<(), Refusal>) -> pb::ReplicaReply {
@@ -115,16 +110,16 @@ pub(super) async fn log_expiry(node: &Node, request: pb::LogExpiryRequest) -> Re
     }
 
     for (key, (epoch, last)) in ends {
-        let is_committed = || {
+        let progress_if_uncommitted = || {
             let mut shard = node.shard(key);
-            let core = &find(&mut shard, key)?.core;
-            if core.epoch() != epoch || !core.serving() {
+            let replica = find(&mut shard, key)?;
+            if replica.core.epoch() != epoch || !replica.core.serving() {
                 return Err(Refusal::from(Code::NotServing));
             }
-            Ok(core.commit() >= last)
+            Ok((replica.core.commit() < last).then(|| replica.watched.clone().notified_owned()))
         };
-        while !is_committed()? {
-            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+        while let Some(progress) = progress_if_uncommitted()? {
+            progress.await;
         }
     }
     Ok(())
