@@ -13,6 +13,8 @@ need_object_stores
 step compiling
 build_debug
 
+# The workspace enables features of the Rust client that an application does not.
+part with_clippy cargo check --locked --package stela-client
 part in_memory client/java/test
 part in_memory with_clippy python/feast_tests/run
 part in_memory with_clippy python/influx_tests/run
