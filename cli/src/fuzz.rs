@@ -3,7 +3,7 @@
 pub use crate::flags::fuzz::flags;
 pub use crate::ns::fuzz::Commands;
 use crate::shell::{Pairs, Words, pid_group, unsigned};
-use crate::{print, sql};
+use crate::{print, sql_shell};
 #[cfg(feature = "fuzz")]
 pub use stela_files::import::fuzz::{Importer, csv, time};
 
@@ -26,5 +26,5 @@ pub fn line(text: &str) {
         assert_eq!(Words::new(&typed).args(), [text], "what is printed can be typed");
     }
 
-    sql::fuzz(text);
+    sql_shell::fuzz(text);
 }

@@ -1,7 +1,7 @@
 //! The `stela` binary: the nameserver, the tablet, the operator clients, the demo and the import tool.
 //!
 //! [`invocation`] dispatches the command line to one of these:
-//! * A [`server`], or one of the clients [`ns`], [`tablet`] and [`sql`]. They take gflags-style [`flags`], and the
+//! * A [`server`], or one of the clients [`ns`], [`tablet`] and [`sql_shell`]. They take gflags-style [`flags`], and the
 //!   clients read their commands through the [`shell`].
 //! * A subcommand that clap parses, such as those of [`admin`], [`demo`], [`drill`] and [`mod@bench`]. The last three
 //!   can start a [`local`] cluster.
@@ -31,7 +31,7 @@ mod schema;
 mod server;
 mod shell;
 mod spelling;
-mod sql;
+mod sql_shell;
 mod table_changes;
 mod tablet;
 

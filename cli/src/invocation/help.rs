@@ -3,7 +3,7 @@
 use super::{COMMANDS, Command, CommandKind};
 use crate::flags::{FLAGS, Flag, Kind, Role};
 use crate::spelling;
-use crate::sql::STATEMENTS;
+use crate::sql_shell::STATEMENTS;
 
 /// Returns the text of `stela --help`.
 pub(crate) fn overview() -> String {

@@ -19,7 +19,7 @@ use stela_openmldb::migrate as openmldb;
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
     COMMIT, EXIT_USAGE, VERSION, admin, bench, credentials, default_cluster, demo, drill,
-    environment, eprint_status, fail, ns, print_stdout, server, spelling, sql, tablet,
+    environment, eprint_status, fail, ns, print_stdout, server, spelling, sql_shell, tablet,
 };
 
 /// A command of `stela`.
@@ -340,7 +340,7 @@ fn start(role: Role, flags: &Flags, usage: u8) -> ExitCode {
         Role::Tablet => server::tablet(flags),
         Role::NsClient => ns::main(flags, usage),
         Role::Client => tablet::main(flags, usage),
-        Role::SqlClient => sql::main(flags, usage),
+        Role::SqlClient => sql_shell::main(flags, usage),
     }
 }
 

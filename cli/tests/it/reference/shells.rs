@@ -68,12 +68,12 @@ fn statements() -> String {
     let items = cli::list_items(&cli::help(&["sql-client"]), "Statements:");
     let listed = items.concat();
     for branch in
-        include_str!("../../../src/sql/statement.rs").split("if cursor.keywords(\"").skip(1)
+        include_str!("../../../src/sql_shell/statement.rs").split("if cursor.keywords(\"").skip(1)
     {
         let keywords = branch.split('"').next().unwrap().to_uppercase();
         assert!(
             listed.contains(&keywords),
-            "add {keywords} to STATEMENTS in cli/src/sql/statement.rs"
+            "add {keywords} to STATEMENTS in cli/src/sql_shell/statement.rs"
         );
     }
     let rows = items.iter().map(|item| {

@@ -378,7 +378,7 @@ fn format_index(position: usize, index: &Index) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::tokens::tokenize;
+    use crate::sql_shell::tokens::tokenize;
 
     fn parse_statement(statement: &str) -> Table {
         let definition = &statement[statement.find('(').unwrap()..];
