@@ -31,6 +31,7 @@ mod schema;
 mod server;
 mod shell;
 mod spelling;
+mod sql_server;
 mod sql_shell;
 mod table_changes;
 mod tablet;

@@ -41,7 +41,7 @@ pub(crate) enum Command {
     /// Create a table
     #[command(after_help = "\
 Settings that are not given come from the database's defaults (stela defaults). Each index is named after its key \
-columns, joined by _. For NOT NULL, time units or a TTL per index, use CREATE TABLE in stela sql-client.
+columns, joined by _. For NOT NULL, time units or a TTL per index, use CREATE TABLE in stela sql.
 
 Example:
   stela table create readings sensor:string at:timestamp celsius:double --key sensor --time at")]

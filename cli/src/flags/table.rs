@@ -37,13 +37,15 @@ impl Role {
     pub(crate) const fn command(self) -> &'static str {
         match self {
             Self::NsClient => "ns-client",
-            Self::SqlClient => "sql-client",
+            Self::SqlClient => "sql",
             Self::Nameserver | Self::Tablet | Self::Client => self.word(),
         }
     }
 
     /// Returns the role with this name or subcommand.
     pub(crate) fn parse(word: &str) -> Option<Self> {
+        // `sql-client` is the former subcommand.
+        let word = if word == "sql-client" { Self::SqlClient.command() } else { word };
         Self::ALL.into_iter().find(|role| role.word() == word || role.command() == word)
     }
 

@@ -105,7 +105,7 @@ fn about(role: Role) -> &'static str {
             "Run OpenMLDB's commands for the replicas of one tablet. `help` lists them.\nWithout --cmd, commands are read from a prompt, or line by line from a pipe."
         }
         Role::SqlClient => {
-            "Run SQL statements that define or show databases and tables. For queries, use stela-sql.\nWithout --cmd, statements are read from a prompt or from a pipe."
+            "Run SQL statements that define tables, write rows and query them. Queries need stela-sql.\nWithout --cmd, statements are read from a prompt or from a pipe."
         }
     }
 }
@@ -130,8 +130,8 @@ fn examples(role: Role) -> &'static str {
   stela client --endpoint=127.0.0.1:9527 --interactive=false --cmd='gettablestatus 1 0'
 ",
         Role::SqlClient => "\
-  stela sql-client --nameservers=127.0.0.1:6527 --interactive=false --cmd=\"show table status like 'db%';\"
-  stela sql-client --nameservers=127.0.0.1:6527 --strict-exit < tables.sql
+  stela sql --nameservers=127.0.0.1:6527 --interactive=false --cmd=\"show table status like 'db%';\"
+  stela sql --nameservers=127.0.0.1:6527 --strict-exit < tables.sql
 ",
     }
 }

@@ -119,7 +119,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     role(Role::Tablet, "run a tablet"),
     role(Role::NsClient, "shell for tables, rows and replicas"),
     role(Role::Client, "shell for the replicas of one tablet"),
-    role(Role::SqlClient, "SQL shell for DDL and SHOW statements"),
+    role(Role::SqlClient, "SQL shell for tables, rows and queries"),
     clap_command(
         "cluster",
         "manage the nameservers, tablets and format level of the cluster",

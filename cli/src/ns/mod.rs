@@ -33,6 +33,7 @@ use stela_client::{Client, ConnectError, Options as Cluster, TableHandle};
 use tokio::runtime::Runtime;
 
 use self::data::PreviewLimits;
+pub(crate) use self::data::delete::warn_of_remaining_rows;
 use crate::default_cluster::{self, NoCluster};
 use crate::flags::Flags;
 use crate::print::{Answer, Layout};
@@ -83,6 +84,8 @@ pub(crate) struct ClusterConnection {
     pub(crate) runtime: Runtime,
     /// The connected client.
     pub(crate) client: Client,
+    /// The addresses that the client was given.
+    pub(crate) nameservers: Vec<String>,
     /// The leading nameserver, or the endpoint that was given.
     leader: String,
     discovers_leader: bool,
@@ -130,7 +133,7 @@ pub(crate) fn connect_cluster(
     let leader_timeout = Duration::from_millis(flags.number("zk_session_timeout"));
     let timeout = Duration::from_millis(flags.number("request_timeout_ms"));
     let connection = connect_to_leader(
-        Cluster { cluster, timeout, ..Cluster::new(nameservers) },
+        Cluster { cluster, timeout, ..Cluster::new(nameservers.clone()) },
         discovers_leader,
         leader_timeout,
     );
@@ -138,7 +141,7 @@ pub(crate) fn connect_cluster(
     let failed =
         |error: StartFailure| shell::start_failed(options, error.summary, Some(&error.cause));
     let (client, leader) = connection.map_err(failed)?;
-    Ok(ClusterConnection { runtime, client, leader, discovers_leader })
+    Ok(ClusterConnection { runtime, client, nameservers, leader, discovers_leader })
 }
 
 /// Returns the nameservers from the flags, or those of the default cluster if there is no `--endpoint` either.
@@ -174,7 +177,7 @@ fn nameserver_list(
 /// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
-    let ClusterConnection { runtime, client, leader, discovers_leader } =
+    let ClusterConnection { runtime, client, leader, discovers_leader, .. } =
         match connect_cluster(flags, &options, usage) {
             Ok(connection) => connection,
             Err(status) => return status,

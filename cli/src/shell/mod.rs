@@ -42,6 +42,11 @@ pub(crate) trait Shell {
         Answer::default()
     }
 
+    /// Returns whether the next line continues a command.
+    fn has_unfinished_command(&self) -> bool {
+        false
+    }
+
     /// Discards the lines of an unfinished command.
     fn cancel(&mut self) {}
 
@@ -206,7 +211,8 @@ impl Session<'_> {
 
         // A line that begins with a slash is a path that was pasted by accident.
         let is_comment = S::HAS_BLOCK_COMMENTS && line.starts_with("/*");
-        if line.is_empty() || (line.starts_with('/') && !is_comment) {
+        let is_path = line.starts_with('/') && !is_comment && !shell.has_unfinished_command();
+        if line.is_empty() || is_path {
             return Ok(false);
         }
 

@@ -1,4 +1,4 @@
-//! Executes statements as requests to the nameservers.
+//! Executes statements.
 
 use stela_common::clock::wall_ms;
 use stela_types::code::{Code, Refusal};
@@ -9,7 +9,8 @@ use stela_types::wire::Malformed;
 use super::create::{self, NewTable};
 use super::statement::{Statement, TableName};
 use super::status::{like, status};
-use super::{Session, result_set};
+use super::tokens::{Lexeme, to_postgresql};
+use super::{Session, null, result_set};
 use crate::print::{Answer, AnswerPart, Cell, Table};
 use crate::shell::Confirm;
 
@@ -30,10 +31,6 @@ const JOB_COLUMNS: [&str; 14] = [
     "component",
 ];
 
-fn null() -> Cell {
-    Cell { text: "NULL".into(), json: serde_json::Value::Null }
-}
-
 /// Returns the answer to a DDL statement. An error with the `tolerated` code counts as success.
 fn ddl_answer<T>(result: Result<T, Refusal>, tolerated: Option<Code>) -> Result<Answer, Refusal> {
     match result {
@@ -46,6 +43,7 @@ impl Session {
     pub(super) async fn execute(
         &mut self,
         statement: Statement,
+        lexemes: &[Lexeme],
         prompt: &mut dyn Confirm,
     ) -> Result<Answer, Refusal> {
         let admin = self.client.admin();
@@ -94,6 +92,19 @@ impl Session {
             Statement::AlterTable(name, changes) => {
                 ddl_answer(changes.apply(&self.client, self.db_of(&name), &name.name).await, None)
             }
+            Statement::Insert(name, rows) => {
+                let table = self.client.table(self.db_of(&name), &name.name).await?;
+                rows.execute(&table).await
+            }
+            Statement::Delete(name, rows) => {
+                let table = self.client.table(self.db_of(&name), &name.name).await?;
+                rows.execute(&table).await
+            }
+            Statement::Query => {
+                let outcome = self.queries.run(&self.db, &to_postgresql(lexemes), self.json).await;
+                Ok(outcome.unwrap_or_else(|error| Answer::failed(format!("Error: {error:#}"))))
+            }
+            Statement::SetOnlineMode => Ok(Answer::done("SUCCEED")),
             Statement::DropTable { name, if_exists } => {
                 if self.confirms_drops
                     && !prompt.confirm(&format!("Drop table {}? yes/no", name.name))

@@ -1,12 +1,16 @@
-//! `sql_client`: the statements of OpenMLDB's SQL shell that show and define databases and tables. It is not a query
-//! engine.
+//! `stela sql`: OpenMLDB's SQL shell. It shows and defines databases and tables, can [`insert`] and [`delete`] rows,
+//! and passes a [`query`] to `stela-sql`.
 //!
 //! The parser is written by hand, because general SQL parsers do not know `INDEX(KEY=..., TTL=30d)`.
 //!
 //! **Invariant**: a statement that is not supported is rejected in one line that names Stela's counterpart.
 
 mod create;
+mod delete;
 mod execute;
+mod insert;
+mod literal;
+mod query;
 mod statement;
 mod status;
 #[cfg(test)]
@@ -18,9 +22,10 @@ use std::process::ExitCode;
 
 use stela_client::Client;
 
+use self::query::QueryRunner;
 pub(crate) use self::statement::STATEMENTS;
-use self::statement::UnsupportedStatement;
-use self::tokens::{Cursor, Token, UnexpectedEnd, tokenize};
+use self::statement::{Statement, UnsupportedStatement};
+use self::tokens::{Cursor, Lexeme, Token, UnexpectedEnd, scan, tokenize};
 use crate::flags::Flags;
 use crate::ns::{self, ClusterConnection};
 use crate::print::{Answer, AnswerPart, Cell, Table};
@@ -31,7 +36,7 @@ const MAX_STATEMENT_BYTES: usize = 1 << 20;
 /// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
-    let ClusterConnection { runtime, client, .. } =
+    let ClusterConnection { runtime, client, nameservers, .. } =
         match ns::connect_cluster(flags, &options, usage) {
             Ok(connection) => connection,
             Err(status) => return status,
@@ -40,6 +45,7 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let is_scripted = !std::io::stdin().is_terminal();
     let mut session = Session {
         client,
+        queries: QueryRunner::new(flags, &nameservers),
         db: flags.text("database").to_owned(),
         pending: String::new(),
         is_scripted,
@@ -51,6 +57,7 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
 
 struct Session {
     client: Client,
+    queries: QueryRunner,
     /// The selected database, or an empty string.
     db: String,
     /// The lines of a statement that has not ended yet.
@@ -62,7 +69,7 @@ struct Session {
 }
 
 /// Returns whether the text continues on the next line. A line without a semicolon is a complete statement, unless it
-/// has an open parenthesis, ends prematurely, or starts with `CREATE` or `DROP`.
+/// has an open parenthesis, ends prematurely, or starts a query or a statement that may have further clauses.
 fn is_incomplete(text: &str) -> bool {
     let Ok(tokens) = tokenize(text) else { return true };
     let last = tokens.rsplit(|token| *token == Token::Symbol(';')).next().unwrap_or_default();
@@ -72,23 +79,36 @@ fn is_incomplete(text: &str) -> bool {
         !last.is_empty() && statement::parse(last).is_err_and(|error| error.is::<UnexpectedEnd>())
     };
     count('(') > count(')')
-        || ["create", "drop"].iter().any(|word| Cursor(last).keywords(word))
+        || ["create", "drop", "insert", "delete"].iter().any(|word| Cursor(last).keywords(word))
+        || statement::is_query(last)
         || lacks_end()
+}
+
+fn parse(lexemes: &[Lexeme]) -> anyhow::Result<Statement> {
+    let tokens: Vec<Token> = lexemes.iter().map(|lexeme| lexeme.token.clone()).collect();
+    let statement = statement::parse(&tokens)?;
+
+    // The shell trims its lines, which would change such a string.
+    let has_values =
+        matches!(statement, Statement::Insert(..) | Statement::Delete(..) | Statement::Query);
+    if has_values && lexemes.iter().any(|lexeme| lexeme.spans_lines) {
+        anyhow::bail!("syntax error: a string spans several lines: close its quote, or write \\n");
+    }
+    Ok(statement)
 }
 
 impl Session {
     /// Runs the pending statements, up to the first one that fails.
     async fn run_pending(&mut self, prompt: &mut dyn Confirm) -> Answer {
-        let Ok(tokens) = tokenize(&std::mem::take(&mut self.pending)) else {
+        let Ok(lexemes) = scan(&std::mem::take(&mut self.pending)) else {
             return Answer::failed("Error: syntax error: a quote or a comment is not closed");
         };
 
         let mut combined = Answer::default();
-        for tokens in
-            tokens.split(|token| *token == Token::Symbol(';')).filter(|tokens| !tokens.is_empty())
-        {
-            let answer = match statement::parse(tokens) {
-                Ok(statement) => Box::pin(self.execute(statement, prompt))
+        let statements = lexemes.split(|lexeme| lexeme.token == Token::Symbol(';'));
+        for lexemes in statements.filter(|lexemes| !lexemes.is_empty()) {
+            let answer = match parse(lexemes) {
+                Ok(statement) => Box::pin(self.execute(statement, lexemes, prompt))
                     .await
                     .unwrap_or_else(|e| Answer::failed(format!("Error: {}", e.text))),
                 Err(error) if error.is::<UnsupportedStatement>() => Answer::error(&error),
@@ -140,6 +160,10 @@ impl Shell for Session {
         self.run_pending(prompt).await
     }
 
+    fn has_unfinished_command(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     fn cancel(&mut self) {
         self.pending.clear();
     }
@@ -147,6 +171,10 @@ impl Shell for Session {
     fn completions(&self) -> Box<dyn CompletionSource> {
         Box::new(Keywords)
     }
+}
+
+fn null() -> Cell {
+    Cell { text: "NULL".into(), json: serde_json::Value::Null }
 }
 
 /// Formats a result set as OpenMLDB does: a ruled table followed by the row count.
@@ -170,7 +198,7 @@ struct Keywords;
 
 impl CompletionSource for Keywords {
     fn next_words(&self, words: &[&str]) -> Vec<String> {
-        let statements = "show table status like,show tables,show databases,show components,show jobs from nameserver,show create table,use,desc,create database,create table,drop database,drop table";
+        let statements = "show table status like,show tables,show databases,show components,show jobs from nameserver,show create table,use,desc,create database,create table,drop database,drop table,insert into,delete from,select";
 
         let next = statements.split(',').filter_map(|statement| {
             let mut keywords = statement.split(' ');
@@ -188,17 +216,15 @@ impl CompletionSource for Keywords {
 pub(crate) fn fuzz(text: &str) {
     let parse = |text: &str| statement::parse(&tokenize(text).unwrap_or_default());
     match parse(text) {
-        Ok(statement::Statement::ShowTableStatus(pattern)) => {
+        Ok(Statement::ShowTableStatus(pattern)) => {
             assert!(status::like(&pattern, &pattern), "a pattern is like itself")
         }
-        Ok(statement::Statement::CreateTable { mut table, .. })
-            if table.table.partition_num > 0 =>
-        {
+        Ok(Statement::CreateTable { mut table, .. }) if table.table.partition_num > 0 => {
             table.table.replica_num = table.table.replica_num.max(1);
             let printed = create::format(&table.table);
             let again = parse(printed.trim_end_matches(';'));
             assert!(
-                matches!(&again, Ok(statement::Statement::CreateTable { table: copy, .. }) if copy.table == table.table),
+                matches!(&again, Ok(Statement::CreateTable { table: copy, .. }) if copy.table == table.table),
                 "{printed}: {again:?}"
             );
         }

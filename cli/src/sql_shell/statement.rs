@@ -5,6 +5,8 @@ use stela_types::defaults::REPLICAS;
 use stela_types::options::TableOption;
 
 use super::create::{self, NewTable};
+use super::delete::Deletion;
+use super::insert::Insertion;
 use super::tokens::{Cursor, Token};
 use crate::table_changes::TableChanges;
 
@@ -46,6 +48,11 @@ pub(super) enum Statement {
         if_exists: bool,
     },
     AlterTable(TableName, TableChanges),
+    Insert(TableName, Insertion),
+    Delete(TableName, Deletion),
+    /// A statement that `stela-sql` parses.
+    Query,
+    SetOnlineMode,
 }
 
 /// The error for a statement that this shell does not implement.
@@ -56,17 +63,27 @@ pub(super) struct UnsupportedStatement {
 }
 
 /// The syntax and the description of each supported statement, for `--help`.
-pub(crate) const STATEMENTS: [(&str, &str); 14] = [
+pub(crate) const STATEMENTS: [(&str, &str); 18] = [
     ("ALTER TABLE table SET OPTIONS(...)", "change REPLICANUM, or an option of stela table set"),
     ("CREATE DATABASE [IF NOT EXISTS] database", "create a database"),
     (
         "CREATE TABLE [IF NOT EXISTS] table (column type, ..., INDEX(...), ...) [OPTIONS(...)]",
         "create a table",
     ),
+    (
+        "DELETE FROM table WHERE key = value [AND ...] [AND time >= integer ...]",
+        "delete the rows of one key of an index, or those within a range of its time",
+    ),
     ("DESC table", "show the columns and indexes of a table; DESCRIBE is a synonym"),
     ("DROP DATABASE [IF EXISTS] database", "drop a database that has no tables"),
     ("DROP TABLE [IF EXISTS] table", "drop a table; at a terminal, ask for confirmation first"),
     ("EXIT", "leave the shell; QUIT is a synonym"),
+    (
+        "INSERT [OR IGNORE] INTO table [(column, ...)] VALUES (value, ...), ...",
+        "store rows; OR IGNORE skips those that exist",
+    ),
+    ("SELECT ...", "run a query with stela-sql; WITH and EXPLAIN start one too"),
+    ("SET @@execute_mode='online'", "do nothing, because this is the only mode"),
     ("SHOW COMPONENTS", "list the nameservers and tablets"),
     ("SHOW CREATE TABLE table", "print the statement that creates a table"),
     ("SHOW DATABASES", "list the databases"),
@@ -76,16 +93,8 @@ pub(crate) const STATEMENTS: [(&str, &str); 14] = [
     ("USE database", "select a database"),
 ];
 
-const QUERY_REMEDY: &str = "run queries with stela-sql (see docs/develop/sql.md), read rows with get, scan and agg \
-    of --role=ns_client, and write files with stela export";
-
 /// The first keywords of statements that are not supported, and what to use instead.
-const COUNTERPARTS: [(&str, &str); 20] = [
-    ("select", QUERY_REMEDY),
-    ("with", QUERY_REMEDY),
-    ("explain", QUERY_REMEDY),
-    ("insert", "write rows with put of --role=ns_client, or with stela import"),
-    ("delete", "use delete of --role=ns_client"),
+const COUNTERPARTS: [(&str, &str); 15] = [
     ("load", "use stela import"),
     ("truncate", "use DROP TABLE and CREATE TABLE; SHOW CREATE TABLE prints the definition"),
     ("create index", "use addindex of --role=ns_client"),
@@ -151,14 +160,45 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
         Statement::DropTable { name: table_name(cursor)?, if_exists }
     } else if cursor.keywords("alter table") {
         alter_table(cursor)?
+    } else if cursor.keywords("insert") {
+        let skips_existing = cursor.keywords("or ignore") || cursor.keywords("ignore");
+        cursor.keywords("into");
+        Statement::Insert(table_name(cursor)?, Insertion::parse(cursor, skips_existing)?)
+    } else if cursor.keywords("delete") {
+        cursor.keywords("from");
+        Statement::Delete(table_name(cursor)?, Deletion::parse(cursor)?)
+    } else if is_query(tokens) {
+        return Ok(Statement::Query);
+    } else if selects_online_mode(tokens) {
+        return Ok(Statement::SetOnlineMode);
     } else {
         let entry = COUNTERPARTS.iter().find(|(keywords, _)| cursor.keywords(keywords));
-        let general_remedy = "this shell has SHOW, USE, DESC, and CREATE and DROP of databases and tables; for other commands use --role=ns_client";
+        let general_remedy = "this shell has SELECT, INSERT, DELETE, SHOW, USE, DESC, CREATE and DROP; for other commands use --role=ns_client";
         let remedy = entry.map_or(general_remedy, |(_, counterpart)| counterpart);
         return Err(UnsupportedStatement { remedy }.into());
     };
 
     if cursor.0.is_empty() { Ok(statement) } else { Err(cursor.error("the end of the statement")) }
+}
+
+/// Returns whether the tokens start a query.
+pub(super) fn is_query(tokens: &[Token]) -> bool {
+    let mut cursor = Cursor(tokens);
+    while cursor.symbol('(') {}
+    ["select", "with", "explain"].iter().any(|word| cursor.keywords(word))
+}
+
+/// Recognizes `SET @@execute_mode='online'`, with which OpenMLDB's scripts begin.
+fn selects_online_mode(tokens: &[Token]) -> bool {
+    let cursor = &mut Cursor(tokens);
+    let names_variable = cursor.keywords("set")
+        && cursor.symbol('@')
+        && cursor.symbol('@')
+        && (!cursor.keywords("session") || cursor.symbol('.'))
+        && cursor.keywords("execute_mode")
+        && cursor.symbol('=');
+    names_variable
+        && matches!(cursor.0, [Token::String(mode)] if mode.eq_ignore_ascii_case("online"))
 }
 
 fn alter_table(cursor: &mut Cursor<'_>) -> Result<Statement> {

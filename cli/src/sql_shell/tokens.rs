@@ -28,35 +28,68 @@ pub(super) enum Token {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unterminated;
 
-pub(super) fn tokenize(mut text: &str) -> Result<Vec<Token>, Unterminated> {
-    let mut tokens = Vec::new();
+/// A token, with what the parser ignores of its spelling.
+pub(super) struct Lexeme {
+    pub(super) token: Token,
+    /// Whether whitespace or a comment precedes the token.
+    follows_gap: bool,
+    pub(super) spans_lines: bool,
+}
+
+pub(super) fn tokenize(text: &str) -> Result<Vec<Token>, Unterminated> {
+    Ok(scan(text)?.into_iter().map(|lexeme| lexeme.token).collect())
+}
+
+pub(super) fn scan(mut text: &str) -> Result<Vec<Lexeme>, Unterminated> {
+    let mut lexemes = Vec::new();
+    let mut follows_gap = false;
     while let Some(first) = text.chars().next() {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
 
         // Each branch consumes one token, comment or stretch of whitespace, and yields the remaining text.
-        text = if first.is_whitespace() {
-            text.trim_start()
+        let (token, rest) = if first.is_whitespace() {
+            (None, text.trim_start())
         } else if text.starts_with("--") || first == '#' {
-            text.split_once('\n').map_or("", |(_, rest)| rest)
+            (None, text.split_once('\n').map_or("", |(_, rest)| rest))
         } else if let Some(comment) = text.strip_prefix("/*") {
-            comment.split_once("*/").ok_or(Unterminated)?.1
+            (None, comment.split_once("*/").ok_or(Unterminated)?.1)
         } else if matches!(first, '`' | '\'' | '"') {
             let (content, rest) = quoted(&text[1..], first)?;
-            tokens.push(if first == '`' { Token::Name(content) } else { Token::String(content) });
-            rest
+            (Some(if first == '`' { Token::Name(content) } else { Token::String(content) }), rest)
         } else if is_word(first) {
             let (word, rest) = text.split_at(text.find(|c| !is_word(c)).unwrap_or(text.len()));
-            tokens.push(Token::Word(word.into()));
-            rest
+            (Some(Token::Word(word.into())), rest)
         } else {
-            tokens.push(Token::Symbol(first));
-            &text[first.len_utf8()..]
+            (Some(Token::Symbol(first)), &text[first.len_utf8()..])
         };
+
+        let is_gap = token.is_none();
+        let spans_lines = text[..text.len() - rest.len()].contains('\n');
+        lexemes.extend(token.map(|token| Lexeme { token, follows_gap, spans_lines }));
+        follows_gap = is_gap;
+        text = rest;
     }
-    Ok(tokens)
+    Ok(lexemes)
 }
 
-/// Returns the content up to the closing quote, and what follows it. A backslash escapes the quote and itself.
+/// Writes a statement with PostgreSQL's quotes, and without comments.
+pub(super) fn to_postgresql(lexemes: &[Lexeme]) -> String {
+    let mut text = String::new();
+    for lexeme in lexemes {
+        if lexeme.follows_gap && !text.is_empty() {
+            text.push(' ');
+        }
+        match &lexeme.token {
+            Token::Word(word) => text.push_str(word),
+            Token::Name(name) => text.extend(["\"", &name.replace('"', "\"\""), "\""]),
+            Token::String(string) => text.extend(["'", &string.replace('\'', "''"), "'"]),
+            Token::Symbol(symbol) => text.push(*symbol),
+        }
+    }
+    text
+}
+
+/// Returns the content up to the closing quote, and what follows it. A backslash that starts no escape is kept.
 fn quoted(text: &str, quote: char) -> Result<(String, &str), Unterminated> {
     let mut content = String::new();
     let mut chars = text.char_indices().peekable();
@@ -64,9 +97,13 @@ fn quoted(text: &str, quote: char) -> Result<(String, &str), Unterminated> {
     while let Some((offset, c)) = chars.next() {
         match c {
             _ if c == quote => return Ok((content, &text[offset + 1..])),
-            '\\' => content.push(
-                chars.next_if(|(_, next)| [quote, '\\'].contains(next)).map_or(c, |(_, next)| next),
-            ),
+            '\\' => content.push(match chars.next_if(|(_, next)| "\\'\"`nrt".contains(*next)) {
+                Some((_, 'n')) => '\n',
+                Some((_, 'r')) => '\r',
+                Some((_, 't')) => '\t',
+                Some((_, escaped)) => escaped,
+                None => c,
+            }),
             _ => content.push(c),
         }
     }

@@ -193,7 +193,7 @@ fn sql_client_runs_a_single_statement() {
     let none = ask("sql_client", "SHOW TABLE STATUS LIKE 'e_';", &[]).out;
     assert!(none.ends_with("\n0 rows in set\n"), "{none}");
 
-    let other = ask("sql_client", "select * from t;", &[]);
+    let other = ask("sql_client", "update t set a = 1;", &[]);
     assert!(other.status == 0 && other.out.contains("--role=ns_client"), "{other:?}");
     assert_eq!(other.out.lines().count(), 1);
     assert_eq!(ask("sql_client", "truncate table t", &["--strict-exit"]).status, 1);

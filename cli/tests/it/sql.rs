@@ -1,6 +1,8 @@
 //! Tests of the SQL shell against a running cluster.
 
-use crate::process::{Outcome, pipe};
+use serde_json::json;
+
+use crate::process::{Outcome, pipe, stela, wait_for_exit};
 use crate::settings::cluster::Cluster;
 
 /// Table definitions in the forms that OpenMLDB documents, each with a fragment of the expected `SHOW CREATE TABLE`
@@ -76,11 +78,7 @@ const DEFINITIONS: [(&str, &str); 21] = [
 
 fn run(cluster: &Cluster, script: &str) -> Outcome {
     pipe(
-        &[
-            "sql-client",
-            "--strict_exit",
-            &format!("--nameservers={}", cluster.nameserver_endpoint()),
-        ],
+        &["sql", "--strict_exit", &format!("--nameservers={}", cluster.nameserver_endpoint())],
         script,
     )
 }
@@ -163,5 +161,106 @@ fn a_csv_export_of_openmldb_keeps_its_times() {
     assert!(
         rows.contains("\"at\":1600000000,") && rows.contains("\"built\":1500000000,"),
         "{rows}"
+    );
+}
+
+#[test]
+fn inserted_rows_keep_their_values() {
+    let cluster = Cluster::start(1);
+    let script = r#"
+        CREATE TABLE t (k string, n int, big bigint, f float, ok bool, at timestamp, day date, INDEX(KEY=k, TS=at));
+        SET @@execute_mode='online';
+        INSERT INTO t VALUES ("a", -1, 9007199254740993, 2.5, true, 1590738993000, "2020-05-04"),
+          ('b', NULL, NULL, 3, false, 1590738993000, NULL);
+        INSERT INTO t (at, k) VALUES (1590738994000, 'null; \'c\'');
+        INSERT OR IGNORE INTO t (at, k) VALUES (1590738994000, 'null; \'c\'');"#;
+    assert!(succeed(&cluster, script).ends_with(&["SUCCEED"; 5].join(" ")));
+
+    let rows =
+        |key: &str| cluster.http("GET", &format!("/tables/t/rows?k={key}"), "")["rows"].clone();
+    let first = json!({
+        "k": "a", "n": -1, "big": 9_007_199_254_740_993_i64, "f": 2.5, "ok": true, "at": 1_590_738_993_000_i64,
+        "day": "2020-05-04",
+    });
+    assert_eq!(rows("a"), json!([first]));
+    assert_eq!(rows("null%3B%20'c'").as_array().unwrap().len(), 1);
+
+    for (second_row, cause) in [
+        ("('d', 1.5, 1590738993000)", "column n takes an integer"),
+        ("('d', 1, 1590738993)", "seems to be in seconds"),
+        ("(4, 1, 1590738993000)", "column k takes text"),
+        ("('d\n', 1, 1590738993000)", "spans several lines"),
+    ] {
+        let statement =
+            format!("INSERT INTO t (k, n, at) VALUES ('d', 1, 1590738993000), {second_row};");
+        let outcome = run(&cluster, &statement);
+        assert!(outcome.status == 1 && outcome.out.contains(cause), "{outcome:?}");
+    }
+    assert_eq!(rows("d"), json!([]));
+}
+
+#[test]
+fn an_insert_reports_its_expired_rows() {
+    let cluster = Cluster::start(1);
+    let script = "CREATE TABLE t (k string, at timestamp, INDEX(KEY=k, TS=at, TTL=1d));
+        INSERT INTO t VALUES ('a', 1590738993000);";
+    assert!(run(&cluster, script).err.contains("1 of 1 rows are too old"));
+}
+
+#[test]
+fn a_delete_applies_every_condition_or_fails() {
+    let cluster = Cluster::start(1);
+    let rows: Vec<String> = (0..10).map(|at| format!("('a', {}, {at})", at % 2)).collect();
+    let script = format!(
+        "CREATE TABLE t (k string, n int, at bigint, INDEX(KEY=k, TS=at), INDEX(KEY=(n, k), TS=at));
+        INSERT INTO t VALUES {}, ('a', NULL, 10);",
+        rows.join(", ")
+    );
+    succeed(&cluster, &script);
+
+    let times = || {
+        let reply = cluster.http("GET", "/tables/t/rows?k=a", "");
+        let rows = reply["rows"].as_array().unwrap().iter();
+        rows.map(|row| row["at"].as_u64().unwrap()).collect::<Vec<_>>()
+    };
+    for rejected in [
+        "at > 5",
+        "n = 1",
+        "k > 'a'",
+        "k = 1",
+        "k = 'a' AND k = 'b'",
+        "k = 'a' AND x = 1",
+        "k = 'a' AND at < 0",
+        "k = 'a' AND at < 2.5",
+    ] {
+        assert_eq!(
+            run(&cluster, &format!("DELETE FROM t WHERE {rejected};")).status,
+            1,
+            "{rejected}"
+        );
+    }
+
+    for (conditions, remaining) in [
+        ("k = 'a'\nAND at = 9", &[10, 8, 7, 6, 5, 4, 3, 2, 1, 0][..]),
+        ("k = 'a' AND n IS NULL", &[8, 7, 6, 5, 4, 3, 2, 1, 0]),
+        ("k = 'a' AND at < 1", &[8, 7, 6, 5, 4, 3, 2, 1]),
+        ("at > 2 AND k = 'a' AND at <= 4", &[8, 7, 6, 5, 2, 1]),
+        ("k = 'a' AND n = 1 AND at >= 5", &[8, 6, 2, 1]),
+        ("k = 'a'", &[]),
+    ] {
+        succeed(&cluster, &format!("DELETE FROM t WHERE {conditions};"));
+        assert_eq!(times(), remaining, "{conditions}");
+    }
+}
+
+#[test]
+fn a_query_says_how_to_install_its_program() {
+    let cluster = Cluster::start(1);
+    let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
+    let mut shell = stela(&["sql", "--strict-exit", "--cmd=SELECT 1", &nameservers]);
+    let outcome = wait_for_exit(shell.env("PATH", "").spawn().unwrap(), "");
+    assert!(
+        outcome.status == 1 && outcome.out.contains("install the package stela-sql"),
+        "{outcome:?}"
     );
 }

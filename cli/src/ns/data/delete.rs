@@ -35,13 +35,7 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
     };
     match delete.await {
         Ok(_) => {
-            let longer = table.indexes_with_more_history(rest.first().copied());
-            if !longer.is_empty() {
-                crate::eprint_status(&format!(
-                    "rows that have expired in this index may remain in {}: DELETE over HTTP with expired=true removes them",
-                    longer.join(", ")
-                ));
-            }
+            warn_of_remaining_rows(&table, rest.first().copied());
             Answer::done("delete ok")
         }
         Err(error) => match leaderless_partition(&table, key.as_bytes()) {
@@ -51,5 +45,16 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
             .because(error.to_string()),
             None => Answer::refused("delete failed. error msg: ", &error.refusal()),
         },
+    }
+}
+
+/// Warns after a deletion through an index if other indexes may keep rows that have expired in it.
+pub(crate) fn warn_of_remaining_rows(table: &stela_client::TableHandle, index: Option<&str>) {
+    let longer = table.indexes_with_more_history(index);
+    if !longer.is_empty() {
+        crate::eprint_status(&format!(
+            "rows that have expired in this index may remain in {}: DELETE over HTTP with expired=true removes them",
+            longer.join(", ")
+        ));
     }
 }

@@ -3,7 +3,7 @@
 
 mod agg;
 mod count;
-mod delete;
+pub(super) mod delete;
 mod get;
 mod preview;
 mod put;

@@ -63,9 +63,9 @@ fn commands(args: &[&str], descriptions: &str, heading_prefix: &str) -> String {
     table(["Command", "Purpose"], rows) + &sections
 }
 
-/// Formats the statements that `stela sql-client --help` lists, and checks that the parser accepts no others.
+/// Formats the statements that `stela sql --help` lists, and checks that the parser accepts no others.
 fn statements() -> String {
-    let items = cli::list_items(&cli::help(&["sql-client"]), "Statements:");
+    let items = cli::list_items(&cli::help(&["sql"]), "Statements:");
     let listed = items.concat();
     for branch in
         include_str!("../../../src/sql_shell/statement.rs").split("if cursor.keywords(\"").skip(1)

@@ -42,7 +42,7 @@ pub fn check_limit(items: &str, count: usize, limit: usize) -> Result<(), SqlErr
 
 pub fn read_only_error(command: &str) -> SqlError {
     let message = format!(
-        "cannot execute {command}: stela-sql is read-only; use stela sql-client or a client library"
+        "cannot execute {command}: stela-sql is read-only; use stela sql or a client library"
     );
     SqlError::new(sqlstate::READ_ONLY_SQL_TRANSACTION, message)
 }
