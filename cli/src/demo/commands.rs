@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+use super::sql::SqlServer;
 use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
 use crate::local::data_dir::quoted;
@@ -47,7 +48,11 @@ pub(super) async fn ns_client(screen: &mut Screen, nameservers: &str, words: &st
 }
 
 /// Prints how to use a cluster that keeps running. Released scripts read the addresses after `--zk_cluster=`.
-pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<()> {
+pub(super) fn how_to_connect(
+    screen: &mut Screen,
+    cluster: &Cluster,
+    sql: Option<&SqlServer>,
+) -> Result<()> {
     let program = quoted(&cluster.program().to_string_lossy());
     let nameservers = cluster.nameservers();
     let console = cluster.endpoints(Role::Nameserver).into_iter().next().unwrap_or_default();
@@ -56,8 +61,17 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
         .servers
         .iter()
         .filter_map(|server| server.pid())
+        .chain(sql.and_then(|sql| sql.process.pid()))
         .map(|pid| pid.to_string())
         .collect();
+
+    let query = sql.map_or_else(String::new, |SqlServer { address, .. }| {
+        format!(
+            "  # query it with SQL\n  psql -h {} -p {} -d {DB} -c 'SELECT count(*) FROM {TABLE}'\n",
+            address.ip(),
+            address.port()
+        )
+    });
 
     // The image's entry point sets this variable. On the host, the container's process IDs belong to other processes.
     let stop = match std::env::var_os("IN_STELA_IMAGE") {
@@ -78,6 +92,7 @@ pub(super) fn how_to_connect(screen: &mut Screen, cluster: &Cluster) -> Result<(
          \x20 # in OpenMLDB's spelling: --role=ns_client --zk_cluster={nameservers}\n\
          \x20 # ask a tablet: gettablestatus, help\n\
          \x20 {program} client --endpoint={tablet}\n\
+         {query}\
          \x20 # store more rows, from CSV\n\
          \x20 echo my.metric,$(date +%s%3N),42 | {program} import --nameservers {nameservers} \\\n\
          \x20   --db {DB} --table {TABLE} --no-header --columns metric,ts,value\n\

@@ -15,6 +15,7 @@ mod commands;
 mod metrics;
 mod outcome;
 mod scenario;
+mod sql;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -98,8 +99,16 @@ async fn perform(args: &Args) -> Result<ExitCode> {
     match exit {
         DemoExit::Finished(Ok(outcome)) if outcome.is_success() && args.keep => {
             outcome.print_summary(&mut screen)?;
-            commands::how_to_connect(&mut screen, &cluster)?;
+
+            // The cluster is useful without the SQL server too.
+            let sql = sql::start(&cluster).await.unwrap_or_else(|error| {
+                crate::eprint_error(&format!("demo: {error:#}"));
+                None
+            });
+            commands::how_to_connect(&mut screen, &cluster, sql.as_ref())?;
+
             cluster.release();
+            drop(sql.and_then(|mut sql| sql.process.release()));
             Ok(ExitCode::SUCCESS)
         }
         DemoExit::Finished(Ok(outcome)) if outcome.is_success() => {

@@ -129,7 +129,11 @@ impl Process {
     }
 
     fn times_ready(&self) -> usize {
-        let is_ready = |line: &&str| line.starts_with("stela ") && line.contains(" ready at ");
+        // The second message is that of `stela-sql`.
+        let is_ready = |line: &&str| {
+            (line.starts_with("stela ") && line.contains(" ready at "))
+                || line.starts_with("listening on ")
+        };
         self.printed().lines().filter(is_ready).count()
     }
 }
