@@ -15,7 +15,7 @@
 //! * Calls that wait while they hold memory, such as long polls, have a limit of their own, so that they leave room for
 //!   their replies.
 //! * A user's large reservations for different [lanes](Account::in_lane) take turns.
-//! * A large body that has been read and needs more memory goes before its user's queued large reservations.
+//! * A large body that is being read and needs more memory goes before its user's queued large reservations.
 //! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
 //!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
 
@@ -170,6 +170,7 @@ impl Budget {
                 in_transfer: AtomicUsize::new(0),
                 priority_waiters: AtomicUsize::new(0),
                 queues: Default::default(),
+                growth: tokio::sync::Mutex::default(),
                 lanes: Mutex::default(),
             });
             users.insert(user.to_owned(), Arc::downgrade(&new_user));
@@ -235,6 +236,8 @@ struct User {
     priority_waiters: AtomicUsize,
     /// The queues of small and of large reservations. Only the first entry of each is woken when bytes are released.
     queues: [tokio::sync::Mutex<()>; 2],
+    /// Held by the only charge that waits in order to grow.
+    growth: tokio::sync::Mutex<()>,
     /// The queue of each lane in which large reservations wait. Only its first entry joins the user's queue.
     lanes: Mutex<HashMap<Arc<str>, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -323,10 +326,16 @@ impl Account {
     /// as a quarter, so that it can run when the user holds little else.
     #[must_use]
     pub fn has_capacity(&self, bytes: usize) -> bool {
+        self.has_capacity_instead_of(0, bytes)
+    }
+
+    /// Returns whether the user would have capacity for `bytes` after releasing a charge of `held`.
+    fn has_capacity_instead_of(&self, held: usize, bytes: usize) -> bool {
         let budget = &self.user.budget;
         let limit = budget.limit();
-        let user_bytes = self.user.used.load(SeqCst);
-        let class_bytes = budget.used_by_class[self.class as usize].load(SeqCst);
+        let user_bytes = self.user.used.load(SeqCst).saturating_sub(held);
+        let class_bytes =
+            budget.used_by_class[self.class as usize].load(SeqCst).saturating_sub(held);
 
         // Waiting calls must leave room for their replies.
         if self.class == Class::WaitingCalls
@@ -335,9 +344,15 @@ impl Account {
             return false;
         }
 
-        let used = budget.used.load(SeqCst);
-        if fits_in_share(bytes, user_bytes, used.saturating_sub(budget.excess.load(SeqCst)), limit)
-        {
+        // The total counts at most half of the limit for each user.
+        let counted_held = held.min((limit / 2).saturating_sub(user_bytes));
+        let uncounted = budget.excess.load(SeqCst) + counted_held;
+        if fits_in_share(
+            bytes,
+            user_bytes,
+            budget.used.load(SeqCst).saturating_sub(uncounted),
+            limit,
+        ) {
             return true;
         }
 
@@ -383,6 +398,26 @@ impl Account {
         let _priority = PriorityGuard::begin(&self.user);
         drop(old);
         self.wait_until(|| self.has_capacity(bytes).then(|| self.charge(bytes))).await
+    }
+
+    /// Grows a charge to `bytes`, ahead of the user's queued large reservations. It fails at once if another charge of
+    /// the user is waiting to grow, because the two could wait for each other.
+    async fn grow_with_priority(
+        &self,
+        mut charge: Charge,
+        bytes: usize,
+    ) -> Result<Charge, Refusal> {
+        // The charge does not count against itself. Otherwise, one that exceeds the share would fail even alone.
+        let held = charge.bytes();
+        let fits = || self.has_capacity_instead_of(held, bytes).then_some(());
+        if fits().is_none() {
+            let _only = self.user.growth.try_lock().map_err(|_| self.reject())?;
+            let _priority = PriorityGuard::begin(&self.user);
+            self.wait_until(fits).await?;
+        }
+
+        charge.resize(bytes);
+        Ok(charge)
     }
 
     /// Waits until `attempt` succeeds, for at most the timeout of a reservation.

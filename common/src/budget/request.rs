@@ -1,5 +1,5 @@
 //! Charges the bodies of requests. A body is reserved as a whole before it is read, so half-read bodies never wait for
-//! each other.
+//! each other. Of a user's large bodies without a declared length, only one at a time may wait for more memory.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -81,26 +81,20 @@ pub async fn collect(
             return Err(BodyError::TooLong);
         }
 
-        // The length was not declared, so the reservation doubles. A body may wait only while it is small, because it
-        // gives up its charge meanwhile. It becomes large once there is room for the longest permitted body.
+        // The length was not declared, so the reservation doubles. A small body gives up its charge while it waits. It
+        // becomes large once there is room for the longest permitted body, and keeps its charge from then on.
         if length * copies > charge.bytes() {
             let doubled = (2 * length).min(limit) * copies;
-            let is_small = doubled <= SMALL_BYTES;
-
-            // The body does not count against itself. Otherwise, one that exceeds the share would fail even alone.
-            charge.resize(0);
-            let may_grow = (is_small || has_passed_large_queue) && account.has_capacity(doubled);
-            if !may_grow {
-                if has_passed_large_queue {
-                    return Err(BodyError::Failed(account.reject()));
-                }
-                let reserved =
-                    account.reserve(if is_small { doubled } else { limit * copies }).await;
-                charge = reserved.map_err(BodyError::Failed)?.in_transfer(true);
-                has_passed_large_queue = !is_small;
-                deadline = Instant::now() + BODY_TIMEOUT;
-            }
+            let grown = if has_passed_large_queue {
+                account.grow_with_priority(charge.in_transfer(false), doubled).await
+            } else {
+                drop(charge);
+                has_passed_large_queue = doubled > SMALL_BYTES;
+                account.reserve(if has_passed_large_queue { limit * copies } else { doubled }).await
+            };
+            charge = grown.map_err(BodyError::Failed)?.in_transfer(true);
             charge.resize(doubled);
+            deadline = Instant::now() + BODY_TIMEOUT;
         }
 
         // Each byte extends the deadline by the time that it would take at the minimum rate.

@@ -147,29 +147,33 @@ async fn queued_bodies_are_not_read_while_a_complete_one_needs_more_memory() {
 }
 
 #[tokio::test]
-async fn a_chunked_body_never_waits_with_a_large_buffer() {
-    const CHUNK_BYTES: usize = 64 << 10;
+async fn only_one_large_chunked_body_waits_and_it_keeps_its_charge() {
     let account = budget().account("ada", None).for_http();
-    let (chunks, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let body = Body::from_stream(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
-    let send = |count| {
-        for _ in 0..count {
-            chunks.send(Ok::<_, std::io::Error>(vec![0_u8; CHUNK_BYTES])).unwrap();
-        }
+    let upload = || {
+        let (chunks, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+        let body = Body::from_stream(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        let send = move |bytes| chunks.send(Ok::<_, std::io::Error>(vec![0_u8; bytes])).unwrap();
+        send(MIB / 2);
+        (send, Box::pin(collect(body, 16 * MIB, &account, 3, |_| 0)))
     };
 
-    let mut collecting = std::pin::pin!(collect(body, 16 * MIB, &account, 3, |_| 0));
-    send(16);
-    assert!(futures::poll!(&mut collecting).is_pending());
-    assert!(account.user.used.load(SeqCst) >= 3 * MIB);
+    let (send_first, mut first) = upload();
+    let (send_second, mut second) = upload();
+    assert!(futures::poll!(&mut first).is_pending());
+    assert!(futures::poll!(&mut second).is_pending());
+    let others = exhaust(&account);
 
-    let _others = exhaust(&account);
-    send(48);
-    let std::task::Poll::Ready(Err(BodyError::Failed(refusal))) = futures::poll!(&mut collecting)
-    else {
-        panic!("the body waits");
-    };
-    assert_eq!(refusal.code, Code::Busy);
+    send_first(3 * MIB);
+    assert!(futures::poll!(&mut first).is_pending());
+    send_second(3 * MIB);
+    assert!(matches!(second.now_or_never(), Some(Err(BodyError::Failed(_)))));
+
+    // A later request does not take the memory that the body is waiting for.
+    drop(others);
+    assert_eq!(account.user.used.load(SeqCst), 3 * MIB);
+    assert!(account.reserve(MIB).now_or_never().is_none());
+    drop(send_first);
+    assert_eq!(first.await.unwrap().len(), 7 * MIB / 2);
 }
 
 #[tokio::test]
