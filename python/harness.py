@@ -6,10 +6,13 @@ This module needs only the standard library. Scripts in other directories import
 import contextlib
 import os
 import random
+import shutil
+import signal
 import socket
 import subprocess
+import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 LOG_EXCERPT_CHARACTERS = 2000
@@ -149,6 +152,38 @@ class Processes(contextlib.ExitStack):
             return text in output
 
         wait_until(f"{name} logs {text!r}", is_ready)
+
+
+def postgresql_binaries() -> Path | None:
+    """Returns the directory of the programs of Debian's package `postgresql`, if that is installed."""
+    return max((path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
+
+
+@contextlib.contextmanager
+def postgresql(binaries: Path, password: str, *settings: str) -> Iterator[tuple[str, int]]:
+    """Runs PostgreSQL in UTC, with settings such as `work_mem=1GB`. Yields its connection string and its process ID."""
+    port = free_port()
+    settings += (f"port={port}", "listen_addresses=127.0.0.1", "unix_socket_directories=", "timezone=UTC")
+
+    with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
+        # PostgreSQL must not run as root.
+        as_owner = []
+        if os.geteuid() == 0:
+            shutil.chown(directory, "postgres")
+            as_owner = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+
+        Path(directory, "password").write_text(password)
+        login = ["--username=admin", "--auth=scram-sha-256", f"--pwfile={directory}/password"]
+        initdb = [*as_owner, f"{binaries}/initdb", *login, "--no-locale", "--encoding=UTF8", "data"]
+        subprocess.run(initdb, cwd=directory, stdout=subprocess.DEVNULL, check=True)
+
+        command = [*as_owner, f"{binaries}/postgres", "-D", "data", *(f"--{setting}" for setting in settings)]
+        process = processes.start("postgres", command)
+        # Unlike SIGKILL, this signal also stops the child processes and frees the shared memory.
+        processes.callback(process.wait)
+        processes.callback(process.send_signal, signal.SIGQUIT)
+        processes.wait_until_ready("postgres", "ready to accept connections")
+        yield f"host=127.0.0.1 port={port} dbname=postgres user=admin password={password}", process.pid
 
 
 def _resolve_program(program: str) -> str:

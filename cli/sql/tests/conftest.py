@@ -2,8 +2,10 @@
 
 import itertools
 import os
+import secrets
 from collections.abc import Iterator
 
+import psycopg
 import pytest
 
 import harness
@@ -55,6 +57,22 @@ def secure_server(secure_cluster: Cluster) -> Iterator[SqlServer]:
     """A server with TLS for `secure_cluster`. By default, connections verify it and log in as the administrator."""
     with secure_cluster.sql_server() as running:
         yield running
+
+
+@pytest.fixture(scope="session")
+def postgresql() -> Iterator[str]:
+    """The connection string of a real PostgreSQL."""
+    binaries = harness.postgresql_binaries()
+    assert binaries, "PostgreSQL is missing: apt-get install postgresql"
+    with harness.postgresql(binaries, secrets.token_hex(16), "fsync=off") as (conninfo, _):
+        yield conninfo
+
+
+@pytest.fixture
+def postgresql_session(postgresql: str) -> Iterator[Connection]:
+    """A connection to PostgreSQL, whose changes are rolled back after the test."""
+    with psycopg.connect(postgresql) as opened, opened.transaction(force_rollback=True):
+        yield opened
 
 
 @pytest.fixture
