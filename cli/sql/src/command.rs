@@ -77,7 +77,16 @@ pub async fn run(args: &Args, sql: &str) -> Result<()> {
     for statement in session.parse(sql)? {
         session.start_statement();
         let prepared = session.prepare(statement, &[]).await?;
-        let Outcome::Rows(rows) = session.execute(&prepared, Vec::new()).await? else { continue };
+        if let Some(warning) = prepared.warning() {
+            eprint_status(warning);
+        }
+        let rows = match session.execute(&prepared, Vec::new()).await? {
+            Outcome::Rows(rows) => rows,
+            Outcome::Copy(..) => {
+                bail!("-c does not support COPY; give its query, and --format csv")
+            }
+            _ => continue,
+        };
 
         match args.format {
             OutputFormat::Table => print_table(rows, session.time_zone(), &mut out).await?,

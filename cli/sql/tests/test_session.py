@@ -99,7 +99,7 @@ def test_errors_have_their_sqlstate(connection: Connection) -> None:
         "SET client_encoding = 'LATIN1'": "0A000",
         "SET standard_conforming_strings = off": "0A000",
         "SET ROLE root": "0A000",
-        "BEGIN ISOLATION LEVEL REPEATABLE READ": "0A000",
+        "BEGIN ISOLATION LEVEL SERIALIZABLE": "0A000",
         "SAVEPOINT s": "25P01",
         "DECLARE c CURSOR FOR SELECT 1": "25P01",
         "FETCH 1 FROM c": "34000",

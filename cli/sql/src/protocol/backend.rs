@@ -11,7 +11,7 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::Schema;
 use pgwire::messages::Message;
 use pgwire::messages::data::{DataRow, FieldDescription, RowDescription};
-use pgwire::messages::response::ErrorResponse;
+use pgwire::messages::response::{ErrorResponse, NoticeResponse};
 use postgres_types::Type;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Mutex;
@@ -22,6 +22,7 @@ use crate::error::{SqlError, sqlstate};
 use crate::values::{self, Column, Format};
 
 const FLUSH_THRESHOLD_BYTES: usize = 64 << 10;
+const WARNING: &str = "01000";
 const TOO_MANY_COLUMNS: &str = "54011";
 
 /// The reason why a message of the client was not handled.
@@ -80,6 +81,12 @@ impl Writer {
     /// Adds a message to the buffer.
     pub fn send(&mut self, message: &impl Message) -> io::Result<()> {
         message.encode(&mut self.buffer).map_err(io::Error::other)
+    }
+
+    /// Adds a warning to the buffer.
+    pub fn send_warning(&mut self, message: &str) -> io::Result<()> {
+        let fields = error_response("WARNING", SqlError::new(WARNING, message)).fields;
+        self.send(&NoticeResponse::new(fields))
     }
 
     /// Sends an error after which the session continues.

@@ -6,6 +6,7 @@
 //!
 //! Planning and computing block the calling thread, which needs a stack of [`STACK_BYTES`].
 
+mod copy;
 mod engine;
 mod limits;
 mod parameters;
@@ -38,6 +39,7 @@ use self::transaction::Transaction;
 pub use self::transaction::TransactionStatus;
 use crate::catalog::Catalog;
 use crate::error::SqlError;
+use crate::values::copy::CopyFormat;
 
 /// The stack for the deepest permitted statement. Only the pages that a statement touches take memory.
 pub const STACK_BYTES: usize = 128 << 20;
@@ -45,12 +47,14 @@ pub const STACK_BYTES: usize = 128 << 20;
 /// A statement that has been parsed and checked.
 pub struct Statement {
     command: Command,
+    warning: Option<&'static str>,
     estimated_bytes: usize,
 }
 
 /// A statement that can be executed repeatedly.
 pub struct Prepared {
     command: Command,
+    warning: Option<&'static str>,
     parameter_types: Vec<DataType>,
     schema: Option<SchemaRef>,
     _memory: MemoryReservation,
@@ -60,6 +64,11 @@ impl Prepared {
     /// Returns the declared or inferred type of each parameter.
     pub fn parameter_types(&self) -> &[DataType] {
         &self.parameter_types
+    }
+
+    /// Returns the warning that the client must get with each execution.
+    pub fn warning(&self) -> Option<&'static str> {
+        self.warning
     }
 
     /// Returns the columns of the result, if the statement returns rows.
@@ -72,6 +81,8 @@ impl Prepared {
 pub enum Outcome {
     /// The statement returns these rows.
     Rows(Rows),
+    /// The statement copies these rows to the client.
+    Copy(Rows, CopyFormat),
     /// The statement has finished with this command tag.
     Done(&'static str),
     /// The caller must remove one of its prepared statements, or all.
@@ -117,7 +128,8 @@ impl Session {
     pub fn parse(&self, sql: &str) -> Result<Vec<Statement>, SqlError> {
         let checked = parser::parse(sql, &self.budget)?.into_iter().map(|statement| {
             let estimated_bytes = sql.len() + complexity::check_syntax(&statement)?;
-            Ok(Statement { command: Command::new(statement)?, estimated_bytes })
+            let warning = statement::warning(&statement);
+            Ok(Statement { command: Command::new(statement)?, warning, estimated_bytes })
         });
         checked.collect()
     }
@@ -128,7 +140,7 @@ impl Session {
         statement: Statement,
         declared: &[Option<DataType>],
     ) -> Result<Prepared, SqlError> {
-        let Statement { command, estimated_bytes } = statement;
+        let Statement { command, warning, estimated_bytes } = statement;
         self.transaction.check(&command)?;
         let memory = self.budget.reserve_statement(estimated_bytes)?;
 
@@ -138,7 +150,9 @@ impl Session {
         let mut parameter_types: Vec<_> =
             declared.iter().map(|given| given.clone().unwrap_or(DataType::Utf8)).collect();
         let schema = match &command {
-            Command::Query(query) | Command::Declare { query, .. } => {
+            Command::Query(query)
+            | Command::Copy { query, .. }
+            | Command::Declare { query, .. } => {
                 let plan = self
                     .budget
                     .run(Box::pin(self.planner.prepare(query, declared, &self.settings)))
@@ -157,7 +171,7 @@ impl Session {
         if !parameter_types.is_empty() {
             memory.try_grow(3 * size_of_val(parameter_types.as_slice()))?;
         }
-        Ok(Prepared { command, parameter_types, schema, _memory: memory })
+        Ok(Prepared { command, warning, parameter_types, schema, _memory: memory })
     }
 
     /// Executes a statement. The values are cast to the types of its parameters.
@@ -170,6 +184,9 @@ impl Session {
 
         Ok(match &prepared.command {
             Command::Query(query) => Outcome::Rows(self.run(query, values).await?),
+            Command::Copy { query, format } => {
+                Outcome::Copy(self.run(query, values).await?, format.clone())
+            }
             Command::Declare { cursor, query, is_held } => {
                 let rows = self.run(query, values).await?;
                 self.transaction.declare(cursor, rows, *is_held)?;

@@ -2,13 +2,20 @@
 
 use datafusion::sql::sqlparser::ast::{self, Expr, FetchDirection, Ident};
 
+use super::copy;
+use super::limits::complexity::read_only_error;
 use super::query::Query;
 use super::settings::{ISOLATION, TIME_ZONE, canonical_name};
 use crate::error::{SqlError, sqlstate};
+use crate::values::copy::CopyFormat;
 
 /// A statement, reduced to what the session does with it.
 pub enum Command {
     Query(Query),
+    Copy {
+        query: Query,
+        format: CopyFormat,
+    },
     Declare {
         cursor: String,
         query: Query,
@@ -56,6 +63,19 @@ impl Command {
                 if matches!(**explained, Sql::Query(_)) =>
             {
                 Self::Query(Query::new(statement))
+            }
+
+            Sql::Copy { to: false, .. } => return Err(read_only_error("COPY FROM")),
+            Sql::Copy {
+                source, target: ast::CopyTarget::Stdout, options, legacy_options, ..
+            } => {
+                let query = Query::new(Sql::Query(copy::query(source)?));
+                Self::Copy { query, format: copy::format(options, legacy_options)? }
+            }
+            Sql::Copy { .. } => {
+                return Err(unsupported(
+                    "COPY writes only to STDOUT; for a file, use psql's \\copy",
+                ));
             }
 
             Sql::Declare { stmts } => declare(stmts)?,
@@ -209,12 +229,26 @@ fn show(words: &[Ident]) -> Result<Command, SqlError> {
     }))
 }
 
+/// Returns the warning for `REPEATABLE READ`, which is accepted because bulk readers always ask for it.
+pub fn warning(statement: &ast::Statement) -> Option<&'static str> {
+    let (ast::Statement::StartTransaction { modes, .. }
+    | ast::Statement::Set(ast::Set::SetTransaction { modes, .. })) = statement
+    else {
+        return None;
+    };
+
+    let level = ast::TransactionIsolationLevel::RepeatableRead;
+    modes.contains(&ast::TransactionMode::IsolationLevel(level)).then_some(
+        "REPEATABLE READ takes no snapshot: each query also sees the rows that are written meanwhile",
+    )
+}
+
 fn check_isolation(modes: &[ast::TransactionMode]) -> Result<(), SqlError> {
-    use ast::TransactionIsolationLevel::{ReadCommitted, ReadUncommitted};
+    use ast::TransactionIsolationLevel::{ReadCommitted, ReadUncommitted, RepeatableRead};
 
     for mode in modes {
         if let ast::TransactionMode::IsolationLevel(level) = mode
-            && !matches!(level, ReadCommitted | ReadUncommitted)
+            && !matches!(level, ReadCommitted | ReadUncommitted | RepeatableRead)
         {
             return Err(unsupported(&format!(
                 "{level} is not supported: a query is not a snapshot; use READ COMMITTED"

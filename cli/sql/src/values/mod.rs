@@ -5,6 +5,7 @@
 
 mod binary;
 mod bytea;
+pub mod copy;
 pub mod parameters;
 mod text;
 pub mod times;
@@ -52,6 +53,8 @@ pub fn postgres_type(data_type: &DataType) -> Type {
         DataType::Dictionary(_, values) => postgres_type(values),
         _ => match element_type(data_type) {
             Some(DataType::UInt64) => Type::INT8_ARRAY,
+            // Only catalog queries return this type.
+            Some(DataType::UInt16) => Type::INT2_VECTOR,
             Some(DataType::Struct(_)) => Type::TEXT,
             _ => arrow_pg::datatypes::into_pg_type(data_type).unwrap_or(Type::TEXT),
         },

@@ -37,6 +37,15 @@ pub fn arrow_type(declared: &Type, zone: &str) -> DataType {
     }
 }
 
+/// Returns the type in which a client must send a parameter that it has not declared.
+pub fn described_type(inferred: &DataType) -> Type {
+    match inferred {
+        // asyncpg knows this array type before it has looked up any other.
+        DataType::List(element) if *element.data_type() == DataType::UInt32 => Type::OID_ARRAY,
+        _ => super::postgres_type(inferred),
+    }
+}
+
 /// Decodes the value of the parameter `$number`.
 pub fn decode(
     number: usize,

@@ -5,6 +5,7 @@ use chrono::{DateTime, Datelike as _, NaiveDate, Offset as _, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::datatypes::IntervalMonthDayNano;
 use datafusion::arrow::util::display::array_value_to_string;
+use postgres_types::Type;
 
 use super::{Column, MICROS_PER_DAY, Values, append, check_row_size, time_out_of_range};
 use crate::error::SqlError;
@@ -38,14 +39,17 @@ impl Column {
             }
             Values::Interval(values) => write_interval(values.value(row), out),
             Values::List(offsets, elements) => {
-                out.extend_from_slice(b"{");
+                let is_vector = self.value_type == Type::INT2_VECTOR;
+                let [open, separator, close] =
+                    if is_vector { ["", " ", ""] } else { ["{", ",", "}"] };
+                out.extend_from_slice(open.as_bytes());
                 for index in offsets[row]..offsets[row + 1] {
                     if index > offsets[row] {
-                        out.extend_from_slice(b",");
+                        out.extend_from_slice(separator.as_bytes());
                     }
                     elements.write_element(index as usize, out)?;
                 }
-                out.extend_from_slice(b"}");
+                out.extend_from_slice(close.as_bytes());
             }
             Values::Numeric(values) | Values::Other(values) => {
                 append(array_value_to_string(values, row)?.as_bytes(), out)?

@@ -18,6 +18,7 @@ use pgwire::messages::startup::ParameterStatus;
 use postgres_types::Type;
 use tokio_util::sync::CancellationToken;
 
+use super::copy;
 use super::portals::{Portal, PortalState, Portals, Statement, Statements, unknown_portal};
 use crate::error::{SqlError, sqlstate};
 use crate::protocol::backend::{Failure, Writer};
@@ -25,7 +26,7 @@ use crate::protocol::frontend::{
     Body, Frame, MAX_MESSAGE_BYTES, Reader, Target, expand_formats, protocol_violation, tag,
 };
 use crate::session::{Outcome, Prepared, Rows, Session, TransactionStatus};
-use crate::values::{self, Format, parameters};
+use crate::values::{Format, parameters};
 
 const ADMIN_SHUTDOWN: &str = "57P01";
 const IDLE_IN_TRANSACTION_SESSION_TIMEOUT: &str = "25P03";
@@ -210,7 +211,7 @@ impl Connection {
             for (index, inferred) in prepared.parameter_types().iter().enumerate() {
                 statement
                     .parameter_types
-                    .push(declared(index).unwrap_or_else(|| values::postgres_type(inferred)));
+                    .push(declared(index).unwrap_or_else(|| parameters::described_type(inferred)));
             }
             statement.prepared = Some(prepared);
         }
@@ -324,8 +325,18 @@ impl Connection {
         values: Vec<ScalarValue>,
     ) -> Result<Option<Rows>, Failure> {
         let was_in_transaction = self.is_in_transaction();
-        let command = match self.session.execute(prepared, values).await? {
+        let outcome = self.session.execute(prepared, values).await?;
+        if let Some(warning) = prepared.warning() {
+            self.writer.send_warning(warning)?;
+        }
+
+        let command = match outcome {
             Outcome::Rows(rows) => return Ok(Some(rows)),
+            Outcome::Copy(rows, format) => {
+                let zone = self.session.time_zone();
+                Box::pin(copy::send(&mut self.writer, rows, &format, zone)).await?;
+                return Ok(None);
+            }
             Outcome::Done(command) => command,
             Outcome::Deallocate(Some(name)) => {
                 self.statements.get(&name)?;

@@ -8,6 +8,7 @@
 
 mod channel;
 mod connection;
+mod copy;
 mod portals;
 
 use std::io;

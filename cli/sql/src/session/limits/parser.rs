@@ -126,10 +126,6 @@ fn check_tokens(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
         if WRITE_COMMANDS.split(' ').any(|write| write == command) {
             return Err(read_only_error(&command));
         }
-        if command == "COPY" {
-            let message = "COPY is not supported; export with psql --csv or stela-sql -c, and load with stela import";
-            return Err(SqlError::new(sqlstate::FEATURE_NOT_SUPPORTED, message));
-        }
     }
 
     // The parser would take the operator ISNULL, or the continuation of a string, for a column alias.
