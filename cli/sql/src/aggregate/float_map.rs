@@ -18,6 +18,8 @@ use super::accumulators::canonical;
 pub(super) enum FloatMap {
     /// Makes a float [`canonical`].
     Canonical,
+    /// Replaces every NaN with the same one, and keeps the sign of a zero.
+    OneNan,
     /// Rounds a float to the nearest integer, and a tie to the even one.
     RoundEven,
 }
@@ -39,6 +41,7 @@ impl ScalarUDFImpl for FloatFunction {
     fn name(&self) -> &str {
         match self.map {
             FloatMap::Canonical => "canonical",
+            FloatMap::OneNan => "one_nan",
             FloatMap::RoundEven => "round_even",
         }
     }
@@ -64,6 +67,9 @@ impl ScalarUDFImpl for FloatFunction {
         let doubles = as_float64_array(&operands)?;
         let mapped: Float64Array = match self.map {
             FloatMap::Canonical => doubles.unary(canonical),
+            FloatMap::OneNan => {
+                doubles.unary(|number| if number.is_nan() { f64::NAN } else { number })
+            }
             FloatMap::RoundEven => doubles.unary(f64::round_ties_even),
         };
         Ok(ColumnarValue::Array(cast(&mapped, call.return_type())?))

@@ -23,10 +23,23 @@ impl AnalyzerRule for OrderFloats {
     }
 
     fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
-        let rewritten = plan.transform_up_with_subqueries(|node| {
-            let LogicalPlan::Sort(mut sort) = node else { return Ok(Transformed::no(node)) };
-            canonicalize(sort.expr.iter_mut().map(|key| &mut key.expr), sort.input.schema())?;
-            Ok(Transformed::yes(LogicalPlan::Sort(sort)))
+        let rewritten = plan.transform_up_with_subqueries(|mut node| {
+            match &mut node {
+                LogicalPlan::Sort(sort) => {
+                    canonicalize(
+                        sort.expr.iter_mut().map(|key| &mut key.expr),
+                        sort.input.schema(),
+                    )?;
+                }
+                LogicalPlan::Projection(projection) => {
+                    unify_nans(&mut projection.expr, &projection.input)?;
+                }
+                LogicalPlan::Aggregate(aggregate) => {
+                    unify_nans(&mut aggregate.group_expr, &aggregate.input)?;
+                }
+                _ => return Ok(Transformed::no(node)),
+            }
+            Ok(Transformed::yes(node))
         });
         rewritten.data()
     }
@@ -66,6 +79,12 @@ impl FunctionRewrite for OrderFloats {
                 let operands = [expr, low, high].map(Box::as_mut);
                 canonicalize(operands.into_iter().filter(|operand| is_computed(operand)), schema)?;
             }
+            Expr::InList(list) if is_computed(&list.expr) => {
+                unify_nan(&mut list.expr, schema)?;
+            }
+            Expr::ScalarFunction(call) if matches!(call.name(), "greatest" | "least") => {
+                call.args.iter_mut().try_for_each(|argument| unify_nan(argument, schema))?;
+            }
             _ => return Ok(Transformed::no(expr)),
         }
         Ok(Transformed::yes(expr))
@@ -79,6 +98,30 @@ fn is_computed(expr: &Expr) -> bool {
         Expr::BinaryExpr(_) | Expr::Negative(_) | Expr::ScalarFunction(_) | Expr::Case(_) => true,
         _ => false,
     }
+}
+
+/// Gives the floats that a plan node computes, or takes from an aggregate, the NaN that stored floats have.
+fn unify_nans(outputs: &mut [Expr], input: &LogicalPlan) -> Result<()> {
+    let follows_aggregate = matches!(input, LogicalPlan::Aggregate(_) | LogicalPlan::Window(_));
+    for output in outputs {
+        let value = match output {
+            Expr::Alias(alias) => alias.expr.as_mut(),
+            _ => output,
+        };
+        let is_aggregate =
+            follows_aggregate && value.try_as_col().is_some_and(|column| column.relation.is_none());
+        if is_aggregate || is_computed(value) {
+            unify_nan(value, input.schema())?;
+        }
+    }
+    Ok(())
+}
+
+fn unify_nan(value: &mut Expr, schema: &DFSchema) -> Result<()> {
+    if value.get_type(schema)?.is_floating() {
+        *value = FloatMap::OneNan.call(std::mem::take(value));
+    }
+    Ok(())
 }
 
 fn canonicalize<'a>(

@@ -7,7 +7,8 @@
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
 //! the same [`float_order`], and casts have PostgreSQL's [`rounding`]. Further rules correct [`statistics`], the
-//! [`input_order`] of aggregates, the cost of [`collections`], and the [`patterns`] of regular expressions.
+//! [`input_order`] and [`sort_keys`] of aggregates, the cost of [`collections`], and the [`patterns`] of regular
+//! expressions.
 
 mod accumulators;
 mod arithmetic;
@@ -23,6 +24,7 @@ mod patterns;
 mod rounding;
 mod rule;
 mod sliding;
+mod sort_keys;
 mod statistics;
 
 use std::sync::Arc;
@@ -50,5 +52,6 @@ pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     builder
         .with_analyzer_rule(Arc::new(rewrites))
         .with_analyzer_rule(Arc::new(float_order::OrderFloats))
+        .with_optimizer_rule(Arc::new(sort_keys::RemoveRepeatedSortKeys))
         .with_optimizer_rule(Arc::new(rule::PushDownAggregate))
 }

@@ -10,12 +10,14 @@ use datafusion::common::tree_node::{Transformed, TransformedResult as _};
 use datafusion::common::{DFSchema, Result};
 use datafusion::config::ConfigOptions;
 use datafusion::functions::expr_fn::{character_length, encode};
+use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::type_coercion::binary::comparison_coercion;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
     Expr, ExprSchemable as _, LogicalPlan, Projection, Union, cast, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
+use datafusion::sql::sqlparser::ast::BinaryOperator;
 
 use crate::scan::rewrite_expressions;
 
@@ -47,6 +49,29 @@ impl AnalyzerRule for TypeLiterals {
     }
 }
 
+/// Plans `flag = 'true'`, for which DataFusion finds no type.
+#[derive(Debug)]
+pub(super) struct CompareBooleans;
+
+impl ExprPlanner for CompareBooleans {
+    fn plan_binary_op(
+        &self,
+        mut expr: RawBinaryExpr,
+        schema: &DFSchema,
+    ) -> Result<PlannerResult<RawBinaryExpr>> {
+        let is_boolean =
+            |operand: &Expr| operand.get_type(schema).is_ok_and(|found| found == DataType::Boolean);
+        if matches!(expr.op, BinaryOperator::Eq | BinaryOperator::NotEq) {
+            if is_untyped(&expr.right) && is_boolean(&expr.left) {
+                expr.right = cast(expr.right, DataType::Boolean);
+            } else if is_untyped(&expr.left) && is_boolean(&expr.right) {
+                expr.left = cast(expr.left, DataType::Boolean);
+            }
+        }
+        Ok(PlannerResult::Original(expr))
+    }
+}
+
 /// A text parameter counts too, so that a statement has the same types before and after its values are bound.
 fn is_untyped(expr: &Expr) -> bool {
     match expr {
@@ -71,6 +96,11 @@ fn type_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
         Expr::Case(case) => {
             let results = case.when_then_expr.iter_mut().map(|(_, result)| result);
             results.chain(&mut case.else_expr).map(Box::as_mut).collect()
+        }
+        Expr::InList(list)
+            if list.expr.get_type(schema).is_ok_and(|found| found == DataType::Boolean) =>
+        {
+            list.list.iter_mut().chain([list.expr.as_mut()]).collect()
         }
         Expr::ScalarFunction(call) => match (call.func.name(), &mut call.args[..]) {
             // Coercion would decode the bytes, after which their characters would be counted.

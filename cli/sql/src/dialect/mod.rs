@@ -4,10 +4,12 @@
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
 //! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct
 //! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
-//! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values.
+//! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`division`] keeps
+//! fractions, and [`text_casts`] applies PostgreSQL's formats.
 
 mod coalesce;
 mod correlation;
+mod division;
 mod introspection;
 mod literals;
 mod membership;
@@ -16,6 +18,7 @@ mod references;
 mod rewrite;
 mod strings;
 mod syntax;
+mod text_casts;
 mod time_zone;
 pub mod times;
 mod unsupported;
@@ -55,9 +58,16 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     ];
     times::register(&mut builder);
     builder.scalar_functions().get_or_insert_default().extend(functions.map(Arc::new));
-    builder.analyzer().get_or_insert_default().rules.insert(0, Arc::new(literals::TypeLiterals));
+    builder.expr_planners().get_or_insert_default().push(Arc::new(literals::CompareBooleans));
 
-    let strings = ApplyFunctionRewrites::new(vec![Arc::new(strings::CorrectStrings)]);
+    let rules = &mut builder.analyzer().get_or_insert_default().rules;
+    rules.insert(0, Arc::new(literals::TypeLiterals));
+    rules.insert(1, Arc::new(division::KeepFractions));
+
+    let strings = ApplyFunctionRewrites::new(vec![
+        Arc::new(strings::CorrectStrings),
+        Arc::new(text_casts::CorrectTextCasts),
+    ]);
     builder
         .with_analyzer_rule(Arc::new(strings))
         .with_analyzer_rule(Arc::new(membership::NullAwareMembership))

@@ -10,8 +10,8 @@ use std::ops::ControlFlow;
 use datafusion::common::DFSchema;
 use datafusion::sql::sqlparser::ast::{
     AccessExpr, Distinct, Expr, Ident, OrderByExpr, OrderByKind, PipeOperator, Query, Select,
-    SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, Value, Visit, VisitMut,
-    VisitorMut, visit_expressions,
+    SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, Value, Values, Visit,
+    VisitMut, VisitorMut, visit_expressions,
 };
 
 use super::syntax::{
@@ -170,6 +170,21 @@ impl VisitorMut for ColumnNames {
     type Break = ();
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
+        // Parentheses must not hide the input columns from ORDER BY.
+        while let SetExpr::Query(inner) = query.body.as_mut()
+            && query.order_by.is_some()
+            && let Query {
+                with: None, order_by: None, limit_clause: None, fetch: None, body, ..
+            } = inner.as_mut()
+        {
+            let empty = SetExpr::Values(Values {
+                explicit_row: false,
+                value_keyword: false,
+                rows: Vec::new(),
+            });
+            *query.body = mem::replace(body.as_mut(), empty);
+        }
+
         let sort_keys = match query.order_by.as_mut().map(|order| &mut order.kind) {
             Some(OrderByKind::Expressions(sort_keys)) => sort_keys.as_mut_slice(),
             _ => &mut [],

@@ -26,7 +26,7 @@ use super::unsupported;
 use crate::error::{SqlError, sqlstate};
 
 /// As in TimescaleDB, buckets of months start in January, and all others on a Monday, in UTC.
-const TIME_BUCKET: &str = "date_bin($1::interval, $2, CASE WHEN $3::interval::text LIKE '%mon%' \
+const TIME_BUCKET: &str = "date_bin($1::interval, $2, CASE WHEN $3::interval::text ~ 'mon|year' \
                            THEN '2000-01-01T00:00:00Z' ELSE '2000-01-03T00:00:00Z' END)";
 
 /// The collations that compare bytes, as DataFusion does.
@@ -360,6 +360,7 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
             **replacement = expand("replace($1, '$', '$$')", &mut [&mut **replacement])?;
             return Ok(None);
         }
+        ("array_length", [_, _]) => "nullif(array_length($1, $2)::int, 0::int)",
         ("date", [_]) => "$1::date",
         ("localtimestamp", []) => "now()::timestamp",
         ("mod", [_, _]) => "$1 % $2",

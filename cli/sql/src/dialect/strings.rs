@@ -1,10 +1,11 @@
-//! Decodes `bytea` literals, and corrects the arguments of string functions, once types are coerced.
+//! Decodes `bytea` literals, and corrects the arguments of string and array functions, once types are coerced.
 
 use std::mem;
 
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::functions::expr_fn::greatest;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
 use datafusion::logical_expr::{Expr, ExprSchemable as _, lit, when};
@@ -51,6 +52,10 @@ fn correct_call(call: &mut ScalarFunction, schema: &DFSchema) -> Result<()> {
         ("lpad" | "rpad", [_, length, ..]) => {
             let zero = lit(ScalarValue::new_zero(&length.get_type(schema)?)?);
             *length = when(length.clone().lt(zero.clone()), zero).otherwise(mem::take(length))?;
+        }
+        // DataFusion counts a negative subscript from the end, but finds no element at 0.
+        ("array_element", [_, subscript]) => {
+            *subscript = greatest(vec![mem::take(subscript), lit(0_i64)]);
         }
         ("encode", [_, format]) if string_constant(format) == Some("base64") => {
             *format = lit("base64pad");

@@ -1,4 +1,5 @@
-//! Lets the default of `lag` and `lead` depend on the row. DataFusion accepts only a constant.
+//! Lets the default of `lag` and `lead` depend on the row. DataFusion accepts only a constant, and truncates it to
+//! the type of the value.
 
 use std::mem;
 
@@ -13,8 +14,14 @@ use crate::dialect::syntax::{builtin_name, column_name, contains, expand, take};
 /// null in an existing row.
 pub fn rewrite_default(expr: &mut Expr, copies: &mut CopyBudget) -> Result<()> {
     let Some([value, _, default]) = arguments(expr) else { return Ok(()) };
-    if !contains(&*default, |part| column_name(part).is_some() || matches!(part, Expr::Function(_)))
-    {
+    let needs_case = |part: &Expr| match part {
+        Expr::Function(_) => true,
+        Expr::Value(literal) => {
+            matches!(&literal.value, Value::Number(digits, _) if digits.contains('.'))
+        }
+        _ => column_name(part).is_some(),
+    };
+    if !contains(&*default, needs_case) {
         return Ok(());
     }
 

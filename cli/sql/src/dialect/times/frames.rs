@@ -1,6 +1,7 @@
 //! Protects the bounds of `RANGE` frames. If DataFusion cannot compute a bound, it treats the frame as unbounded.
 //!
-//! A short integer is therefore widened, and a bound at a local time that the clocks skip or repeat is an error.
+//! A short integer is therefore widened. A bound at a local time that the clocks skip or repeat is an error, and so is
+//! one that overflows a nullable `bigint`, because the frame would then include the nulls.
 
 use datafusion::arrow::datatypes::DataType::{Int16, Int32, Int64};
 use datafusion::common::tree_node::{Transformed, TreeNode as _, TreeNodeRecursion};
@@ -31,13 +32,17 @@ pub(super) fn protect(window: LogicalPlan, schema: &DFSchema) -> Result<LogicalP
     let key_type = key.get_type(schema)?;
     let is_short = matches!(key_type, Int16 | Int32);
     let mut protected = if is_short { cast(key.clone(), Int64) } else { key.clone() };
+    let check_bound = |key, offset: &ScalarValue| {
+        Operation::CheckBound.call(vec![key, lit(offset.clone())], key_type.clone())
+    };
     for (_, offset) in &offsets {
         if let ScalarValue::IntervalMonthDayNano(Some(step)) = offset
             && (step.months != 0 || step.days != 0)
             && has_offset(&key_type)
         {
-            protected =
-                Operation::CheckBound.call(vec![protected, lit(offset.clone())], key_type.clone());
+            protected = check_bound(protected, offset);
+        } else if key_type == Int64 && key.nullable(schema)? {
+            protected = check_bound(protected, offset);
         }
     }
     if protected == *key {

@@ -23,7 +23,7 @@ use datafusion::logical_expr::{
     Volatility,
 };
 
-use crate::error::SqlError;
+use crate::error::{SqlError, sqlstate};
 use crate::scan::nanos_per;
 use crate::values::times::{local_to_utc, parse_interval};
 
@@ -40,7 +40,7 @@ pub(super) enum Operation {
     Convert,
     /// Adds an interval to a `timestamptz`.
     Add,
-    /// Returns a `timestamptz` unchanged, but fails if Arrow cannot add an interval to it.
+    /// Returns a `timestamptz` or a `bigint` unchanged, but fails if Arrow cannot add an offset to it.
     CheckBound,
     /// Multiplies an interval by a double.
     Multiply,
@@ -154,12 +154,19 @@ pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
 }
 
 fn check_bounds(times: ArrayRef, offsets: &ArrayRef) -> Result<ArrayRef> {
-    if numeric::add(&times, offsets).is_err() {
-        let message = "a RANGE frame ends at a local time that the clocks skip or repeat; write its length in hours, \
-                       or SET timezone = 'UTC'";
-        return Err(SqlError::new(DATETIME_FIELD_OVERFLOW, message).into());
-    }
-    Ok(times)
+    let (code, message) = match numeric::add(&times, offsets) {
+        Ok(_) => return Ok(times),
+        Err(_) if *times.data_type() == Int64 => (
+            sqlstate::NUMERIC_VALUE_OUT_OF_RANGE,
+            "a RANGE frame ends beyond the range of bigint; write UNBOUNDED, or shorten it",
+        ),
+        Err(_) => (
+            DATETIME_FIELD_OVERFLOW,
+            "a RANGE frame ends at a local time that the clocks skip or repeat; write its length in hours, or SET \
+             timezone = 'UTC'",
+        ),
+    };
+    Err(SqlError::new(code, message).into())
 }
 
 fn add_intervals(times: &ArrayRef, steps: &ArrayRef) -> Result<ArrayRef> {
