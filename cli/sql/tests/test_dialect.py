@@ -84,7 +84,7 @@ def test_values(session: Connection, query: str, values: list[object]) -> None:
         ("SELECT * FROM pg_am LAST JOIN pg_type ON amname = typname", "0A000"),
         (f"SELECT {WEDNESDAY} > 1767225600000", "42804"),
         (f"SELECT {WEDNESDAY} + 1000", "42804"),
-        (f"SELECT to_char({WEDNESDAY}, 'YYYY')", "0A000"),
+        (f"SELECT to_char({WEDNESDAY}, 'Month')", "0A000"),
         ("SELECT 1 WHERE 1 NOT IN (SELECT 1 WHERE 1 NOT IN (SELECT 2))", "0A000"),
         ("SELECT 1 EXCEPT ALL SELECT 2 UNION SELECT 3", "0A000"),
         (f"SELECT n FROM ({NUMBERS} NATURAL FULL JOIN (VALUES (1)) a(n))", "0A000"),

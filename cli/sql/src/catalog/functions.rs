@@ -9,7 +9,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::StringArray;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::{Result, ScalarValue, TableReference};
+use datafusion::common::{Result, ScalarValue, TableReference, not_impl_err};
 use datafusion::logical_expr::{
     ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, TypeSignature,
     Volatility,
@@ -69,6 +69,8 @@ pub fn find(name: &str, snapshot: &Arc<Snapshot>) -> Option<ScalarUDF> {
             define(&[0], Utf8, |snapshot, _| text(&snapshot.user))
         }
         "current_setting" => define(&[1, 2], Utf8, current_setting),
+        "set_config" => define(&[3], Utf8, set_config),
+        "pg_my_temp_schema" => define(&[0], Int32, |_, _| text(0)),
         "pg_get_userbyid" => define(&[1], Utf8, |snapshot, _| text(&snapshot.user)),
         "pg_encoding_to_char" => define(&[1], Utf8, |_, _| text("UTF8")),
         "quote_ident" => define(&[1], Utf8, |_, arguments| text(quote_identifier(&arguments[0]))),
@@ -159,6 +161,15 @@ fn current_setting(snapshot: &Snapshot, arguments: &[String]) -> Result<Option<S
             Err(SqlError::new(sqlstate::UNDEFINED_OBJECT, message).into())
         }
     }
+}
+
+/// Accepts only the value that a parameter already has, which is all that drivers need.
+fn set_config(snapshot: &Snapshot, arguments: &[String]) -> Result<Option<String>> {
+    let current = current_setting(snapshot, &arguments[..1])?;
+    if current.as_ref() == Some(&arguments[1]) {
+        return Ok(current);
+    }
+    not_impl_err!("set_config cannot change a parameter; use SET")
 }
 
 fn schema(oid_or_name: &str) -> Option<(i32, &'static str)> {

@@ -111,7 +111,7 @@ impl Catalog {
         // Translate the statement into DataFusion's dialect.
         if references.is_empty() && !system_tables.is_empty() {
             let empty_tables = system_tables.iter().filter(|(_, table)| table.is_always_empty());
-            let empty_tables = empty_tables.map(|(reference, _)| reference).collect();
+            let empty_tables = empty_tables.map(|(reference, _)| reference.clone()).collect();
             let is_aggregate = |name: &str| state.aggregate_functions().contains_key(name);
             Introspection { empty_tables, is_aggregate: &is_aggregate }.simplify(&mut statement)?;
         }
@@ -248,7 +248,7 @@ impl Catalog {
     fn undefined_table(&self, reference: &TableReference) -> SqlError {
         let message = format!(
             "relation \"{reference}\" does not exist; the current database is \"{}\", and a name with capitals \
-             needs double quotes",
+             needs quotes",
             self.database
         );
         SqlError::new(sqlstate::UNDEFINED_TABLE, message)

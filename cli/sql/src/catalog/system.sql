@@ -77,6 +77,8 @@ CREATE TABLE information_schema.columns (
 
 -- The remaining tables are always empty.
 
+CREATE TABLE pg_catalog.pg_stat_user_tables (relid int, schemaname text, relname text, n_live_tup int);
+
 CREATE TABLE information_schema.views (table_catalog text, table_schema text, table_name text, view_definition text);
 
 CREATE TABLE information_schema.table_constraints (

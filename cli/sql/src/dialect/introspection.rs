@@ -15,10 +15,12 @@ use datafusion::sql::sqlparser::ast::{
 
 use super::names::item_name;
 use super::references::calls_function;
-use super::syntax::{builtin_name, expand, first_select, parser, stop_on_error, take};
+use super::syntax::{
+    builtin_name, column_name, expand, first_select, normalize, parser, stop_on_error, take,
+};
 
 /// Expressions of particular clients, and their equivalents for our system tables.
-const IDIOMS: [(&str, &str); 6] = [
+const IDIOMS: [(&str, &str); 7] = [
     // psql appends the options of the TOAST table.
     (
         "c.reloptions || array(select 'toast.' || x from pg_catalog.unnest(tc.reloptions) x)",
@@ -30,6 +32,8 @@ const IDIOMS: [(&str, &str); 6] = [
          FROM pg_catalog.pg_attribute a WHERE attrelid = c.oid AND NOT attisdropped AND attacl IS NOT NULL)",
         "ARRAY[]::text[]",
     ),
+    // ADBC compares functions by OID, but the table has their names.
+    ("(typreceive != 0 OR typsend != 0)", "(typreceive <> '-' OR typsend <> '-')"),
     // pgJDBC enumerates the columns of an index.
     ("(information_schema._pg_expandarray(i.indkey)).n", "unnest(i.indpositions)"),
     ("(result.KEYS).x", "result.keys"),
@@ -46,10 +50,19 @@ const INDEX_KEY_ARGUMENTS: &str = "(pg_catalog.pg_index.indkey, ";
 /// Grafana lists the schemas of the search path with a subquery over this table.
 const SEARCH_PATH_TABLE: &str = "string_to_array(current_setting('search_path'), ',') s";
 
+/// asyncpg looks up a type with a recursion over domains, ranges and composites, under this name.
+const TYPE_TREE: &str = "typeinfo_tree";
+/// The result of that query for an array, which is the only type of a result that asyncpg does not know.
+const TYPE_TREE_QUERY: &str = "SELECT t.oid, 'pg_catalog' AS ns, t.typname AS name, t.typtype::bytea AS kind, \
+    NULL::int AS basetype, t.typelem AS elemtype, t.typdelim::bytea AS elemdelim, NULL::int AS range_subtype, \
+    NULL AS attrtypoids, NULL AS attrnames, 0 AS depth, NULL AS basetype_name, \
+    format_type(t.typelem, -1) AS elemtype_name, NULL AS range_subtype_name \
+    FROM pg_catalog.pg_type t WHERE t.oid = ANY ($1::int unsigned[])";
+
 /// The facts by which a query that reads only system tables is simplified.
 pub struct Introspection<'a> {
     /// The statement's tables that never have rows.
-    pub empty_tables: Vec<&'a TableReference>,
+    pub empty_tables: Vec<TableReference>,
     /// Returns whether a function is an aggregate.
     pub is_aggregate: &'a dyn Fn(&str) -> bool,
 }
@@ -58,12 +71,32 @@ impl Introspection<'_> {
     /// Simplifies the statement.
     pub fn simplify(mut self, statement: &mut Statement) -> Result<()> {
         if let Statement::Query(query) = statement
+            && let Some(with) = &query.with
+        {
+            if with.cte_tables.iter().any(|cte| cte.alias.name.value == TYPE_TREE) {
+                *query = parser(TYPE_TREE_QUERY)?.parse_query()?;
+                return Ok(());
+            }
+            for cte in &with.cte_tables {
+                if self.is_empty(&cte.query.body) {
+                    self.empty_tables.push(TableReference::bare(normalize(&cte.alias.name)));
+                }
+            }
+        }
+
+        if let Statement::Query(query) = statement
             && self.is_empty(&query.body)
             && let Some(select) = first_select(&query.body)
             && select.projection.iter().all(is_expression)
         {
             *query = query_without_rows(select)?;
             return Ok(());
+        }
+
+        if let Statement::Query(query) = statement
+            && let SetExpr::Select(select) = query.body.as_mut()
+        {
+            select.projection.iter_mut().try_for_each(return_as_vector)?;
         }
 
         for (idiom, equivalent) in IDIOMS {
@@ -166,7 +199,7 @@ impl Introspection<'_> {
         tables.joins.iter().fold(self.is_empty_table(&tables.relation), |is_empty, join| match join
             .join_operator
         {
-            JoinOperator::Join(_) | JoinOperator::Inner(_) => {
+            JoinOperator::Join(_) | JoinOperator::Inner(_) | JoinOperator::CrossJoin(_) => {
                 is_empty || self.is_empty_table(&join.relation)
             }
             JoinOperator::Left(_) | JoinOperator::LeftOuter(_) => is_empty,
@@ -178,7 +211,7 @@ impl Introspection<'_> {
         match factor {
             TableFactor::Table { name, args: None, .. } => {
                 object_name_to_table_reference(name.clone(), true)
-                    .is_ok_and(|table| self.empty_tables.contains(&&table))
+                    .is_ok_and(|table| self.empty_tables.contains(&table))
             }
             TableFactor::Derived { subquery, .. } => self.is_empty(&subquery.body),
             _ => false,
@@ -192,6 +225,23 @@ impl VisitorMut for Introspection<'_> {
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
         stop_on_error(self.simplify_expr(expr))
     }
+}
+
+/// Gives two columns of `pg_index` the Arrow type that is sent as `int2vector`, on which psqlODBC relies.
+fn return_as_vector(item: &mut SelectItem) -> Result<()> {
+    let SelectItem::UnnamedExpr(column) = item else { return Ok(()) };
+    let name = column_name(column).unwrap_or_default();
+    let template = match name.as_str() {
+        "indkey" => "$1::smallint unsigned[]",
+        "indoption" => "string_to_array($1, ' ')::smallint unsigned[]",
+        _ => return Ok(()),
+    };
+
+    *item = SelectItem::ExprWithAlias {
+        expr: expand(template, &mut [column])?,
+        alias: Ident::new(name),
+    };
+    Ok(())
 }
 
 fn is_expression(item: &SelectItem) -> bool {

@@ -2,8 +2,10 @@
 
 mod copies;
 mod offsets;
+mod patterns;
 mod positions;
 mod rows;
+mod using;
 mod windows;
 
 use std::mem;
@@ -67,6 +69,8 @@ impl VisitorMut for Rewriter {
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
+        using::qualify_common_columns(select);
+
         let definitions = mem::take(&mut select.named_window);
         self.windows = stop_on_error(Windows::new(definitions, &mut self.copies))?;
         rows::flatten_groups(&mut select.group_by);
@@ -197,16 +201,6 @@ fn rewrite_fetch(query: &mut Query) -> Result<()> {
 
 fn rewrite_table(factor: &mut TableFactor) -> Result<()> {
     match factor {
-        // OpenMLDB's `a LAST JOIN b` would be an inner join of a table with the alias `last`.
-        TableFactor::Table { alias: Some(alias), .. }
-        | TableFactor::Derived { alias: Some(alias), .. }
-            if !alias.explicit && alias.name.to_string().eq_ignore_ascii_case("last") =>
-        {
-            return not_impl_err!(
-                "LAST JOIN is not supported; see docs/migrate/from-openmldb.md#translate-a-query, or write AS before \
-                 an alias named last"
-            );
-        }
         TableFactor::Table { sample: Some(_), .. }
         | TableFactor::Derived { sample: Some(_), .. } => {
             return not_impl_err!("TABLESAMPLE is not supported; filter by random() instead");
@@ -255,6 +249,9 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
             expand("unnest($1)", &mut [expr]).map(Some)
         }
         Expr::Function(call) => rewrite_call(call),
+        Expr::Like { pattern, escape_char, .. } | Expr::ILike { pattern, escape_char, .. } => {
+            patterns::use_backslash(pattern, escape_char).map(|()| None)
+        }
         // DataFusion would take the pattern for an unanchored regular expression.
         Expr::SimilarTo { .. } => not_impl_err!(
             "SIMILAR TO is not supported; use LIKE, or a regular expression as in x ~ '^(a|b).*$'"
@@ -346,15 +343,18 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
             return expand(TIME_BUCKET, &mut [&mut **width, &mut **time, &mut copy]).map(Some);
         }
         ("time_bucket", [_, _, _]) => "date_bin($1::interval, $2, $3)",
-        // DataFusion would return a pattern such as 'YYYY-MM-DD' unchanged.
+        // DataFusion would take a pattern such as 'YYYY-MM-DD' for plain text.
         (
-            "to_char",
-            [_, Expr::Value(ValueWithSpan { value: Value::SingleQuotedString(format), .. })],
-        ) if !format.contains('%') => {
-            return not_impl_err!(
-                "to_char does not support '{format}'; use a strftime format such as '%Y-%m-%d'"
-            );
-        }
+            name @ ("to_char" | "to_date" | "to_timestamp"),
+            [_, Expr::Value(ValueWithSpan { value: Value::SingleQuotedString(pattern), .. })],
+        ) => return patterns::translate_time(name, pattern).map(|()| None),
+        (
+            "format",
+            [
+                Expr::Value(ValueWithSpan { value: Value::SingleQuotedString(pattern), .. }),
+                values @ ..,
+            ],
+        ) => return patterns::format(pattern, values).map(Some),
         // DataFusion would take `$1` for a group, which only `\1` is in PostgreSQL.
         ("regexp_replace", [_, _, replacement, ..]) => {
             **replacement = expand("replace($1, '$', '$$')", &mut [&mut **replacement])?;

@@ -3,9 +3,13 @@
 //! * It truncates a time, so that `at >= '12:00:00.5'` would match 12:00:00 in a column of seconds.
 //! * It rejects times after the year 2262.
 //! * It distinguishes 0 from -0 in a list.
+//!
+//! A comparison of a timestamp's date also becomes a range of the timestamp, which the tablets can apply.
 
 use std::sync::Arc;
 
+use chrono::{DateTime, TimeZone as _};
+use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::{Transformed, TreeNode as _, TreeNodeRecursion};
 use datafusion::common::{DFSchemaRef, Result, ScalarValue};
@@ -20,6 +24,8 @@ use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use super::timestamps::{Zone, nanos_per, round_comparison, to_exact_unit, to_nanos};
+
+const SECONDS_PER_DAY: i64 = 86_400;
 
 /// The optimizer rule, which must precede DataFusion's simplifier.
 #[derive(Debug)]
@@ -41,7 +47,9 @@ impl OptimizerRule for CorrectComparisons {
     ) -> Result<Transformed<LogicalPlan>> {
         let search = plan.apply_expressions(|expr| {
             let is_affected = expr.exists(|part| {
-                Ok(matches!(part, Expr::InList(_)) || as_timestamp_cast(part).is_some())
+                Ok(matches!(part, Expr::InList(_))
+                    || as_timestamp_cast(part).is_some()
+                    || as_date_cast(part).is_some())
             })?;
             Ok(if is_affected { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
         })?;
@@ -99,6 +107,12 @@ fn as_timestamp_cast(expr: &Expr) -> Option<Timestamp<'_>> {
     Some(Timestamp { expr: &cast.expr, unit: *unit, zone: zone.clone() })
 }
 
+/// Returns the operand of a cast to `date`.
+fn as_date_cast(expr: &Expr) -> Option<&Expr> {
+    let Expr::Cast(cast) = expr else { return None };
+    (*cast.field.data_type() == DataType::Date32).then_some(&cast.expr)
+}
+
 /// Rewrites the comparisons of one plan node. Its methods return `None` for an expression that stays unchanged.
 struct Corrector {
     schema: DFSchemaRef,
@@ -112,7 +126,9 @@ impl Corrector {
                 self.compare(left, *op, right).or_else(|| self.compare(right, op.swap()?, left))
             }
             Expr::Between(Between { expr, negated, low, high })
-                if as_timestamp_cast(expr).is_some() || self.operand(expr).is_some() =>
+                if as_timestamp_cast(expr).is_some()
+                    || as_date_cast(expr).is_some()
+                    || self.operand(expr).is_some() =>
             {
                 let compare = |operator, bound: &Expr| {
                     let plain = binary_expr(expr.as_ref().clone(), operator, bound.clone());
@@ -127,6 +143,10 @@ impl Corrector {
     }
 
     fn compare(&self, widened: &Expr, operator: Operator, constant: &Expr) -> Option<Expr> {
+        if let Some(time) = as_date_cast(widened) {
+            return self.compare_date(time, operator, constant);
+        }
+
         let operand = self.operand(widened)?;
         if matches!(operator, Operator::IsDistinctFrom | Operator::IsNotDistinctFrom) {
             let equality = self.compare(widened, Operator::Eq, constant)?;
@@ -135,6 +155,37 @@ impl Corrector {
 
         let (operator, time) = round_comparison(operator, self.nanos(constant)?, operand.unit)?;
         Some(binary_expr(operand.expr.clone(), operator, operand.literal(Some(time))?))
+    }
+
+    /// Compares a `timestamptz` column with the midnights around a date, unless the clocks skip or repeat one of them.
+    fn compare_date(&self, time: &Expr, operator: Operator, date: &Expr) -> Option<Expr> {
+        time.try_as_col()?;
+        let DataType::Timestamp(unit, Some(zone)) = time.get_type(self.schema.as_ref()).ok()?
+        else {
+            return None;
+        };
+        let ScalarValue::Date32(Some(days)) = self.evaluate(date)? else { return None };
+
+        let column = Timestamp { expr: time, unit, zone: Some(zone.clone()) };
+        let midnight = |days: i64| {
+            let local = DateTime::from_timestamp(days * SECONDS_PER_DAY, 0)?.naive_utc();
+            let seconds =
+                zone.parse::<Tz>().ok()?.from_local_datetime(&local).single()?.timestamp();
+            let nanos = i128::from(seconds) * nanos_per(TimeUnit::Second);
+            column.literal(Some(to_exact_unit(nanos, unit)?))
+        };
+        let start = midnight(days.into())?;
+        let end = midnight(i64::from(days) + 1)?;
+
+        let time = time.clone();
+        Some(match operator {
+            Operator::Eq => time.clone().gt_eq(start).and(time.lt(end)),
+            Operator::Lt => time.lt(start),
+            Operator::LtEq => time.lt(end),
+            Operator::Gt => time.gt_eq(end),
+            Operator::GtEq => time.gt_eq(start),
+            _ => return None,
+        })
     }
 
     /// Removes the constants that the timestamp cannot equal.
