@@ -4,11 +4,12 @@
 //! The [`server`] starts a [`worker`] process for each connection. They speak the [`protocol`] to the client, and
 //! exchange [`control`] messages. A worker and the one-shot [`command`] read their [`args`], log in to the [`cluster`],
 //! and run statements in a [`session`]. A session plans a query with the [`catalog`] and the [`dialect`], and
-//! [`aggregate`] and [`scan`] push its work down to the tablets. [`values`] converts PostgreSQL's formats, and
+//! [`as_of`], [`aggregate`] and [`scan`] push its work down to the tablets. [`values`] converts PostgreSQL's formats, and
 //! [`error`] gives each failure a SQLSTATE. None of these modules depends on one that is named before it.
 
 mod aggregate;
 mod args;
+mod as_of;
 mod catalog;
 mod cluster;
 mod command;

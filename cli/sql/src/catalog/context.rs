@@ -11,7 +11,9 @@ use datafusion::config::ConfigOptions;
 use datafusion::datasource::cte_worktable::CteWorkTable;
 use datafusion::datasource::provider_as_source;
 use datafusion::execution::SessionState;
-use datafusion::logical_expr::planner::{ContextProvider, ExprPlanner, TypePlanner};
+use datafusion::logical_expr::planner::{
+    ContextProvider, ExprPlanner, RelationPlanner, TypePlanner,
+};
 use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::{
     AggregateUDF, Expr, ExprSchemable, HigherOrderUDF, LogicalPlan, ScalarUDF, TableSource,
@@ -23,6 +25,7 @@ use datafusion::sql::sqlparser::ast::Statement;
 
 use super::snapshot::Snapshot;
 use super::{builtins, functions};
+use crate::as_of::AsOfPlanner;
 use crate::dialect::{PostgresTypes, times};
 
 /// Everything that one statement can refer to.
@@ -30,6 +33,7 @@ pub struct PlanningContext<'a> {
     state: &'a SessionState,
     tables: HashMap<TableReference, Arc<dyn TableProvider>>,
     snapshot: Arc<Snapshot>,
+    joins: [Arc<dyn RelationPlanner>; 1],
     is_single_use: Cell<bool>,
 }
 
@@ -38,8 +42,15 @@ impl<'a> PlanningContext<'a> {
         state: &'a SessionState,
         tables: HashMap<TableReference, Arc<dyn TableProvider>>,
         snapshot: Snapshot,
+        joins: AsOfPlanner,
     ) -> Self {
-        Self { state, tables, snapshot: Arc::new(snapshot), is_single_use: Cell::new(false) }
+        Self {
+            state,
+            tables,
+            snapshot: Arc::new(snapshot),
+            joins: [Arc::new(joins)],
+            is_single_use: Cell::new(false),
+        }
     }
 
     /// Plans a statement, with the types that the client has declared for its parameters.
@@ -152,6 +163,10 @@ impl ContextProvider for PlanningContext<'_> {
 
     fn get_expr_planners(&self) -> &[Arc<dyn ExprPlanner>] {
         self.state.expr_planners()
+    }
+
+    fn get_relation_planners(&self) -> &[Arc<dyn RelationPlanner>] {
+        &self.joins
     }
 
     fn get_type_planner(&self) -> Option<Arc<dyn TypePlanner>> {

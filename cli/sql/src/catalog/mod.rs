@@ -28,6 +28,7 @@ use self::context::PlanningContext;
 use self::snapshot::{PUBLIC_SCHEMA, Snapshot};
 use self::system::SystemTable;
 use self::tables::{OpenTable, TableCache};
+use crate::as_of::AsOfPlanner;
 use crate::dialect::{self, ColumnNames, Introspection};
 use crate::error::{SqlError, sqlstate};
 use crate::scan::StelaTable;
@@ -143,7 +144,8 @@ impl Catalog {
             providers.insert(reference, table.provider(&snapshot)?);
         }
 
-        let context = PlanningContext::new(state, providers, snapshot);
+        let context =
+            PlanningContext::new(state, providers, snapshot, AsOfPlanner(self.client.clone()));
         let plan = context.plan(statement, parameter_types)?;
         dialect::check_subqueries(&plan)?;
         dependencies.is_single_use = needs_listing || context.is_single_use();

@@ -122,6 +122,7 @@ fn unsupported_feature(
             | (JoinType::Right, [Correlation::None, _]) => None,
             _ => Some("an outer reference on this side of an outer join or a set operation"),
         },
+        LogicalPlan::Extension(_) => Some("as-of joins"),
         LogicalPlan::Window(_) => Some("window functions"),
         _ => Some("set operations"),
     }

@@ -25,6 +25,7 @@ use super::syntax::{
     builtin_name, column_name, contains, expand, normalize, stop_on_error, take, without_casts,
 };
 use super::unsupported;
+use crate::as_of;
 use crate::error::{SqlError, sqlstate};
 
 /// As in TimescaleDB, buckets of months start in January, and all others on a Monday, in UTC.
@@ -70,6 +71,7 @@ impl VisitorMut for Rewriter {
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
         using::qualify_common_columns(select);
+        select.from = mem::take(&mut select.from).into_iter().map(as_of::nest_joins).collect();
 
         let definitions = mem::take(&mut select.named_window);
         self.windows = stop_on_error(Windows::new(definitions, &mut self.copies))?;

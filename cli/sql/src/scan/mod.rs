@@ -4,7 +4,7 @@
 //! [`predicate`], and the predicates become a [`selection`]: an index, its [`keys`], a time range and row filters. A
 //! [`read`] streams the selected rows, either as the plan node in [`exec`] or, without an optimizer, as a [`lookup`].
 //! Constants get a column's unit in [`timestamps`], and [`comparisons`] makes DataFusion treat them as the tablets do.
-//! The [`simplifier`] keeps it from merging lists incorrectly.
+//! The [`simplifier`] keeps it from merging lists incorrectly. An as-of join reads single rows with [`newest`].
 //!
 //! **Invariant**: the rows of a table are those of its first index, and pushdown never changes a result.
 
@@ -13,6 +13,7 @@ mod comparisons;
 mod exec;
 mod keys;
 mod lookup;
+mod newest;
 mod predicate;
 mod read;
 mod selection;
@@ -28,6 +29,7 @@ use datafusion::optimizer::OptimizerRule as _;
 pub use self::columns::{index_columns, table_schema};
 pub use self::comparisons::rewrite_expressions;
 pub use self::lookup::KeyLookup;
+pub use self::newest::{NewestRows, TimeBound};
 pub use self::selection::Selection;
 pub use self::table::{StelaTable, set_pushdown};
 pub use self::timestamps::nanos_per;

@@ -142,7 +142,7 @@ fn to_sql_batch(page: RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
 }
 
 /// Gives times their unit and zone, and replaces every NaN with the same one.
-fn to_sql_array(array: &ArrayRef, data_type: &DataType) -> Result<ArrayRef> {
+pub(super) fn to_sql_array(array: &ArrayRef, data_type: &DataType) -> Result<ArrayRef> {
     // The tablets and PostgreSQL have one NaN, above all numbers. Arrow sorts a NaN with a sign bit below them.
     Ok(match data_type {
         DataType::Float32 => {

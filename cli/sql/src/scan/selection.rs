@@ -48,6 +48,20 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Selects all rows of an index, which is read instead of `base`.
+    pub(super) fn of_index(index: &Index, base: &Index) -> Self {
+        Self {
+            index: index.name.clone(),
+            keys: None,
+            start: None,
+            end: None,
+            filters: Vec::new(),
+            time_column: None,
+            base_index: base.name.clone(),
+            skipped_index: None,
+        }
+    }
+
     /// Returns whether no row can match.
     pub fn is_empty(&self) -> bool {
         self.keys.as_ref().is_some_and(Vec::is_empty)

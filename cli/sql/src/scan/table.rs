@@ -13,9 +13,9 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::filter::FilterExecBuilder;
 use datafusion::prelude::SessionConfig;
 use stela_client::TableHandle;
-use stela_types::schema::Table;
+use stela_types::schema::{Index, Table};
 
-use super::columns::{DEFAULT_ZONE, index_schema, scan_column};
+use super::columns::{DEFAULT_ZONE, index_schema, scan_column, shows_request_time};
 use super::exec::ScanExec;
 use super::predicate::Translator;
 use super::read::Read;
@@ -100,6 +100,24 @@ impl StelaTable {
         (self.is_pushdown_enabled && remaining.is_empty()).then_some(selection)
     }
 
+    pub(super) fn base_index(&self) -> &Index {
+        &self.definition.indexes[self.base_index]
+    }
+
+    /// Returns the complete indexes that have all SQL columns, with their numbers. The base index comes first.
+    pub(super) fn readable_indexes(&self) -> impl Iterator<Item = (usize, &Index)> {
+        let base = self.base_index();
+        let others = self.definition.live_indexes().filter(move |(_, index)| {
+            let has_all_columns =
+                index.ts == base.ts || !shows_request_time(&self.definition, base);
+            !self.is_index_named && has_all_columns
+        });
+        [(self.base_index, base)]
+            .into_iter()
+            .chain(others)
+            .filter(|(_, index)| !index.added.filling)
+    }
+
     pub(super) fn translator<'a>(&'a self, parameters: &'a [ScalarValue]) -> Translator<'a> {
         Translator { schema: &self.schema, parameters }
     }
@@ -116,7 +134,7 @@ impl StelaTable {
             offered.filter_map(|(number, filter)| Some((number, translator.predicate(filter)?)));
         let predicates: Vec<_> = translated.take(MAX_PREDICATES).collect();
 
-        let base = &self.definition.indexes[self.base_index];
+        let base = self.base_index();
         let candidates = if self.is_index_named { &[] } else { &self.definition.indexes[..] };
         let (selection, applied) =
             select(&self.definition, base, candidates, &self.schema, &predicates);

@@ -16,7 +16,7 @@ use super::limits::functions;
 use super::limits::host::{Host, Interruption};
 use super::query::casts;
 use crate::error::SqlError;
-use crate::{aggregate, dialect, scan};
+use crate::{aggregate, as_of, dialect, scan};
 
 /// These functions can create any Arrow type, including fixed-size types that take gigabytes for one null.
 const REMOVED_FUNCTIONS: [&str; 2] = ["arrow_cast", "arrow_try_cast"];
@@ -70,6 +70,7 @@ impl Engine {
 
         let mut builder = aggregate::register(scan::register(dialect::configure(builder)));
         functions::register(&mut builder, &budget);
+        let builder = builder.with_query_planner(Arc::new(as_of::QueryPlannerWithAsOf));
         Ok(Self { limits, builder: Arc::new(builder.with_runtime_env(runtime)), budget })
     }
 

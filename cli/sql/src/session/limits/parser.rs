@@ -14,6 +14,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 
 use super::budget::Budget;
 use super::complexity::{check_limit, read_only_error};
+use crate::as_of;
 use crate::error::{SqlError, sqlstate};
 
 /// The maximum length of the SQL text in one message.
@@ -52,6 +53,7 @@ pub fn parse(sql: &str, budget: &Arc<Budget>) -> Result<Vec<Statement>, SqlError
     tokens.dedup_by(|next, previous| is_space(&next.token) && is_space(&previous.token));
     let tokens = correct_tokens(tokens);
     check_tokens(&tokens)?;
+    let tokens = as_of::translate_tokens(&tokens);
 
     let steps_left = Cell::new((tokens.len() + 1) * MAX_STEPS_PER_TOKEN);
     let dialect =
