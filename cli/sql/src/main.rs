@@ -14,6 +14,8 @@ mod catalog;
 mod cluster;
 mod command;
 mod control;
+#[cfg(test)]
+mod corrections;
 mod dialect;
 mod error;
 mod protocol;
