@@ -52,6 +52,14 @@ def test_commands_print_the_documented_rows(cluster: Cluster, module_db: str) ->
     assert sorted(output(TUTORIAL, "--format=csv").split()[1:]) == ["hall,2", "roof,1"]
 
 
+def test_the_as_of_join_finds_the_previous_reading(readings: Connection) -> None:
+    [query] = code_blocks("Join the newest earlier row", "sql")
+    lagged = "SELECT at, celsius - lag(celsius) OVER (PARTITION BY sensor ORDER BY at) FROM readings"
+    expected = [row for row in readings.execute(lagged) if row[1] is not None]
+    assert expected
+    assert sorted(readings.execute(query)) == sorted(expected)
+
+
 def test_explain_prints_the_documented_scan(readings: Connection) -> None:
     [query] = code_blocks("Make a query fast", "sql")
     [expected] = code_blocks("Make a query fast", "text")

@@ -31,6 +31,9 @@ CASES: dict[str, tuple[str, list[object]]] = {
         "SELECT {} OVER (PARTITION BY card ORDER BY at ROWS BETWEEN 1 PRECEDING AND CURRENT ROW) FROM payments",
         [1, 10, 100, 1000],
     ),
+    "amount ^ 3": (SELECT, [2, 9, 103, 1003]),
+    "CAST(amount AS timestamp)": ("SELECT extract(epoch FROM {}) FROM payments", [0.001, 0.01, 0.1, 1]),
+    "concat(at)": (SELECT, [f"2026-06-01 {hour:02}:00:00" for hour in (8, 8, 9, 11)]),
     '"card"': (SELECT, ["card"] * 4),
     "ROWS_RANGE BETWEEN 1h PRECEDING AND CURRENT ROW": (FRAME, [1, 11, 100, 1000]),
     "ROWS BETWEEN 2 PRECEDING AND CURRENT ROW EXCLUDE CURRENT_ROW": (FRAME, [1, 11, None, None]),
@@ -38,7 +41,6 @@ CASES: dict[str, tuple[str, list[object]]] = {
     "distinct_count(card)": (SELECT, [2]),
     "hour(at)": (SELECT, [8, 8, 9, 11]),
     "string(amount)": (SELECT, ["1", "10", "100", "1000"]),
-    "LAST JOIN cards ORDER BY cards.at": (JOIN, ["pt", "pt", "pt", None]),
 }
 
 
@@ -76,6 +78,8 @@ def sorted_values(connection: Connection, query: str) -> list[object]:
         ("WITH large AS (SELECT * FROM payments WHERE amount > 10) SELECT card FROM large", ["a", "b"]),
         ("SELECT n FROM (SELECT amount + 1 AS n FROM payments)", [2, 11, 101, 1001]),
         (JOIN.format("LEFT JOIN cards"), ["es"] * 3 + ["pt"] * 3 + [None]),
+        (JOIN.format("LAST JOIN cards ORDER BY cards.at"), ["pt", "pt", "pt", None]),
+        (JOIN.format("LAST JOIN cards ORDER BY cards.at") + " AND cards.at <= payments.at", ["es", "es", "pt", None]),
         ("SELECT card FROM payments UNION DISTINCT SELECT card FROM cards", ["a", "b"]),
         ("SELECT card FROM payments UNION ALL SELECT card FROM cards", ["a"] * 5 + ["b"]),
         ("SELECT CASE WHEN amount > 10 THEN 1 ELSE 0 END FROM payments", [0, 0, 1, 1]),
