@@ -54,6 +54,17 @@ pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String
         }
     }
 
+    // A secret's file takes precedence over the secret, but not if only the latter is on the command line.
+    for secret in ["password", "token"] {
+        let names_secret = |arg: &String| {
+            let name = arg.strip_prefix('-').map(|flag| flag.trim_start_matches('-'));
+            name.and_then(|name| name.split('=').next()) == Some(secret)
+        };
+        if args.iter().any(names_secret) {
+            parser.flags.given.remove(format!("{secret}_file").as_str());
+        }
+    }
+
     parser.parse_args(args, 0);
     Parsed { flags: parser.flags, error: parser.error }
 }

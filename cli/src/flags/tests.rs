@@ -314,3 +314,13 @@ fn every_flag_of_a_stock_flag_file_is_known() {
         assert!(is_own || super::foreign::find(name).is_some(), "--{name}");
     }
 }
+
+#[test]
+fn a_token_on_the_command_line_overrides_a_file_in_the_environment() {
+    let environment = |name: &str| (name == "STELA_TOKEN_FILE").then(|| "root.token".to_owned());
+    let file = |arg: &str| {
+        super::parse(&[arg.to_owned()], environment).flags.text("token_file").to_owned()
+    };
+    assert_eq!(file("--token=reader"), "");
+    assert_eq!(file("--user=reader"), "root.token");
+}

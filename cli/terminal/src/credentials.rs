@@ -161,7 +161,9 @@ pub fn extract_and_apply(args: &mut Vec<OsString>) -> Result<()> {
         }
 
         // Environment variables that are meant for a server do not apply to commands.
-        if !CREDENTIAL_FLAGS.contains(&name) || name == PEER_SECRETS_FLAG {
+        // A secret's file in the environment must not override that secret on the command line.
+        let is_overridden = flags.iter().any(|(flag, _)| name.strip_suffix("_file") == Some(flag));
+        if !CREDENTIAL_FLAGS.contains(&name) || name == PEER_SECRETS_FLAG || is_overridden {
             return String::new();
         }
         std::env::var(format!("STELA_{}", name.to_ascii_uppercase())).unwrap_or_default()
