@@ -27,12 +27,15 @@ pub(super) enum Input {
     Piped,
 }
 
+/// The character that stands for bytes which are not UTF-8.
+pub(crate) const INVALID_BYTES: char = '\0';
+
 /// The result of reading a line.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Line {
     Text(String),
-    /// Bytes that are not UTF-8. Replacing them would change a key or a value.
-    InvalidUtf8,
+    /// A line with bytes that are not UTF-8, which are replaced by [`INVALID_BYTES`]. It must not supply a key or a value.
+    InvalidUtf8(String),
     /// The line was cancelled with Ctrl-C.
     Cancelled,
     End,
@@ -142,7 +145,13 @@ fn read_line(from: &mut dyn BufRead) -> io::Result<Line> {
     if from.read_until(b'\n', &mut bytes)? == 0 {
         return Ok(Line::End);
     }
-    Ok(String::from_utf8(bytes).map_or(Line::InvalidUtf8, Line::Text))
+    Ok(String::from_utf8(bytes).map_or_else(
+        |error| {
+            let text = String::from_utf8_lossy(error.as_bytes());
+            Line::InvalidUtf8(text.replace(char::REPLACEMENT_CHARACTER, &INVALID_BYTES.to_string()))
+        },
+        Line::Text,
+    ))
 }
 
 #[cfg(test)]
@@ -153,7 +162,9 @@ mod tests {
     fn lines_until_the_end() {
         let mut from: &[u8] = b"one\n\n\xff\ntwo";
         let text = |text: &str| Line::Text(text.into());
-        for line in [text("one\n"), text("\n"), Line::InvalidUtf8, text("two"), Line::End] {
+        for line in
+            [text("one\n"), text("\n"), Line::InvalidUtf8("\0\n".into()), text("two"), Line::End]
+        {
             assert_eq!(read_line(&mut from).unwrap(), line);
         }
     }

@@ -11,6 +11,7 @@ mod input;
 mod words;
 
 pub(crate) use complete::CompletionSource;
+pub(crate) use input::INVALID_BYTES;
 pub(crate) use words::{Pairs, Words, pid_group, unsigned};
 
 use std::io::{self, Write};
@@ -30,6 +31,10 @@ pub(crate) trait Confirm {
 pub(crate) trait Shell {
     /// Whether a line may begin with `/*`.
     const HAS_BLOCK_COMMENTS: bool = false;
+
+    /// Whether the client itself rejects the commands that contain [`INVALID_BYTES`]. One whose commands span lines
+    /// must, because they would mean something else without a line.
+    const CHECKS_ENCODING: bool = false;
 
     /// Returns the prompt to show on a terminal.
     fn prompt(&self) -> String;
@@ -144,7 +149,11 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn run(&mut self, shell: &mut impl Shell, runtime: &tokio::runtime::Runtime) -> io::Result<()> {
+    fn run<S: Shell>(
+        &mut self,
+        shell: &mut S,
+        runtime: &tokio::runtime::Runtime,
+    ) -> io::Result<()> {
         if let Some(line) = &self.options.command {
             self.run_line(shell, runtime, line)?;
             return self.finish(shell, runtime);
@@ -152,16 +161,16 @@ impl Session<'_> {
 
         loop {
             match self.input.line(&shell.prompt())? {
-                Line::Text(line) => {
+                Line::InvalidUtf8(_) if !S::CHECKS_ENCODING => {
+                    self.failed = true;
+                    let answer = Answer::failed("the line is not UTF-8, and is not executed");
+                    print_with_causes(&mut io::stdout(), &answer, self.options.style)?;
+                }
+                Line::Text(line) | Line::InvalidUtf8(line) => {
                     let ends_session = self.run_line(shell, runtime, &line)?;
                     if ends_session {
                         return Ok(());
                     }
-                }
-                Line::InvalidUtf8 => {
-                    self.failed = true;
-                    let answer = Answer::failed("the line is not UTF-8, and is not executed");
-                    print_with_causes(&mut io::stdout(), &answer, self.options.style)?;
                 }
                 Line::Cancelled => {
                     shell.cancel();

@@ -28,10 +28,12 @@ use self::statement::{Statement, UnsupportedStatement};
 use self::tokens::{Cursor, Lexeme, Token, UnexpectedEnd, scan, tokenize};
 use crate::flags::Flags;
 use crate::ns::{self, ClusterConnection};
-use crate::print::{Answer, AnswerPart, Cell, Table};
-use crate::shell::{self, CompletionSource, Confirm, Options, Shell, Words};
+use crate::print::{self, Answer, AnswerPart, Cell, Style, Table};
+use crate::shell::{self, CompletionSource, Confirm, INVALID_BYTES, Options, Shell, Words};
 
 const MAX_STATEMENT_BYTES: usize = 1 << 20;
+/// A name that no database can have.
+const NO_DATABASE: &str = "(not selected)";
 
 /// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
@@ -86,6 +88,9 @@ fn is_incomplete(text: &str) -> bool {
 
 fn parse(lexemes: &[Lexeme]) -> anyhow::Result<Statement> {
     let tokens: Vec<Token> = lexemes.iter().map(|lexeme| lexeme.token.clone()).collect();
+    if tokens.iter().any(|token| token.contains(INVALID_BYTES)) {
+        anyhow::bail!("the statement is not UTF-8, and is not executed: save the script as UTF-8");
+    }
     let statement = statement::parse(&tokens)?;
 
     // The shell trims its lines, which would change such a string.
@@ -104,31 +109,61 @@ impl Session {
             return Answer::failed("Error: syntax error: a quote or a comment is not closed");
         };
 
-        let mut combined = Answer::default();
         let statements = lexemes.split(|lexeme| lexeme.token == Token::Symbol(';'));
+        let mut combined = Answer::default();
         for lexemes in statements.filter(|lexemes| !lexemes.is_empty()) {
-            let answer = match parse(lexemes) {
+            let parsed = parse(lexemes);
+            if combined.failed || parsed.is_err() {
+                self.skip(lexemes);
+            }
+            if combined.failed {
+                continue;
+            }
+
+            let answer = match parsed {
                 Ok(statement) => Box::pin(self.execute(statement, lexemes, prompt))
                     .await
                     .unwrap_or_else(|e| Answer::failed(format!("Error: {}", e.text))),
                 Err(error) if error.is::<UnsupportedStatement>() => Answer::error(&error),
                 Err(error) => Answer::failed(format!("Error: {error:#}")),
             };
+            if answer.failed && self.json {
+                print_tables(&mut combined);
+            }
 
             combined.parts.extend(answer.parts);
             combined.causes.extend(answer.causes);
             combined.failed = answer.failed;
             combined.end = answer.end;
-            if combined.failed || combined.end {
+            if combined.end {
                 break;
             }
         }
         combined
     }
+
+    /// Leaves the selected database if a statement that is not executed would have. A script continues after an error,
+    /// and must not reach the tables of the previous database.
+    fn skip(&mut self, lexemes: &[Lexeme]) {
+        if self.is_scripted && Cursor(&[lexemes[0].token.clone()]).keywords("use") {
+            NO_DATABASE.clone_into(&mut self.db);
+        }
+    }
+}
+
+/// Prints and removes the result sets of an answer as JSON, in which a failed answer has only its message.
+fn print_tables(answer: &mut Answer) {
+    if answer.parts.iter().any(|part| matches!(part, AnswerPart::Ruled(_))) {
+        let tables = Answer { parts: std::mem::take(&mut answer.parts), ..Answer::default() };
+        let style = Style::untruncated(true);
+        // A closed standard output ends the session when the failure is printed.
+        let _ = print::write(&mut std::io::stdout(), &tables, style);
+    }
 }
 
 impl Shell for Session {
     const HAS_BLOCK_COMMENTS: bool = true;
+    const CHECKS_ENCODING: bool = true;
 
     fn prompt(&self) -> String {
         if self.pending.is_empty() { format!("{}> ", self.db) } else { "-> ".into() }

@@ -6,11 +6,12 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Map, Value};
+use stela_client::secure::Credentials;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
 use super::{null, result_set};
-use crate::credentials::CREDENTIAL_FLAGS;
+use crate::credentials;
 use crate::flags::Flags;
 use crate::print::{Answer, Cell};
 use crate::sql_server;
@@ -19,6 +20,8 @@ use crate::sql_server;
 const MAX_RESULT_BYTES: usize = 16 << 20;
 const TOO_LARGE: &str =
     "the result is too large for this shell: add LIMIT, or stream it with stela-sql -c";
+/// Linux limits one argument of a program to this size.
+const MAX_QUERY_BYTES: usize = 128 << 10;
 /// The name by which `stela-sql` always knows the tables outside any database.
 const ROOT_DATABASE: &str = "/";
 
@@ -30,18 +33,34 @@ pub(super) struct QueryRunner {
 impl QueryRunner {
     pub(super) fn new(flags: &Flags, nameservers: &[String]) -> Self {
         let cluster = flags.cluster().ok().flatten().unwrap_or_default();
-        let credentials = CREDENTIAL_FLAGS.map(|name| (name, flags.text(name)));
         let nameservers = nameservers.join(",");
+        let Credentials { user, token, .. } = credentials::applied();
+        let (user, password) = user.unwrap_or_default();
 
-        let settings = [("nameservers", nameservers.as_str()), ("cluster", cluster)];
-        let variables = settings.into_iter().chain(credentials).map(|(name, value)| {
-            (format!("STELA_{}", name.to_ascii_uppercase()), value.to_owned())
-        });
-        Self { variables: variables.collect() }
+        // An empty value hides the variable that this process may have inherited.
+        let settings = [
+            ("NAMESERVERS", nameservers.as_str()),
+            ("CLUSTER", cluster),
+            ("USER", &user),
+            ("PASSWORD", &password),
+            ("PASSWORD_FILE", ""),
+            ("TOKEN", token.as_deref().unwrap_or_default()),
+            ("TOKEN_FILE", ""),
+            ("TLS_CA", flags.text("tls_ca")),
+            ("TLS_CERT", flags.text("tls_cert")),
+            ("TLS_KEY", flags.text("tls_key")),
+        ];
+        let variables = settings.map(|(name, value)| (format!("STELA_{name}"), value.to_owned()));
+        Self { variables: variables.into() }
     }
 
     /// Runs a query in PostgreSQL's syntax. With `is_json`, the values keep their types.
     pub(super) async fn run(&self, db: &str, query: &str, is_json: bool) -> Result<Answer> {
+        ensure!(
+            query.len() < MAX_QUERY_BYTES,
+            "a query in this shell must be shorter than 128 KiB: send it with psql"
+        );
+
         let program = sql_server::find().context(sql_server::MISSING)?;
         let mut child = Command::new(&program)
             .envs(self.variables.iter().cloned())

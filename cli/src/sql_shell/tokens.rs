@@ -28,6 +28,16 @@ pub(super) enum Token {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unterminated;
 
+impl Token {
+    /// Returns whether the token has this character.
+    pub(super) fn contains(&self, character: char) -> bool {
+        match self {
+            Self::Word(text) | Self::Name(text) | Self::String(text) => text.contains(character),
+            Self::Symbol(symbol) => *symbol == character,
+        }
+    }
+}
+
 /// A token, with what the parser ignores of its spelling.
 pub(super) struct Lexeme {
     pub(super) token: Token,
@@ -50,7 +60,7 @@ pub(super) fn scan(mut text: &str) -> Result<Vec<Lexeme>, Unterminated> {
         let (token, rest) = if first.is_whitespace() {
             (None, text.trim_start())
         } else if text.starts_with("--") || first == '#' {
-            (None, text.split_once('\n').map_or("", |(_, rest)| rest))
+            (None, text.split_once(['\n', '\r']).map_or("", |(_, rest)| rest))
         } else if let Some(comment) = text.strip_prefix("/*") {
             (None, comment.split_once("*/").ok_or(Unterminated)?.1)
         } else if matches!(first, '`' | '\'' | '"') {

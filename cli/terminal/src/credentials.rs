@@ -5,6 +5,7 @@
 use std::ffi::OsString;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use anyhow::{Result, anyhow, bail};
 use stela_client::secure::{Credentials, Security};
@@ -37,6 +38,15 @@ For a cluster with users: --user NAME --password-file FILE, or --token-file FILE
 and --tls-cert FILE --tls-key FILE for a certificate of your own. The environment works too, as STELA_USER. \
 --peer-secrets FILE authenticates as a server.";
 
+/// The credentials that were read first. A file such as a pipe cannot be read again.
+static APPLIED: OnceLock<Credentials> = OnceLock::new();
+
+/// Returns the credentials of this process, for a child that must log in as the same user.
+#[must_use]
+pub fn applied() -> Credentials {
+    APPLIED.get().cloned().unwrap_or_default()
+}
+
 /// Reads the flags and installs them as the credentials of this process. `get` returns the value of a flag, or an empty
 /// string if it was not given.
 ///
@@ -52,6 +62,7 @@ pub fn apply(get: impl Fn(&str) -> String) -> Result<()> {
     {
         Security::new(&credentials).map_err(anyhow::Error::msg)?.set_process_default();
     }
+    APPLIED.get_or_init(|| credentials);
     Ok(())
 }
 

@@ -1,5 +1,8 @@
 //! Tests of the SQL shell against a running cluster.
 
+use std::io::Write as _;
+use std::process::Stdio;
+
 use serde_json::json;
 
 use crate::process::{Outcome, pipe, stela, wait_for_exit};
@@ -263,4 +266,42 @@ fn a_query_says_how_to_install_its_program() {
         outcome.status == 1 && outcome.out.contains("install the package stela-sql"),
         "{outcome:?}"
     );
+}
+
+#[test]
+fn a_damaged_script_deletes_no_other_rows() {
+    let cluster = Cluster::start(1);
+    succeed(
+        &cluster,
+        "CREATE DATABASE staging; CREATE TABLE t (k string, at bigint, INDEX(KEY=k, TS=at));
+        INSERT INTO t VALUES ('a', 5);",
+    );
+
+    let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
+    for (script, is_valid) in [
+        (&b"DELETE FROM t WHERE k = 'a'\nAND at < 2 -- caf\xe9\n;"[..], true),
+        (b"/* d\xe9sactiv\xe9\nDELETE FROM t WHERE k = 'a';\n*/", true),
+        (b"DELETE FROM t WHERE k = 'a' -- c\rAND at < 2\n;", true),
+        (b"DELETE FROM t WHERE k = 'a'\nAND caf\xe9 < 2\n;", false),
+        (b"INSERT INTO t VALUES ('caf\xe9', 1);", false),
+        (b"CREATE DATABASE staging; USE staging;\nDELETE FROM t WHERE k = 'a';", false),
+        (b"USE my-db;\nDELETE FROM t WHERE k = 'a';", false),
+    ] {
+        let mut shell =
+            stela(&["sql", "--strict-exit", &nameservers]).stdin(Stdio::piped()).spawn().unwrap();
+        shell.stdin.take().unwrap().write_all(script).unwrap();
+        let output = shell.wait_with_output().unwrap();
+        assert_eq!(output.status.success(), is_valid, "{output:?}");
+
+        let rows = cluster.http("GET", "/tables/t/rows?k=a", "");
+        assert_eq!(rows["rows"].as_array().unwrap().len(), 1, "{}", script.escape_ascii());
+    }
+}
+
+#[test]
+fn json_keeps_the_rows_before_a_failure() {
+    let cluster = Cluster::start(1);
+    let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
+    let out = pipe(&["sql", "--output=json", &nameservers], "SHOW DATABASES; DESC missing;").out;
+    assert!(out.starts_with("[]\n{\"ok\":false,\"message\":\"Error: "), "{out}");
 }
