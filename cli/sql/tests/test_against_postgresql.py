@@ -71,6 +71,8 @@ QUERIES = [
     "SELECT DISTINCT ON (host, at) * FROM net ORDER BY host, at, at DESC",
     "(SELECT -port AS port FROM net) ORDER BY port + 0 LIMIT 1",
     "SELECT lag(port, 1, 0.5) OVER (ORDER BY at) FROM net",
+    "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 5) SELECT sum(n) / 4 FROM c",
+    "SELECT ARRAY[note, NULL]::text, ARRAY[at]::text FROM net",
     # Superset filters by time, and has these grains.
     "SELECT port FROM net WHERE at >= TO_TIMESTAMP('2026-03-30 05:37:12.500000', 'YYYY-MM-DD HH24:MI:SS.US')",
     "SELECT port FROM net WHERE day < TO_DATE('2026-03-05', 'YYYY-MM-DD')",

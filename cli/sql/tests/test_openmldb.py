@@ -110,5 +110,5 @@ def test_translation_is_needed_and_correct(payments: Connection, form: str) -> N
 
 
 def test_last_join_is_not_mistaken_for_an_inner_join_with_an_alias(payments: Connection) -> None:
-    with pytest.raises(psycopg.NotSupportedError, match="LAST JOIN"):
+    with pytest.raises(psycopg.NotSupportedError, match="as-of join"):
         payments.execute("SELECT country FROM payments LAST JOIN cards ON amount < 1000")

@@ -150,6 +150,7 @@ impl<'a> Scope<'a> {
             "sum" | "date_part" | "ceil" | "floor" | "power" | "round" | "trunc" => {
                 Some(Width::Fractional)
             }
+            "array_position" | "cardinality" => Some(Width::Integer),
             "coalesce" | "greatest" | "least" => widths.max(),
             "abs" | "first_value" | "labelled" | "lag" | "last_value" | "lead" | "max" | "min"
             | "nth_value" | "nullif" => widths.next(),
@@ -168,7 +169,9 @@ fn output_widths(plan: &LogicalPlan) -> Vec<Width> {
 
     // The other plans pass their input columns on by name, and compute some leading or trailing ones.
     let (leading, trailing): (&[Expr], &[Expr]) = match plan {
-        LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_) | LogicalPlan::RecursiveQuery(_) => {
+        // A recursive query has the types of its first term.
+        LogicalPlan::RecursiveQuery(_) => return scope.inputs[0].1.clone(),
+        LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_) => {
             return by_position(&|position| {
                 scope.inputs.iter().filter_map(|(_, widths)| widths.get(position).copied()).max()
             });

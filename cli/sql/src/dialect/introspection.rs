@@ -214,6 +214,9 @@ impl Introspection<'_> {
                     .is_ok_and(|table| self.empty_tables.contains(&table))
             }
             TableFactor::Derived { subquery, .. } => self.is_empty(&subquery.body),
+            TableFactor::NestedJoin { table_with_joins, .. } => {
+                self.is_empty_join(table_with_joins)
+            }
             _ => false,
         }
     }

@@ -1,4 +1,4 @@
-//! Casts times, intervals and floats to the text that a client would receive for them. Arrow has formats of its own.
+//! Casts times, intervals, floats and arrays to the text that a client would receive for them. Arrow has formats of its own.
 
 use std::mem;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use datafusion::arrow::array::{RecordBatch, StringBuilder};
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result};
+use datafusion::common::{DFSchema, Result, not_impl_err};
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ExprSchemable as _, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
@@ -31,12 +31,25 @@ impl FunctionRewrite for CorrectTextCasts {
         schema: &DFSchema,
         config: &ConfigOptions,
     ) -> Result<Transformed<Expr>> {
+        // This call would ignore its pattern.
+        if let Expr::ScalarFunction(call) = &expr
+            && call.name() == "to_char"
+            && matches!(
+                call.args[0].get_type(schema)?,
+                DataType::Duration(_) | DataType::Interval(_)
+            )
+        {
+            return not_impl_err!(
+                "to_char does not support an interval; cast it to text, or use extract"
+            );
+        }
+
         let Expr::Cast(cast) = &mut expr else { return Ok(Transformed::no(expr)) };
         if !cast.field.data_type().is_string() {
             return Ok(Transformed::no(expr));
         }
         let source = cast.expr.get_type(schema)?;
-        if !source.is_temporal() && !source.is_floating() {
+        if !source.is_temporal() && !source.is_floating() && !matches!(source, DataType::List(_)) {
             return Ok(Transformed::no(expr));
         }
 

@@ -5,6 +5,9 @@ use datafusion::sql::sqlparser::ast::{Expr, Value, ValueWithSpan};
 
 use super::positional_arguments;
 use crate::dialect::syntax::{expand, take};
+use crate::error::SqlError;
+
+const INVALID_ESCAPE_SEQUENCE: &str = "22025";
 
 /// The fields of PostgreSQL's patterns, and strftime's for writing and for reading them. A longer one comes first.
 const TIME_FIELDS: [(&str, &str, &str); 9] = [
@@ -24,12 +27,24 @@ const MAX_FORMAT_PARTS: usize = 100;
 
 /// Translates a pattern such as `YYYY-MM-DD` for strftime, unless it already is one of those.
 pub fn translate_time(function: &str, pattern: &mut String) -> Result<()> {
-    if pattern.contains('%') {
-        return Ok(());
+    if !pattern.contains('%') {
+        *pattern = to_strftime(function, pattern)?;
     }
 
+    // DataFusion would read only the date of such a time.
+    let has_hour = ["%H", "%I", "%k", "%l"].iter().any(|field| pattern.contains(field));
+    if function == "to_timestamp" && has_hour != pattern.contains("%M") {
+        return not_impl_err!(
+            "to_timestamp needs both the hour and the minute, or neither; append ':00' to the text, and MI to the \
+             pattern"
+        );
+    }
+    Ok(())
+}
+
+fn to_strftime(function: &str, pattern: &str) -> Result<String> {
     let mut translated = String::new();
-    let mut rest = pattern.as_str();
+    let mut rest = pattern;
     while let Some(first) = rest.chars().next() {
         let starts_with = |name: &str| {
             rest.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name))
@@ -55,9 +70,7 @@ pub fn translate_time(function: &str, pattern: &mut String) -> Result<()> {
         };
         rest = &rest[length..];
     }
-
-    *pattern = translated;
-    Ok(())
+    Ok(translated)
 }
 
 /// Expresses `format(pattern, ...)` as a call of `concat`, which also ignores nulls.
@@ -99,6 +112,15 @@ pub fn format(pattern: &str, values: &mut [&mut Expr]) -> Result<Expr> {
 pub fn use_backslash(pattern: &mut Expr, escape: &mut Option<ValueWithSpan>) -> Result<()> {
     let Some(given) = escape.take() else { return Ok(()) };
     let characters: Option<Vec<char>> = given.into_string().map(|text| text.chars().collect());
+
+    // PostgreSQL rejects such a pattern, whose last character would here match itself.
+    if let Some(&[escape]) = characters.as_deref()
+        && let Expr::Value(ValueWithSpan { value: Value::SingleQuotedString(text), .. }) = &*pattern
+        && text.chars().rev().take_while(|last| *last == escape).count() % 2 == 1
+    {
+        let message = "a LIKE pattern must not end with its escape character; double it";
+        return Err(SqlError::new(INVALID_ESCAPE_SEQUENCE, message).into());
+    }
 
     // Each match is an escaped character or a backslash, and only one of the two groups has it.
     let escaped = match characters.as_deref() {
