@@ -85,6 +85,7 @@ pub async fn collect(
         // becomes large once there is room for the longest permitted body, and keeps its charge from then on.
         if length * copies > charge.bytes() {
             let doubled = (2 * length).min(limit) * copies;
+            let wait_started = Instant::now();
             let grown = if has_passed_large_queue {
                 account.grow_with_priority(charge.in_transfer(false), doubled).await
             } else {
@@ -94,7 +95,9 @@ pub async fn collect(
             };
             charge = grown.map_err(BodyError::Failed)?.in_transfer(true);
             charge.resize(doubled);
-            deadline = Instant::now() + BODY_TIMEOUT;
+
+            // The wait for memory does not count against the sender.
+            deadline += wait_started.elapsed();
         }
 
         // Each byte extends the deadline by the time that it would take at the minimum rate.

@@ -186,6 +186,18 @@ async fn a_chunked_body_that_exceeds_the_share_is_read_if_it_is_alone() {
     assert_eq!(read.len(), 32 * MIB);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_growing_reservation_does_not_restart_the_timeout_of_a_slow_body() {
+    let account = budget().account("ada", None).for_http();
+    let chunks = futures::stream::unfold(1, |bytes| async move {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        (bytes < 100).then(|| (Ok::<_, std::io::Error>(vec![0_u8; bytes]), 3 * bytes))
+    });
+
+    let read = collect(Body::from_stream(chunks), MIB, &account, 1, |_| 0).await;
+    assert!(matches!(read, Err(BodyError::Failed(error)) if is_incomplete_body(&error)));
+}
+
 #[test]
 fn a_request_larger_than_the_budget_leaves_room_for_others() {
     let budget = budget();
