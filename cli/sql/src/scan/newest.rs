@@ -38,9 +38,9 @@ const CONCURRENT_GETS: usize = 512;
 pub enum TimeBound {
     /// No time is given.
     None,
-    /// It must be less.
+    /// The row's time must be earlier than the given time.
     Before,
-    /// It must be less or equal.
+    /// The row's time must not be later than the given time.
     Until,
 }
 
