@@ -397,6 +397,7 @@ fn invalid_or_expensive_queries_are_rejected() {
         ("count=true&offset=1h", "need 'every'"),
         ("count=true&every=1d&offset=1mo", "is not a length of time"),
         ("count=true&every=1d&origin=noon", "is not a time such as"),
+        ("count=true&every=1w&origin=26-02-03", "is not a time such as"),
         ("count=true&every=1mo&origin=2026-01-31", "day 1 to 28"),
         ("max=room&every=1s&fill=previous", "more than 64 MiB"),
         ("min=y", "there is no column 'y'"),

@@ -8,11 +8,21 @@ const CYCLE_DAYS: i32 = 146_097;
 
 /// Parses a date in the years 1 to 9999. Its numbers may have any number of leading zeros.
 pub(crate) fn parse(text: &str) -> Option<i32> {
+    if has_short_year(text) {
+        return None;
+    }
+
     let (year, rest) = text.split_once('-')?;
     let (month, day) = rest.split_once('-')?;
     let year = year.parse().ok().filter(|year| (1..=9999).contains(year))?;
     let date = NaiveDate::from_ymd_opt(year, month.parse().ok()?, day.parse().ok()?)?;
     Some(date.to_epoch_days())
+}
+
+/// Recognizes a date such as `26-02-03`, whose first number could be a year of any century, a day or a month.
+pub(crate) fn has_short_year(text: &str) -> bool {
+    let Some((year, _)) = text.split_once('-') else { return false };
+    year.len() <= 2 && year.parse::<u8>().is_ok()
 }
 
 /// Formats a date. A column can hold dates beyond chrono's range, so whole cycles are counted separately.
@@ -36,10 +46,17 @@ mod tests {
 
     #[test]
     fn only_existing_dates_of_the_years_1_to_9999_are_parsed() {
-        assert_eq!(parse("1-1-001"), Some(-719_162));
+        assert_eq!(parse("0001-1-001"), Some(-719_162));
         assert_eq!(parse("9999-12-31"), Some(2_932_896));
         for text in ["0000-01-01", "10000-01-01", "1900-02-29", "2000-01-01-", "2000-01"] {
             assert_eq!(parse(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn a_year_of_two_digits_is_rejected() {
+        assert_eq!(parse("26-02-03"), None);
+        assert_eq!(parse("3-2-26"), None);
+        assert_eq!(parse("0026-02-03").map(format).as_deref(), Some("0026-02-03"));
     }
 }

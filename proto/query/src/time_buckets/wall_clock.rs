@@ -199,8 +199,10 @@ fn parse_origin(text: &str, zone: Zone<'_>) -> Option<i64> {
         return Some(time + zone.offset(time));
     }
 
+    // chrono would take the `26` of `26-02-03` for the year 26.
+    let has_full_year = text.find('-') > Some(2);
     let date = text.parse::<NaiveDate>().ok().filter(|date| (0..10_000).contains(&date.year()));
-    date.map(midnight)
+    date.filter(|_| has_full_year).map(midnight)
 }
 
 /// Parses a signed, fixed length of time into ms. Unlike the length of a bucket, it may be 0.

@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 3;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RowError {
     /// The string is not a valid value for the column's type.
-    #[error("'{text}' is not a {kind} (column {column})")]
+    #[error("'{text}' is not a {kind} (column {column}){}", text_remedy(text, *kind))]
     Text {
         /// The rejected string.
         text: String,
@@ -57,6 +57,15 @@ pub enum RowError {
     /// The row is in this unknown format, which a newer version wrote.
     #[error("row format {0} requires a newer version of Stela")]
     Newer(u8),
+}
+
+/// Returns the remedy for a string that looks like a valid value.
+fn text_remedy(text: &str, kind: ColumnType) -> &'static str {
+    if kind == ColumnType::Date && crate::date::has_short_year(text) {
+        ": start with a year of four digits, as in 2026-02-03"
+    } else {
+        ""
+    }
 }
 
 /// Encodes a row from one value per column.
@@ -658,5 +667,8 @@ mod tests {
         for text in ["2023-02-29", "2023-13-01", "x", "2023-1", ""] {
             assert!(Value::parse(text, &column).is_err(), "{text}");
         }
+
+        let error = Value::parse("26-02-03", &column).unwrap_err().to_string();
+        assert!(error.ends_with("a year of four digits, as in 2026-02-03"), "{error}");
     }
 }
