@@ -9,7 +9,7 @@ use stela_common::fs;
 
 use super::Flags;
 use super::table::{FLAGS, Kind, RENAMED_FLAGS};
-use crate::spelling;
+use crate::{credentials, spelling};
 
 /// The maximum nesting depth of flag files.
 const MAX_FLAGFILE_DEPTH: usize = 8;
@@ -54,15 +54,10 @@ pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String
         }
     }
 
-    // A secret's file takes precedence over the secret, but not if only the latter is on the command line.
-    for secret in ["password", "token"] {
-        let names_secret = |arg: &String| {
-            let name = arg.strip_prefix('-').map(|flag| flag.trim_start_matches('-'));
-            name.and_then(|name| name.split('=').next()) == Some(secret)
-        };
-        if args.iter().any(names_secret) {
-            parser.flags.given.remove(format!("{secret}_file").as_str());
-        }
+    // So far, all flags have come from the environment.
+    for flag in args.iter().filter_map(|arg| arg.strip_prefix('-')) {
+        let given = flag.trim_start_matches('-').split('=').next().unwrap_or_default();
+        parser.flags.given.retain(|name, _| !credentials::overrides_variable(given, name));
     }
 
     parser.parse_args(args, 0);

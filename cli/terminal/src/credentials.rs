@@ -172,13 +172,19 @@ pub fn extract_and_apply(args: &mut Vec<OsString>) -> Result<()> {
         }
 
         // Environment variables that are meant for a server do not apply to commands.
-        // A secret's file in the environment must not override that secret on the command line.
-        let is_overridden = flags.iter().any(|(flag, _)| name.strip_suffix("_file") == Some(flag));
+        let is_overridden = flags.iter().any(|(flag, _)| overrides_variable(flag, name));
         if !CREDENTIAL_FLAGS.contains(&name) || name == PEER_SECRETS_FLAG || is_overridden {
             return String::new();
         }
         std::env::var(format!("STELA_{}", name.to_ascii_uppercase())).unwrap_or_default()
     })
+}
+
+/// Returns whether a flag on the command line hides the environment variable of another flag. A secret's file otherwise
+/// takes precedence over the secret, so `--token` would be ignored while `STELA_TOKEN_FILE` is set.
+#[must_use]
+pub fn overrides_variable(given: &str, other: &str) -> bool {
+    SENSITIVE_FLAGS.contains(&given) && other.strip_suffix("_file") == Some(given)
 }
 
 /// Removes the credential flags that precede `--` from the arguments, and returns their names and values.
