@@ -42,6 +42,9 @@ pub(super) fn is_monotonic(expr: &Expr, time: &str) -> bool {
             is_literal(right) && is_monotonic(left, time)
         }
         Expr::ScalarFunction(call) => match (call.name(), call.args.as_slice()) {
+            ("float_divide", [dividend, divisor]) => {
+                is_literal(divisor) && is_monotonic(dividend, time)
+            }
             ("floor" | "to_unixtime", [argument]) => is_monotonic(argument, time),
             ("date_bin" | "date_trunc" | "time_bucket", [stride, argument, options @ ..]) => {
                 is_literal(stride) && options.iter().all(is_literal) && is_monotonic(argument, time)

@@ -3,56 +3,40 @@
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
-use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result};
-use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
+use datafusion::common::Result;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{
-    Accumulator, AggregateUDF, AggregateUDFImpl, Expr, ExprSchemable as _, GroupsAccumulator,
-    ReversedUDAF, Signature, WindowFunctionDefinition,
+    Accumulator, AggregateUDF, AggregateUDFImpl, Expr, GroupsAccumulator, ReversedUDAF, Signature,
+    WindowFunctionDefinition,
 };
 
 use super::accumulators::{Encoded, Encoding};
 use super::collections::cache_size;
 use super::sliding::{Formula, Sliding};
 use super::statistics::stabilize;
+use crate::rules::Context;
 
-/// Replaces aggregate functions, including those over windows, with their [`corrected`] versions.
-#[derive(Debug)]
-pub(super) struct CorrectAggregates;
-
-impl FunctionRewrite for CorrectAggregates {
-    fn name(&self) -> &str {
-        "correct_aggregates"
-    }
-
-    fn rewrite(
-        &self,
-        mut expr: Expr,
-        schema: &DFSchema,
-        _: &ConfigOptions,
-    ) -> Result<Transformed<Expr>> {
-        let is_window = matches!(expr, Expr::WindowFunction(_));
-        let (function, arguments) = match &mut expr {
-            Expr::AggregateFunction(call) => {
-                cache_size(call);
-                (&mut call.func, &call.params.args)
-            }
-            Expr::WindowFunction(call) => match &mut call.fun {
-                WindowFunctionDefinition::AggregateUDF(function) => (function, &call.params.args),
-                WindowFunctionDefinition::WindowUDF(_) => return Ok(Transformed::no(expr)),
-            },
-            _ => return Ok(Transformed::no(expr)),
-        };
-
-        stabilize(function, is_window);
-        if let [argument] = arguments.as_slice() {
-            *function = corrected(Arc::clone(function), &argument.get_type(schema)?);
+/// Replaces an aggregate function, including one over a window, with its [`corrected`] version.
+pub(super) fn correct_call(expr: &mut Expr, context: &Context) -> Result<()> {
+    let is_window = matches!(expr, Expr::WindowFunction(_));
+    let (function, arguments) = match expr {
+        Expr::AggregateFunction(call) => {
+            cache_size(call);
+            (&mut call.func, &call.params.args)
         }
-        Ok(Transformed::yes(expr))
+        Expr::WindowFunction(call) => match &mut call.fun {
+            WindowFunctionDefinition::AggregateUDF(function) => (function, &call.params.args),
+            WindowFunctionDefinition::WindowUDF(_) => return Ok(()),
+        },
+        _ => return Ok(()),
+    };
+
+    stabilize(function, is_window);
+    if let [argument] = arguments.as_slice() {
+        *function = corrected(Arc::clone(function), &context.type_of(argument));
     }
+    Ok(())
 }
 
 /// Returns the version of a function that is correct for an argument of this type. It has the same name and type.

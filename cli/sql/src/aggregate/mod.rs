@@ -15,7 +15,6 @@ mod arithmetic;
 mod buckets;
 mod collections;
 mod exec;
-mod float_map;
 mod float_order;
 mod functions;
 mod input_order;
@@ -31,7 +30,16 @@ use std::sync::Arc;
 
 use datafusion::execution::SessionStateBuilder;
 use datafusion::functions_aggregate::variance::var_samp_udaf;
-use datafusion::optimizer::analyzer::function_rewrite::ApplyFunctionRewrites;
+
+use crate::rules::{self, Correction, Pass};
+
+const CORRECTIONS: [Correction; 5] = [
+    arithmetic::check,
+    rounding::round_cast,
+    functions::correct_call,
+    float_order::order_operands,
+    patterns::protect,
+];
 
 /// Adds this module's rules. The logical ones run after DataFusion's own, so types are coerced and filters are
 /// pushed down.
@@ -42,16 +50,11 @@ pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     let physical = builder.physical_optimizers().get_or_insert_default();
     physical.rules.insert(0, Arc::new(input_order::KeepInputOrder));
 
-    let rewrites = ApplyFunctionRewrites::new(vec![
-        Arc::new(arithmetic::CheckArithmetic),
-        Arc::new(rounding::RoundCasts),
-        Arc::new(functions::CorrectAggregates),
-        Arc::new(float_order::OrderFloats),
-        Arc::new(patterns::ProtectPatterns),
-    ]);
+    let numbers =
+        Pass("correct_numbers", |plan, config| rules::correct(plan, config, &CORRECTIONS));
     builder
-        .with_analyzer_rule(Arc::new(rewrites))
-        .with_analyzer_rule(Arc::new(float_order::OrderFloats))
+        .with_analyzer_rule(Arc::new(numbers))
+        .with_analyzer_rule(Arc::new(Pass("order_floats", float_order::order_nodes)))
         .with_optimizer_rule(Arc::new(sort_keys::RemoveRepeatedSortKeys))
         .with_optimizer_rule(Arc::new(rule::PushDownAggregate))
 }

@@ -2,45 +2,30 @@
 //!
 //! It copies a backslash into a `LIKE` pattern without escaping it, and makes `NULL ~ '.*'` false.
 
-use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result};
-use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
+use datafusion::common::Result;
 use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable as _, Operator, binary_expr, lit};
 
+use crate::rules::Context;
+
 /// Prefixes a pattern with an empty group, which the simplifier does not translate.
-#[derive(Debug)]
-pub(super) struct ProtectPatterns;
+pub(super) fn protect(expr: &mut Expr, context: &Context) -> Result<()> {
+    use Operator::{RegexIMatch, RegexMatch, RegexNotIMatch, RegexNotMatch};
+    let pattern = match expr {
+        Expr::BinaryExpr(BinaryExpr {
+            op: RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch,
+            right,
+            ..
+        }) => right.as_mut(),
+        Expr::ScalarFunction(call) if call.name() == "regexp_like" => &mut call.args[1],
+        _ => return Ok(()),
+    };
 
-impl FunctionRewrite for ProtectPatterns {
-    fn name(&self) -> &str {
-        "protect_patterns"
+    let data_type = context.type_of(pattern);
+    if !data_type.is_null() && !is_safe(pattern) {
+        let prefix = lit("()").cast_to(&data_type, &context.schema)?;
+        *pattern = binary_expr(prefix, Operator::StringConcat, std::mem::take(pattern));
     }
-
-    fn rewrite(
-        &self,
-        mut expr: Expr,
-        schema: &DFSchema,
-        _: &ConfigOptions,
-    ) -> Result<Transformed<Expr>> {
-        use Operator::{RegexIMatch, RegexMatch, RegexNotIMatch, RegexNotMatch};
-        let pattern = match &mut expr {
-            Expr::BinaryExpr(BinaryExpr {
-                op: RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch,
-                right,
-                ..
-            }) => right.as_mut(),
-            Expr::ScalarFunction(call) if call.name() == "regexp_like" => &mut call.args[1],
-            _ => return Ok(Transformed::no(expr)),
-        };
-
-        let data_type = pattern.get_type(schema)?;
-        if !data_type.is_null() && !is_safe(pattern) {
-            let prefix = lit("()").cast_to(&data_type, schema)?;
-            *pattern = binary_expr(prefix, Operator::StringConcat, std::mem::take(pattern));
-        }
-        Ok(Transformed::yes(expr))
-    }
+    Ok(())
 }
 
 /// A safe pattern is left to the simplifier, so that `^prefix` and `^(a|b)$` are pushed down.

@@ -1,44 +1,27 @@
 //! Rounds a number that is cast to an integer, as PostgreSQL does. DataFusion would truncate it.
 
-use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result};
+use std::mem;
+
+use datafusion::common::Result;
 use datafusion::functions::math;
-use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
-use datafusion::logical_expr::{Expr, ExprSchemable as _};
+use datafusion::logical_expr::Expr;
 
-use super::float_map::FloatMap;
+use crate::kernel::Kernel;
+use crate::rules::Context;
 
-/// Rounds the operand of each cast to an integer.
-#[derive(Debug)]
-pub(super) struct RoundCasts;
-
-impl FunctionRewrite for RoundCasts {
-    fn name(&self) -> &str {
-        "round_casts"
+/// Rounds the operand of a cast to an integer.
+pub(super) fn round_cast(expr: &mut Expr, context: &Context) -> Result<()> {
+    let Expr::Cast(cast) = expr else { return Ok(()) };
+    if !cast.field.data_type().is_integer() {
+        return Ok(());
     }
 
-    fn rewrite(
-        &self,
-        expr: Expr,
-        schema: &DFSchema,
-        _: &ConfigOptions,
-    ) -> Result<Transformed<Expr>> {
-        let mut cast = match expr {
-            Expr::Cast(cast) if cast.field.data_type().is_integer() => cast,
-            other => return Ok(Transformed::no(other)),
-        };
-
-        // A decimal rounds ties away from zero, and in PostgreSQL a literal is a decimal.
-        let source = cast.expr.get_type(schema)?;
-        *cast.expr = if source.is_floating() && cast.expr.as_literal().is_none() {
-            FloatMap::RoundEven.call(*cast.expr)
-        } else if source.is_floating() || source.is_decimal() {
-            math::round().call(vec![*cast.expr])
-        } else {
-            return Ok(Transformed::no(Expr::Cast(cast)));
-        };
-
-        Ok(Transformed::yes(Expr::Cast(cast)))
+    // A decimal rounds ties away from zero, and in PostgreSQL a literal is a decimal.
+    let source = context.type_of(&cast.expr);
+    if source.is_floating() && cast.expr.as_literal().is_none() {
+        Kernel::float("round_even", f64::round_ties_even).wrap(&mut cast.expr);
+    } else if source.is_floating() || source.is_decimal() {
+        *cast.expr = math::round().call(vec![mem::take(&mut cast.expr)]);
     }
+    Ok(())
 }

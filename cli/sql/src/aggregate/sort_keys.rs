@@ -7,7 +7,7 @@ use datafusion::common::tree_node::Transformed;
 use datafusion::logical_expr::{Expr, LogicalPlan};
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 
-use crate::scan::rewrite_expressions;
+use crate::rules::rewrite_expressions;
 
 /// An optimizer rule, because `DISTINCT ON` becomes an ordered aggregate only there.
 #[derive(Debug)]

@@ -7,45 +7,25 @@
 use std::mem;
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::{Transformed, TransformedResult as _};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, DFSchema, Result, ScalarValue};
 use datafusion::config::ConfigOptions;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
     BinaryExpr, Distinct, Expr, ExprSchemable as _, LogicalPlan, Operator, cast,
 };
-use datafusion::optimizer::AnalyzerRule;
 
-use crate::scan::rewrite_expressions;
+use crate::rules::{retype, rewrite_expressions};
 
 /// The analyzer rule, which must precede type coercion.
-#[derive(Debug)]
-pub(super) struct KeepFractions;
-
-impl AnalyzerRule for KeepFractions {
-    fn name(&self) -> &str {
-        "keep_fractions"
-    }
-
-    fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
-        let mut has_new_types = false;
-        let widened = plan.transform_up_with_subqueries(|node| {
-            let inputs: Vec<LogicalPlan> = node.inputs().into_iter().cloned().collect();
-            let schema = merge_schema(&node.inputs());
-            let scope = std::cell::LazyCell::new(|| Scope::new(inputs.iter().collect()));
-            let node = rewrite_expressions(node, &|expr| {
-                Ok(widen(expr, &schema, |operand| scope.width(operand)))
-            })?;
-
-            has_new_types |= node.transformed;
-            if has_new_types {
-                node.data.recompute_schema().map(Transformed::yes)
-            } else {
-                Ok(node)
-            }
-        });
-        widened.data()
-    }
+pub(super) fn keep_fractions(plan: LogicalPlan, config: &ConfigOptions) -> Result<LogicalPlan> {
+    retype(plan, config, |node, context| {
+        let inputs: Vec<LogicalPlan> = node.inputs().into_iter().cloned().collect();
+        let scope = std::cell::LazyCell::new(|| Scope::new(inputs.iter().collect()));
+        rewrite_expressions(node, &|expr| {
+            Ok(widen(expr, &context.schema, |operand| scope.width(operand)))
+        })
+    })
 }
 
 /// Makes an operator compute with doubles if DataFusion would keep fewer digits than PostgreSQL.

@@ -6,47 +6,24 @@ use std::mem;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::{Transformed, TransformedResult as _};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result};
 use datafusion::config::ConfigOptions;
 use datafusion::functions::expr_fn::{character_length, encode};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::type_coercion::binary::comparison_coercion;
-use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
     Expr, ExprSchemable as _, LogicalPlan, Projection, Union, cast, lit,
 };
-use datafusion::optimizer::AnalyzerRule;
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 
-use crate::scan::rewrite_expressions;
+use crate::rules::{retype, rewrite_expressions};
 
-#[derive(Debug)]
-pub(super) struct TypeLiterals;
-
-impl AnalyzerRule for TypeLiterals {
-    fn name(&self) -> &str {
-        "type_literals"
-    }
-
-    fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
-        let mut has_new_types = false;
-        let typed = plan.transform_up_with_subqueries(|node| {
-            let schema = merge_schema(&node.inputs());
-            let node = match node {
-                LogicalPlan::Union(union) => type_union(union)?,
-                _ => rewrite_expressions(node, &|expr| Ok(type_operands(expr, &schema)))?,
-            };
-
-            has_new_types |= node.transformed;
-            if has_new_types {
-                node.data.recompute_schema().map(Transformed::yes)
-            } else {
-                Ok(node)
-            }
-        });
-        typed.data()
-    }
+pub(super) fn type_literals(plan: LogicalPlan, config: &ConfigOptions) -> Result<LogicalPlan> {
+    retype(plan, config, |node, context| match node {
+        LogicalPlan::Union(union) => type_union(union),
+        _ => rewrite_expressions(node, &|expr| Ok(type_operands(expr, &context.schema))),
+    })
 }
 
 /// Plans `flag = 'true'`, for which DataFusion finds no type.

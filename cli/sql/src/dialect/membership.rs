@@ -10,26 +10,16 @@ use datafusion::common::{Result, not_impl_err};
 use datafusion::config::ConfigOptions;
 use datafusion::logical_expr::expr::{InSubquery, SetComparison, SetQuantifier};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, LogicalPlanBuilder, Operator};
-use datafusion::optimizer::AnalyzerRule;
 
 /// The rule, which applies to `WHERE`, `HAVING` and `ON`. DataFusion rejects these subqueries elsewhere.
-#[derive(Debug)]
-pub struct NullAwareMembership;
-
-impl AnalyzerRule for NullAwareMembership {
-    fn name(&self) -> &str {
-        "null_aware_membership"
-    }
-
-    fn analyze(&self, plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
-        let rewritten = plan.transform_up_with_subqueries(|node| match node {
-            LogicalPlan::Filter(_) | LogicalPlan::Join(_) => {
-                node.map_expressions(|predicate| rewrite_predicate(predicate, true))
-            }
-            _ => Ok(Transformed::no(node)),
-        });
-        rewritten.data()
-    }
+pub(super) fn respect_nulls(plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
+    let rewritten = plan.transform_up_with_subqueries(|node| match node {
+        LogicalPlan::Filter(_) | LogicalPlan::Join(_) => {
+            node.map_expressions(|predicate| rewrite_predicate(predicate, true))
+        }
+        _ => Ok(Transformed::no(node)),
+    });
+    rewritten.data()
 }
 
 /// Rewrites a predicate for which unknown and false have the same effect.

@@ -30,7 +30,6 @@ use datafusion::common::Result;
 use datafusion::execution::SessionStateBuilder;
 use datafusion::logical_expr::ScalarUDF;
 use datafusion::logical_expr::planner::TypePlanner;
-use datafusion::optimizer::analyzer::function_rewrite::ApplyFunctionRewrites;
 use datafusion::sql::sqlparser::ast::{self, ExactNumberInfo};
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ident_udf};
@@ -40,11 +39,15 @@ pub use self::introspection::Introspection;
 pub use self::names::ColumnNames;
 pub use self::references::{calls_function, table_references};
 pub use self::rewrite::rewrite;
+use crate::rules::{self, Correction, Pass};
 
 /// The version of PostgreSQL by which clients choose their catalog queries.
 pub const SERVER_VERSION: &str = "15.0";
 /// [`SERVER_VERSION`] in the format of the setting `server_version_num`.
 pub const SERVER_VERSION_NUM: &str = "150000";
+
+/// The corrections of expressions whose types are coerced.
+const CORRECTIONS: [Correction; 2] = [strings::correct, text_casts::correct];
 
 /// Adds the functions and rules that do not depend on the session.
 pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
@@ -60,17 +63,14 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     builder.scalar_functions().get_or_insert_default().extend(functions.map(Arc::new));
     builder.expr_planners().get_or_insert_default().push(Arc::new(literals::CompareBooleans));
 
-    let rules = &mut builder.analyzer().get_or_insert_default().rules;
-    rules.insert(0, Arc::new(literals::TypeLiterals));
-    rules.insert(1, Arc::new(division::KeepFractions));
+    let analyzer = &mut builder.analyzer().get_or_insert_default().rules;
+    analyzer.insert(0, Arc::new(Pass("type_literals", literals::type_literals)));
+    analyzer.insert(1, Arc::new(Pass("keep_fractions", division::keep_fractions)));
 
-    let strings = ApplyFunctionRewrites::new(vec![
-        Arc::new(strings::CorrectStrings),
-        Arc::new(text_casts::CorrectTextCasts),
-    ]);
+    let values = Pass("correct_values", |plan, config| rules::correct(plan, config, &CORRECTIONS));
     builder
-        .with_analyzer_rule(Arc::new(strings))
-        .with_analyzer_rule(Arc::new(membership::NullAwareMembership))
+        .with_analyzer_rule(Arc::new(values))
+        .with_analyzer_rule(Arc::new(Pass("respect_nulls", membership::respect_nulls)))
 }
 
 /// Resolves the type names that DataFusion lacks or understands differently.

@@ -2,40 +2,24 @@
 
 use std::mem;
 
-use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::common::{Result, ScalarValue};
 use datafusion::functions::expr_fn::greatest;
 use datafusion::logical_expr::expr::ScalarFunction;
-use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
-use datafusion::logical_expr::{Expr, ExprSchemable as _, lit, when};
+use datafusion::logical_expr::{Expr, lit, when};
 
+use crate::rules::Context;
 use crate::values::times::cast_constant;
 
-#[derive(Debug)]
-pub(super) struct CorrectStrings;
-
-impl FunctionRewrite for CorrectStrings {
-    fn name(&self) -> &str {
-        "correct_strings"
-    }
-
-    fn rewrite(
-        &self,
-        mut expr: Expr,
-        schema: &DFSchema,
-        _: &ConfigOptions,
-    ) -> Result<Transformed<Expr>> {
-        match &mut expr {
-            Expr::Cast(cast) if cast.field.data_type().is_binary() => {
-                if let Some(text) = string_constant(&cast.expr) {
-                    *cast.expr = lit(cast_constant(&text.into(), cast.field.data_type())?);
-                }
+pub(super) fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
+    match expr {
+        Expr::Cast(cast) if cast.field.data_type().is_binary() => {
+            if let Some(text) = string_constant(&cast.expr) {
+                *cast.expr = lit(cast_constant(&text.into(), cast.field.data_type())?);
             }
-            Expr::ScalarFunction(call) => correct_call(call, schema)?,
-            _ => return Ok(Transformed::no(expr)),
+            Ok(())
         }
-        Ok(Transformed::yes(expr))
+        Expr::ScalarFunction(call) => correct_call(call, context),
+        _ => Ok(()),
     }
 }
 
@@ -46,11 +30,11 @@ fn string_constant(expr: &Expr) -> Option<&str> {
     }
 }
 
-fn correct_call(call: &mut ScalarFunction, schema: &DFSchema) -> Result<()> {
+fn correct_call(call: &mut ScalarFunction, context: &Context) -> Result<()> {
     match (call.func.name(), &mut call.args[..]) {
         // DataFusion panics on a negative length in a column.
         ("lpad" | "rpad", [_, length, ..]) => {
-            let zero = lit(ScalarValue::new_zero(&length.get_type(schema)?)?);
+            let zero = lit(ScalarValue::new_zero(&context.type_of(length))?);
             *length = when(length.clone().lt(zero.clone()), zero).otherwise(mem::take(length))?;
         }
         // DataFusion counts a negative subscript from the end, but finds no element at 0.

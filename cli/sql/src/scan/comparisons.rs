@@ -14,7 +14,6 @@ use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::{Transformed, TreeNode as _, TreeNodeRecursion};
 use datafusion::common::{DFSchemaRef, Result, ScalarValue};
 use datafusion::logical_expr::expr::InList;
-use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
@@ -24,6 +23,7 @@ use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use super::timestamps::{Zone, nanos_per, round_comparison, to_exact_unit, to_nanos};
+use crate::rules::rewrite_expressions;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 
@@ -67,22 +67,6 @@ impl OptimizerRule for CorrectComparisons {
             Ok(corrector.correct(&part).map_or(Transformed::no(part), Transformed::yes))
         })
     }
-}
-
-/// Rewrites the expressions of a plan node from the leaves up. They keep the names by which other nodes refer to them.
-pub fn rewrite_expressions(
-    plan: LogicalPlan,
-    rewrite_part: &dyn Fn(Expr) -> Result<Transformed<Expr>>,
-) -> Result<Transformed<LogicalPlan>> {
-    let names = NamePreserver::new(&plan);
-    let rewrite = |expr: Expr| -> Result<Transformed<Expr>> {
-        let name = names.save(&expr);
-        Ok(expr.transform_up(rewrite_part)?.update_data(|expr| name.restore(expr)))
-    };
-    plan.map_expressions(|expr| match expr {
-        Expr::GroupingSet(_) => expr.map_children(rewrite),
-        _ => rewrite(expr),
-    })
 }
 
 /// An expression that has, or is cast to, a timestamp type.

@@ -27,7 +27,6 @@ use datafusion::execution::SessionStateBuilder;
 use datafusion::optimizer::OptimizerRule as _;
 
 pub use self::columns::{index_columns, table_schema};
-pub use self::comparisons::rewrite_expressions;
 pub use self::lookup::KeyLookup;
 pub use self::newest::{NewestRows, TimeBound};
 pub use self::selection::Selection;

@@ -10,7 +10,7 @@ use datafusion::logical_expr::{Expr, LogicalPlan, Operator};
 use datafusion::optimizer::simplify_expressions::SimplifyExpressions;
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 
-use super::comparisons::rewrite_expressions;
+use crate::rules::rewrite_expressions;
 
 /// The protocol cannot carry a zero byte in a statement, so users' aliases differ from this one.
 const WRAPPER_NAME: &str = "\0list";

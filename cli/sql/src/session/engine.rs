@@ -66,7 +66,7 @@ impl Engine {
         *builder.table_factories() = None;
         let functions = builder.scalar_functions().get_or_insert_default();
         functions.retain(|function| !REMOVED_FUNCTIONS.contains(&function.name()));
-        functions.push(Arc::new(casts::label_function()));
+        functions.push(casts::label_function());
 
         let mut builder = aggregate::register(scan::register(dialect::configure(builder)));
         functions::register(&mut builder, &budget);

@@ -20,7 +20,7 @@ use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 
 use super::functions::Operation;
 use super::{INTERVAL, frames, has_offset, is_interval};
-use crate::scan::rewrite_expressions;
+use crate::rules::{retype, rewrite_expressions};
 use crate::values::times::complete_timestamp;
 
 /// Wraps DataFusion's rule for type coercion.
@@ -33,20 +33,12 @@ impl AnalyzerRule for CoerceTimes {
     }
 
     fn analyze(&self, plan: LogicalPlan, config: &ConfigOptions) -> Result<LogicalPlan> {
-        let mut has_new_types = false;
-        let unified = plan.transform_up_with_subqueries(|node| {
-            let schema = merge_schema(&node.inputs());
-            let node = rewrite_expressions(node, &|expr| Ok(unify(expr, &schema)))?;
-            has_new_types |= node.transformed;
-            if has_new_types {
-                node.data.recompute_schema().map(Transformed::yes)
-            } else {
-                Ok(node)
-            }
+        let unified = retype(plan, config, |node, context| {
+            rewrite_expressions(node, &|expr| Ok(unify(expr, &context.schema)))
         })?;
 
         let corrected =
-            self.0.analyze(unified.data, config)?.transform_up_with_subqueries(|mut node| {
+            self.0.analyze(unified, config)?.transform_up_with_subqueries(|mut node| {
                 let schema = merge_schema(&node.inputs());
                 if let LogicalPlan::Sort(sort) = &mut node {
                     normalize_intervals(sort.expr.iter_mut().map(|key| &mut key.expr), &schema);

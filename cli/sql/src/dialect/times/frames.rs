@@ -14,7 +14,7 @@ use datafusion::logical_expr::{
 
 use super::functions::Operation;
 use super::has_offset;
-use crate::scan::rewrite_expressions;
+use crate::rules::rewrite_expressions;
 
 /// Replaces the sort key of a coerced window operator. All of its functions must keep the same key.
 pub(super) fn protect(window: LogicalPlan, schema: &DFSchema) -> Result<LogicalPlan> {

@@ -6,24 +6,21 @@ use chrono::{DateTime, Months, NaiveDateTime, Offset as _, TimeDelta, TimeZone a
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::array::{ArrayRef, AsArray as _, Int64Array, IntervalMonthDayNanoArray};
 use datafusion::arrow::compute::kernels::numeric;
-use datafusion::arrow::compute::{cast_with_options, try_binary};
+use datafusion::arrow::compute::try_binary;
 use datafusion::arrow::datatypes::DataType::{
     self, Date32, Duration, Float64, Int64, Interval, Timestamp,
 };
 use datafusion::arrow::datatypes::{
-    ArrowPrimitiveType, Field, FieldRef, Float64Type, Int32Type, Int64Type, IntervalMonthDayNano,
+    ArrowPrimitiveType, Float64Type, Int32Type, Int64Type, IntervalMonthDayNano,
     IntervalMonthDayNanoType as IntervalType, TimeUnit,
 };
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::cast::{as_float64_array, as_int64_array, as_interval_mdn_array};
-use datafusion::common::format::DEFAULT_CAST_OPTIONS;
 use datafusion::common::{Result, internal_err};
-use datafusion::logical_expr::{
-    ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility,
-};
+use datafusion::logical_expr::Expr;
 
 use crate::error::{SqlError, sqlstate};
+use crate::kernel::{Kernel, cast};
 use crate::scan::nanos_per;
 use crate::values::times::{local_to_utc, parse_interval};
 
@@ -56,67 +53,37 @@ pub(super) enum Operation {
 
 impl Operation {
     pub(super) fn call(self, arguments: Vec<Expr>, result_type: DataType) -> Expr {
-        let signature = Signature::any(arguments.len(), Volatility::Immutable);
-        ScalarUDF::from(TimeFunction { operation: self, result_type, signature }).call(arguments)
-    }
-}
-
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct TimeFunction {
-    operation: Operation,
-    result_type: DataType,
-    signature: Signature,
-}
-
-impl ScalarUDFImpl for TimeFunction {
-    fn name(&self) -> &str {
-        match self.operation {
-            Operation::Convert => "convert_time",
-            Operation::Add => "add_interval",
-            Operation::CheckBound => "check_frame_bound",
-            Operation::Multiply => "multiply_interval",
-            Operation::Divide => "divide_interval",
-            Operation::Normalize => "normalize_interval",
-            Operation::Epoch => "interval_epoch",
-            Operation::Microseconds => "interval_microseconds",
-        }
-    }
-
-    fn signature(&self) -> &Signature {
-        &self.signature
-    }
-
-    fn return_type(&self, _: &[DataType]) -> Result<DataType> {
-        Ok(self.result_type.clone())
-    }
-
-    fn return_field_from_args(&self, call: ReturnFieldArgs) -> Result<FieldRef> {
-        let is_nullable = call.arg_fields.iter().any(|field| field.is_nullable());
-        Ok(Arc::new(Field::new(self.name(), self.result_type.clone(), is_nullable)))
-    }
-
-    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        let first = call.args[0].to_array(call.number_rows)?;
-        let second = || call.args[1].to_array(call.number_rows);
-        let result = match self.operation {
-            Operation::Convert => convert(&first, &self.result_type),
-            Operation::Add => add_intervals(&convert(&first, &self.result_type)?, &second()?),
-            Operation::CheckBound => check_bounds(first, &second()?),
-            Operation::Multiply | Operation::Divide => {
-                scale_intervals(&first, self.operation, &second()?)
-            }
-            Operation::Normalize => map::<IntervalType, IntervalType>(&first, |interval| {
-                split_days(total_nanos(interval))
+        let target = result_type.clone();
+        let kernel = match self {
+            Self::Convert => Kernel::unary("convert_time", move |times| convert(times, &target)),
+            Self::Add => Kernel::binary("add_interval", move |times, steps| {
+                add_intervals(&convert(times, &target)?, steps)
             }),
-            Operation::Epoch => map::<IntervalType, Float64Type>(&first, |interval| {
-                let seconds = (total_nanos(interval) / 1000) as f64 / 1e6;
-                Some(seconds + f64::from(interval.months / 12) * EXTRA_SECONDS_PER_YEAR)
+            Self::CheckBound => Kernel::binary("check_frame_bound", check_bounds),
+            Self::Multiply => Kernel::binary("multiply_interval", move |intervals, factors| {
+                scale_intervals(intervals, self, factors)
             }),
-            Operation::Microseconds => map::<IntervalType, Int32Type>(&first, |interval| {
-                (interval.nanoseconds / 1000 % 60_000_000).try_into().ok()
+            Self::Divide => Kernel::binary("divide_interval", move |intervals, divisors| {
+                scale_intervals(intervals, self, divisors)
+            }),
+            Self::Normalize => Kernel::unary("normalize_interval", |intervals| {
+                map::<IntervalType, IntervalType>(intervals, |interval| {
+                    split_days(total_nanos(interval))
+                })
+            }),
+            Self::Epoch => Kernel::unary("interval_epoch", |intervals| {
+                map::<IntervalType, Float64Type>(intervals, |interval| {
+                    let seconds = (total_nanos(interval) / 1000) as f64 / 1e6;
+                    Some(seconds + f64::from(interval.months / 12) * EXTRA_SECONDS_PER_YEAR)
+                })
+            }),
+            Self::Microseconds => Kernel::unary("interval_microseconds", |intervals| {
+                map::<IntervalType, Int32Type>(intervals, |interval| {
+                    (interval.nanoseconds / 1000 % 60_000_000).try_into().ok()
+                })
             }),
         };
-        result.map(ColumnarValue::Array)
+        kernel.returning(result_type).call(arguments)
     }
 }
 
@@ -153,9 +120,9 @@ pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
     cast(&converted, target)
 }
 
-fn check_bounds(times: ArrayRef, offsets: &ArrayRef) -> Result<ArrayRef> {
-    let (code, message) = match numeric::add(&times, offsets) {
-        Ok(_) => return Ok(times),
+fn check_bounds(times: &ArrayRef, offsets: &ArrayRef) -> Result<ArrayRef> {
+    let (code, message) = match numeric::add(times, offsets) {
+        Ok(_) => return Ok(times.clone()),
         Err(_) if *times.data_type() == Int64 => (
             sqlstate::NUMERIC_VALUE_OUT_OF_RANGE,
             "a RANGE frame ends beyond the range of bigint; write UNBOUNDED, or shorten it",
@@ -294,10 +261,6 @@ fn map<I: ArrowPrimitiveType, O: ArrowPrimitiveType>(
     let inputs = cast(values, &I::DATA_TYPE)?;
     let checked = |value| function(value).ok_or_else(out_of_range);
     Ok(Arc::new(inputs.as_primitive::<I>().try_unary::<_, O, _>(checked)?))
-}
-
-fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
-    Ok(cast_with_options(values, target, &DEFAULT_CAST_OPTIONS)?)
 }
 
 fn out_of_range() -> ArrowError {

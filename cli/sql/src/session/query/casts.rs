@@ -6,19 +6,17 @@
 use std::collections::HashSet;
 use std::mem;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{DataFusionError, Result, SchemaError};
-use datafusion::logical_expr::{
-    ColumnarValue, Expr, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility,
-};
+use datafusion::logical_expr::{Expr, LogicalPlan, ScalarUDF, Signature, Volatility};
 use datafusion::sql::sqlparser::ast::{self, VisitMut, VisitorMut};
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 
 use crate::catalog::Planned;
+use crate::kernel::Kernel;
 
 /// Returns whether DataFusion may have confused a cast with its operand, or would do so in the optimizer.
 pub fn needs_labels(outcome: &Result<Planned>) -> bool {
@@ -94,27 +92,7 @@ fn label(expr: &mut ast::Expr) -> ControlFlow<()> {
 }
 
 /// Returns the function `labelled(value, label)`, whose result is `value`.
-pub fn label_function() -> ScalarUDF {
-    Labelled(Signature::any(2, Volatility::Immutable)).into()
-}
-
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct Labelled(Signature);
-
-impl ScalarUDFImpl for Labelled {
-    fn name(&self) -> &str {
-        "labelled"
-    }
-
-    fn signature(&self) -> &Signature {
-        &self.0
-    }
-
-    fn return_type(&self, argument_types: &[DataType]) -> Result<DataType> {
-        Ok(argument_types[0].clone())
-    }
-
-    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        Ok(call.args[0].clone())
-    }
+pub fn label_function() -> Arc<ScalarUDF> {
+    let identity = Kernel::unary("labelled", |values| Ok(values.clone()));
+    identity.declare(Signature::any(2, Volatility::Immutable))
 }
