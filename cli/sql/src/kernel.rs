@@ -7,7 +7,7 @@ use std::hash::{Hash, Hasher};
 use std::mem;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray as _};
+use datafusion::arrow::array::{Array as _, ArrayRef, AsArray as _, ListArray};
 use datafusion::arrow::compute::cast_with_options;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type};
 use datafusion::common::Result;
@@ -57,11 +57,13 @@ impl Kernel {
         })
     }
 
-    /// Creates a function of one float.
+    /// Creates a function of one float, which also applies to the elements of an array.
     pub fn float(name: &'static str, map: fn(f64) -> f64) -> Self {
         Self::unary(name, move |floats| {
-            let doubles = cast(floats, &DataType::Float64)?;
-            Ok(Arc::new(doubles.as_primitive::<Float64Type>().unary::<_, Float64Type>(map)))
+            map_elements(floats, &|floats| {
+                let doubles = cast(floats, &DataType::Float64)?;
+                Ok(Arc::new(doubles.as_primitive::<Float64Type>().unary::<_, Float64Type>(map)))
+            })
         })
     }
 
@@ -89,6 +91,22 @@ impl Kernel {
 /// Casts an array, and fails for a value that the target type cannot hold.
 pub fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
     Ok(cast_with_options(values, target, &DEFAULT_CAST_OPTIONS)?)
+}
+
+/// Applies a function to scalar values, or to the elements of lists.
+pub fn map_elements(
+    values: &ArrayRef,
+    map: &dyn Fn(&ArrayRef) -> Result<ArrayRef>,
+) -> Result<ArrayRef> {
+    let Some(lists) = values.as_list_opt::<i32>() else { return map(values) };
+    let elements = map_elements(lists.values(), map)?;
+    let field = Arc::new(Field::new_list_field(elements.data_type().clone(), true));
+    Ok(Arc::new(ListArray::try_new(
+        field,
+        lists.offsets().clone(),
+        elements,
+        lists.nulls().cloned(),
+    )?))
 }
 
 impl ScalarUDFImpl for Kernel {

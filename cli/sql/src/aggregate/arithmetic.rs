@@ -2,11 +2,13 @@
 //! division of integers.
 
 use std::mem;
+use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray as _, Datum};
 use datafusion::arrow::compute::cast;
+use datafusion::arrow::compute::kernels::bitwise::bitwise_xor;
 use datafusion::arrow::compute::kernels::numeric;
-use datafusion::arrow::datatypes::{DataType, Float64Type};
+use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
@@ -31,6 +33,12 @@ pub(super) fn check(expr: &mut Expr, context: &Context) -> Result<()> {
                 Operator::Multiply if are_integers() => ("checked_multiply", numeric::mul),
                 Operator::Divide if context.type_of(right).is_floating() => {
                     ("float_divide", divide)
+                }
+                // The simplifier would replace `i # i` with 0, even for a null.
+                Operator::BitwiseXor if are_integers() => {
+                    *expr = Kernel::binary("bitwise_xor", xor)
+                        .call(vec![mem::take(left), mem::take(right)]);
+                    return Ok(());
                 }
                 _ => return Ok(()),
             };
@@ -64,6 +72,12 @@ fn explain_overflow(error: DataFusionError) -> DataFusionError {
         return overflow_error(detail.trim_start_matches("Overflow happened on: "));
     }
     error
+}
+
+fn xor(left: &ArrayRef, right: &ArrayRef) -> Result<ArrayRef> {
+    let left = cast(left, &DataType::Int64)?;
+    let right = cast(right, &DataType::Int64)?;
+    Ok(Arc::new(bitwise_xor::<Int64Type>(left.as_primitive(), right.as_primitive())?))
 }
 
 /// Divides floats. As in PostgreSQL, only a null or NaN may be divided by zero.

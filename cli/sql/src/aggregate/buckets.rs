@@ -42,7 +42,7 @@ pub(super) fn is_monotonic(expr: &Expr, time: &str) -> bool {
             is_literal(right) && is_monotonic(left, time)
         }
         Expr::ScalarFunction(call) => match (call.name(), call.args.as_slice()) {
-            ("float_divide", [dividend, divisor]) => {
+            ("float_divide" | "decimal_divide", [dividend, divisor]) => {
                 is_literal(divisor) && is_monotonic(dividend, time)
             }
             ("floor" | "to_unixtime", [argument]) => is_monotonic(argument, time),

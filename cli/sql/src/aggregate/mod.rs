@@ -6,7 +6,7 @@
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
-//! the same [`float_order`], and casts have PostgreSQL's [`rounding`]. Further rules correct [`statistics`], the
+//! the same [`float_order`]. Further rules correct [`statistics`], the
 //! [`input_order`] and [`sort_keys`] of aggregates, the cost of [`collections`], and the [`patterns`] of regular
 //! expressions.
 
@@ -20,7 +20,6 @@ mod functions;
 mod input_order;
 mod partials;
 mod patterns;
-mod rounding;
 mod rule;
 mod sliding;
 mod sort_keys;
@@ -33,13 +32,8 @@ use datafusion::functions_aggregate::variance::var_samp_udaf;
 
 use crate::rules::{self, Correction, Pass};
 
-const CORRECTIONS: [Correction; 5] = [
-    arithmetic::check,
-    rounding::round_cast,
-    functions::correct_call,
-    float_order::order_operands,
-    patterns::protect,
-];
+const CORRECTIONS: [Correction; 4] =
+    [arithmetic::check, functions::correct_call, float_order::order_operands, patterns::protect];
 
 /// Adds this module's rules. The logical ones run after DataFusion's own, so types are coerced and filters are
 /// pushed down.

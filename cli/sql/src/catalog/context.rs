@@ -9,15 +9,15 @@ use datafusion::catalog::{TableFunctionArgs, TableProvider};
 use datafusion::common::{DFSchema, Result, TableReference, plan_err};
 use datafusion::config::ConfigOptions;
 use datafusion::datasource::cte_worktable::CteWorkTable;
-use datafusion::datasource::provider_as_source;
+use datafusion::datasource::{ViewTable, provider_as_source};
 use datafusion::execution::SessionState;
 use datafusion::logical_expr::planner::{
     ContextProvider, ExprPlanner, RelationPlanner, TypePlanner,
 };
 use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::{
-    AggregateUDF, Expr, ExprSchemable, HigherOrderUDF, LogicalPlan, ScalarUDF, TableSource,
-    WindowUDF,
+    AggregateUDF, Expr, ExprSchemable, HigherOrderUDF, LogicalPlan, LogicalPlanBuilder, ScalarUDF,
+    TableSource, WindowUDF,
 };
 use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 use datafusion::sql::planner::{PlannerContext, SqlToRel};
@@ -26,7 +26,7 @@ use datafusion::sql::sqlparser::ast::Statement;
 use super::snapshot::Snapshot;
 use super::{builtins, functions};
 use crate::as_of::AsOfPlanner;
-use crate::dialect::{PostgresTypes, times};
+use crate::dialect::{Kind, PostgresTypes, times};
 
 /// Everything that one statement can refer to.
 pub struct PlanningContext<'a> {
@@ -84,7 +84,9 @@ impl<'a> PlanningContext<'a> {
         let simplifier = ExprSimplifier::new(context);
         let schema = DFSchema::empty();
 
-        let mut argument = times::coerce_constant(argument, &simplifier)?;
+        let plan = LogicalPlanBuilder::empty(true).project([argument])?.build()?;
+        let plan = self.state.analyzer().execute_and_check(plan, self.options(), |_, _| {})?;
+        let mut argument = plan.expressions().swap_remove(0).unalias();
         if argument.get_type(&schema)?.is_integer() {
             argument = argument.cast_to(&DataType::Int64, &schema)?;
         }
@@ -113,6 +115,8 @@ impl ContextProvider for PlanningContext<'_> {
         };
 
         self.is_single_use.set(true);
+        let has_bigint =
+            arguments.iter().any(|argument| Kind::of_constant(argument) == Kind::BigInt);
         times::type_series_arguments(&mut arguments, self.options());
         let arguments = arguments
             .into_iter()
@@ -122,9 +126,15 @@ impl ContextProvider for PlanningContext<'_> {
             return Ok(provider_as_source(Arc::new(series)));
         }
 
-        function
-            .create_table_provider_with_args(TableFunctionArgs::new(&arguments, self.state))
-            .map(provider_as_source)
+        let table = function
+            .create_table_provider_with_args(TableFunctionArgs::new(&arguments, self.state))?;
+        if !has_bigint {
+            return Ok(provider_as_source(table));
+        }
+
+        // Every series has the type `bigint` here. Under another name, its values also have that `Kind`.
+        let scan = LogicalPlanBuilder::scan("bigint series", provider_as_source(table), None)?;
+        Ok(provider_as_source(Arc::new(ViewTable::new(scan.build()?, None))))
     }
 
     fn create_cte_work_table(&self, name: &str, schema: SchemaRef) -> Result<Arc<dyn TableSource>> {

@@ -4,16 +4,16 @@
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
 //! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct
 //! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
-//! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`division`] keeps
-//! fractions, and [`text_casts`] applies PostgreSQL's formats.
+//! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`numbers`] computes
+//! as PostgreSQL's types do, and [`text_casts`] applies PostgreSQL's formats.
 
 mod coalesce;
 mod correlation;
-mod division;
 mod introspection;
 mod literals;
 mod membership;
 mod names;
+mod numbers;
 mod references;
 mod rewrite;
 mod strings;
@@ -37,9 +37,11 @@ use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ide
 pub use self::correlation::check_subqueries;
 pub use self::introspection::Introspection;
 pub use self::names::ColumnNames;
+pub use self::numbers::{Kind, mark_doubles};
 pub use self::references::{calls_function, table_references};
 pub use self::rewrite::rewrite;
 use crate::rules::{self, Correction, Pass};
+use crate::values::numeric;
 
 /// The version of PostgreSQL by which clients choose their catalog queries.
 pub const SERVER_VERSION: &str = "15.0";
@@ -47,7 +49,7 @@ pub const SERVER_VERSION: &str = "15.0";
 pub const SERVER_VERSION_NUM: &str = "150000";
 
 /// The corrections of expressions whose types are coerced.
-const CORRECTIONS: [Correction; 2] = [strings::correct, text_casts::correct];
+const CORRECTIONS: [Correction; 3] = [numbers::correct_cast, strings::correct, text_casts::correct];
 
 /// Adds the functions and rules that do not depend on the session.
 pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
@@ -65,7 +67,7 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
 
     let analyzer = &mut builder.analyzer().get_or_insert_default().rules;
     analyzer.insert(0, Arc::new(Pass("type_literals", literals::type_literals)));
-    analyzer.insert(1, Arc::new(Pass("keep_fractions", division::keep_fractions)));
+    analyzer.insert(1, Arc::new(Pass("apply_kinds", numbers::apply_kinds)));
 
     let values = Pass("correct_values", |plan, config| rules::correct(plan, config, &CORRECTIONS));
     builder
@@ -83,6 +85,8 @@ impl TypePlanner for PostgresTypes {
             ast::DataType::Float(ExactNumberInfo::None | ExactNumberInfo::Precision(25..)) => {
                 DataType::Float64
             }
+            ast::DataType::Numeric(ExactNumberInfo::None)
+            | ast::DataType::Decimal(ExactNumberInfo::None) => numeric::UNCONSTRAINED,
             ast::DataType::CharacterVarying(None) => DataType::Utf8,
             ast::DataType::Custom(name, _)
                 if matches!(syntax::builtin_name(name).as_str(), "name" | "bpchar" | "char") =>

@@ -243,7 +243,9 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
         // DataFusion's ranks are unsigned, so their differences would overflow.
         Expr::Function(call) if is_rank(call) => {
             remove_schema(call);
-            expand("$1::bigint", &mut [expr]).map(Some)
+            let template =
+                if builtin_name(&call.name) == "ntile" { "$1::int" } else { "$1::bigint" };
+            expand(template, &mut [expr]).map(Some)
         }
         // Outside FROM, DataFusion's function returns an array.
         Expr::Function(call) if builtin_name(&call.name) == "generate_series" => {
@@ -251,6 +253,11 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
             expand("unnest($1)", &mut [expr]).map(Some)
         }
         Expr::Function(call) => rewrite_call(call),
+        Expr::Value(ValueWithSpan { value: Value::Number(digits, _), .. })
+            if is_too_large(digits) =>
+        {
+            expand(&format!("'{digits}'::numeric"), &mut []).map(Some)
+        }
         Expr::Like { pattern, escape_char, .. } | Expr::ILike { pattern, escape_char, .. } => {
             patterns::use_backslash(pattern, escape_char).map(|()| None)
         }
@@ -288,6 +295,15 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
             Ok(None)
         }
         _ => Ok(None),
+    }
+}
+
+/// Recognizes an integer that exceeds `bigint` even if it is negated, or any other number that exceeds a double.
+fn is_too_large(digits: &str) -> bool {
+    if digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        format!("-{digits}").parse::<i64>().is_err()
+    } else {
+        digits.parse().is_ok_and(f64::is_infinite)
     }
 }
 
@@ -363,6 +379,7 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
             return Ok(None);
         }
         ("array_length", [_, _]) => "nullif(array_length($1, $2)::int, 0::int)",
+        ("ceiling", [_]) => "ceil($1)",
         ("date", [_]) => "$1::date",
         ("localtimestamp", []) => "now()::timestamp",
         ("mod", [_, _]) => "$1 % $2",
@@ -395,6 +412,16 @@ fn rewrite_cast(operand: &mut Expr, data_type: &DataType) -> Result<Option<Expr>
         }
         DataType::Char(Some(length)) => {
             return not_impl_err!("{data_type} is not supported; use varchar({length}) or rpad()");
+        }
+        // In VALUES, this cast must differ from the one that DataFusion adds next to a decimal literal.
+        DataType::Float(_) | DataType::Float8 | DataType::DoublePrecision => {
+            if let Expr::Value(literal) = operand
+                && let Value::Number(digits, _) = &literal.value
+                && digits.parse::<i64>().is_ok()
+            {
+                literal.value = Value::SingleQuotedString(digits.clone());
+            }
+            return Ok(None);
         }
         DataType::Regclass => "regclass".to_owned(),
         DataType::Text => "text".to_owned(),

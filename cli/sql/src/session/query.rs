@@ -27,7 +27,7 @@ use super::parameters;
 use super::rows::Rows;
 use super::settings::{PUSHDOWN, Settings};
 use crate::catalog::{Catalog, Planned};
-use crate::dialect::ColumnNames;
+use crate::dialect::{ColumnNames, mark_doubles};
 use crate::error::{SqlError, sqlstate};
 use crate::scan::KeyLookup;
 
@@ -337,7 +337,7 @@ impl Planner {
             complexity::check_plan(&plan, |placeholder| {
                 value_of(placeholder).map_or(0, ScalarValue::size)
             })?;
-            plan = plan.with_param_values(values)?;
+            plan = mark_doubles(plan, &values)?.with_param_values(values)?;
         }
 
         self.budget.set_optimizing(true);

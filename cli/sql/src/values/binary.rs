@@ -1,7 +1,6 @@
 //! PostgreSQL's binary format.
 
 use bytes::{BufMut as _, BytesMut};
-use datafusion::arrow::util::display::array_value_to_string;
 use postgres_types::Type;
 
 use super::{
@@ -40,7 +39,7 @@ impl Column {
                 out.put_i32(interval.days);
                 out.put_i32(interval.months);
             }
-            Values::Numeric(values) => write_numeric(&array_value_to_string(values, row)?, out),
+            Values::Numeric(values) => write_numeric(values.value(row), out),
             Values::List(offsets, elements) => {
                 // The header has the number of dimensions, a flag for nulls, the element type, and the length and lower
                 // bound of each dimension.

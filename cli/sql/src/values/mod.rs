@@ -6,6 +6,7 @@
 mod binary;
 mod bytea;
 pub mod copy;
+pub mod numeric;
 pub mod parameters;
 mod text;
 pub mod times;
@@ -14,7 +15,7 @@ use bytes::BytesMut;
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray as _, BinaryViewArray, BooleanArray, Date32Array, Float32Array,
-    Float64Array, Int64Array, IntervalMonthDayNanoArray, RecordBatch, StringViewArray,
+    Float64Array, Int64Array, IntervalMonthDayNanoArray, RecordBatch, StringArray, StringViewArray,
     Time64MicrosecondArray, TimestampMicrosecondArray,
 };
 use datafusion::arrow::buffer::{NullBuffer, OffsetBuffer};
@@ -92,7 +93,7 @@ enum Values {
     Timestamp(TimestampMicrosecondArray, Option<Tz>),
     Interval(IntervalMonthDayNanoArray),
     List(OffsetBuffer<i32>, Box<Column>),
-    Numeric(ArrayRef),
+    Numeric(StringArray),
     /// Values that are sent as Arrow displays them.
     Other(ArrayRef),
 }
@@ -125,7 +126,9 @@ impl Column {
             }
             (&Type::FLOAT4, _) => Values::Float(cast(DataType::Float32)?.as_primitive().clone()),
             (&Type::FLOAT8, _) => Values::Double(array.as_primitive().clone()),
-            (&Type::NUMERIC, _) => Values::Numeric(array.clone()),
+            (&Type::NUMERIC, _) => {
+                Values::Numeric(numeric::convert(array, &DataType::Utf8)?.as_string().clone())
+            }
             (&Type::DATE, _) => Values::Date(cast(DataType::Date32)?.as_primitive().clone()),
             (&Type::TIME, _) => {
                 Values::Time(cast(DataType::Time64(TimeUnit::Microsecond))?.as_primitive().clone())

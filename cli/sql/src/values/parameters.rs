@@ -7,8 +7,8 @@ use datafusion::common::ScalarValue;
 use postgres_types::{Kind, Type};
 
 use super::binary::NUMERIC_NEGATIVE;
-use super::times::parse_interval;
-use super::{EPOCH_DAYS, EPOCH_MICROS, Format, bytea};
+use super::times::{cast_constant, parse_interval};
+use super::{EPOCH_DAYS, EPOCH_MICROS, Format, bytea, numeric};
 use crate::error::{SqlError, sqlstate};
 
 const MAX_ARRAY_ELEMENTS: usize = 100_000;
@@ -22,8 +22,8 @@ pub fn arrow_type(declared: &Type, zone: &str) -> DataType {
         Type::INT4 => DataType::Int32,
         Type::INT8 | Type::OID => DataType::Int64,
         Type::FLOAT4 => DataType::Float32,
-        // An Arrow decimal needs a scale, which is unknown until the value is bound.
-        Type::FLOAT8 | Type::NUMERIC => DataType::Float64,
+        Type::FLOAT8 => DataType::Float64,
+        Type::NUMERIC => numeric::UNCONSTRAINED,
         Type::BYTEA => DataType::Binary,
         Type::DATE => DataType::Date32,
         Type::TIME => DataType::Time64(TimeUnit::Microsecond),
@@ -71,7 +71,7 @@ fn decode_text(value_type: &Type, data: &[u8]) -> Result<ScalarValue> {
 
     Ok(match (value_type, text.split_once(' ')) {
         (&Type::BYTEA, _) => ScalarValue::Binary(Some(bytea::parse(text)?)),
-        (&Type::NUMERIC, _) => decode_decimal(text)?,
+        (&Type::NUMERIC, _) => decode_numeric(text)?,
         (&Type::INTERVAL, _) => ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)),
         // pgJDBC sends a date with an offset, as in `2026-01-15 +01`.
         (&Type::DATE, Some((date, rest))) if !rest.contains("BC") => date.into(),
@@ -82,17 +82,8 @@ fn decode_text(value_type: &Type, data: &[u8]) -> Result<ScalarValue> {
     })
 }
 
-/// Converts a `numeric` to a double. An integer must not be rounded, because it would then match another key.
-fn decode_decimal(text: &str) -> Result<ScalarValue> {
-    let number: f64 = text.parse()?;
-    let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let is_rounded = integer.parse::<i64>().is_ok_and(|exact| i128::from(exact) != number as i128);
-    let is_integer = fraction.bytes().all(|digit| digit == b'0');
-    ensure!(
-        !(is_integer && is_rounded),
-        "{text} would be rounded to a double; send it as a bigint"
-    );
-    Ok(number.into())
+fn decode_numeric(text: &str) -> Result<ScalarValue> {
+    Ok(cast_constant(&text.into(), &numeric::UNCONSTRAINED)?)
 }
 
 /// Decodes a one-dimensional array such as `{a,"b c",NULL}`.
@@ -146,7 +137,7 @@ fn decode_binary(value_type: &Type, mut data: &[u8]) -> Result<ScalarValue> {
         Type::OID => data.try_get_u32()?.into(),
         Type::FLOAT4 => data.try_get_f32()?.into(),
         Type::FLOAT8 => data.try_get_f64()?.into(),
-        Type::NUMERIC => decode_decimal(&read_numeric(&mut data)?)?,
+        Type::NUMERIC => decode_numeric(&read_numeric(&mut data)?)?,
         Type::DATE => ScalarValue::Date32(Some(
             data.try_get_i32()?.checked_add(EPOCH_DAYS).context(OUT_OF_RANGE)?,
         )),

@@ -51,9 +51,8 @@ impl Column {
                 }
                 out.extend_from_slice(close.as_bytes());
             }
-            Values::Numeric(values) | Values::Other(values) => {
-                append(array_value_to_string(values, row)?.as_bytes(), out)?
-            }
+            Values::Numeric(values) => append(values.value(row).as_bytes(), out)?,
+            Values::Other(values) => append(array_value_to_string(values, row)?.as_bytes(), out)?,
         }
         Ok(())
     }

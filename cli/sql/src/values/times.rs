@@ -8,10 +8,14 @@ use datafusion::arrow::compute::kernels::cast_utils::{
 use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano};
 use datafusion::common::{Result, ScalarValue};
 
-use super::bytea;
+use super::{bytea, numeric};
 
 /// Casts a constant. Parameters and key lookups use this function, so that they agree with the analyzer.
 pub fn cast_constant(value: &ScalarValue, target: &DataType) -> Result<ScalarValue> {
+    if numeric::needs_conversion(&value.data_type(), target) {
+        return ScalarValue::try_from_array(&numeric::convert(&value.to_array()?, target)?, 0);
+    }
+
     let corrected = match (value.try_as_str().flatten(), target) {
         (Some(text), DataType::Interval(_)) => {
             Some(ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)))

@@ -7,7 +7,7 @@ use datafusion::arrow::datatypes::DataType::{
     self, Date32, Duration, Float64, Int32, Interval, Timestamp,
 };
 use datafusion::arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
-use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result};
 use datafusion::config::ConfigOptions;
 use datafusion::logical_expr::expr::{InSubquery, ScalarFunction, SetComparison};
@@ -16,7 +16,6 @@ use datafusion::logical_expr::{
     Cast, Expr, ExprSchemable as _, LogicalPlan, Operator, Projection, cast, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
-use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 
 use super::functions::Operation;
 use super::{INTERVAL, frames, has_offset, is_interval};
@@ -51,13 +50,6 @@ impl AnalyzerRule for CoerceTimes {
             })?;
         Ok(corrected.data)
     }
-}
-
-/// Coerces an expression that the analyzer never sees.
-pub fn coerce_constant(expr: Expr, simplifier: &ExprSimplifier) -> Result<Expr> {
-    let schema = DFSchema::empty();
-    let unified = expr.transform_up(|part| Ok(unify(part, &schema)))?.data;
-    Ok(simplifier.coerce(unified, &schema)?.transform_up(|part| correct(part, &schema))?.data)
 }
 
 /// Casts the arguments of a series of times to the only types that DataFusion accepts.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use datafusion::arrow::datatypes::{DataType, IntervalUnit};
 use datafusion::execution::SessionStateBuilder;
 
-pub use self::analyzer::{coerce_constant, type_series_arguments};
+pub use self::analyzer::type_series_arguments;
 pub(super) use self::functions::convert;
 pub use self::planner::rewrite_syntax;
 pub use self::series::calendar_series;

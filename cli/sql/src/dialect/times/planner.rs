@@ -30,16 +30,18 @@ pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
         {
             // Without parentheses, DataFusion negates only the first field of the literal.
             **operand = ast::Expr::Nested(Box::new(take(operand)));
-        } else if let Some((field, time)) = as_extraction(expr) {
-            let template = match field.to_ascii_lowercase().trim_matches('\'') {
-                "second" | "seconds" | "sec" | "secs" | "s" => {
-                    "(date_part('microsecond', $1) / 1e6::float8)"
-                }
-                "millisecond" | "milliseconds" | "msec" | "ms" => {
-                    "(date_part('microsecond', $1) / 1e3::float8)"
-                }
+        } else if let is_numeric = matches!(expr, ast::Expr::Extract { .. })
+            && let Some((field, time)) = as_extraction(expr)
+        {
+            let divisor = match field.to_ascii_lowercase().trim_matches('\'') {
+                "second" | "seconds" | "sec" | "secs" | "s" => "1e6",
+                "millisecond" | "milliseconds" | "msec" | "ms" => "1e3",
                 _ => return ControlFlow::Continue(()),
             };
+
+            // Unlike `extract`, `date_part` returns a double.
+            let cast = if is_numeric { "" } else { "::float8" };
+            let template = &format!("(date_part('microsecond', $1) / {divisor}{cast})");
             *expr = stop_on_error(expand(template, &mut [time]))?;
         }
         ControlFlow::Continue(())

@@ -1,0 +1,219 @@
+//! Computes with each number as PostgreSQL does with its type, which [`kinds`] derives.
+//!
+//! A `numeric` that a cast has produced is an Arrow decimal. Any other, such as a literal, a quotient or an average, is a
+//! double, with which [`decimal`] computes. It keeps its fraction in a division, and rounds a tie away from zero. A float
+//! rounds a tie to the even integer.
+
+mod decimal;
+mod kinds;
+
+use std::mem;
+
+use datafusion::arrow::datatypes::DataType::{self, Float32, Float64, Int32};
+use datafusion::common::tree_node::{Transformed, TransformedResult as _, TreeNode as _};
+use datafusion::common::{Result, ScalarValue};
+use datafusion::config::ConfigOptions;
+use datafusion::functions::expr_fn::round;
+use datafusion::logical_expr::expr::{InList, ScalarFunction};
+use datafusion::logical_expr::{BinaryExpr, Cast, Expr, LogicalPlan, Operator, cast, lit};
+
+pub use self::kinds::Kind;
+use self::kinds::Scope;
+use crate::kernel::Kernel;
+use crate::rules::{Context, rewrite_expressions};
+use crate::values::numeric;
+
+/// The functions that PostgreSQL has only for doubles, whereas DataFusion would compute with a `real`.
+const DOUBLE_FUNCTIONS: &str = "acos acosh asin asinh atan atan2 atanh cbrt cos cosh cot degrees exp ln log log10 \
+                                radians sin sinh sqrt tan tanh";
+
+/// The analyzer rule, which must precede type coercion.
+pub(super) fn apply_kinds(plan: LogicalPlan, _: &ConfigOptions) -> Result<LogicalPlan> {
+    rewrite_plan(plan, None).data()
+}
+
+fn rewrite_plan(plan: LogicalPlan, outer: Option<&Scope>) -> Result<Transformed<LogicalPlan>> {
+    let mut has_new_types = false;
+    plan.transform_up(|node| {
+        let inputs: Vec<LogicalPlan> = node.inputs().into_iter().cloned().collect();
+        let scope = Scope::new(inputs.iter().collect(), outer);
+
+        let node = node.map_subqueries(|subquery| rewrite_plan(subquery, Some(&scope)))?;
+        let node = node
+            .transform_data(|node| rewrite_expressions(node, &|expr| Ok(rewrite(expr, &scope))))?;
+
+        has_new_types |= node.transformed;
+        if has_new_types { node.data.recompute_schema().map(Transformed::yes) } else { Ok(node) }
+    })
+}
+
+fn rewrite(mut expr: Expr, scope: &Scope) -> Transformed<Expr> {
+    let replacement = match &mut expr {
+        Expr::BinaryExpr(binary) => rewrite_operator(binary, scope),
+        Expr::Cast(cast) => rewrite_cast(cast, scope),
+        Expr::InList(list) => rewrite_list(list, scope),
+        Expr::ScalarFunction(call) => rewrite_call(call, scope),
+        _ => None,
+    };
+    replacement.map_or(Transformed::no(expr), Transformed::yes)
+}
+
+fn rewrite_operator(binary: &mut BinaryExpr, scope: &Scope) -> Option<Expr> {
+    let BinaryExpr { left, op, right } = binary;
+    if op.is_logic_operator() {
+        return None;
+    }
+    if *op == Operator::StringConcat {
+        return write_numerics([left.as_mut(), right.as_mut()], scope)
+            .then(|| Expr::BinaryExpr(binary.clone()));
+    }
+
+    let types = [scope.type_of(left), scope.type_of(right)];
+    if !types.iter().all(DataType::is_numeric) {
+        return None;
+    }
+    let is_numeric = || scope.kind(left).max(scope.kind(right)) == Kind::Numeric;
+    let with_operands_as = |target: DataType| {
+        let [left, right] =
+            [&left, &right].map(|operand| Box::new(cast(Expr::clone(operand), target.clone())));
+        Some(Expr::BinaryExpr(BinaryExpr::new(left, *op, right)))
+    };
+
+    let has_real = types.contains(&Float32);
+    if matches!(op, Operator::BitwiseShiftLeft | Operator::BitwiseShiftRight) {
+        return with_operands_as(Int32).filter(|_| scope.kind(left) == Kind::Integer);
+    }
+    if has_real && types.iter().any(DataType::is_decimal) {
+        return with_operands_as(Float64);
+    }
+
+    let kernel = decimal::arithmetic(*op)?;
+    if has_real && types.iter().any(DataType::is_integer) {
+        with_operands_as(Float64)
+    } else if (types.contains(&Float64) || *op == Operator::Divide) && is_numeric() {
+        Some(kernel.call(vec![mem::take(left), mem::take(right)]))
+    } else if *op == Operator::Multiply && types.iter().all(numeric::is_unconstrained) {
+        // The scales add up, so that a third factor would leave no room for the integer part.
+        Some(cast(Expr::BinaryExpr(binary.clone()), numeric::UNCONSTRAINED))
+    } else {
+        None
+    }
+}
+
+/// Rounds a number that is cast to an integer, which DataFusion would truncate.
+fn rewrite_cast(Cast { expr, field }: &mut Cast, scope: &Scope) -> Option<Expr> {
+    let target = field.data_type();
+    if target.is_string() {
+        write_numerics([expr.as_mut()], scope).then_some(())?;
+    } else if element_type(target).is_integer() {
+        let source = scope.type_of(expr);
+        if source.is_decimal() {
+            **expr = round(vec![mem::take(expr)]);
+        } else if !element_type(&source).is_floating() {
+            return None;
+        } else if scope.kind(expr) == Kind::Numeric {
+            Kernel::float("round_away", f64::round).wrap(expr);
+        } else {
+            Kernel::float("round_even", f64::round_ties_even).wrap(expr);
+        }
+    } else {
+        return None;
+    }
+    Some(Expr::Cast(Cast::new_from_field(mem::take(expr), field.clone())))
+}
+
+fn element_type(data_type: &DataType) -> &DataType {
+    match data_type {
+        DataType::List(element) => element_type(element.data_type()),
+        scalar => scalar,
+    }
+}
+
+/// Narrows the constants that a `real` is compared with. PostgreSQL does so only if it has several.
+fn rewrite_list(list: &mut InList, scope: &Scope) -> Option<Expr> {
+    let constants: Vec<_> = list.list.iter_mut().filter(|item| !item.any_column_refs()).collect();
+    let is_affected = constants.len() > 1
+        && scope.type_of(&list.expr) == Float32
+        && constants
+            .iter()
+            .all(|item| scope.kind(item) < Kind::Float || scope.type_of(item) == Float32);
+    if !is_affected {
+        return None;
+    }
+
+    for constant in constants {
+        *constant = cast(mem::take(constant), Float32);
+    }
+    Some(Expr::InList(list.clone()))
+}
+
+fn rewrite_call(call: &mut ScalarFunction, scope: &Scope) -> Option<Expr> {
+    let name = call.func.name();
+    match (name, &mut call.args[..]) {
+        ("round" | "trunc", [number, places @ ..]) if scope.type_of(number).is_floating() => {
+            if scope.kind(number) == Kind::Numeric {
+                let places = places.first_mut().map_or(lit(0), mem::take);
+                return Some(decimal::rounding(name).call(vec![mem::take(number), places]));
+            }
+
+            let is_affected = name == "round" && places.is_empty();
+            let kernel = Kernel::float("round_even", f64::round_ties_even);
+            return is_affected.then(|| kernel.call(vec![mem::take(number)]));
+        }
+        ("concat" | "concat_ws", parts) => write_numerics(parts, scope).then_some(())?,
+        ("to_hex", [number])
+            if scope.type_of(number).is_integer() && scope.kind(number) == Kind::Integer =>
+        {
+            *number = mem::take(number) & lit(i64::from(u32::MAX));
+        }
+        (_, arguments) if DOUBLE_FUNCTIONS.split(' ').any(|function| function == name) => {
+            arguments.iter().any(|argument| scope.type_of(argument) == Float32).then_some(())?;
+            for argument in arguments {
+                *argument = cast(mem::take(argument), Float64);
+            }
+        }
+        _ => return None,
+    }
+    Some(Expr::ScalarFunction(call.clone()))
+}
+
+/// Converts the doubles that stand for a `numeric` to text. Returns whether there were any.
+fn write_numerics<'a>(operands: impl IntoIterator<Item = &'a mut Expr>, scope: &Scope) -> bool {
+    let mut is_changed = false;
+    for operand in operands {
+        if scope.type_of(operand) == Float64 && scope.kind(operand) == Kind::Numeric {
+            decimal::text().wrap(operand);
+            is_changed = true;
+        }
+    }
+    is_changed
+}
+
+/// Converts the operand of a coerced cast from or to a decimal, for which Arrow would compute with powers of ten.
+pub(super) fn correct_cast(expr: &mut Expr, context: &Context) -> Result<()> {
+    let Expr::Cast(Cast { expr: operand, field }) = expr else { return Ok(()) };
+    let target = field.data_type().clone();
+    if (target.is_numeric() || target.is_string())
+        && numeric::needs_conversion(&context.type_of(operand), &target)
+    {
+        let result_type = target.clone();
+        let kernel =
+            Kernel::unary("convert_number", move |numbers| numeric::convert(numbers, &target));
+        kernel.returning(result_type).wrap(operand);
+    }
+    Ok(())
+}
+
+/// Casts each parameter that is a double, so that its value is not taken for a decimal literal.
+pub fn mark_doubles(plan: LogicalPlan, values: &[ScalarValue]) -> Result<LogicalPlan> {
+    if !values.iter().any(|value| value.data_type() == Float64) {
+        return Ok(plan);
+    }
+
+    let mark = |expr: Expr| {
+        let is_double = matches!(&expr, Expr::Placeholder(parameter)
+            if parameter.field.as_ref().is_some_and(|field| *field.data_type() == Float64));
+        Ok(if is_double { Transformed::yes(cast(expr, Float64)) } else { Transformed::no(expr) })
+    };
+    plan.transform_up_with_subqueries(|node| rewrite_expressions(node, &mark)).data()
+}
