@@ -25,6 +25,7 @@ pub struct Kernel {
     name: &'static str,
     signature: Signature,
     result_type: Option<DataType>,
+    is_nullable: bool,
     compute: Box<Compute>,
 }
 
@@ -35,7 +36,7 @@ impl Kernel {
         compute: impl Fn(&[ColumnarValue]) -> Result<ArrayRef> + Send + Sync + 'static,
     ) -> Self {
         let signature = Signature::variadic_any(Volatility::Immutable);
-        Self { name, signature, result_type: None, compute: Box::new(compute) }
+        Self { name, signature, result_type: None, is_nullable: false, compute: Box::new(compute) }
     }
 
     /// Creates a function of its first argument.
@@ -70,6 +71,11 @@ impl Kernel {
     /// Sets the type of the result, to which the computed values are cast.
     pub fn returning(self, result_type: DataType) -> Self {
         Self { result_type: Some(result_type), ..self }
+    }
+
+    /// Lets the result be null even if no argument is.
+    pub fn nullable(self) -> Self {
+        Self { is_nullable: true, ..self }
     }
 
     /// Returns a call of the function.
@@ -124,7 +130,8 @@ impl ScalarUDFImpl for Kernel {
 
     fn return_field_from_args(&self, call: ReturnFieldArgs) -> Result<FieldRef> {
         let data_type = self.return_type(&[call.arg_fields[0].data_type().clone()])?;
-        let is_nullable = call.arg_fields.iter().any(|field| field.is_nullable());
+        let is_nullable =
+            self.is_nullable || call.arg_fields.iter().any(|field| field.is_nullable());
         Ok(Arc::new(Field::new(self.name, data_type, is_nullable)))
     }
 

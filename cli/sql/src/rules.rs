@@ -6,7 +6,7 @@ use datafusion::common::{DFSchema, Result};
 use datafusion::config::ConfigOptions;
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
-use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan};
+use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan, Operator};
 use datafusion::optimizer::AnalyzerRule;
 
 /// An analyzer rule that consists of a name and a function.
@@ -93,4 +93,29 @@ pub fn rewrite_expressions(
         Expr::GroupingSet(_) => expr.map_children(rewrite),
         _ => rewrite(expr),
     })
+}
+
+/// Returns the operands that an expression compares with each other.
+pub fn compared_operands(expr: &mut Expr) -> Vec<&mut Expr> {
+    use Operator::{Eq, Gt, GtEq, IsDistinctFrom, IsNotDistinctFrom, Lt, LtEq, NotEq};
+    match expr {
+        Expr::BinaryExpr(binary)
+            if matches!(
+                binary.op,
+                Eq | NotEq | Lt | LtEq | Gt | GtEq | IsDistinctFrom | IsNotDistinctFrom
+            ) =>
+        {
+            vec![&mut binary.left, &mut binary.right]
+        }
+        Expr::Between(range) => vec![&mut range.expr, &mut range.low, &mut range.high],
+        Expr::InList(list) => [list.expr.as_mut()].into_iter().chain(&mut list.list).collect(),
+        Expr::Case(case) if case.expr.is_some() => {
+            let values = case.when_then_expr.iter_mut().map(|(value, _)| value);
+            values.chain(&mut case.expr).map(Box::as_mut).collect()
+        }
+        Expr::ScalarFunction(call) if matches!(call.name(), "greatest" | "least" | "nullif") => {
+            call.args.iter_mut().collect()
+        }
+        _ => Vec::new(),
+    }
 }

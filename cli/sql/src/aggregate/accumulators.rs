@@ -10,6 +10,7 @@ use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Accumulator, EmitTo, GroupsAccumulator};
 
 use super::arithmetic::overflow_error;
+use super::intervals;
 
 /// The representation in which values are aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -21,6 +22,12 @@ pub(super) enum Encoding {
     /// Integers that sort like the floats of this type. DataFusion's grouped `min` and `max` start at the greatest
     /// finite float, and forget all values before a NaN.
     OrderedBits(DataType),
+    /// Packed [`intervals`] that sort by their length.
+    OrderedInterval,
+    /// Packed intervals that are added.
+    IntervalSum,
+    /// Packed intervals that are added, and then divided by their count.
+    IntervalMean,
 }
 
 impl Encoding {
@@ -29,10 +36,11 @@ impl Encoding {
             Self::WideInteger => DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0),
             Self::Float => DataType::Float64,
             Self::OrderedBits(_) => DataType::Int64,
+            Self::OrderedInterval | Self::IntervalSum | Self::IntervalMean => intervals::PACKED,
         }
     }
 
-    fn encode(&self, values: &ArrayRef) -> Result<ArrayRef> {
+    pub(super) fn encode(&self, values: &ArrayRef) -> Result<ArrayRef> {
         match self {
             Self::WideInteger => {
                 let wide: Decimal128Array = as_int64_array(values)?.unary(i128::from);
@@ -45,10 +53,12 @@ impl Encoding {
                 let bits: Int64Array = as_float64_array(&doubles)?.unary(to_bits);
                 Ok(Arc::new(bits))
             }
+            Self::OrderedInterval => Ok(intervals::pack_ordered(values)),
+            Self::IntervalSum | Self::IntervalMean => Ok(intervals::pack_addends(values)),
         }
     }
 
-    fn decode(&self, results: &ArrayRef) -> Result<ArrayRef> {
+    pub(super) fn decode(&self, results: &ArrayRef) -> Result<ArrayRef> {
         match self {
             Self::WideInteger => {
                 let narrow = |sum: i128| {
@@ -66,6 +76,9 @@ impl Encoding {
                 let doubles: Float64Array = as_int64_array(results)?.unary(from_bits);
                 Ok(cast(&doubles, float_type)?)
             }
+            Self::OrderedInterval => intervals::unpack_ordered(results),
+            Self::IntervalSum => intervals::unpack_sums(results),
+            Self::IntervalMean => intervals::unpack_means(results),
         }
     }
 }

@@ -1,9 +1,11 @@
-//! Versions of `sum`, `avg`, `min` and `max` that treat overflow, NaN and infinity as the tablets do.
+//! Versions of `sum`, `avg`, `min` and `max` that treat overflow, NaN and infinity as the tablets do, and intervals as
+//! PostgreSQL does.
 
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::Result;
+use datafusion::functions_aggregate::sum::sum_udaf;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{
@@ -13,9 +15,11 @@ use datafusion::logical_expr::{
 
 use super::accumulators::{Encoded, Encoding};
 use super::collections::cache_size;
+use super::intervals::WithIntervals;
 use super::sliding::{Formula, Sliding};
 use super::statistics::stabilize;
 use crate::rules::Context;
+use crate::values::intervals::INTERVAL;
 
 /// Replaces an aggregate function, including one over a window, with its [`corrected`] version.
 pub(super) fn correct_call(expr: &mut Expr, context: &Context) -> Result<()> {
@@ -46,7 +50,12 @@ pub(super) fn corrected(builtin: Arc<AggregateUDF>, argument_type: &DataType) ->
         return builtin;
     }
 
+    let declared = builtin.inner().downcast_ref::<WithIntervals>();
+    let builtin = declared.map_or_else(|| builtin.clone(), |declared| declared.builtin.clone());
     let encoding = match (builtin.name(), argument_type) {
+        ("sum", &INTERVAL) => Encoding::IntervalSum,
+        ("avg", &INTERVAL) => Encoding::IntervalMean,
+        ("min" | "max", &INTERVAL) => Encoding::OrderedInterval,
         ("sum", DataType::Int64) => Encoding::WideInteger,
         ("sum" | "avg", DataType::Float64) => Encoding::Float,
         ("min" | "max", DataType::Float32 | DataType::Float64) => {
@@ -54,12 +63,21 @@ pub(super) fn corrected(builtin: Arc<AggregateUDF>, argument_type: &DataType) ->
         }
         _ => return builtin,
     };
-    Arc::new(AggregateUDF::from(Corrected { builtin, encoding }))
+
+    let declared = if *argument_type == INTERVAL {
+        WithIntervals::declare(builtin.clone())
+    } else {
+        builtin.clone()
+    };
+    let builtin = if encoding == Encoding::IntervalMean { sum_udaf() } else { builtin };
+    Arc::new(AggregateUDF::from(Corrected { declared, builtin, encoding }))
 }
 
 /// A built-in function that runs on encoded values.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Corrected {
+    /// The function whose name and types the plan has.
+    declared: Arc<AggregateUDF>,
     builtin: Arc<AggregateUDF>,
     encoding: Encoding,
 }
@@ -81,19 +99,19 @@ impl Corrected {
 
 impl AggregateUDFImpl for Corrected {
     fn name(&self) -> &str {
-        self.builtin.name()
+        self.declared.name()
     }
 
     fn signature(&self) -> &Signature {
-        self.builtin.signature()
+        self.declared.signature()
     }
 
     fn coerce_types(&self, argument_types: &[DataType]) -> Result<Vec<DataType>> {
-        self.builtin.coerce_types(argument_types)
+        self.declared.coerce_types(argument_types)
     }
 
     fn return_type(&self, argument_types: &[DataType]) -> Result<DataType> {
-        self.builtin.return_type(argument_types)
+        self.declared.return_type(argument_types)
     }
 
     fn state_fields(&self, args: StateFieldsArgs) -> Result<Vec<FieldRef>> {

@@ -5,8 +5,8 @@
 //! [`exec`] scans the rows instead.
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
-//! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`]. Sorts and comparisons use
-//! the same [`float_order`]. Further rules correct [`statistics`], the
+//! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`], which also take [`intervals`].
+//! Sorts, groups and comparisons use the values of their [`keys`]. Further rules correct [`statistics`], the
 //! [`input_order`] and [`sort_keys`] of aggregates, the cost of [`collections`], and the [`patterns`] of regular
 //! expressions.
 
@@ -15,9 +15,10 @@ mod arithmetic;
 mod buckets;
 mod collections;
 mod exec;
-mod float_order;
 mod functions;
 mod input_order;
+mod intervals;
+mod keys;
 mod partials;
 mod patterns;
 mod rule;
@@ -28,18 +29,22 @@ mod statistics;
 use std::sync::Arc;
 
 use datafusion::execution::SessionStateBuilder;
+use datafusion::functions_aggregate::average::avg_udaf;
+use datafusion::functions_aggregate::sum::sum_udaf;
 use datafusion::functions_aggregate::variance::var_samp_udaf;
 
 use crate::rules::{self, Correction, Pass};
 
 const CORRECTIONS: [Correction; 4] =
-    [arithmetic::check, functions::correct_call, float_order::order_operands, patterns::protect];
+    [arithmetic::check, functions::correct_call, keys::correct_operands, patterns::protect];
 
 /// Adds this module's rules. The logical ones run after DataFusion's own, so types are coerced and filters are
 /// pushed down.
 pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     let variance = var_samp_udaf().as_ref().clone().with_aliases(["variance"]);
-    builder.aggregate_functions().get_or_insert_default().push(Arc::new(variance));
+    let functions = builder.aggregate_functions().get_or_insert_default();
+    functions.push(Arc::new(variance));
+    functions.extend([sum_udaf(), avg_udaf()].map(intervals::WithIntervals::declare));
 
     let physical = builder.physical_optimizers().get_or_insert_default();
     physical.rules.insert(0, Arc::new(input_order::KeepInputOrder));
@@ -48,7 +53,7 @@ pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
         Pass("correct_numbers", |plan, config| rules::correct(plan, config, &CORRECTIONS));
     builder
         .with_analyzer_rule(Arc::new(numbers))
-        .with_analyzer_rule(Arc::new(Pass("order_floats", float_order::order_nodes)))
+        .with_analyzer_rule(Arc::new(Pass("correct_keys", keys::correct_nodes)))
         .with_optimizer_rule(Arc::new(sort_keys::RemoveRepeatedSortKeys))
         .with_optimizer_rule(Arc::new(rule::PushDownAggregate))
 }

@@ -111,28 +111,36 @@ fn type_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     Transformed::yes(expr)
 }
 
-/// Types the literals that one operand of a union selects by the columns of the other.
+/// Types the literals and the dates that one operand of a union selects by the columns of the other.
 fn type_union(mut union: Union) -> Result<Transformed<LogicalPlan>> {
     let schemas: Vec<_> = union.inputs.iter().map(|input| input.schema().clone()).collect();
     let mut is_changed = false;
 
     for (input, other) in union.inputs.iter_mut().zip(schemas.iter().rev()) {
-        let LogicalPlan::Projection(projection) = input.as_ref() else { continue };
-        let mut columns = projection.expr.clone();
-        for (column, peer) in columns.iter_mut().zip(other.fields()) {
-            if is_untyped(column)
-                && let Some(target) = literal_type([peer.data_type().clone()].into_iter())
-            {
-                let (_, name) = column.qualified_name();
-                *column = cast(mem::take(column).unalias(), target).alias(name);
+        let target = |position: usize| {
+            let peer = other.fields().get(position)?.data_type();
+            match (input.as_ref(), input.schema().field(position).data_type(), peer) {
+                (LogicalPlan::Projection(projection), ..)
+                    if is_untyped(&projection.expr[position]) =>
+                {
+                    literal_type([peer.clone()].into_iter())
+                }
+                // DataFusion would drop the zone.
+                (_, DataType::Date32, DataType::Timestamp(_, Some(_))) => Some(peer.clone()),
+                _ => None,
             }
-        }
+        };
 
-        if columns != projection.expr {
-            *input = Arc::new(LogicalPlan::Projection(Projection::try_new(
-                columns,
-                projection.input.clone(),
-            )?));
+        let originals = input.schema().columns().into_iter().enumerate();
+        let columns = originals.map(|(position, column)| match target(position) {
+            Some(target) => cast(Expr::Column(column.clone()), target)
+                .alias_qualified(column.relation, column.name),
+            None => Expr::Column(column),
+        });
+        let columns: Vec<_> = columns.collect();
+        if columns.iter().any(|column| column.try_as_col().is_none()) {
+            *input =
+                Arc::new(LogicalPlan::Projection(Projection::try_new(columns, input.clone())?));
             is_changed = true;
         }
     }

@@ -59,6 +59,10 @@ impl ScalarUDFImpl for AtTimeZone {
         };
         let zone = match zone.try_as_str().flatten() {
             Some(name) if name.eq_ignore_ascii_case("utc") => "UTC",
+            // PostgreSQL takes these names of zones for abbreviations, which have no daylight saving time.
+            Some("WET") => "UTC",
+            Some("CET" | "MET") => "+01:00",
+            Some("EET") => "+02:00",
             // Offsets are rejected, because PostgreSQL and Arrow give their signs opposite meanings.
             Some(name) if name.starts_with(char::is_alphabetic) => name,
             _ => {

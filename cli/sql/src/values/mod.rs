@@ -6,6 +6,7 @@
 mod binary;
 mod bytea;
 pub mod copy;
+pub mod intervals;
 pub mod numeric;
 pub mod parameters;
 mod text;
@@ -33,7 +34,6 @@ const MICROS_PER_DAY: i64 = 86_400_000_000;
 /// PostgreSQL's binary format counts from 2000-01-01, which is this long after 1970-01-01.
 const EPOCH_DAYS: i32 = 10_957;
 const EPOCH_MICROS: i64 = EPOCH_DAYS as i64 * MICROS_PER_DAY;
-const DATETIME_FIELD_OVERFLOW: &str = "22008";
 
 /// The encoding of a value, numbered as in the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -211,5 +211,5 @@ fn check_row_size(bytes: usize) -> Result<(), SqlError> {
 
 fn time_out_of_range() -> SqlError {
     let message = "a date or timestamp is out of range; cast it to bigint to see its value";
-    SqlError::new(DATETIME_FIELD_OVERFLOW, message)
+    SqlError::new(sqlstate::DATETIME_FIELD_OVERFLOW, message)
 }

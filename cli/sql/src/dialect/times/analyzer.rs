@@ -1,4 +1,4 @@
-//! Chooses the common type of times before DataFusion's type coercion, and corrects casts and comparisons after it.
+//! Chooses the common type of times before DataFusion's type coercion, and corrects casts and calls after it.
 
 use std::mem;
 use std::sync::Arc;
@@ -8,18 +8,19 @@ use datafusion::arrow::datatypes::DataType::{
 };
 use datafusion::arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
 use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result};
+use datafusion::common::{DFSchema, Result, not_impl_err};
 use datafusion::config::ConfigOptions;
-use datafusion::logical_expr::expr::{InSubquery, ScalarFunction, SetComparison};
+use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    Cast, Expr, ExprSchemable as _, LogicalPlan, Operator, Projection, cast, lit,
+    Cast, Expr, ExprSchemable as _, LogicalPlan, Operator, Values, cast, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
 
 use super::functions::Operation;
-use super::{INTERVAL, frames, has_offset, is_interval};
-use crate::rules::{retype, rewrite_expressions};
+use super::{frames, has_offset};
+use crate::rules::{self, Context, compared_operands, retype, rewrite_expressions};
+use crate::values::intervals::{INTERVAL, is_interval};
 use crate::values::times::complete_timestamp;
 
 /// Wraps DataFusion's rule for type coercion.
@@ -32,24 +33,43 @@ impl AnalyzerRule for CoerceTimes {
     }
 
     fn analyze(&self, plan: LogicalPlan, config: &ConfigOptions) -> Result<LogicalPlan> {
-        let unified = retype(plan, config, |node, context| {
-            rewrite_expressions(node, &|expr| Ok(unify(expr, &context.schema)))
+        let unified = retype(plan, config, |node, context| match node {
+            LogicalPlan::Values(values) => {
+                check_values(&values).map(|()| Transformed::no(LogicalPlan::Values(values)))
+            }
+            _ => rewrite_expressions(node, &|expr| Ok(unify(expr, context))),
         })?;
 
-        let corrected =
-            self.0.analyze(unified, config)?.transform_up_with_subqueries(|mut node| {
-                let schema = merge_schema(&node.inputs());
-                if let LogicalPlan::Sort(sort) = &mut node {
-                    normalize_intervals(sort.expr.iter_mut().map(|key| &mut key.expr), &schema);
-                } else if matches!(node, LogicalPlan::Window(_)) {
-                    node = frames::protect(node, &schema)?;
-                }
-                Ok(Transformed::yes(
-                    rewrite_expressions(node, &|expr| correct(expr, &schema))?.data,
-                ))
-            })?;
-        Ok(corrected.data)
+        let framed = self.0.analyze(unified, config)?.transform_up_with_subqueries(|node| {
+            if !matches!(node, LogicalPlan::Window(_)) {
+                return Ok(Transformed::no(node));
+            }
+            let schema = merge_schema(&node.inputs());
+            frames::protect(node, &schema).map(Transformed::yes)
+        })?;
+        rules::correct(framed.data, config, &[correct])
     }
+}
+
+/// Rejects a column with dates and times of a zone. The planner has already cast them to a type without the zone.
+fn check_values(list: &Values) -> Result<()> {
+    for position in 0..list.schema.fields().len() {
+        let casts = list.values.iter().filter_map(|row| match &row[position] {
+            Expr::Cast(cast) if matches!(cast.field.data_type(), Timestamp(_, None)) => {
+                Some(&cast.expr)
+            }
+            _ => None,
+        });
+        let sources: Vec<_> = casts.map(|operand| type_of(operand, &DFSchema::empty())).collect();
+        if sources.contains(&Date32)
+            && sources.iter().any(|source| matches!(source, Timestamp(_, Some(_))))
+        {
+            return not_impl_err!(
+                "VALUES does not support a date and a timestamptz in one column; cast the date"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Casts the arguments of a series of times to the only types that DataFusion accepts.
@@ -74,37 +94,30 @@ fn type_of(expr: &Expr, schema: &DFSchema) -> DataType {
     expr.get_type(schema).unwrap_or(DataType::Null)
 }
 
-/// Returns the operands that an expression compares with each other.
-fn compared_operands(expr: &mut Expr) -> Vec<&mut Expr> {
-    use Operator::{Eq, Gt, GtEq, IsDistinctFrom, IsNotDistinctFrom, Lt, LtEq, NotEq};
-    match expr {
-        Expr::BinaryExpr(binary)
-            if matches!(
-                binary.op,
-                Eq | NotEq | Lt | LtEq | Gt | GtEq | IsDistinctFrom | IsNotDistinctFrom
-            ) =>
-        {
-            vec![&mut binary.left, &mut binary.right]
-        }
-        Expr::Between(range) => vec![&mut range.expr, &mut range.low, &mut range.high],
-        Expr::InList(list) => [list.expr.as_mut()].into_iter().chain(&mut list.list).collect(),
-        Expr::Case(case) if case.expr.is_some() => {
-            let values = case.when_then_expr.iter_mut().map(|(value, _)| value);
-            values.chain(&mut case.expr).map(Box::as_mut).collect()
-        }
-        Expr::ScalarFunction(call) if matches!(call.name(), "greatest" | "least" | "nullif") => {
-            call.args.iter_mut().collect()
-        }
-        _ => Vec::new(),
-    }
-}
-
 /// Casts the operands for which DataFusion would choose no common type, or one without the zone.
-fn unify(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+fn unify(mut expr: Expr, context: &Context) -> Transformed<Expr> {
+    let schema = &context.schema;
     let mut is_changed = unify_operands(compared_operands(&mut expr), schema);
     let operands = match &mut expr {
         Expr::BinaryExpr(binary) if binary.op == Operator::Minus => {
             vec![binary.left.as_mut(), binary.right.as_mut()]
+        }
+        Expr::AggregateFunction(call) => {
+            is_changed |= split_addend(call.func.name(), &mut call.params.args, schema);
+            Vec::new()
+        }
+        Expr::WindowFunction(call) => {
+            is_changed |= split_addend(call.fun.name(), &mut call.params.args, schema);
+
+            // A frame can be a range of durations, but not of intervals.
+            for key in
+                call.params.order_by.iter_mut().filter(|key| type_of(&key.expr, schema) == INTERVAL)
+            {
+                key.expr =
+                    Operation::Convert.call(vec![mem::take(&mut key.expr)], Duration(Microsecond));
+                is_changed = true;
+            }
+            Vec::new()
         }
         Expr::Case(case) => {
             let results = case.when_then_expr.iter_mut().map(|(_, result)| result);
@@ -112,6 +125,15 @@ fn unify(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
         }
         Expr::ScalarFunction(call) => match (call.func.name(), &mut call.args[..]) {
             ("coalesce" | "make_array", arguments) => arguments.iter_mut().collect(),
+            ("date_trunc" | "date_bin", [_, date, origin @ ..])
+                if type_of(date, schema) == Date32 =>
+            {
+                for time in [date].into_iter().chain(origin) {
+                    *time =
+                        cast(mem::take(time), Timestamp(Microsecond, Some(context.zone.into())));
+                }
+                return Transformed::yes(expr);
+            }
             ("date_bin", [_, time, origin]) => {
                 if let Timestamp(_, zone @ Some(_)) = type_of(time, schema) {
                     *origin = cast(mem::take(origin), Timestamp(Nanosecond, zone));
@@ -126,6 +148,16 @@ fn unify(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
 
     is_changed |= unify_operands(operands, schema);
     Transformed::new_transformed(expr, is_changed)
+}
+
+/// Casts a duration that is summed or averaged, so that its days and hours are added separately.
+fn split_addend(function: &str, arguments: &mut [Expr], schema: &DFSchema) -> bool {
+    let ("sum" | "avg", [addend]) = (function, arguments) else { return false };
+    let is_duration = matches!(type_of(addend, schema), Duration(_));
+    if is_duration {
+        *addend = cast(mem::take(addend), INTERVAL);
+    }
+    is_duration
 }
 
 /// Casts local times next to a `timestamptz`, and strings next to an interval. Returns whether there were any.
@@ -149,45 +181,17 @@ fn unify_operands(operands: Vec<&mut Expr>, schema: &DFSchema) -> bool {
 }
 
 /// Corrects a coerced expression, without changing its type.
-fn correct(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
-    normalize_intervals(compared_operands(&mut expr), schema);
-    match &mut expr {
-        Expr::Cast(cast) => correct_cast(cast, schema),
-        Expr::ScalarFunction(call) => expr = correct_call(call, schema)?.unwrap_or(expr),
-        Expr::AggregateFunction(call) => {
-            normalize_intervals(call.params.order_by.iter_mut().map(|key| &mut key.expr), schema);
-            if matches!(call.func.name(), "min" | "max") {
-                normalize_intervals(&mut call.params.args, schema);
+fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
+    match expr {
+        Expr::Cast(cast) => correct_cast(cast, &context.schema),
+        Expr::ScalarFunction(call) => {
+            if let Some(replacement) = correct_call(call, &context.schema)? {
+                *expr = replacement;
             }
-        }
-        Expr::WindowFunction(call) => {
-            normalize_intervals(call.params.order_by.iter_mut().map(|key| &mut key.expr), schema);
-            if matches!(call.fun.name(), "min" | "max") {
-                normalize_intervals(&mut call.params.args, schema);
-            }
-        }
-        Expr::InSubquery(InSubquery { expr, subquery, .. })
-        | Expr::SetComparison(SetComparison { expr, subquery, .. })
-            if type_of(expr, schema) == INTERVAL =>
-        {
-            let input = subquery.subquery.clone();
-            let mut outputs: Vec<_> = input.schema().iter().map(Expr::from).collect();
-            normalize_intervals(&mut outputs, input.schema());
-            normalize_intervals([expr.as_mut()], schema);
-            subquery.subquery =
-                Arc::new(LogicalPlan::Projection(Projection::try_new(outputs, input)?));
         }
         _ => {}
     }
-    Ok(Transformed::yes(expr))
-}
-
-fn normalize_intervals<'a>(operands: impl IntoIterator<Item = &'a mut Expr>, schema: &DFSchema) {
-    for operand in operands {
-        if type_of(operand, schema) == INTERVAL {
-            *operand = Operation::Normalize.call(vec![mem::take(operand)], INTERVAL);
-        }
-    }
+    Ok(())
 }
 
 /// Converts the operand of a cast. The cast remains and changes at most the unit, which a scan can undo.

@@ -22,14 +22,12 @@ use datafusion::logical_expr::Expr;
 use crate::error::{SqlError, sqlstate};
 use crate::kernel::{Kernel, cast};
 use crate::scan::nanos_per;
+use crate::values::intervals::{self, micros_to_nanos, out_of_range, split_days, total_nanos};
 use crate::values::times::{local_to_utc, parse_interval};
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
-const NANOS_PER_DAY: i128 = 86_400 * NANOS_PER_SECOND;
-const DAYS_PER_MONTH: i128 = 30;
 /// The seconds by which a year of 365.25 days exceeds twelve months of 30 days.
 const EXTRA_SECONDS_PER_YEAR: f64 = 5.25 * 86_400.0;
-const DATETIME_FIELD_OVERFLOW: &str = "22008";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Operation {
@@ -43,8 +41,6 @@ pub(super) enum Operation {
     Multiply,
     /// Divides an interval by a double.
     Divide,
-    /// Expresses an interval as days and less than 24 hours, so that Arrow orders it by its length.
-    Normalize,
     /// Returns the length of an interval in seconds.
     Epoch,
     /// Returns the microseconds after an interval's last full minute.
@@ -65,11 +61,6 @@ impl Operation {
             }),
             Self::Divide => Kernel::binary("divide_interval", move |intervals, divisors| {
                 scale_intervals(intervals, self, divisors)
-            }),
-            Self::Normalize => Kernel::unary("normalize_interval", |intervals| {
-                map::<IntervalType, IntervalType>(intervals, |interval| {
-                    split_days(total_nanos(interval))
-                })
             }),
             Self::Epoch => Kernel::unary("interval_epoch", |intervals| {
                 map::<IntervalType, Float64Type>(intervals, |interval| {
@@ -128,7 +119,7 @@ fn check_bounds(times: &ArrayRef, offsets: &ArrayRef) -> Result<ArrayRef> {
             "a RANGE frame ends beyond the range of bigint; write UNBOUNDED, or shorten it",
         ),
         Err(_) => (
-            DATETIME_FIELD_OVERFLOW,
+            sqlstate::DATETIME_FIELD_OVERFLOW,
             "a RANGE frame ends at a local time that the clocks skip or repeat; write its length in hours, or SET \
              timezone = 'UTC'",
         ),
@@ -178,51 +169,18 @@ fn scale_intervals(
     operation: Operation,
     numbers: &ArrayRef,
 ) -> Result<ArrayRef> {
-    let scale = |interval, number: f64| match operation {
-        Operation::Divide if number == 0.0 => Err(ArrowError::DivideByZero),
-        Operation::Divide => {
-            scale_interval(interval, |field| field / number).ok_or_else(out_of_range)
-        }
-        _ => scale_interval(interval, |field| field * number).ok_or_else(out_of_range),
+    let scale = |interval: IntervalMonthDayNano, number: f64| {
+        let fields = [interval.months.into(), interval.days.into(), interval.nanoseconds as f64];
+        let scaled = match operation {
+            Operation::Divide if number == 0.0 => return Err(ArrowError::DivideByZero),
+            Operation::Divide => intervals::scale(fields, |field| field / number),
+            _ => intervals::scale(fields, |field| field * number),
+        };
+        scaled.ok_or_else(out_of_range)
     };
     let scaled: IntervalMonthDayNanoArray =
         try_binary(as_interval_mdn_array(intervals)?, as_float64_array(numbers)?, scale)?;
     Ok(Arc::new(scaled))
-}
-
-/// Scales each field, and carries its fraction to the next smaller field.
-fn scale_interval(
-    interval: IntervalMonthDayNano,
-    scale: impl Fn(f64) -> f64,
-) -> Option<IntervalMonthDayNano> {
-    let months = scale(interval.months.into());
-    let carried_days = (months.fract() * DAYS_PER_MONTH as f64 * 1e6).round() / 1e6;
-    let days = scale(interval.days.into()) + carried_days;
-    let nanos = scale(interval.nanoseconds as f64) + days.fract() * NANOS_PER_DAY as f64;
-
-    let truncate = |field: f64| i32::try_from(field as i64).ok();
-    Some(IntervalMonthDayNano::new(
-        truncate(months)?,
-        truncate(days)?,
-        micros_to_nanos(nanos / 1e3)?,
-    ))
-}
-
-fn micros_to_nanos(micros: f64) -> Option<i64> {
-    (micros.round_ties_even() as i64).checked_mul(1000).filter(|_| !micros.is_nan())
-}
-
-pub(super) fn total_nanos(interval: IntervalMonthDayNano) -> i128 {
-    let days = i128::from(interval.months) * DAYS_PER_MONTH + i128::from(interval.days);
-    days * NANOS_PER_DAY + i128::from(interval.nanoseconds)
-}
-
-fn split_days(nanos: i128) -> Option<IntervalMonthDayNano> {
-    Some(IntervalMonthDayNano::new(
-        0,
-        (nanos / NANOS_PER_DAY).try_into().ok()?,
-        (nanos % NANOS_PER_DAY) as i64,
-    ))
 }
 
 fn utc_to_local(time: NaiveDateTime, zone: Tz) -> Option<NaiveDateTime> {
@@ -261,10 +219,4 @@ fn map<I: ArrowPrimitiveType, O: ArrowPrimitiveType>(
     let inputs = cast(values, &I::DATA_TYPE)?;
     let checked = |value| function(value).ok_or_else(out_of_range);
     Ok(Arc::new(inputs.as_primitive::<I>().try_unary::<_, O, _>(checked)?))
-}
-
-fn out_of_range() -> ArrowError {
-    let message =
-        "a timestamp or an interval is out of range; use times between the years 1678 and 2261";
-    ArrowError::ExternalError(Box::new(SqlError::new(DATETIME_FIELD_OVERFLOW, message)))
 }

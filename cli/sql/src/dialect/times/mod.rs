@@ -1,12 +1,11 @@
 //! Gives dates, timestamps and intervals PostgreSQL's semantics.
 //!
-//! Arrow drops a zone by converting to UTC, rejects local times that the clocks skip or repeat, and compares intervals
-//! field by field. The [`planner`] corrects the expressions for which DataFusion finds no type or the wrong one, and
-//! the [`analyzer`] corrects the rest. Both insert calls of [`functions`]. DataFusion also adds intervals in a
-//! [`series`] and in window [`frames`].
+//! Arrow drops a zone by converting to UTC, and rejects local times that the clocks skip or repeat. The [`planner`]
+//! corrects the expressions for which DataFusion finds no type or the wrong one, and the [`analyzer`] corrects the rest.
+//! Both insert calls of [`functions`]. DataFusion also adds intervals in a [`series`] and in window [`frames`].
 //!
-//! The difference of two timestamps stays an Arrow duration, which DataFusion can sort, sum and average. It becomes an
-//! Arrow interval where it meets one.
+//! The difference of two timestamps stays an Arrow duration, which stands for days and less than 24 hours. Arithmetic on
+//! it yields an Arrow interval, because its hours may then exceed a day.
 
 mod analyzer;
 mod frames;
@@ -16,15 +15,13 @@ mod series;
 
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{DataType, IntervalUnit};
+use datafusion::arrow::datatypes::DataType;
 use datafusion::execution::SessionStateBuilder;
 
 pub use self::analyzer::type_series_arguments;
 pub(super) use self::functions::convert;
 pub use self::planner::rewrite_syntax;
 pub use self::series::calendar_series;
-
-const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 
 pub(super) fn register(builder: &mut SessionStateBuilder) {
     builder.expr_planners().get_or_insert_default().insert(0, Arc::new(planner::TimeOperators));
@@ -33,11 +30,6 @@ pub(super) fn register(builder: &mut SessionStateBuilder) {
             *rule = Arc::new(analyzer::CoerceTimes(rule.clone()));
         }
     }
-}
-
-/// Returns whether clients see a type as `interval`.
-fn is_interval(data_type: &DataType) -> bool {
-    matches!(data_type, DataType::Interval(_) | DataType::Duration(_))
 }
 
 /// Returns whether a type has a zone in which local time may differ from UTC.

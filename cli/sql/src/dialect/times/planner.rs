@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::arrow::datatypes::DataType::{self, Date32, Duration, Float64, Timestamp};
+use datafusion::arrow::datatypes::DataType::{self, Date32, Float64, Timestamp};
 use datafusion::arrow::datatypes::TimeUnit::Microsecond;
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
@@ -13,11 +13,13 @@ use datafusion::sql::sqlparser::ast::BinaryOperator::{
 use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, FunctionArguments};
 
 use super::functions::Operation;
-use super::{INTERVAL, has_offset, is_interval};
+use super::has_offset;
 use crate::dialect::syntax::{builtin_name, expand, stop_on_error, take};
+use crate::values::intervals::{INTERVAL, is_interval};
 use crate::values::times::spell_out_clock;
 
-/// Rewrites literals such as `interval '01:30'`, and keeps the fraction of extracted seconds.
+/// Rewrites literals such as `interval '01:30'`, rounds a cast to a lower precision, and keeps the fraction of extracted
+/// seconds.
 pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
     ast::visit_expressions_mut(statement, |expr| {
         if let ast::Expr::Interval(ast::Interval { value, leading_field: None, .. }) = expr
@@ -30,6 +32,8 @@ pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
         {
             // Without parentheses, DataFusion negates only the first field of the literal.
             **operand = ast::Expr::Nested(Box::new(take(operand)));
+        } else if let Some(rounded) = stop_on_error(round_to_precision(expr))? {
+            *expr = rounded;
         } else if let is_numeric = matches!(expr, ast::Expr::Extract { .. })
             && let Some((field, time)) = as_extraction(expr)
         {
@@ -48,6 +52,23 @@ pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
     })
     .break_value()
     .map_or(Ok(()), Err)
+}
+
+/// Returns the replacement for a cast to a type such as `timestamp(0)`, which Arrow would truncate.
+fn round_to_precision(expr: &mut ast::Expr) -> Result<Option<ast::Expr>> {
+    let (ast::Expr::Cast { data_type, .. }
+    | ast::Expr::TypedString(ast::TypedString { data_type, .. })) = expr
+    else {
+        return Ok(None);
+    };
+    let coarse_type = data_type.to_string();
+    let ast::DataType::Timestamp(Some(precision @ (0 | 3)), _) = data_type else { return Ok(None) };
+
+    let unit = if *precision == 0 { "second" } else { "millisecond" };
+    *precision = 6;
+    let template =
+        format!("date_bin(interval '1 {unit}', $1 + interval '0.5 {unit}')::{coarse_type}");
+    expand(&template, &mut [expr]).map(Some)
 }
 
 /// Returns the field and the operand of `extract` or `date_part`.
@@ -92,13 +113,13 @@ impl ExprPlanner for TimeOperators {
         let is_factor = |data_type: &DataType| data_type.is_numeric() || is_untyped(data_type);
         let planned = match (&left_type, &op, &right_type) {
             (interval, Multiply, factor) if is_interval(interval) && is_factor(factor) => {
-                scale(left, interval, Operation::Multiply, right)
+                scale(left, Operation::Multiply, right)
             }
             (factor, Multiply, interval) if is_interval(interval) && is_factor(factor) => {
-                scale(right, interval, Operation::Multiply, left)
+                scale(right, Operation::Multiply, left)
             }
             (interval, Divide, divisor) if is_interval(interval) && is_factor(divisor) => {
-                scale(left, interval, Operation::Divide, right)
+                scale(left, Operation::Divide, right)
             }
             (Timestamp(..), Plus, step) if is_untyped(step) => shift(left, &left_type, right),
             (Date32 | Timestamp(..), Plus, step) if is_interval(step) => {
@@ -113,7 +134,11 @@ impl ExprPlanner for TimeOperators {
             (Timestamp(_, zone), Minus, text) if text.is_string() => {
                 left - cast(right, Timestamp(Microsecond, zone.clone()))
             }
-            (a, _, b) if (is_interval(a) && b.is_string()) || (a.is_string() && is_interval(b)) => {
+            (a, _, b)
+                if (is_interval(a) && b.is_string())
+                    || (a.is_string() && is_interval(b))
+                    || (is_interval(a) && is_interval(b) && matches!(op, Plus | Minus)) =>
+            {
                 let typed =
                     RawBinaryExpr { op, left: cast(left, INTERVAL), right: cast(right, INTERVAL) };
                 return Ok(PlannerResult::Original(typed));
@@ -124,12 +149,8 @@ impl ExprPlanner for TimeOperators {
     }
 }
 
-fn scale(interval: Expr, interval_type: &DataType, operation: Operation, number: Expr) -> Expr {
-    let scaled = operation.call(vec![cast(interval, INTERVAL), cast(number, Float64)], INTERVAL);
-    match interval_type {
-        Duration(_) => Operation::Convert.call(vec![scaled], Duration(Microsecond)),
-        _ => scaled,
-    }
+fn scale(interval: Expr, operation: Operation, number: Expr) -> Expr {
+    operation.call(vec![cast(interval, INTERVAL), cast(number, Float64)], INTERVAL)
 }
 
 /// Adds an interval to a time, in a unit that is fine enough for the result.

@@ -10,7 +10,8 @@ use datafusion::common::ScalarValue::{IntervalMonthDayNano, TimestampNanosecond}
 use datafusion::common::{Result, not_impl_err};
 use datafusion::logical_expr::Expr;
 
-use super::functions::{add_interval, total_nanos};
+use super::functions::add_interval;
+use crate::values::intervals::total_nanos;
 
 /// The whole range of timestamps has fewer days.
 const MAX_ROWS: usize = 250_000;
