@@ -7,8 +7,7 @@
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`], which also take [`intervals`].
 //! Sorts, groups and comparisons use the values of their [`keys`]. Further rules correct [`statistics`], the
-//! [`input_order`] and [`sort_keys`] of aggregates, the cost of [`collections`], and the [`patterns`] of regular
-//! expressions.
+//! [`input_order`] and [`sort_keys`] of aggregates, and the cost of [`collections`].
 
 mod accumulators;
 mod arithmetic;
@@ -20,7 +19,6 @@ mod input_order;
 mod intervals;
 mod keys;
 mod partials;
-mod patterns;
 mod rule;
 mod sliding;
 mod sort_keys;
@@ -35,8 +33,8 @@ use datafusion::functions_aggregate::variance::var_samp_udaf;
 
 use crate::rules::{self, Correction, Pass};
 
-const CORRECTIONS: [Correction; 4] =
-    [arithmetic::check, functions::correct_call, keys::correct_operands, patterns::protect];
+const CORRECTIONS: [Correction; 3] =
+    [arithmetic::check, functions::correct_call, keys::correct_operands];
 
 /// Adds this module's rules. The logical ones run after DataFusion's own, so types are coerced and filters are
 /// pushed down.

@@ -5,7 +5,7 @@
 //! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct
 //! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 //! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`numbers`] computes
-//! as PostgreSQL's types do, and [`text_casts`] applies PostgreSQL's formats.
+//! as PostgreSQL's types do, and [`text_casts`] and [`regex`] apply its formats and patterns.
 
 mod coalesce;
 mod correlation;
@@ -15,6 +15,7 @@ mod membership;
 mod names;
 mod numbers;
 mod references;
+mod regex;
 mod rewrite;
 mod strings;
 mod syntax;
@@ -49,7 +50,8 @@ pub const SERVER_VERSION: &str = "15.0";
 pub const SERVER_VERSION_NUM: &str = "150000";
 
 /// The corrections of expressions whose types are coerced.
-const CORRECTIONS: [Correction; 3] = [numbers::correct_cast, strings::correct, text_casts::correct];
+const CORRECTIONS: [Correction; 4] =
+    [numbers::correct_cast, regex::translate_pattern, strings::correct, text_casts::correct];
 
 /// Adds the functions and rules that do not depend on the session.
 pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
@@ -62,7 +64,10 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
         ScalarUDF::from(coalesce::Coalesce::default()),
     ];
     times::register(&mut builder);
-    builder.scalar_functions().get_or_insert_default().extend(functions.map(Arc::new));
+    builder
+        .scalar_functions()
+        .get_or_insert_default()
+        .extend(functions.map(Arc::new).into_iter().chain(regex::functions()));
     builder.expr_planners().get_or_insert_default().push(Arc::new(literals::CompareBooleans));
 
     let analyzer = &mut builder.analyzer().get_or_insert_default().rules;

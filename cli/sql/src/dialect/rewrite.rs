@@ -373,11 +373,6 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
                 values @ ..,
             ],
         ) => return patterns::format(pattern, values).map(Some),
-        // DataFusion would take `$1` for a group, which only `\1` is in PostgreSQL.
-        ("regexp_replace", [_, _, replacement, ..]) => {
-            **replacement = expand("replace($1, '$', '$$')", &mut [&mut **replacement])?;
-            return Ok(None);
-        }
         ("array_length", [_, _]) => "nullif(array_length($1, $2)::int, 0::int)",
         ("ceiling", [_]) => "ceil($1)",
         ("date", [_]) => "$1::date",
