@@ -17,12 +17,13 @@ use datafusion::logical_expr::{
 };
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 
-use crate::rules::{retype, rewrite_expressions};
+use super::text_casts;
+use crate::rules::{Context, retype, rewrite_expressions};
 
 pub(super) fn type_literals(plan: LogicalPlan, config: &ConfigOptions) -> Result<LogicalPlan> {
     retype(plan, config, |node, context| match node {
         LogicalPlan::Union(union) => type_union(union),
-        _ => rewrite_expressions(node, &|expr| Ok(type_operands(expr, &context.schema))),
+        _ => rewrite_expressions(node, &|expr| Ok(type_operands(expr, context))),
     })
 }
 
@@ -68,7 +69,8 @@ fn literal_type(mut peers: impl Iterator<Item = DataType>) -> Option<DataType> {
     (common.is_numeric() || common == DataType::Boolean).then_some(common)
 }
 
-fn type_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+fn type_operands(mut expr: Expr, context: &Context) -> Transformed<Expr> {
+    let schema = &context.schema;
     let operands: Vec<_> = match &mut expr {
         Expr::Case(case) => {
             let results = case.when_then_expr.iter_mut().map(|(_, result)| result);
@@ -90,7 +92,10 @@ fn type_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
             ("coalesce" | "greatest" | "least" | "nullif" | "make_array", arguments) => {
                 arguments.iter_mut().collect()
             }
-            _ => Vec::new(),
+            (function, arguments) => {
+                let is_changed = text_casts::convert_arguments(function, arguments, context);
+                return Transformed::new_transformed(expr, is_changed);
+            }
         },
         _ => Vec::new(),
     };

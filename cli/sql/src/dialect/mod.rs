@@ -5,8 +5,9 @@
 //! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct
 //! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 //! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`numbers`] computes
-//! as PostgreSQL's types do, and [`text_casts`] and [`regex`] apply its formats and patterns.
+//! as PostgreSQL's types do, and [`text_casts`], [`regex`] and [`arrays`] apply its formats, patterns and subscripts.
 
+mod arrays;
 mod coalesce;
 mod correlation;
 mod introspection;
@@ -50,8 +51,13 @@ pub const SERVER_VERSION: &str = "15.0";
 pub const SERVER_VERSION_NUM: &str = "150000";
 
 /// The corrections of expressions whose types are coerced.
-const CORRECTIONS: [Correction; 4] =
-    [numbers::correct_cast, regex::translate_pattern, strings::correct, text_casts::correct];
+const CORRECTIONS: [Correction; 5] = [
+    arrays::correct,
+    numbers::correct_cast,
+    regex::translate_pattern,
+    strings::correct,
+    text_casts::correct,
+];
 
 /// Adds the functions and rules that do not depend on the session.
 pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {

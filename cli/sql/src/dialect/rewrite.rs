@@ -285,6 +285,18 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
         Expr::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } => {
             Ok(in_list(left, right, false))
         }
+        // DataFusion respects the nulls of an array only for ALL.
+        Expr::AnyOp { left, compare_op, right, .. } if !matches!(**right, Expr::Subquery(_)) => {
+            let opposite = match compare_op {
+                BinaryOperator::NotEq => "=",
+                BinaryOperator::Lt => ">=",
+                BinaryOperator::LtEq => ">",
+                BinaryOperator::Gt => "<=",
+                BinaryOperator::GtEq => "<",
+                _ => return Ok(None),
+            };
+            expand(&format!("(NOT ($1 {opposite} ALL ($2)))"), &mut [left, right]).map(Some)
+        }
         Expr::AllOp { left, compare_op: BinaryOperator::NotEq, right } => {
             Ok(in_list(left, right, true))
         }
@@ -374,6 +386,10 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
             ],
         ) => return patterns::format(pattern, values).map(Some),
         ("array_length", [_, _]) => "nullif(array_length($1, $2)::int, 0::int)",
+        ("array_replace", [_, _, _]) => "array_replace_all($1, $2, $3)",
+        ("array_dims", [_]) => {
+            return not_impl_err!("array_dims is not supported; use array_length");
+        }
         ("ceiling", [_]) => "ceil($1)",
         ("date", [_]) => "$1::date",
         ("localtimestamp", []) => "now()::timestamp",

@@ -1,9 +1,8 @@
-//! Decodes `bytea` literals, and corrects the arguments of string and array functions, once types are coerced.
+//! Decodes `bytea` literals, and corrects the arguments of string functions, once types are coerced.
 
 use std::mem;
 
 use datafusion::common::{Result, ScalarValue};
-use datafusion::functions::expr_fn::greatest;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::{Expr, lit, when};
 
@@ -36,10 +35,6 @@ fn correct_call(call: &mut ScalarFunction, context: &Context) -> Result<()> {
         ("lpad" | "rpad", [_, length, ..]) => {
             let zero = lit(ScalarValue::new_zero(&context.type_of(length))?);
             *length = when(length.clone().lt(zero.clone()), zero).otherwise(mem::take(length))?;
-        }
-        // DataFusion counts a negative subscript from the end, but finds no element at 0.
-        ("array_element", [_, subscript]) => {
-            *subscript = greatest(vec![mem::take(subscript), lit(0_i64)]);
         }
         ("encode", [_, format]) if string_constant(format) == Some("base64") => {
             *format = lit("base64pad");

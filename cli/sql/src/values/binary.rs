@@ -23,7 +23,8 @@ impl Column {
             },
             Values::Float(values) => out.put_f32(values.value(row)),
             Values::Double(values) => out.put_f64(values.value(row)),
-            Values::Text(_) | Values::Other(_) => self.write_text(row, out)?,
+            Values::Text(_) | Values::Row(_) | Values::Other(_) => self.write_text(row, out)?,
+            Values::List(..) if self.value_type == Type::TEXT => self.write_text(row, out)?,
             Values::Bytes(values) => append(values.value(row), out)?,
             Values::Date(values) => out
                 .put_i32(values.value(row).checked_sub(EPOCH_DAYS).ok_or_else(time_out_of_range)?),

@@ -24,7 +24,7 @@ use datafusion::arrow::compute::{CastOptions, cast_with_options};
 use datafusion::arrow::datatypes::{
     DataType, DurationMicrosecondType, IntervalMonthDayNano, IntervalUnit, TimeUnit,
 };
-use postgres_types::{Kind, Type};
+use postgres_types::Type;
 
 use crate::error::{SqlError, sqlstate};
 
@@ -56,7 +56,7 @@ pub fn postgres_type(data_type: &DataType) -> Type {
             Some(DataType::UInt64) => Type::INT8_ARRAY,
             // Only catalog queries return this type.
             Some(DataType::UInt16) => Type::INT2_VECTOR,
-            Some(DataType::Struct(_)) => Type::TEXT,
+            Some(element) if element.is_nested() => Type::TEXT,
             _ => arrow_pg::datatypes::into_pg_type(data_type).unwrap_or(Type::TEXT),
         },
     }
@@ -93,6 +93,7 @@ enum Values {
     Timestamp(TimestampMicrosecondArray, Option<Tz>),
     Interval(IntervalMonthDayNanoArray),
     List(OffsetBuffer<i32>, Box<Column>),
+    Row(Vec<Column>),
     Numeric(StringArray),
     /// Values that are sent as Arrow displays them.
     Other(ArrayRef),
@@ -145,8 +146,12 @@ impl Column {
             (_, DataType::Interval(_)) => Values::Interval(
                 cast(DataType::Interval(IntervalUnit::MonthDayNano))?.as_primitive().clone(),
             ),
-            (_, source) => match (value_type.kind(), element_type(source)) {
-                (Kind::Array(_), Some(element)) => {
+            (_, DataType::Struct(_)) => {
+                let fields = array.as_struct().columns().iter().map(|field| Self::new(field, zone));
+                Values::Row(fields.collect::<Result<_, _>>()?)
+            }
+            (_, source) => match element_type(source) {
+                Some(element) => {
                     let lists = cast(DataType::new_list(element.clone(), true))?;
                     let lists = lists.as_list::<i32>();
                     Values::List(
@@ -154,7 +159,7 @@ impl Column {
                         Box::new(Self::new(lists.values(), zone)?),
                     )
                 }
-                _ => Values::Other(array.clone()),
+                None => Values::Other(array.clone()),
             },
         };
         Ok(Self { value_type, nulls: array.logical_nulls(), values })

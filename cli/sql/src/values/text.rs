@@ -51,6 +51,14 @@ impl Column {
                 }
                 out.extend_from_slice(close.as_bytes());
             }
+            Values::Row(fields) => {
+                out.extend_from_slice(b"(");
+                for (position, field) in fields.iter().enumerate() {
+                    out.extend_from_slice(if position > 0 { b"," } else { b"" });
+                    field.write_row_field(row, out)?;
+                }
+                out.extend_from_slice(b")");
+            }
             Values::Numeric(values) => append(values.value(row).as_bytes(), out)?,
             Values::Other(values) => append(array_value_to_string(values, row)?.as_bytes(), out)?,
         }
@@ -63,22 +71,48 @@ impl Column {
             return append(b"NULL", out);
         }
 
-        let mut text = BytesMut::new();
-        self.write_text(index, &mut text)?;
-        let is_special = |byte: &u8| b"{},\"\\ \t\n\r\x0b\x0c".contains(byte);
-        if !(text.is_empty() || text.eq_ignore_ascii_case(b"null") || text.iter().any(is_special)) {
-            return append(&text, out);
+        if matches!(self.values, Values::List(..)) {
+            return self.write_text(index, out);
         }
 
-        out.extend_from_slice(b"\"");
-        for byte in text {
-            if matches!(byte, b'"' | b'\\') {
-                out.extend_from_slice(b"\\");
-            }
-            append(&[byte], out)?;
+        let mut text = BytesMut::new();
+        self.write_text(index, &mut text)?;
+        if text.eq_ignore_ascii_case(b"null") || needs_quotes(&text, b"{}") {
+            return write_quoted(&text, |_| b'\\', out);
         }
-        append(b"\"", out)
+        append(&text, out)
     }
+
+    /// Appends a field of a row, in which a null is empty.
+    fn write_row_field(&self, row: usize, out: &mut BytesMut) -> Result<(), SqlError> {
+        if self.is_null(row) {
+            return Ok(());
+        }
+
+        let mut text = BytesMut::new();
+        self.write_text(row, &mut text)?;
+        if needs_quotes(&text, b"()") {
+            return write_quoted(&text, |doubled| doubled, out);
+        }
+        append(&text, out)
+    }
+}
+
+fn needs_quotes(text: &[u8], brackets: &[u8; 2]) -> bool {
+    let is_special = |byte: &u8| brackets.contains(byte) || b",\"\\ \t\n\r\x0b\x0c".contains(byte);
+    text.is_empty() || text.iter().any(is_special)
+}
+
+/// Appends text in quotes. `escape` returns the byte that precedes a quote or a backslash.
+fn write_quoted(text: &[u8], escape: fn(u8) -> u8, out: &mut BytesMut) -> Result<(), SqlError> {
+    out.extend_from_slice(b"\"");
+    for &byte in text {
+        if matches!(byte, b'"' | b'\\') {
+            out.extend_from_slice(&[escape(byte)]);
+        }
+        append(&[byte], out)?;
+    }
+    append(b"\"", out)
 }
 
 /// Writes the shortest text that reads back as the same number.
