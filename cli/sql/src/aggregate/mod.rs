@@ -6,7 +6,7 @@
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`], which also take [`intervals`].
-//! Sorts, groups and comparisons use the values of their [`keys`]. Further rules correct [`statistics`], the
+//! Sorts, groups and comparisons use the values of their [`keys`]. Further rules correct [`statistics`], a [`percentile`], the
 //! [`input_order`] and [`sort_keys`] of aggregates, and the cost of [`collections`].
 
 mod accumulators;
@@ -19,6 +19,7 @@ mod input_order;
 mod intervals;
 mod keys;
 mod partials;
+mod percentile;
 mod rule;
 mod sliding;
 mod sort_keys;
@@ -43,6 +44,11 @@ pub fn register(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     let functions = builder.aggregate_functions().get_or_insert_default();
     functions.push(Arc::new(variance));
     functions.extend([sum_udaf(), avg_udaf()].map(intervals::WithIntervals::declare));
+
+    builder
+        .expr_planners()
+        .get_or_insert_default()
+        .insert(0, Arc::new(percentile::OrderedAggregates));
 
     let physical = builder.physical_optimizers().get_or_insert_default();
     physical.rules.insert(0, Arc::new(input_order::KeepInputOrder));
