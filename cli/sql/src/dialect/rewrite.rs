@@ -61,6 +61,7 @@ impl VisitorMut for Rewriter {
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<Self::Break> {
         self.outer_windows.push(mem::take(&mut self.windows));
         stop_on_error(unsupported::check(&query.body))?;
+        stop_on_error(unsupported::check_ctes(query))?;
         stop_on_error(rewrite_fetch(query))
     }
 

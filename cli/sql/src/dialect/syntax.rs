@@ -67,6 +67,11 @@ pub fn is_window_call(expr: &Expr) -> bool {
     matches!(expr, Expr::Function(call) if call.over.is_some())
 }
 
+/// Returns whether the expression is a call whose result differs each time.
+pub fn is_random(expr: &Expr) -> bool {
+    matches!(expr, Expr::Function(call) if matches!(builtin_name(&call.name).as_str(), "random" | "rand" | "uuid"))
+}
+
 /// Moves an expression out of its tree, leaving `NULL`.
 pub fn take(expr: &mut Expr) -> Expr {
     mem::replace(expr, Expr::value(Value::Null))

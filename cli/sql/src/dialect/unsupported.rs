@@ -1,16 +1,19 @@
-//! Rejects the joins, set operations and calls for which DataFusion returns wrong rows.
+//! Rejects the joins, set operations, CTEs and calls for which DataFusion returns wrong rows.
 //!
 //! `INTERSECT ALL` and `EXCEPT ALL` ignore how often a row occurs. The common column of `USING` is taken from the left
 //! table, or for `*` from the first table in alphabetical order, even if an outer join has filled that side with nulls.
 
+use std::ops::ControlFlow;
+
 use datafusion::common::{Result, not_impl_err};
 use datafusion::functions::all_default_functions;
 use datafusion::sql::sqlparser::ast::{
-    Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator,
-    SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins,
+    Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator, Query,
+    SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins, Visit,
+    visit_relations,
 };
 
-use super::syntax::builtin_name;
+use super::syntax::{builtin_name, contains, is_random, normalize};
 
 /// Rejects the parts of a call that DataFusion would ignore.
 pub fn check_call(call: &Function) -> Result<()> {
@@ -32,6 +35,35 @@ pub fn check_call(call: &Function) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Rejects a CTE with random values that is read repeatedly, because DataFusion evaluates it for each reference.
+pub fn check_ctes(query: &Query) -> Result<()> {
+    let mut random_ctes: Vec<String> = Vec::new();
+    for cte in query.with.iter().flat_map(|with| &with.cte_tables) {
+        let reads_random_cte = random_ctes.iter().any(|other| count_references(cte, other) > 0);
+        if !reads_random_cte && !contains(cte, is_random) {
+            continue;
+        }
+
+        let name = normalize(&cte.alias.name);
+        if count_references(query, &name) - count_references(cte, &name) > 1 {
+            return not_impl_err!(
+                "the CTE {name} has random values, and each reference would get other ones; refer to it only once"
+            );
+        }
+        random_ctes.push(name);
+    }
+    Ok(())
+}
+
+fn count_references(tree: &impl Visit, table: &str) -> usize {
+    let mut count = 0;
+    let _: ControlFlow<()> = visit_relations(tree, |name| {
+        count += usize::from(builtin_name(name) == table);
+        ControlFlow::Continue(())
+    });
+    count
 }
 
 /// Checks the body of one query, without its subqueries.

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use datafusion::common::{Result, not_impl_err};
 use datafusion::sql::sqlparser::ast::{Expr, Visit};
 
-use crate::dialect::syntax::{builtin_name, contains};
+use crate::dialect::syntax::{contains, is_random};
 use crate::error::{SqlError, sqlstate};
 
 const MAX_COPIED_BYTES: usize = 128 << 10;
@@ -38,10 +38,6 @@ impl CopyBudget {
 
 /// Recognizes random values, and subqueries, which can refer to a CTE of any size.
 fn is_unrepeatable(expr: &Expr) -> bool {
-    match expr {
-        Expr::Function(call) => {
-            matches!(builtin_name(&call.name).as_str(), "random" | "rand" | "uuid")
-        }
-        _ => matches!(expr, Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }),
-    }
+    is_random(expr)
+        || matches!(expr, Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. })
 }
