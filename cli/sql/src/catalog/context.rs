@@ -26,14 +26,14 @@ use datafusion::sql::sqlparser::ast::Statement;
 use super::snapshot::Snapshot;
 use super::{builtins, functions};
 use crate::as_of::AsOfPlanner;
-use crate::dialect::{Kind, PostgresTypes, times};
+use crate::dialect::{CommonColumnsFirst, Kind, PostgresTypes, times};
 
 /// Everything that one statement can refer to.
 pub struct PlanningContext<'a> {
     state: &'a SessionState,
     tables: HashMap<TableReference, Arc<dyn TableProvider>>,
     snapshot: Arc<Snapshot>,
-    joins: [Arc<dyn RelationPlanner>; 1],
+    joins: [Arc<dyn RelationPlanner>; 2],
     is_single_use: Cell<bool>,
 }
 
@@ -48,7 +48,7 @@ impl<'a> PlanningContext<'a> {
             state,
             tables,
             snapshot: Arc::new(snapshot),
-            joins: [Arc::new(joins)],
+            joins: [Arc::new(CommonColumnsFirst), Arc::new(joins)],
             is_single_use: Cell::new(false),
         }
     }

@@ -148,6 +148,7 @@ impl Catalog {
             PlanningContext::new(state, providers, snapshot, AsOfPlanner(self.client.clone()));
         let plan = context.plan(statement, parameter_types)?;
         dialect::check_subqueries(&plan)?;
+        dialect::check_common_types(&plan)?;
         dependencies.is_single_use = needs_listing || context.is_single_use();
         Ok(Planned { column_names: names.of(plan.schema()), plan, dependencies })
     }

@@ -2,13 +2,14 @@
 //!
 //! [`names`] and [`mod@rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
-//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`] and [`unsupported`] correct
+//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`common_columns`] and [`unsupported`] correct
 //! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 //! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`numbers`] computes
 //! as PostgreSQL's types do, and [`text_casts`], [`regex`] and [`arrays`] apply its formats, patterns and subscripts.
 
 mod arrays;
 mod coalesce;
+mod common_columns;
 mod correlation;
 mod introspection;
 mod literals;
@@ -36,6 +37,7 @@ use datafusion::sql::sqlparser::ast::{self, ExactNumberInfo};
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ident_udf};
 
+pub use self::common_columns::{CommonColumnsFirst, check_common_types};
 pub use self::correlation::check_subqueries;
 pub use self::introspection::Introspection;
 pub use self::names::ColumnNames;

@@ -24,7 +24,7 @@ use self::windows::Windows;
 use super::syntax::{
     builtin_name, column_name, contains, expand, normalize, stop_on_error, take, without_casts,
 };
-use super::unsupported;
+use super::{common_columns, unsupported};
 use crate::as_of;
 use crate::error::{SqlError, sqlstate};
 
@@ -62,6 +62,7 @@ impl VisitorMut for Rewriter {
         self.outer_windows.push(mem::take(&mut self.windows));
         stop_on_error(unsupported::check(&query.body))?;
         stop_on_error(unsupported::check_ctes(query))?;
+        using::qualify_sort_keys(query);
         stop_on_error(rewrite_fetch(query))
     }
 
@@ -72,6 +73,7 @@ impl VisitorMut for Rewriter {
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
         using::qualify_common_columns(select);
+        stop_on_error(common_columns::mark_joins(select))?;
         select.from = mem::take(&mut select.from).into_iter().map(as_of::nest_joins).collect();
 
         let definitions = mem::take(&mut select.named_window);

@@ -117,6 +117,6 @@ fn check_joins(tables: &TableWithJoins, has_wildcard: bool) -> Result<()> {
     Ok(())
 }
 
-fn merges_columns(constraint: &JoinConstraint) -> bool {
+pub fn merges_columns(constraint: &JoinConstraint) -> bool {
     matches!(constraint, JoinConstraint::Using(_) | JoinConstraint::Natural)
 }

@@ -4,11 +4,26 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, JoinConstraint, JoinOperator, ObjectName, Query, Select, TableFactor,
-    TableWithJoins, VisitMut, VisitorMut,
+    Expr, Ident, JoinConstraint, JoinOperator, ObjectName, OrderBy, OrderByKind, Query, Select,
+    SetExpr, TableFactor, TableWithJoins, VisitMut, VisitorMut,
 };
 
-use crate::dialect::syntax::normalize;
+use crate::dialect::syntax::{column_name, normalize};
+
+/// Qualifies the common columns within the expressions of `ORDER BY`, where a bare name may mean a result column.
+pub fn qualify_sort_keys(query: &mut Query) {
+    let (SetExpr::Select(select), Some(OrderBy { kind: OrderByKind::Expressions(keys), .. })) =
+        (query.body.as_ref(), &mut query.order_by)
+    else {
+        return;
+    };
+    let [tables] = &select.from[..] else { return };
+
+    let mut qualifier = Qualifier { tables: common_columns(tables), depth: 0 };
+    for key in keys.iter_mut().filter(|key| column_name(&key.expr).is_none()) {
+        let _ = key.visit(&mut qualifier);
+    }
+}
 
 /// Replaces each unqualified common column with that of a table which the join never fills with nulls.
 pub fn qualify_common_columns(select: &mut Select) {
