@@ -230,7 +230,9 @@ impl Session {
             }
 
             Command::Transaction(command) => {
-                Outcome::Done(self.transaction.apply(command, &mut self.settings.assignments)?)
+                let tag = self.transaction.apply(command, &mut self.settings.assignments)?;
+                self.planner.transaction_start = self.transaction.started;
+                Outcome::Done(tag)
             }
             Command::Deallocate(name) => Outcome::Deallocate(name.clone()),
             Command::DiscardAll => {

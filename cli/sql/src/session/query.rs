@@ -9,6 +9,7 @@ pub mod guards;
 mod templates;
 
 use std::sync::{Arc, Weak};
+use std::time::SystemTime;
 
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::common::{Result, ScalarValue};
@@ -97,6 +98,8 @@ impl PlanOptions {
 pub struct Planner {
     pub catalog: Catalog,
     pub statement_number: u64,
+    /// The start of the open transaction block, if there is one.
+    pub transaction_start: Option<SystemTime>,
     latest_plan: Option<Arc<Plan>>,
     templates: TemplateCache,
     engine: Engine,
@@ -114,6 +117,7 @@ impl Planner {
         Self {
             catalog,
             statement_number: 0,
+            transaction_start: None,
             latest_plan: None,
             templates: TemplateCache::default(),
             engine,
@@ -132,7 +136,11 @@ impl Planner {
             self.context = self.state.task_ctx();
             self.options = options;
         }
+
         self.state.mark_start_execution();
+        if let Some(start) = self.transaction_start {
+            self.state.execution_props_mut().query_execution_start_time = Some(start.into());
+        }
     }
 
     pub async fn prepare(

@@ -1,8 +1,10 @@
 //! Transaction blocks and cursors.
 //!
-//! A transaction isolates nothing. It has the status that drivers expect, and is the scope of settings and cursors.
+//! A transaction isolates nothing. It has the status that drivers expect, and is the scope of settings, cursors
+//! and `now()`.
 
 use std::collections::HashMap;
+use std::time::SystemTime;
 
 use super::rows::Rows;
 use super::settings::Assignments;
@@ -35,6 +37,8 @@ struct Cursor {
 #[derive(Default)]
 pub struct Transaction {
     pub status: TransactionStatus,
+    /// The time at which the open block has begun, which is the value of `now()` within it.
+    pub started: Option<SystemTime>,
     assignments_at_begin: Assignments,
     savepoints: Vec<(String, Assignments)>,
     cursors: HashMap<String, Cursor>,
@@ -117,6 +121,7 @@ impl Transaction {
     fn begin(&mut self, settings: &Assignments) {
         if self.status == TransactionStatus::Idle {
             self.assignments_at_begin.clone_from(settings);
+            self.started = Some(SystemTime::now());
             self.status = TransactionStatus::Open;
         }
     }
@@ -132,6 +137,7 @@ impl Transaction {
             cursor.is_held && cursor.is_committed
         });
         self.savepoints.clear();
+        self.started = None;
         self.status = TransactionStatus::Idle;
     }
 
