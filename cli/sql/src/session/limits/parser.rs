@@ -23,6 +23,7 @@ const MAX_STATEMENT_BYTES: usize = 1 << 20;
 const MAX_TOKENS: usize = 100_000;
 /// The parser's own limit ignores chains such as `a + a + ...`, but each of their links needs an operator.
 const MAX_OPERATORS: usize = 10_000;
+const MAX_COPY_OPTION_TOKENS: usize = 50;
 const MAX_ARRAY_DIMENSIONS: usize = 6;
 const MAX_RECURSION: usize = 100;
 /// Some recursions, such as `INTERVAL INTERVAL ...`, bypass the parser's own limit.
@@ -80,12 +81,34 @@ fn correct_tokens(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
             word.keyword = Keyword::NoKeyword;
         }
 
+        if let Some(truth) = header_value(&corrected, &token) {
+            token = Token::make_keyword(truth);
+        }
+
         match split_sign(&token) {
             Some(parts) => corrected.extend(parts.map(|token| TokenWithSpan { token, span })),
             None => corrected.push(TokenWithSpan { token, span }),
         }
     }
     corrected
+}
+
+/// Translates the value in `COPY ... TO STDOUT (HEADER off)`, for which the parser knows only `TRUE` and `FALSE`.
+fn header_value(earlier: &[TokenWithSpan], token: &Token) -> Option<&'static str> {
+    let is_keyword = |token: &TokenWithSpan, keyword| matches!(&token.token, Token::Word(word) if word.keyword == keyword);
+    let mut earlier = earlier.iter().rev().filter(|token| !is_space(&token.token));
+    if !earlier.next().is_some_and(|previous| is_keyword(previous, Keyword::HEADER)) {
+        return None;
+    }
+
+    let mut options =
+        earlier.take(MAX_COPY_OPTION_TOKENS).take_while(|token| token.token != Token::SemiColon);
+    options.find(|token| is_keyword(token, Keyword::STDOUT))?;
+    match token.to_string().trim_matches('\'').to_ascii_lowercase().as_str() {
+        "on" | "true" | "1" => Some("TRUE"),
+        "off" | "false" | "0" => Some("FALSE"),
+        _ => None,
+    }
 }
 
 /// Separates the comparison and the sign in `x>-1`, which the tokenizer takes for one operator.
