@@ -46,7 +46,7 @@ def test_results_in_range(connection: Connection, query: str, expected: list[int
 
 def test_a_cast_to_an_integer_rounds(connection: Connection) -> None:
     query = "SELECT x::int, x::real::smallint, x::numeric(2, 1)::bigint, 2.5::int FROM (VALUES (-2.7), (2.5)) t (x)"
-    assert connection.execute(query).fetchall() == [(-3, -3, -3, 3), (2, 2, 3, 3)]
+    assert connection.execute(query).fetchall() == [(-3, -3, -3, 3), (3, 2, 3, 3)]
 
 
 def test_a_sliding_window_forgets_extreme_values(connection: Connection) -> None:

@@ -49,9 +49,9 @@ def test_decimals_and_string_arrays(session: Connection, binary: bool) -> None:
     placeholder = "%b" if binary else "%t"
     for text in ["0", "-12.5", "10000", "0.00001", "123456789012345678901234567890.12345"]:
         row = session.execute(f"select '{text}'::numeric(38, 5), {placeholder}", [Decimal(text)], binary=binary)
-        assert row.fetchall() == [(Decimal(text), float(text))]
-    with pytest.raises(psycopg.DataError, match="would be rounded"):
-        session.execute(f"select {placeholder}", [Decimal(2**53 + 1)])
+        assert row.fetchall() == [(Decimal(text), Decimal(text))]
+    with pytest.raises(psycopg.DataError, match="use double precision"):
+        session.execute(f"select {placeholder}", [Decimal("1e-30")])
 
     strings = ["a", "", None, "NULL", 'b, "c" \\ {}']
     assert session.execute(f"select {placeholder}::text[]", [strings], binary=binary).fetchall() == [(strings,)]

@@ -17,7 +17,9 @@ use datafusion::logical_expr::{
     Accumulator, AggregateUDF, AggregateUDFImpl, Signature, TypeSignature,
 };
 
-use crate::values::intervals::{self, INTERVAL, is_interval, out_of_range, total_nanos};
+use crate::values::intervals::{
+    self, INTERVAL, from_fields, is_interval, out_of_range, total_nanos,
+};
 
 /// The type of a packed interval.
 pub(super) const PACKED: DataType = DataType::Decimal256(DECIMAL256_MAX_PRECISION, 0);
@@ -40,7 +42,7 @@ pub(super) fn pack_ordered(intervals: &ArrayRef) -> ArrayRef {
 }
 
 pub(super) fn unpack_sums(sums: &ArrayRef) -> Result<ArrayRef> {
-    unpack(sums, |[nanos, days, months, _]| to_interval(months, days, nanos))
+    unpack(sums, |[nanos, days, months, _]| from_fields(months, days, nanos))
 }
 
 pub(super) fn unpack_means(sums: &ArrayRef) -> Result<ArrayRef> {
@@ -51,17 +53,9 @@ pub(super) fn unpack_means(sums: &ArrayRef) -> Result<ArrayRef> {
 
 pub(super) fn unpack_ordered(packed: &ArrayRef) -> Result<ArrayRef> {
     unpack(packed, |[length, days, months, _]| {
-        let calendar_part = to_interval(months, days, 0)?;
-        to_interval(months, days, length - total_nanos(calendar_part))
+        let calendar_part = from_fields(months, days, 0)?;
+        from_fields(months, days, length - total_nanos(calendar_part))
     })
-}
-
-fn to_interval(months: i128, days: i128, nanos: i128) -> Option<IntervalMonthDayNano> {
-    Some(IntervalMonthDayNano::new(
-        months.try_into().ok()?,
-        days.try_into().ok()?,
-        nanos.try_into().ok()?,
-    ))
 }
 
 fn pack(intervals: &ArrayRef, fields: fn(IntervalMonthDayNano) -> [i128; 4]) -> ArrayRef {

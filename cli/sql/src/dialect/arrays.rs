@@ -35,7 +35,7 @@ pub(super) fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
         Expr::ScalarFunction(call) => match (call.func.name(), &mut call.args[..]) {
             // DataFusion counts a negative subscript from the end, but finds no element at 0.
             ("array_element", [_, subscript]) => at_least(subscript, 0),
-            ("array_slice", [_, first, last]) => {
+            ("array_slice", [_, first, last, ..]) => {
                 at_least(first, 1);
                 at_least(last, 0);
             }

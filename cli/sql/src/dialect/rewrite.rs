@@ -22,7 +22,8 @@ use datafusion::sql::sqlparser::ast::{
 use self::copies::CopyBudget;
 use self::windows::Windows;
 use super::syntax::{
-    builtin_name, column_name, contains, expand, normalize, stop_on_error, take, without_casts,
+    builtin_name, column_name, contains, expand, is_decimal_literal, normalize, stop_on_error,
+    take, without_casts,
 };
 use super::{common_columns, unsupported};
 use crate::as_of;
@@ -322,14 +323,19 @@ fn is_too_large(digits: &str) -> bool {
     }
 }
 
-/// Expresses membership in `ARRAY[...]` with `IN`, for which DataFusion treats nulls as the standard requires.
+/// Expresses membership in `ARRAY[...]` with `IN`, which gives quoted elements their type. Decimal literals remain an
+/// array, because `IN` would compare them with a `real` in another type.
 fn in_list(operand: &mut Expr, array: &mut Expr, negated: bool) -> Option<Expr> {
     match array {
-        Expr::Array(array) if !array.elem.is_empty() => Some(Expr::InList {
-            expr: Box::new(take(operand)),
-            list: mem::take(&mut array.elem),
-            negated,
-        }),
+        Expr::Array(array)
+            if !array.elem.is_empty() && !array.elem.iter().any(is_decimal_literal) =>
+        {
+            Some(Expr::InList {
+                expr: Box::new(take(operand)),
+                list: mem::take(&mut array.elem),
+                negated,
+            })
+        }
         _ => None,
     }
 }

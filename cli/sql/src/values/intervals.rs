@@ -28,6 +28,17 @@ pub fn split_days(nanos: i128) -> Option<IntervalMonthDayNano> {
     Some(IntervalMonthDayNano::new(0, days, (nanos % NANOS_PER_DAY) as i64))
 }
 
+/// Creates an interval. Arrow's time field holds 292 years, so a longer time is carried into the days.
+pub fn from_fields(months: i128, days: i128, nanos: i128) -> Option<IntervalMonthDayNano> {
+    let carried_days = if i64::try_from(nanos).is_ok() { 0 } else { nanos / NANOS_PER_DAY };
+    let days = days.checked_add(carried_days)?.try_into().ok()?;
+    Some(IntervalMonthDayNano::new(
+        months.try_into().ok()?,
+        days,
+        (nanos - carried_days * NANOS_PER_DAY) as i64,
+    ))
+}
+
 /// Scales the months, days and nanoseconds, and carries the fraction of each to the next smaller field.
 pub fn scale(
     [months, days, nanos]: [f64; 3],
@@ -42,19 +53,14 @@ pub fn scale(
     let days = days.trunc() + carried_days.trunc() + fraction.trunc();
     let carried_micros = (fraction.fract() * NANOS_PER_DAY as f64 / 1e3).round();
 
-    let truncate = |field: f64| i32::try_from(field as i64).ok();
-    let nanos = micros_to_nanos(scale(nanos) / 1e3 + carried_micros)?;
-    Some(IntervalMonthDayNano::new(truncate(months)?, truncate(days)?, nanos))
-}
-
-/// Rounds to whole microseconds.
-pub fn micros_to_nanos(micros: f64) -> Option<i64> {
-    (micros.round_ties_even() as i64).checked_mul(1000).filter(|_| !micros.is_nan())
+    let micros = (scale(nanos) / 1e3 + carried_micros).round_ties_even();
+    let nanos = (micros as i128).checked_mul(1000).filter(|_| !micros.is_nan())?;
+    from_fields(months as i128, days as i128, nanos)
 }
 
 /// Returns the error for a result that Arrow's types cannot hold.
 pub fn out_of_range() -> ArrowError {
-    let message = "a timestamp or an interval is out of range; use times between the years 1678 and 2261, and for \
-                   more than 292 years in hours, compute with extract(epoch FROM x)";
+    let message =
+        "a timestamp or an interval is out of range; use times between the years 1678 and 2261";
     ArrowError::ExternalError(Box::new(SqlError::new(sqlstate::DATETIME_FIELD_OVERFLOW, message)))
 }

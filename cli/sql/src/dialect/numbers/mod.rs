@@ -72,7 +72,7 @@ fn rewrite_operator(binary: &mut BinaryExpr, scope: &Scope) -> Option<Expr> {
     if !types.iter().all(DataType::is_numeric) {
         return None;
     }
-    let is_numeric = || scope.kind(left).max(scope.kind(right)) == Kind::Numeric;
+    let kind = || scope.kind(left).max(scope.kind(right));
     let with_operands_as = |target: DataType| {
         let [left, right] =
             [&left, &right].map(|operand| Box::new(cast(Expr::clone(operand), target.clone())));
@@ -88,10 +88,14 @@ fn rewrite_operator(binary: &mut BinaryExpr, scope: &Scope) -> Option<Expr> {
     }
 
     let kernel = decimal::arithmetic(*op)?;
+    let is_division = *op == Operator::Divide;
     if has_real && types.iter().any(DataType::is_integer) {
         with_operands_as(Float64)
-    } else if (types.contains(&Float64) || *op == Operator::Divide) && is_numeric() {
+    } else if (types.contains(&Float64) || is_division) && kind() == Kind::Numeric {
         Some(kernel.call(vec![mem::take(left), mem::take(right)]))
+    } else if is_division && !types.iter().any(DataType::is_floating) && kind() == Kind::Float {
+        // Functions such as `round` return a double for an integer in PostgreSQL.
+        with_operands_as(Float64)
     } else if *op == Operator::Multiply && types.iter().all(numeric::is_unconstrained) {
         // The scales add up, so that a third factor would leave no room for the integer part.
         Some(cast(Expr::BinaryExpr(binary.clone()), numeric::UNCONSTRAINED))

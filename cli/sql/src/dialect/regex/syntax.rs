@@ -2,14 +2,6 @@
 
 use datafusion::common::{Result, not_impl_err};
 
-/// The classes that PostgreSQL extends to all of Unicode, with their equivalents.
-const UNICODE_CLASSES: [(&str, &str); 4] = [
-    ("[:alpha:]", r"\p{Alphabetic}"),
-    ("[:alnum:]", r"\p{Alphabetic}\d"),
-    ("[:lower:]", r"\p{Lowercase}"),
-    ("[:upper:]", r"\p{Uppercase}"),
-];
-
 /// A translated pattern.
 pub(super) struct Pattern {
     pub(super) text: String,
@@ -103,10 +95,7 @@ fn translate_brackets<'a>(
             && let Some(end) = rest.find(":]")
         {
             let (class, after) = rest.split_at(end + ":]".len());
-            *text += UNICODE_CLASSES
-                .iter()
-                .find(|(name, _)| *name == class)
-                .map_or(class, |(_, unicode)| unicode);
+            *text += class;
             rest = after;
             continue;
         }

@@ -8,18 +8,16 @@ use datafusion::sql::sqlparser::ast::{Expr, Value};
 
 use super::copies::CopyBudget;
 use super::positional_arguments;
-use crate::dialect::syntax::{builtin_name, column_name, contains, expand, take};
+use crate::dialect::syntax::{
+    builtin_name, column_name, contains, expand, is_decimal_literal, take,
+};
 
 /// Replaces `lag(v, n, d)` with `CASE WHEN lag(true, n) THEN lag(v, n) ELSE d END`. Unlike `coalesce`, this keeps a
 /// null in an existing row.
 pub fn rewrite_default(expr: &mut Expr, copies: &mut CopyBudget) -> Result<()> {
     let Some([value, _, default]) = arguments(expr) else { return Ok(()) };
-    let needs_case = |part: &Expr| match part {
-        Expr::Function(_) => true,
-        Expr::Value(literal) => {
-            matches!(&literal.value, Value::Number(digits, _) if digits.contains('.'))
-        }
-        _ => column_name(part).is_some(),
+    let needs_case = |part: &Expr| {
+        matches!(part, Expr::Function(_)) || is_decimal_literal(part) || column_name(part).is_some()
     };
     if !contains(&*default, needs_case) {
         return Ok(());

@@ -129,7 +129,7 @@ pub fn use_backslash(pattern: &mut Expr, escape: &mut Option<ValueWithSpan>) -> 
         Some(&[escape]) => format!(r"(?s)\x{{{:x}}}(.)|(\\)", u32::from(escape)),
         _ => return not_impl_err!("ESCAPE must be a constant of at most one character"),
     };
-    let template = format!(r"regexp_replace($1, '{escaped}', '\${{1}}${{2}}', 'g')");
+    let template = format!(r"regexp_replace($1, '{escaped}', '\\\1\2', 'g')");
     *pattern = expand(&template, &mut [pattern])?;
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::mem;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::DataType::{
-    self, Date32, Duration, Float64, Int32, Interval, Timestamp,
+    self, Date32, Duration, Float64, Int32, Int64, Interval, Timestamp,
 };
 use datafusion::arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
 use datafusion::common::tree_node::Transformed;
@@ -109,12 +109,15 @@ fn unify(mut expr: Expr, context: &Context) -> Transformed<Expr> {
         Expr::WindowFunction(call) => {
             is_changed |= split_addend(call.fun.name(), &mut call.params.args, schema);
 
-            // A frame can be a range of durations, but not of intervals.
-            for key in
-                call.params.order_by.iter_mut().filter(|key| type_of(&key.expr, schema) == INTERVAL)
-            {
-                key.expr =
-                    Operation::Convert.call(vec![mem::take(&mut key.expr)], Duration(Microsecond));
+            // DataFusion has no frames over intervals, so it gets their lengths.
+            for key in &mut call.params.order_by {
+                let length = match type_of(&key.expr, schema) {
+                    Duration(_) => mem::take(&mut key.expr),
+                    INTERVAL => Operation::Convert
+                        .call(vec![mem::take(&mut key.expr)], Duration(Microsecond)),
+                    _ => continue,
+                };
+                key.expr = cast(length, Int64);
                 is_changed = true;
             }
             Vec::new()

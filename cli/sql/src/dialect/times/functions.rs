@@ -22,7 +22,7 @@ use datafusion::logical_expr::Expr;
 use crate::error::{SqlError, sqlstate};
 use crate::kernel::{Kernel, cast};
 use crate::scan::nanos_per;
-use crate::values::intervals::{self, micros_to_nanos, out_of_range, split_days, total_nanos};
+use crate::values::intervals::{self, out_of_range, split_days, total_nanos};
 use crate::values::times::{local_to_utc, parse_interval};
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
@@ -181,6 +181,10 @@ fn scale_intervals(
     let scaled: IntervalMonthDayNanoArray =
         try_binary(as_interval_mdn_array(intervals)?, as_float64_array(numbers)?, scale)?;
     Ok(Arc::new(scaled))
+}
+
+fn micros_to_nanos(micros: f64) -> Option<i64> {
+    (micros.round_ties_even() as i64).checked_mul(1000).filter(|_| !micros.is_nan())
 }
 
 fn utc_to_local(time: NaiveDateTime, zone: Tz) -> Option<NaiveDateTime> {
