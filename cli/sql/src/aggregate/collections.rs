@@ -1,7 +1,7 @@
 //! Makes ordered and distinct `array_agg` and `string_agg` take linear time.
 //!
 //! DataFusion asks an accumulator for its size around every update, and these accumulators visit all of their values
-//! to answer.
+//! to answer. They also sort their own values here, because sorting the input would reorder it for other aggregates.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ impl AggregateUDFImpl for Collection {
     }
 
     fn order_sensitivity(&self) -> AggregateOrderSensitivity {
-        self.0.order_sensitivity()
+        AggregateOrderSensitivity::Beneficial
     }
 
     fn with_beneficial_ordering(
@@ -61,7 +61,7 @@ impl AggregateUDFImpl for Collection {
         is_ordered: bool,
     ) -> Result<Option<Arc<dyn AggregateUDFImpl>>> {
         let builtin = self.0.as_ref().clone().with_beneficial_ordering(is_ordered)?;
-        Ok(builtin.map(|builtin| Arc::new(Self(Arc::new(builtin))) as _))
+        Ok(Some(builtin.map_or(self, |builtin| Arc::new(Self(Arc::new(builtin))))))
     }
 
     fn reverse_expr(&self) -> ReversedUDAF {

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use datafusion::arrow::datatypes::DataType::{self, Date32, Float64, Timestamp};
 use datafusion::arrow::datatypes::TimeUnit::Microsecond;
-use datafusion::common::{DFSchema, Result};
+use datafusion::common::{DFSchema, Result, not_impl_err};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::{Expr, ExprSchemable as _, cast};
 use datafusion::sql::sqlparser::ast::BinaryOperator::{
@@ -27,6 +27,16 @@ pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
             && let ast::Value::SingleQuotedString(text) = &mut literal.value
         {
             *text = spell_out_clock(text);
+        } else if let ast::Expr::Interval(ast::Interval {
+            value, leading_field: Some(field), ..
+        }) = expr
+            && *field != ast::DateTimeField::Second
+            && value.to_string().contains('.')
+        {
+            // PostgreSQL would drop the fraction.
+            return stop_on_error(not_impl_err!(
+                "interval {value} {field} is not supported; put the unit in the quotes"
+            ));
         } else if let ast::Expr::UnaryOp { expr: operand, .. } = expr
             && matches!(**operand, ast::Expr::Interval(_))
         {
