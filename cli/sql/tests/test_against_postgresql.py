@@ -1,6 +1,7 @@
 """Runs the same statements on the same tables in PostgreSQL, and compares the results."""
 
 import math
+import re
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -33,11 +34,21 @@ ROWS = [
     (f"h{n % 3}", START + timedelta(hours=7 * n), n % 4, 1000 + n, n, n / 10, n % 2 == 0, note, date(2026, 3, n + 1))
     for n, note in enumerate(NOTES)
 ]
-CORRECTIONS = [
-    line.split(" | ", 2)
-    for line in Path(__file__).with_name("corrections.txt").read_text().splitlines()
-    if line and not line.startswith("#")
-]
+
+
+def lines_of(name: str) -> list[str]:
+    """Returns the lines of an adjacent file, without comments."""
+    return [line for line in Path(__file__).with_name(name).read_text().splitlines() if line and line[0] != "#"]
+
+
+def to_query(line: str) -> str:
+    """Completes a select list."""
+    return line if line.startswith(("SELECT", "WITH")) else f"SELECT port, {line} FROM net"
+
+
+CORRECTIONS = [line.split(" | ", 2) for line in lines_of("corrections.txt")]
+#: The OIDs of smallint, integer, bigint, double precision and numeric.
+NUMBER_TYPES = (21, 23, 20, 701, 1700)
 
 QUERIES = [
     # A quotient has a fraction exactly if an operand is no integer in PostgreSQL.
@@ -84,10 +95,29 @@ QUERIES = [
     "SELECT DATE_TRUNC('week', at + INTERVAL '1 day') + INTERVAL '-1 day', CAST(at AS date) - day FROM net",
     "SELECT CAST(DATE_TRUNC('month', day) AS date), CAST(SUM(errors) AS DOUBLE PRECISION) / 7 FROM net GROUP BY 1",
 ]
+#: PostgreSQL answers these, but DataFusion would give other values. Each has a part of its error message.
+REJECTED = [
+    ("1e-30::numeric", "use double precision"),
+    ("1e400", "out of range"),
+    (r"note ~ '\bx\b'", r"write \y"),
+    ("regexp_replace('abc', 'a|ab', '')", "longer alternative first"),
+    ("regexp_like(note, 'a', 'q')", "the flag 'q'"),
+    ("ARRAY[1, NULL] @> ARRAY[NULL::int]", "array_remove"),
+    ("ARRAY[1, 2] < ARRAY[1, NULL]", "array_remove"),
+    ("array_dims(ARRAY[1, 2])", "array_length"),
+    ("interval '1.5' hour", "put the unit in the quotes"),
+    ("SELECT x FROM (VALUES (date '2026-07-01'), (timestamptz '2026-07-01 10:00')) t(x)", "cast the date"),
+    ("SELECT k / 2 FROM (VALUES (1)) a(k) JOIN (VALUES (1::float8)) b(k) USING (k)", "use ON"),
+    ("SELECT *, a.* FROM net a JOIN net b USING (host)", "list the columns"),
+    ("WITH r AS (SELECT random() AS x) SELECT a.x = b.x FROM r a, r b", "only once"),
+    ("WITH r AS (SELECT random() AS x), s AS (SELECT * FROM r) SELECT x = (SELECT x FROM s) FROM s", "only once"),
+]
 COPIES = [
     "COPY net TO STDOUT",
     "COPY public.net (note, at) TO STDOUT WITH CSV HEADER",
     "COPY (SELECT note FROM net) TO STDOUT (FORMAT csv)",
+    "COPY (SELECT note AS header FROM net) TO STDOUT (FORMAT csv, HEADER off)",
+    "COPY (SELECT note FROM net) TO STDOUT (HEADER 'on')",
     "COPY net TO STDOUT (FORMAT csv, DELIMITER '|', NULL 'a_b')",
     "COPY net TO STDOUT (HEADER, DELIMITER '|', NULL '-')",
     "COPY (SELECT * FROM net ORDER BY at) TO STDOUT WITH BINARY",
@@ -126,6 +156,21 @@ def rows_of(connection: Connection, query: str) -> list[tuple[Any, ...]]:
     return sorted((tuple(map(normalize, row)) for row in connection.execute(query.encode())), key=str)
 
 
+def texts_of(connection: Connection, query: str) -> list[list[str | None]]:
+    """Returns the sorted rows of a query as they are sent. A number with a fraction is rounded to 14 digits."""
+    result = connection.execute(query.encode()).pgresult
+    assert result
+
+    def text(row: int, column: int) -> str | None:
+        value = result.get_value(row, column)
+        if value is None or result.ftype(column) not in NUMBER_TYPES:
+            return None if value is None else bytes(value).decode()
+        number = Decimal(bytes(value).decode())
+        return f"{number:.0f}" if number == number.to_integral() else f"{float(number):.14g}"
+
+    return sorted(([text(row, column) for column in range(result.nfields)] for row in range(result.ntuples)), key=str)
+
+
 def outcome(connection: Connection, query: str) -> str | None:
     """Returns `true` if that is the only value of a query, or its SQLSTATE."""
     try:
@@ -140,6 +185,44 @@ def test_queries_have_the_same_rows(ours: Connection, theirs: Connection, query:
     expected = rows_of(theirs, query)
     assert expected
     assert rows_of(ours, query) == expected
+
+
+@pytest.mark.parametrize("line", lines_of("same_values.txt"))
+def test_values_are_the_same(ours: Connection, theirs: Connection, line: str) -> None:
+    expected = texts_of(theirs, to_query(line))
+    assert expected
+    assert texts_of(ours, to_query(line)) == expected
+
+
+@pytest.mark.parametrize(("line", "message"), REJECTED)
+def test_another_value_is_rejected(ours: Connection, theirs: Connection, line: str, message: str) -> None:
+    assert texts_of(theirs, to_query(line))
+    with pytest.raises(psycopg.Error, match=re.escape(message)):
+        ours.execute(to_query(line).encode())
+
+
+@pytest.mark.parametrize("kind", [float, Decimal])
+@pytest.mark.parametrize("placeholder", ["%t", "%b"])
+def test_parameters_compute_in_their_own_type(
+    ours: Connection, theirs: Connection, kind: type[float | Decimal], placeholder: str
+) -> None:
+    query = "SELECT ? + ? = ?, round(?)::int, load > ?, load IN (?, ?), port * ? = ? FROM net ORDER BY port"
+    values = [kind(text) for text in ["0.1", "0.2", "0.3", "2.5", "0.1", "0.1", "0.2", "1e-1", "0.3"]]
+    statement = query.replace("?", placeholder).encode()
+    assert ours.execute(statement, values).fetchall() == theirs.execute(statement, values).fetchall()
+
+
+def test_now_is_the_start_of_the_transaction(ours: Connection) -> None:
+    def now() -> datetime:
+        [(value,)] = ours.execute("SELECT now()").fetchall()
+        assert isinstance(value, datetime)
+        return value
+
+    before = now()
+    with ours.transaction():
+        during = now()
+        assert now() == during
+    assert before < during < now()
 
 
 @pytest.mark.parametrize("statement", COPIES)
