@@ -98,6 +98,7 @@ QUERIES = [
 #: PostgreSQL answers these, but DataFusion would give other values. Each has a part of its error message.
 REJECTED = [
     ("1e-30::numeric", "use double precision"),
+    ("count(*) OVER (ORDER BY port * 0.1 RANGE 0.1 PRECEDING)", "cast its sort key"),
     ("1e400", "out of range"),
     (r"note ~ '\bx\b'", r"write \y"),
     ("regexp_replace('abc', 'a|ab', '')", "longer alternative first"),
@@ -108,6 +109,8 @@ REJECTED = [
     ("interval '1.5' hour", "put the unit in the quotes"),
     ("SELECT x FROM (VALUES (date '2026-07-01'), (timestamptz '2026-07-01 10:00')) t(x)", "cast the date"),
     ("SELECT k / 2 FROM (VALUES (1)) a(k) JOIN (VALUES (1::float8)) b(k) USING (k)", "use ON"),
+    ("SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY at - day) FROM net", "use extract"),
+    ("SELECT * FROM ((VALUES (1, 2)) a(x, k) JOIN (VALUES (2)) b(k) USING (k)) j", "omit the alias"),
     ("SELECT *, a.* FROM net a JOIN net b USING (host)", "list the columns"),
     ("WITH r AS (SELECT random() AS x) SELECT a.x = b.x FROM r a, r b", "only once"),
     ("WITH r AS (SELECT random() AS x), s AS (SELECT * FROM r) SELECT x = (SELECT x FROM s) FROM s", "only once"),
@@ -249,6 +252,11 @@ def test_a_date_bounds_the_scan(ours: Connection) -> None:
     plan = "".join(row[-1] for row in ours.execute("EXPLAIN SELECT port FROM net WHERE at::date = '2026-03-29'"))
     midnight = int(datetime(2026, 3, 29, tzinfo=UTC).timestamp()) * 1000
     assert f"start={midnight}, end={midnight + 23 * 3_600_000}" in plan
+
+
+def test_a_whole_numeric_is_pushed_down(ours: Connection) -> None:
+    plan = "".join(row[-1] for row in ours.execute("EXPLAIN SELECT port FROM net WHERE errors = %s", [Decimal(2)]))
+    assert 'filter=["errors" = 2]' in plan
 
 
 def test_a_computed_nan_is_the_greatest_value(ours: Connection) -> None:

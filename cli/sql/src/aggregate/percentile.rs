@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray as _, Float64Array};
 use datafusion::arrow::datatypes::{DataType, Float64Type};
-use datafusion::common::Result;
+use datafusion::common::{Result, not_impl_err};
 use datafusion::functions_aggregate::array_agg::array_agg_udaf;
 use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawAggregateExpr};
@@ -15,7 +15,8 @@ use datafusion::logical_expr::{Expr, cast};
 
 use super::accumulators::canonical;
 use crate::error::{SqlError, sqlstate};
-use crate::kernel::Kernel;
+use crate::kernel::{Kernel, map_elements};
+use crate::values::numeric;
 
 #[derive(Debug)]
 pub(super) struct OrderedAggregates;
@@ -36,7 +37,7 @@ impl ExprPlanner for OrderedAggregates {
                     percentiles(lists, fractions, is_ascending)
                 });
 
-                let value = vec![cast(value.clone(), DataType::Float64)];
+                let value = vec![value.clone()];
                 let values = AggregateFunction::new_udf(
                     array_agg_udaf(),
                     value,
@@ -68,6 +69,14 @@ fn percentiles(lists: &ArrayRef, fractions: &ArrayRef, is_ascending: bool) -> Re
         return Err(SqlError::new(sqlstate::NUMERIC_VALUE_OUT_OF_RANGE, message).into());
     }
 
+    let lists = map_elements(lists, &|values| match values.data_type() {
+        other if !other.is_numeric() && !other.is_null() => {
+            not_impl_err!(
+                "percentile_cont supports only numbers; for an interval, use extract(epoch FROM x)"
+            )
+        }
+        _ => numeric::to_doubles(values),
+    })?;
     let results = lists.as_list::<i32>().iter().zip(fractions).map(|(list, fraction)| {
         let mut values: Vec<_> =
             list?.as_primitive::<Float64Type>().iter().flatten().map(canonical).collect();

@@ -25,7 +25,7 @@ pub(super) fn mark_joins(select: &mut Select) -> Result<()> {
         return Ok(());
     }
 
-    let marked: usize = select.from.iter_mut().map(mark).sum();
+    let marked: usize = select.from.iter_mut().map(mark).sum::<Result<_>>()?;
     if marked > 0
         && select.projection.iter().any(|item| matches!(item, SelectItem::QualifiedWildcard(..)))
     {
@@ -37,14 +37,20 @@ pub(super) fn mark_joins(select: &mut Select) -> Result<()> {
 }
 
 /// Returns the number of marked joins.
-fn mark(tables: &mut TableWithJoins) -> usize {
+fn mark(tables: &mut TableWithJoins) -> Result<usize> {
     let factors =
         tables.joins.iter_mut().map(|join| &mut join.relation).chain([&mut tables.relation]);
     let nested = factors.map(|factor| match factor {
-        TableFactor::NestedJoin { table_with_joins, .. } => mark(table_with_joins),
-        _ => 0,
+        TableFactor::NestedJoin { table_with_joins, alias } => match mark(table_with_joins)? {
+            // Under an alias, `*` would list both columns of each pair.
+            1.. if alias.is_some() => not_impl_err!(
+                "* does not support an alias of a join with USING or NATURAL; omit the alias"
+            ),
+            marked => Ok(marked),
+        },
+        _ => Ok(0),
     });
-    let mut marked = nested.sum();
+    let mut marked = nested.sum::<Result<usize>>()?;
 
     let mut rest = mem::take(&mut tables.joins);
     while let Some(position) = rest.iter().position(has_common_columns) {
@@ -57,7 +63,7 @@ fn mark(tables: &mut TableWithJoins) -> usize {
         marked += 1;
     }
     tables.joins = rest;
-    marked
+    Ok(marked)
 }
 
 /// An outer join with common columns is rejected under `*`.

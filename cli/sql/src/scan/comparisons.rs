@@ -4,7 +4,8 @@
 //! * It rejects times after the year 2262.
 //! * It distinguishes 0 from -0 in a list.
 //!
-//! A comparison of a timestamp's date also becomes a range of the timestamp, which the tablets can apply.
+//! A comparison of a timestamp's date also becomes a range of the timestamp, and one of an integer with a whole `numeric`
+//! loses its cast, so that the tablets can apply them.
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use super::timestamps::{Zone, nanos_per, round_comparison, to_exact_unit, to_nanos};
 use crate::rules::rewrite_expressions;
+use crate::values::numeric;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 
@@ -49,7 +51,8 @@ impl OptimizerRule for CorrectComparisons {
             let is_affected = expr.exists(|part| {
                 Ok(matches!(part, Expr::InList(_))
                     || as_timestamp_cast(part).is_some()
-                    || as_date_cast(part).is_some())
+                    || as_date_cast(part).is_some()
+                    || as_numeric_cast(part).is_some())
             })?;
             Ok(if is_affected { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
         })?;
@@ -97,6 +100,13 @@ fn as_date_cast(expr: &Expr) -> Option<&Expr> {
     (*cast.field.data_type() == DataType::Date32).then_some(&cast.expr)
 }
 
+/// Returns the column in a cast to a `numeric` without a precision, which DataFusion's simplifier never removes.
+fn as_numeric_cast(expr: &Expr) -> Option<&Expr> {
+    let Expr::Cast(cast) = expr else { return None };
+    (*cast.field.data_type() == numeric::UNCONSTRAINED && cast.expr.try_as_col().is_some())
+        .then_some(&cast.expr)
+}
+
 /// Rewrites the comparisons of one plan node. Its methods return `None` for an expression that stays unchanged.
 struct Corrector {
     schema: DFSchemaRef,
@@ -131,6 +141,10 @@ impl Corrector {
             return self.compare_date(time, operator, constant);
         }
 
+        if let Some(column) = as_numeric_cast(widened) {
+            return self.compare_integer(column, operator, constant);
+        }
+
         let operand = self.operand(widened)?;
         if matches!(operator, Operator::IsDistinctFrom | Operator::IsNotDistinctFrom) {
             let equality = self.compare(widened, Operator::Eq, constant)?;
@@ -139,6 +153,20 @@ impl Corrector {
 
         let (operator, time) = round_comparison(operator, self.nanos(constant)?, operand.unit)?;
         Some(binary_expr(operand.expr.clone(), operator, operand.literal(Some(time))?))
+    }
+
+    /// Compares an integer column with a constant in its own type, if that type holds the constant exactly.
+    fn compare_integer(&self, column: &Expr, operator: Operator, constant: &Expr) -> Option<Expr> {
+        use Operator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+        let column_type =
+            column.get_type(self.schema.as_ref()).ok().filter(DataType::is_integer)?;
+        let number = self
+            .evaluate(constant)
+            .filter(|_| matches!(operator, Eq | NotEq | Lt | LtEq | Gt | GtEq))?;
+        let integer = number.cast_to(&column_type).ok()?;
+
+        let is_exact = integer.cast_to(&number.data_type()).ok()? == number;
+        is_exact.then(|| binary_expr(column.clone(), operator, lit(integer)))
     }
 
     /// Compares a `timestamptz` column with the midnights around a date, unless the clocks skip or repeat one of them.

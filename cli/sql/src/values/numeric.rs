@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray as _, Decimal256Array, StringArray};
-use datafusion::arrow::compute::{CastOptions, cast_with_options};
+use datafusion::arrow::compute::cast_with_options;
 use datafusion::arrow::datatypes::{DECIMAL256_MAX_PRECISION, DataType, Float64Type, i256};
 use datafusion::common::Result;
+use datafusion::common::format::DEFAULT_CAST_OPTIONS;
 
 use crate::error::{SqlError, sqlstate};
 
@@ -31,10 +32,6 @@ pub fn needs_conversion(source: &DataType, target: &DataType) -> bool {
 
 /// Casts decimals to floats or text, or the reverse.
 pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
-    let cast = |values: &ArrayRef, target: &DataType| {
-        cast_with_options(values, target, &CastOptions { safe: false, ..CastOptions::default() })
-    };
-
     let source = values.data_type();
     let texts: StringArray = if source.is_floating() {
         // PostgreSQL keeps only the digits that every float of the type can hold.
@@ -65,7 +62,20 @@ pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
     };
 
     // Between decimals of the same scale, this cast checks the precision.
-    Ok(cast(&converted, target)?)
+    cast(&converted, target)
+}
+
+/// Converts numbers of any type to the nearest doubles.
+pub fn to_doubles(numbers: &ArrayRef) -> Result<ArrayRef> {
+    if numbers.data_type().is_decimal() {
+        convert(numbers, &DataType::Float64)
+    } else {
+        cast(numbers, &DataType::Float64)
+    }
+}
+
+fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
+    Ok(cast_with_options(values, target, &DEFAULT_CAST_OPTIONS)?)
 }
 
 /// Parses a number such as `-1.5e3` into a count of units of the last decimal place, rounding a tie away from zero.

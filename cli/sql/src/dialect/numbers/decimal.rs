@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray as _, Float64Array, StringArray};
+use datafusion::arrow::array::{AsArray as _, Float64Array, StringArray};
 use datafusion::arrow::compute::try_binary;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::Result;
 use datafusion::logical_expr::Operator;
 
-use crate::kernel::{Kernel, cast};
+use crate::kernel::Kernel;
 use crate::values::numeric;
 
 /// Doubles hold the powers of ten up to this one exactly.
@@ -83,22 +83,13 @@ fn kernel(
     operation: impl Fn(f64, f64) -> Result<f64, ArrowError> + Send + Sync + 'static,
 ) -> Kernel {
     let kernel = Kernel::binary(name, move |left, right| {
+        let [left, right] = [numeric::to_doubles(left)?, numeric::to_doubles(right)?];
+        let [left, right] = [&left, &right].map(|operand| operand.as_primitive::<Float64Type>());
         let results: Float64Array =
-            try_binary(&to_doubles(left)?, &to_doubles(right)?, |left, right| {
-                Ok(operation(left, right)? + 0.0)
-            })?;
+            try_binary(left, right, |left, right| Ok(operation(left, right)? + 0.0))?;
         Ok(Arc::new(results))
     });
     kernel.returning(DataType::Float64)
-}
-
-fn to_doubles(numbers: &ArrayRef) -> Result<Float64Array> {
-    let doubles = if numbers.data_type().is_decimal() {
-        numeric::convert(numbers, &DataType::Float64)?
-    } else {
-        cast(numbers, &DataType::Float64)?
-    };
-    Ok(doubles.as_primitive().clone())
 }
 
 fn multiply(left: f64, right: f64) -> f64 {

@@ -51,11 +51,27 @@ pub(super) struct Scope<'a> {
     kinds: OnceCell<Vec<Vec<Kind>>>,
     /// The scope of the enclosing query.
     outer: Option<&'a Scope<'a>>,
+    /// The name under which a recursive query reads the rows of the only input.
+    work_table: Option<&'a str>,
 }
 
 impl<'a> Scope<'a> {
     pub(super) fn new(inputs: Vec<&'a LogicalPlan>, outer: Option<&'a Self>) -> Self {
-        Self { schema: merge_schema(&inputs), inputs, kinds: OnceCell::new(), outer }
+        Self {
+            schema: merge_schema(&inputs),
+            inputs,
+            kinds: OnceCell::new(),
+            outer,
+            work_table: None,
+        }
+    }
+
+    pub(super) fn of_work_table(
+        name: &'a str,
+        rows: &'a LogicalPlan,
+        outer: Option<&'a Self>,
+    ) -> Self {
+        Self { work_table: Some(name), ..Self::new(vec![rows], outer) }
     }
 
     /// Returns the type of an expression, and leaves any error for DataFusion to report.
@@ -104,6 +120,13 @@ impl<'a> Scope<'a> {
     fn outer_kind(&self, column: &Column) -> Option<Kind> {
         let outer = self.outer?;
         outer.column_kind(column).or_else(|| outer.outer_kind(column))
+    }
+
+    fn work_table_kind(&self, name: &str, position: usize) -> Option<Kind> {
+        if self.work_table == Some(name) {
+            return self.input_kinds()[0].get(position).copied();
+        }
+        self.outer?.work_table_kind(name, position)
     }
 
     fn call_kind(&self, function: &str, arguments: &[Expr]) -> Option<Kind> {
@@ -158,6 +181,9 @@ fn output_kinds(plan: &LogicalPlan, outer: Option<&Scope>) -> Vec<Kind> {
             }
             LogicalPlan::TableScan(scan) if scan.table_name.table() == INTEGER_SERIES => {
                 return Some(Kind::Integer);
+            }
+            LogicalPlan::TableScan(scan) => {
+                return scope.work_table_kind(scan.table_name.table(), position);
             }
             LogicalPlan::Projection(projection) => projection.expr.get(position),
             LogicalPlan::Distinct(Distinct::On(distinct)) => distinct.select_expr.get(position),

@@ -11,15 +11,15 @@ use std::mem;
 
 use datafusion::arrow::datatypes::DataType::{self, Float32, Float64, Int32};
 use datafusion::common::tree_node::{Transformed, TransformedResult as _, TreeNode as _};
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{Result, ScalarValue, not_impl_err};
 use datafusion::config::ConfigOptions;
 use datafusion::functions::expr_fn::round;
-use datafusion::logical_expr::expr::{InList, ScalarFunction};
+use datafusion::logical_expr::expr::{InList, ScalarFunction, WindowFunctionParams};
 use datafusion::logical_expr::{BinaryExpr, Cast, Expr, LogicalPlan, Operator, cast, lit};
 
 pub use self::kinds::Kind;
 use self::kinds::Scope;
-use crate::kernel::Kernel;
+use crate::kernel::{Kernel, map_elements};
 use crate::rules::{Context, rewrite_expressions};
 use crate::values::numeric;
 
@@ -33,29 +33,52 @@ pub(super) fn apply_kinds(plan: LogicalPlan, _: &ConfigOptions) -> Result<Logica
 }
 
 fn rewrite_plan(plan: LogicalPlan, outer: Option<&Scope>) -> Result<Transformed<LogicalPlan>> {
-    let mut has_new_types = false;
-    plan.transform_up(|node| {
-        let inputs: Vec<LogicalPlan> = node.inputs().into_iter().cloned().collect();
-        let scope = Scope::new(inputs.iter().collect(), outer);
+    // The second term of a recursive query reads rows that have the kinds of the first.
+    let first_term = match &plan {
+        LogicalPlan::RecursiveQuery(query) => Some((query.name.clone(), query.static_term.clone())),
+        _ => None,
+    };
+    let recursion = first_term.as_ref().map(|(name, term)| Scope::of_work_table(name, term, outer));
+    let plan = plan.map_children(|input| rewrite_plan(input, recursion.as_ref().or(outer)))?;
 
-        let node = node.map_subqueries(|subquery| rewrite_plan(subquery, Some(&scope)))?;
-        let node = node
-            .transform_data(|node| rewrite_expressions(node, &|expr| Ok(rewrite(expr, &scope))))?;
+    let inputs: Vec<LogicalPlan> = plan.data.inputs().into_iter().cloned().collect();
+    let scope = Scope::new(inputs.iter().collect(), outer);
+    let plan = plan
+        .transform_data(|node| {
+            node.map_subqueries(|subquery| rewrite_plan(subquery, Some(&scope)))
+        })?
+        .transform_data(|node| rewrite_expressions(node, &|expr| rewrite(expr, &scope)))?;
 
-        has_new_types |= node.transformed;
-        if has_new_types { node.data.recompute_schema().map(Transformed::yes) } else { Ok(node) }
-    })
+    if plan.transformed { plan.map_data(LogicalPlan::recompute_schema) } else { Ok(plan) }
 }
 
-fn rewrite(mut expr: Expr, scope: &Scope) -> Transformed<Expr> {
+fn rewrite(mut expr: Expr, scope: &Scope) -> Result<Transformed<Expr>> {
     let replacement = match &mut expr {
         Expr::BinaryExpr(binary) => rewrite_operator(binary, scope),
         Expr::Cast(cast) => rewrite_cast(cast, scope),
         Expr::InList(list) => rewrite_list(list, scope),
         Expr::ScalarFunction(call) => rewrite_call(call, scope),
+        Expr::WindowFunction(call) => check_frame(&call.params, scope).map(|()| None)?,
         _ => None,
     };
-    replacement.map_or(Transformed::no(expr), Transformed::yes)
+    Ok(replacement.map_or(Transformed::no(expr), Transformed::yes))
+}
+
+/// Rejects a frame whose bounds DataFusion would compute in binary, so that `0.4 - 0.1` would exclude `0.3`.
+fn check_frame(window: &WindowFunctionParams, scope: &Scope) -> Result<()> {
+    let frame = &window.window_frame;
+    if let [key] = &window.order_by[..]
+        && [&frame.start_bound, &frame.end_bound]
+            .iter()
+            .any(|bound| bound.to_string().contains('.'))
+        && scope.type_of(&key.expr) == Float64
+        && scope.kind(&key.expr) == Kind::Numeric
+    {
+        return not_impl_err!(
+            "this RANGE frame does not support a fraction; cast its sort key to numeric or float8"
+        );
+    }
+    Ok(())
 }
 
 fn rewrite_operator(binary: &mut BinaryExpr, scope: &Scope) -> Option<Expr> {
@@ -197,13 +220,15 @@ fn write_numerics<'a>(operands: impl IntoIterator<Item = &'a mut Expr>, scope: &
 pub(super) fn correct_cast(expr: &mut Expr, context: &Context) -> Result<()> {
     let Expr::Cast(Cast { expr: operand, field }) = expr else { return Ok(()) };
     let target = field.data_type().clone();
-    if (target.is_numeric() || target.is_string())
-        && numeric::needs_conversion(&context.type_of(operand), &target)
+    let element = element_type(&target).clone();
+    let source = context.type_of(operand);
+    if source.is_nested() == target.is_nested()
+        && numeric::needs_conversion(element_type(&source), &element)
     {
-        let result_type = target.clone();
-        let kernel =
-            Kernel::unary("convert_number", move |numbers| numeric::convert(numbers, &target));
-        kernel.returning(result_type).wrap(operand);
+        let kernel = Kernel::unary("convert_number", move |numbers| {
+            map_elements(numbers, &|numbers| numeric::convert(numbers, &element))
+        });
+        kernel.returning(target).wrap(operand);
     }
     Ok(())
 }

@@ -12,12 +12,12 @@ pub(super) struct Pattern {
 /// Translates a pattern. The flag `g` has no effect here.
 pub(super) fn translate(pattern: &str, flags: &str) -> Result<Pattern> {
     let (embedded_flags, mut rest) = split_flags(pattern);
-    let mut ignores_case = false;
     let mut has_lines = false;
     let mut text = String::new();
     for flag in flags.chars().chain(embedded_flags.chars()) {
         match flag {
-            'i' | 'c' => ignores_case = flag == 'i',
+            'i' => text += "(?i)",
+            'c' => text += "(?-i)",
             'm' | 'n' | 's' => has_lines = flag != 's',
             'x' => text += "(?x)",
             'g' => {}
@@ -28,11 +28,13 @@ pub(super) fn translate(pattern: &str, flags: &str) -> Result<Pattern> {
             }
         }
     }
-    text += if ignores_case { "(?i)" } else { "" };
     text += if has_lines { "(?m)" } else { "(?s)" };
 
-    // DataFusion would copy a backslash into a LIKE pattern without escaping it, but it does not simplify a group.
-    if [r"\\", r"\x", r"\u", r"\U"].iter().any(|escape| pattern.contains(escape)) {
+    // DataFusion simplifies a pattern to LIKE or ILIKE, unless it has this group. It would not escape a backslash, and
+    // would ignore the flag `c`.
+    if embedded_flags.contains('c')
+        || [r"\\", r"\x", r"\u", r"\U"].iter().any(|escape| pattern.contains(escape))
+    {
         text += "(?:|)";
     }
 
