@@ -257,6 +257,27 @@ fn a_delete_applies_every_condition_or_fails() {
 }
 
 #[test]
+fn a_row_with_the_time_0_is_deleted_from_every_index() {
+    let cluster = Cluster::start(1);
+    // The keys of the second index lie in several partitions.
+    let rows: Vec<String> = (0..8).map(|n| format!("('a', {n}, 0), ('a', {n}, 1)")).collect();
+    let script = format!(
+        "CREATE TABLE t (k string, n int, at bigint, INDEX(KEY=k, TS=at), INDEX by_n (KEY=n, TS=at));
+        INSERT INTO t VALUES {};
+        DELETE FROM t WHERE k = 'a' AND at = 0;",
+        rows.join(", ")
+    );
+    succeed(&cluster, &script);
+
+    for n in 0..8 {
+        let reply = cluster.http("GET", &format!("/tables/t/rows?index=by_n&n={n}"), "");
+        let times: Vec<_> =
+            reply["rows"].as_array().unwrap().iter().map(|row| &row["at"]).collect();
+        assert_eq!(times, [1], "{n}");
+    }
+}
+
+#[test]
 fn a_query_says_how_to_install_its_program() {
     let cluster = Cluster::start(1);
     let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());

@@ -235,10 +235,10 @@ impl Client {
             return Ok(());
         }
 
-        // The range is empty, or the partition rejects it.
+        // The partition rejects such a range.
         let is_inverted =
             deletion.newest.zip(deletion.oldest).is_some_and(|(newest, oldest)| newest < oldest);
-        if deletion.newest == Some(0) || is_inverted {
+        if is_inverted {
             return Ok(());
         }
 
@@ -255,7 +255,9 @@ impl Client {
     ) -> Result<PutOutcome, WriteError> {
         let DeletePlan { index, key, deletion, .. } = *plan;
         let et = deletion.oldest.unwrap_or(0);
-        let mut range = Range::default().newest(deletion.newest.unwrap_or(0)).oldest(et);
+        // A tablet treats time 0 as unbounded, so such a scan starts at 1, whose rows the plan does not cover.
+        let newest = deletion.newest.map_or(0, |newest| newest.max(1));
+        let mut range = Range::default().newest(newest).oldest(et);
         if deletion.oldest.is_none() {
             // Tablets omit rows with time 0 unless `at_least` requires them.
             range.at_least = u32::MAX;
@@ -373,8 +375,8 @@ struct DeletePlan<'a> {
 impl DeletePlan<'_> {
     /// Returns whether a scanned row is to be deleted.
     fn covers(&self, ts: u64, value: &[u8]) -> bool {
-        let Some(matcher) = self.matcher else { return true };
-        matcher.matches_row(value) && self.deletion.newest.is_none_or(|newest| ts <= newest)
+        self.deletion.newest.is_none_or(|newest| ts <= newest)
+            && self.matcher.is_none_or(|matcher| matcher.matches_row(value))
     }
 
     /// Adds the entries of a row to a batch. Unless the key is ambiguous, its partition deletes its own entries.
