@@ -156,7 +156,8 @@ impl PartialEq for Kernel {
 impl Eq for Kernel {}
 
 impl Hash for Kernel {
+    /// DataFusion merges calls whose names, arguments and hashes are equal, without comparing the functions.
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.name.hash(hasher);
+        (self.name, &self.result_type).hash(hasher);
     }
 }
