@@ -3,7 +3,7 @@
 import math
 import re
 from collections.abc import Iterator
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -102,6 +102,9 @@ REJECTED = [
     ("1e400", "out of range"),
     (r"note ~ '\bx\b'", r"write \y"),
     ("regexp_replace('abc', 'a|ab', '')", "longer alternative first"),
+    (r"regexp_replace('id=12', '.*?(\d+)', '')", "only lazy quantifiers"),
+    ("regexp_replace('a1b2', '[a-z]+.*?', '')", "only greedy quantifiers"),
+    ("date_part(CASE WHEN ok THEN 'hour' END, at)", "write extract"),
     ("regexp_like(note, 'a', 'q')", "the flag 'q'"),
     ("ARRAY[1, NULL] @> ARRAY[NULL::int]", "array_remove"),
     ("ARRAY[1, 2] < ARRAY[1, NULL]", "array_remove"),
@@ -212,6 +215,20 @@ def test_parameters_compute_in_their_own_type(
     query = "SELECT ? + ? = ?, round(?)::int, load > ?, load IN (?, ?), port * ? = ? FROM net ORDER BY port"
     values = [kind(text) for text in ["0.1", "0.2", "0.3", "2.5", "0.1", "0.1", "0.2", "1e-1", "0.3"]]
     statement = query.replace("?", placeholder).encode()
+    assert ours.execute(statement, values).fetchall() == theirs.execute(statement, values).fetchall()
+
+
+@pytest.mark.parametrize(
+    ("columns", "values"),
+    [
+        ("to_char(at, %s), to_date(%s, %s)", ["YYYY-MM", "2026-03-05", "YYYY-MM-DD"]),
+        ("substr(note, %s, %s), round(load::numeric, %s) > 0.45", [2, 3, 1]),
+        ("at::time > %s", [time(12, 30)]),
+        ("lag(port, %s) OVER (ORDER BY at), ntile(%s) OVER (ORDER BY at), (ARRAY[port])[%s]", [2, 3, 1]),
+    ],
+)
+def test_functions_take_parameters(ours: Connection, theirs: Connection, columns: str, values: list[object]) -> None:
+    statement = f"SELECT {columns} FROM net ORDER BY at".encode()
     assert ours.execute(statement, values).fetchall() == theirs.execute(statement, values).fetchall()
 
 

@@ -114,6 +114,7 @@ def test_errors(session: Connection, query: str, message: str) -> None:
     [
         ("left(k, $1) || substr(k, $2)", ["int4", "int4"]),
         ("round(n::numeric, $1)", ["int4"]),
+        ("lag(n, $1) OVER (ORDER BY n) + ntile($2) OVER (ORDER BY n) + (ARRAY[n])[$3]", ["int4"] * 3),
         ("coalesce(i::int, $1)", ["int4"]),
         ("date_bin($1, now(), $2)", ["interval", "timestamptz"]),
     ],

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::{ArrayRef, AsArray as _, IntervalMonthDayNanoArray};
 use datafusion::arrow::compute::kernels::cmp;
 use datafusion::arrow::compute::nullif;
-use datafusion::arrow::datatypes::IntervalMonthDayNanoType;
+use datafusion::arrow::datatypes::{DataType, Float64Type, IntervalMonthDayNanoType};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TransformedResult as _};
 use datafusion::common::{JoinConstraint, Result};
@@ -21,7 +21,7 @@ use datafusion::logical_expr::{Distinct, Expr, LogicalPlan, Projection, SortExpr
 use parking_lot::Mutex;
 
 use super::accumulators::{Encoding, canonical};
-use crate::kernel::Kernel;
+use crate::kernel::{Kernel, cast};
 use crate::rules::{Context, compared_operands};
 use crate::values::intervals::{INTERVAL, out_of_range, split_days, total_nanos};
 
@@ -98,12 +98,14 @@ pub(super) fn correct_operands(expr: &mut Expr, context: &Context) -> Result<()>
             map_intervals(&mut subquery.subquery, |member| normal_interval().wrap(member))?;
         }
         Expr::ScalarFunction(call) if call.name() == "nullif" => {
-            if context.type_of(&call.args[0]) == INTERVAL {
-                *expr = Kernel::binary("interval_nullif", interval_nullif)
+            let value_type = context.type_of(&call.args[0]);
+            if value_type == INTERVAL || value_type.is_floating() {
+                *expr = Kernel::binary("nullif_equal", nullif_equal)
                     .nullable()
                     .call(mem::take(&mut call.args));
             }
         }
+        Expr::Case(_) => normalize(compared_operands(expr), context),
         Expr::ScalarFunction(call) if matches!(call.name(), "greatest" | "least") => {
             if context.type_of(&call.args[0]) == INTERVAL {
                 let encode = || {
@@ -243,7 +245,13 @@ fn first_interval() -> Kernel {
     })
 }
 
-fn interval_nullif(values: &ArrayRef, others: &ArrayRef) -> Result<ArrayRef> {
-    let are_equal = cmp::eq(&normalize_intervals(values)?, &normalize_intervals(others)?)?;
-    Ok(nullif(values, &are_equal)?)
+fn nullif_equal(values: &ArrayRef, others: &ArrayRef) -> Result<ArrayRef> {
+    let normal = |values: &ArrayRef| -> Result<ArrayRef> {
+        if *values.data_type() == INTERVAL {
+            return Ok(Arc::new(normalize_intervals(values)?));
+        }
+        let doubles = cast(values, &DataType::Float64)?;
+        Ok(Arc::new(doubles.as_primitive::<Float64Type>().unary::<_, Float64Type>(canonical)))
+    };
+    Ok(nullif(values, &cmp::eq(&normal(values)?, &normal(others)?)?)?)
 }

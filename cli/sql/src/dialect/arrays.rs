@@ -3,25 +3,22 @@
 use std::mem;
 use std::sync::Arc;
 
-use datafusion::arrow::array::Scalar;
-use datafusion::arrow::array::{Array as _, ArrayRef, AsArray as _, BooleanArray, ListArray};
+use datafusion::arrow::array::{
+    Array as _, ArrayRef, AsArray as _, BooleanArray, ListArray, Scalar,
+};
 use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::kernels::cmp;
 use datafusion::arrow::compute::{concat, filter};
-use datafusion::arrow::datatypes::DataType;
+use datafusion::arrow::datatypes::{DataType, Int64Type};
 use datafusion::common::{Result, not_impl_err};
-use datafusion::functions::expr_fn::greatest;
-use datafusion::logical_expr::{BinaryExpr, Expr, Operator, lit};
+use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 
-use crate::kernel::Kernel;
+use crate::kernel::{Kernel, cast};
 use crate::rules::Context;
 
 pub(super) fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
     use Operator::{ArrowAt, AtArrow, Gt, GtEq, Lt, LtEq};
     let is_list = |operand: &Expr| matches!(context.type_of(operand), DataType::List(_));
-    let at_least = |subscript: &mut Expr, lowest: i64| {
-        *subscript = greatest(vec![mem::take(subscript), lit(lowest)])
-    };
 
     match expr {
         Expr::BinaryExpr(BinaryExpr {
@@ -34,10 +31,10 @@ pub(super) fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
         }
         Expr::ScalarFunction(call) => match (call.func.name(), &mut call.args[..]) {
             // DataFusion counts a negative subscript from the end, but finds no element at 0.
-            ("array_element", [_, subscript]) => at_least(subscript, 0),
+            ("array_element", [_, subscript]) => at_least("subscript", 0).wrap(subscript),
             ("array_slice", [_, first, last, ..]) => {
-                at_least(first, 1);
-                at_least(last, 0);
+                at_least("first_subscript", 1).wrap(first);
+                at_least("subscript", 0).wrap(last);
             }
             ("array_remove", [array, _]) if is_list(array) => {
                 *expr = Kernel::binary("array_remove", remove).call(mem::take(&mut call.args));
@@ -55,6 +52,18 @@ pub(super) fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
         _ => {}
     }
     Ok(())
+}
+
+/// Unlike `greatest`, this function keeps a null.
+fn at_least(name: &'static str, lowest: i64) -> Kernel {
+    Kernel::unary(name, move |subscripts| {
+        let subscripts = cast(subscripts, &DataType::Int64)?;
+        Ok(Arc::new(
+            subscripts
+                .as_primitive::<Int64Type>()
+                .unary::<_, Int64Type>(|subscript| subscript.max(lowest)),
+        ))
+    })
 }
 
 fn has_null(list: Option<ArrayRef>) -> bool {

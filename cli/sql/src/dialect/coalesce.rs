@@ -8,6 +8,8 @@ use datafusion::logical_expr::{
     ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDFImpl, Signature,
 };
 
+use crate::values::intervals::{INTERVAL, is_interval};
+
 #[derive(Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Coalesce(CoalesceFunc);
 
@@ -21,6 +23,10 @@ impl ScalarUDFImpl for Coalesce {
     }
 
     fn coerce_types(&self, types: &[DataType]) -> Result<Vec<DataType>> {
+        if types.iter().any(is_interval) && types.iter().any(DataType::is_string) {
+            return Ok(vec![INTERVAL; types.len()]);
+        }
+
         let peer = types.iter().find(|given| given.is_temporal() || **given == DataType::Boolean);
         let adapted =
             types.iter().map(|given| peer.filter(|_| given.is_string()).unwrap_or(given).clone());

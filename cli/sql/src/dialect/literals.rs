@@ -130,6 +130,13 @@ fn type_union(mut union: Union) -> Result<Transformed<LogicalPlan>> {
                 {
                     literal_type([peer.clone()].into_iter())
                 }
+                (LogicalPlan::Projection(projection), DataType::Float64, DataType::Float32) => {
+                    projection.expr[position]
+                        .clone()
+                        .unalias()
+                        .as_literal()
+                        .map(|_| DataType::Float32)
+                }
                 // DataFusion would drop the zone.
                 (_, DataType::Date32, DataType::Timestamp(_, Some(_))) => Some(peer.clone()),
                 _ => None,

@@ -2,7 +2,7 @@
 //!
 //! [`names`] and [`mod@rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
-//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`common_columns`] and [`unsupported`] correct
+//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`empty_subqueries`], [`common_columns`] and [`unsupported`] correct
 //! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
 //! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`numbers`] computes
 //! as PostgreSQL's types do, and [`text_casts`], [`regex`] and [`arrays`] apply its formats, patterns and subscripts.
@@ -11,6 +11,7 @@ mod arrays;
 mod coalesce;
 mod common_columns;
 mod correlation;
+mod empty_subqueries;
 mod introspection;
 mod literals;
 mod membership;
@@ -81,6 +82,7 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
     let analyzer = &mut builder.analyzer().get_or_insert_default().rules;
     analyzer.insert(0, Arc::new(Pass("type_literals", literals::type_literals)));
     analyzer.insert(1, Arc::new(Pass("apply_kinds", numbers::apply_kinds)));
+    analyzer.insert(2, Arc::new(Pass("allow_nulls", empty_subqueries::allow_nulls)));
 
     let values = Pass("correct_values", |plan, config| rules::correct(plan, config, &CORRECTIONS));
     builder

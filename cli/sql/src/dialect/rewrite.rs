@@ -92,6 +92,7 @@ impl VisitorMut for Rewriter {
             stop_on_error(unsupported::check_call(call))?;
             if let Some(window) = call.over.take() {
                 let mut window = stop_on_error(self.windows.resolve(window, &mut self.copies))?;
+                stop_on_error(unsupported::check_frame(&window))?;
                 // DataFusion's default frame, which is a range, cannot be ordered by an interval.
                 if ignores_frame(call) {
                     window.window_frame = Some(WindowFrame {
@@ -265,6 +266,22 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
         Expr::Like { pattern, escape_char, .. } | Expr::ILike { pattern, escape_char, .. } => {
             patterns::use_backslash(pattern, escape_char).map(|()| None)
         }
+        // DataFusion takes no `smallint` here, as which drivers send a small number.
+        Expr::Substring { substring_from, substring_for, .. } => {
+            let positions = [substring_from, substring_for].into_iter().flatten();
+            for position in positions.filter(|position| {
+                !matches!(
+                    ***position,
+                    Expr::Value(ValueWithSpan {
+                        value: Value::Number(..) | Value::SingleQuotedString(_),
+                        ..
+                    })
+                )
+            }) {
+                **position = expand("($1) + 0::int", &mut [position])?;
+            }
+            Ok(None)
+        }
         // DataFusion would take the pattern for an unanchored regular expression.
         Expr::SimilarTo { .. } => not_impl_err!(
             "SIMILAR TO is not supported; use LIKE, or a regular expression as in x ~ '^(a|b).*$'"
@@ -287,7 +304,7 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
             Ok(Some(take(operand)))
         }
         Expr::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } => {
-            Ok(in_list(left, right, false))
+            in_list(left, right, false)
         }
         // DataFusion respects the nulls of an array only for ALL.
         Expr::AnyOp { left, compare_op, right, .. } if !matches!(**right, Expr::Subquery(_)) => {
@@ -302,7 +319,7 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
             expand(&format!("(NOT ($1 {opposite} ALL ($2)))"), &mut [left, right]).map(Some)
         }
         Expr::AllOp { left, compare_op: BinaryOperator::NotEq, right } => {
-            Ok(in_list(left, right, true))
+            in_list(left, right, true)
         }
         Expr::BinaryOp { op: op @ BinaryOperator::PGCustomBinaryOperator(_), .. } => {
             if op.to_string() == "OPERATOR(pg_catalog.~)" {
@@ -323,21 +340,21 @@ fn is_too_large(digits: &str) -> bool {
     }
 }
 
-/// Expresses membership in `ARRAY[...]` with `IN`, which gives quoted elements their type. Decimal literals remain an
-/// array, because `IN` would compare them with a `real` in another type.
-fn in_list(operand: &mut Expr, array: &mut Expr, negated: bool) -> Option<Expr> {
-    match array {
-        Expr::Array(array)
-            if !array.elem.is_empty() && !array.elem.iter().any(is_decimal_literal) =>
-        {
-            Some(Expr::InList {
-                expr: Box::new(take(operand)),
-                list: mem::take(&mut array.elem),
-                negated,
-            })
+/// Expresses membership in `ARRAY[...]` with `IN`, which gives quoted elements their type.
+fn in_list(operand: &mut Expr, array: &mut Expr, negated: bool) -> Result<Option<Expr>> {
+    let Expr::Array(Array { elem: list, .. }) = array else { return Ok(None) };
+
+    // Unlike `IN`, an array is never compared with a `real` in that type.
+    for element in list.iter_mut().filter(|element| contains(&**element, is_decimal_literal)) {
+        if matches!(element, Expr::Value(_) | Expr::UnaryOp { .. }) {
+            *element = expand("($1)::float8", &mut [element])?;
         }
-        _ => None,
     }
+    Ok((!list.is_empty()).then(|| Expr::InList {
+        expr: Box::new(take(operand)),
+        list: mem::take(list),
+        negated,
+    }))
 }
 
 fn is_rank(call: &Function) -> bool {
@@ -382,11 +399,6 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
             return expand(TIME_BUCKET, &mut [&mut **width, &mut **time, &mut copy]).map(Some);
         }
         ("time_bucket", [_, _, _]) => "date_bin($1::interval, $2, $3)",
-        // DataFusion would take a pattern such as 'YYYY-MM-DD' for plain text.
-        (
-            name @ ("to_char" | "to_date" | "to_timestamp"),
-            [_, Expr::Value(ValueWithSpan { value: Value::SingleQuotedString(pattern), .. })],
-        ) => return patterns::translate_time(name, pattern).map(|()| None),
         (
             "format",
             [
@@ -402,6 +414,7 @@ fn rewrite_call(call: &mut Function) -> Result<Option<Expr>> {
         ("ceiling", [_]) => "ceil($1)",
         ("date", [_]) => "$1::date",
         ("localtimestamp", []) => "now()::timestamp",
+        ("log", [_]) => "log10($1)",
         ("mod", [_, _]) => "$1 % $2",
         ("sign", [_]) => "signum($1::float8)",
         // Connection pools call this function to reset a session, which cannot hold any locks.

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatch, StringArray, StringBuilder};
 use datafusion::arrow::datatypes::{DataType, Float32Type, Float64Type};
-use datafusion::common::{Result, not_impl_err};
+use datafusion::common::Result;
 use datafusion::logical_expr::Expr;
 
 use crate::kernel::{Kernel, map_elements};
 use crate::rules::Context;
 use crate::values::Column;
-use crate::values::intervals::is_interval;
 
 /// Converts the arguments of a function that writes values as a client would receive them. Returns whether there were
 /// any. This must precede type coercion, whose cast writes a Boolean as `true` instead of `t`.
@@ -39,22 +38,13 @@ pub(super) fn convert_arguments(function: &str, arguments: &mut [Expr], context:
 
 /// Converts the operand of a cast to text.
 pub(super) fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
-    match expr {
-        // This call would ignore its pattern.
-        Expr::ScalarFunction(call)
-            if call.name() == "to_char" && is_interval(&context.type_of(&call.args[0])) =>
-        {
-            return not_impl_err!(
-                "to_char does not support an interval; cast it to text, or use extract"
-            );
+    if let Expr::Cast(cast) = expr
+        && cast.field.data_type().is_string()
+    {
+        let source = context.type_of(&cast.expr);
+        if source.is_temporal() || source.is_floating() || source.is_nested() {
+            to_text(context.zone).wrap(&mut cast.expr);
         }
-        Expr::Cast(cast) if cast.field.data_type().is_string() => {
-            let source = context.type_of(&cast.expr);
-            if source.is_temporal() || source.is_floating() || source.is_nested() {
-                to_text(context.zone).wrap(&mut cast.expr);
-            }
-        }
-        _ => {}
     }
     Ok(())
 }

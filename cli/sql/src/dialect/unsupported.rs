@@ -8,9 +8,9 @@ use std::ops::ControlFlow;
 use datafusion::common::{Result, not_impl_err};
 use datafusion::functions::all_default_functions;
 use datafusion::sql::sqlparser::ast::{
-    Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator, Query,
-    SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins, Visit,
-    visit_relations,
+    Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator,
+    Query, SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins, Value,
+    ValueWithSpan, Visit, WindowSpec, visit_relations,
 };
 
 use super::syntax::{builtin_name, contains, is_random, normalize};
@@ -32,6 +32,19 @@ pub fn check_call(call: &Function) -> Result<()> {
     if has_clause && all_default_functions().iter().any(|scalar| scalar.name() == name) {
         return not_impl_err!(
             "{name} does not support OVER, FILTER or DISTINCT; move the clause to an aggregate"
+        );
+    }
+    Ok(())
+}
+
+/// Rejects a parameter in a frame, whose bounds DataFusion needs before any value is bound.
+pub fn check_frame(window: &WindowSpec) -> Result<()> {
+    let is_parameter = |expr: &Expr| {
+        matches!(expr, Expr::Value(ValueWithSpan { value: Value::Placeholder(_), .. }))
+    };
+    if contains(&window.window_frame, is_parameter) {
+        return not_impl_err!(
+            "the bounds of a window frame do not support parameters; write them as constants"
         );
     }
     Ok(())

@@ -71,6 +71,14 @@ fn expected_types<'a>(
                 .map(|(index, parameter)| (parameter, argument_type(call, index, node)))
                 .collect()
         }
+        (Expr::WindowFunction(call), _) => {
+            let count = match call.fun.name() {
+                "ntile" => call.params.args.first(),
+                "lag" | "lead" | "nth_value" => call.params.args.get(1),
+                _ => None,
+            };
+            count.map(|count| (count, Some(DataType::Int32))).into_iter().collect()
+        }
         (_, LogicalPlan::Limit(_)) => vec![(expression, Some(DataType::Int64))],
         _ => vec![(expression, None)],
     }
@@ -85,7 +93,10 @@ fn argument_type(call: &ScalarFunction, index: usize, node: &LogicalPlan) -> Opt
         ("array_has", 0) => Some(DataType::new_list(type_of(call.args.get(1)?)?, true)),
         ("to_timestamp", 0) if call.args.len() == 1 => Some(DataType::Float64),
         ("abs" | "sqrt" | "power" | "ln" | "exp", _) => Some(DataType::Float64),
-        ("left" | "right" | "lpad" | "rpad" | "repeat" | "round" | "trunc", 1)
+        (
+            "array_element" | "left" | "right" | "lpad" | "rpad" | "repeat" | "round" | "trunc",
+            1,
+        )
         | ("substr", 1 | 2)
         | ("split_part", 2) => Some(DataType::Int32),
         ("date_bin", 0) => Some(DataType::Interval(IntervalUnit::MonthDayNano)),

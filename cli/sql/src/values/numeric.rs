@@ -24,6 +24,17 @@ pub fn is_unconstrained(data_type: &DataType) -> bool {
     matches!(data_type, DataType::Decimal256(DECIMAL256_MAX_PRECISION, UNCONSTRAINED_SCALE..))
 }
 
+/// Returns the number of decimal places, if the type is a decimal.
+pub fn scale(data_type: &DataType) -> Option<i8> {
+    use DataType::{Decimal32, Decimal64, Decimal128, Decimal256};
+    match *data_type {
+        Decimal32(_, scale) | Decimal64(_, scale) | Decimal128(_, scale) | Decimal256(_, scale) => {
+            Some(scale)
+        }
+        _ => None,
+    }
+}
+
 /// Returns whether a cast needs [`convert`].
 pub fn needs_conversion(source: &DataType, target: &DataType) -> bool {
     let is_inexact = |data_type: &DataType| data_type.is_floating() || data_type.is_string();
@@ -48,17 +59,14 @@ pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
         cast(values, &DataType::Utf8)?.as_string().clone()
     };
 
-    let converted: ArrayRef = match *target {
-        DataType::Decimal32(_, scale)
-        | DataType::Decimal64(_, scale)
-        | DataType::Decimal128(_, scale)
-        | DataType::Decimal256(_, scale) => {
+    let converted: ArrayRef = match scale(target) {
+        Some(scale) => {
             let numbers =
                 texts.iter().map(|text| text.map(|text| parse(text, scale, target)).transpose());
             let numbers = numbers.collect::<Result<Decimal256Array, _>>()?;
             Arc::new(numbers.with_precision_and_scale(DECIMAL256_MAX_PRECISION, scale)?)
         }
-        _ => Arc::new(texts),
+        None => Arc::new(texts),
     };
 
     // Between decimals of the same scale, this cast checks the precision.

@@ -67,6 +67,18 @@ pub(super) fn rounding(function: &str) -> Kernel {
     })
 }
 
+/// Returns the function that removes the error in the last digits of a power or a logarithm.
+pub(super) fn significant_digits() -> Kernel {
+    Kernel::float("decimal_digits", |number| {
+        let places = f64::DIGITS as usize - 1;
+        if number.fract() == 0.0 {
+            number
+        } else {
+            format!("{number:.places$e}").parse().unwrap_or(number)
+        }
+    })
+}
+
 /// Returns the function that writes a number without an exponent.
 pub(super) fn text() -> Kernel {
     let kernel = Kernel::unary("numeric_text", |numbers| {

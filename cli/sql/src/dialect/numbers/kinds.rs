@@ -141,11 +141,18 @@ impl<'a> Scope<'a> {
             "avg" | "stddev" | "stddev_pop" | "var" | "var_pop" => {
                 Some(kinds.next()?.max(Kind::Numeric))
             }
-            "date_part" => Some(Kind::Numeric),
-            _ if function.starts_with("decimal_") => Some(Kind::Numeric),
-            "ceil" | "exp" | "floor" | "ln" | "log" | "power" | "round" | "sqrt" | "trunc" => {
-                kinds.max().map(numeric_or_float)
+            // The field of `extract` is in capitals or in quotes, and that of `date_part` never is.
+            "date_part" => {
+                let field = arguments.first()?.as_literal()?.try_as_str()??;
+                Some(if field.starts_with(char::is_lowercase) {
+                    Kind::Float
+                } else {
+                    Kind::Numeric
+                })
             }
+            _ if function.starts_with("decimal_") => Some(Kind::Numeric),
+            "ceil" | "exp" | "floor" | "ln" | "log" | "log10" | "power" | "round" | "sqrt"
+            | "trunc" => kinds.max().map(numeric_or_float),
             "array_position" | "cardinality" => Some(Kind::Integer),
             "coalesce" | "generate_series" | "greatest" | "least" | "make_array" => kinds.max(),
             "abs" | "array_agg" | "array_element" | "first_value" | "labelled" | "lag"

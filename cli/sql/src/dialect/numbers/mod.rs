@@ -24,7 +24,7 @@ use crate::rules::{Context, rewrite_expressions};
 use crate::values::numeric;
 
 /// The functions that PostgreSQL has only for doubles, whereas DataFusion would compute with a `real`.
-const DOUBLE_FUNCTIONS: &str = "acos acosh asin asinh atan atan2 atanh cbrt cos cosh cot degrees exp ln log log10 \
+const DOUBLE_FUNCTIONS: &str = "acos acosh asin asinh atan atan2 atanh cbrt cos cosh cot degrees exp ln log10 \
                                 radians sin sinh sqrt tan tanh";
 
 /// The analyzer rule, which must precede type coercion.
@@ -57,11 +57,33 @@ fn rewrite(mut expr: Expr, scope: &Scope) -> Result<Transformed<Expr>> {
         Expr::BinaryExpr(binary) => rewrite_operator(binary, scope),
         Expr::Cast(cast) => rewrite_cast(cast, scope),
         Expr::InList(list) => rewrite_list(list, scope),
+        Expr::Case(case) => {
+            let results = case.when_then_expr.iter_mut().map(|(_, result)| result);
+            let results = results.chain(&mut case.else_expr).map(Box::as_mut);
+            narrow_to_real(results.collect(), scope).then(|| expr.clone())
+        }
         Expr::ScalarFunction(call) => rewrite_call(call, scope),
-        Expr::WindowFunction(call) => check_frame(&call.params, scope).map(|()| None)?,
+        Expr::AggregateFunction(call) => {
+            widen_addends(call.func.name(), &mut call.params.args, scope).then(|| expr.clone())
+        }
+        Expr::WindowFunction(call) => {
+            check_frame(&call.params, scope)?;
+            widen_addends(call.fun.name(), &mut call.params.args, scope).then(|| expr.clone())
+        }
         _ => None,
     };
     Ok(replacement.map_or(Transformed::no(expr), Transformed::yes))
+}
+
+/// Keeps `avg` from truncating after four more places than its decimals have. Returns whether it has changed anything.
+fn widen_addends(function: &str, arguments: &mut [Expr], scope: &Scope) -> bool {
+    let ("avg", [addend]) = (function, arguments) else { return false };
+    let addend_type = scope.type_of(addend);
+    let is_affected = addend_type.is_decimal() && !numeric::is_unconstrained(&addend_type);
+    if is_affected {
+        *addend = cast(mem::take(addend), numeric::UNCONSTRAINED);
+    }
+    is_affected
 }
 
 /// Rejects a frame whose bounds DataFusion would compute in binary, so that `0.4 - 0.1` would exclude `0.3`.
@@ -159,19 +181,28 @@ fn element_type(data_type: &DataType) -> &DataType {
 /// Narrows the constants that a `real` is compared with. PostgreSQL does so only if it has several.
 fn rewrite_list(list: &mut InList, scope: &Scope) -> Option<Expr> {
     let constants: Vec<_> = list.list.iter_mut().filter(|item| !item.any_column_refs()).collect();
-    let is_affected = constants.len() > 1
-        && scope.type_of(&list.expr) == Float32
-        && constants
-            .iter()
-            .all(|item| scope.kind(item) < Kind::Float || scope.type_of(item) == Float32);
-    if !is_affected {
+    if constants.len() < 2 {
         return None;
     }
 
-    for constant in constants {
-        *constant = cast(mem::take(constant), Float32);
+    let operands = constants.into_iter().chain([list.expr.as_mut()]).collect();
+    narrow_to_real(operands, scope).then(|| Expr::InList(list.clone()))
+}
+
+/// Casts the `numeric` values next to a `real`, unless there is also a double. Returns whether it has cast any.
+fn narrow_to_real(mut operands: Vec<&mut Expr>, scope: &Scope) -> bool {
+    if !operands.iter().any(|operand| scope.type_of(operand) == Float32) {
+        return false;
     }
-    Some(Expr::InList(list.clone()))
+    operands.retain(|operand| scope.type_of(operand) != Float32);
+    if operands.iter().map(|operand| scope.kind(operand)).max() != Some(Kind::Numeric) {
+        return false;
+    }
+
+    for operand in operands {
+        *operand = cast(mem::take(operand), Float32);
+    }
+    true
 }
 
 fn rewrite_call(call: &mut ScalarFunction, scope: &Scope) -> Option<Expr> {
@@ -186,6 +217,27 @@ fn rewrite_call(call: &mut ScalarFunction, scope: &Scope) -> Option<Expr> {
             let is_affected = name == "round" && places.is_empty();
             let kernel = Kernel::float("round_even", f64::round_ties_even);
             return is_affected.then(|| kernel.call(vec![mem::take(number)]));
+        }
+        // The scale of the result would change once the optimizer has evaluated the number of places.
+        ("round" | "trunc", [number, _]) if scope.type_of(number).is_decimal() => {
+            let rounded = Expr::ScalarFunction(call.clone());
+            let result_type = scope.type_of(&rounded);
+            return Some(cast(rounded, result_type));
+        }
+        ("log", [_, _]) | ("power", _) => {
+            // PostgreSQL has a logarithm with a base only for `numeric`.
+            let is_log = name == "log";
+            let result = Expr::ScalarFunction(call.clone());
+            let is_affected = scope.type_of(&result) == Float64
+                && (is_log || scope.kind(&result) == Kind::Numeric);
+            return is_affected.then(|| decimal::significant_digits().call(vec![result]));
+        }
+        ("coalesce" | "greatest" | "least", values) => {
+            narrow_to_real(values.iter_mut().collect(), scope).then_some(())?
+        }
+        // Only the comparison is made with doubles.
+        ("nullif", [value, _]) if scope.type_of(value) == Float32 => {
+            return Some(cast(Expr::ScalarFunction(call.clone()), Float32));
         }
         ("concat" | "concat_ws", parts) => write_numerics(parts, scope).then_some(())?,
         ("to_hex", [number])
@@ -229,6 +281,14 @@ pub(super) fn correct_cast(expr: &mut Expr, context: &Context) -> Result<()> {
             map_elements(numbers, &|numbers| numeric::convert(numbers, &element))
         });
         kernel.returning(target).wrap(operand);
+    } else if numeric::scale(&source)
+        .zip(numeric::scale(&target))
+        .is_some_and(|(from, to)| to < from)
+    {
+        // The simplifier would remove this cast from a comparison, although it rounds.
+        Kernel::unary("reduce_scale", |numbers| Ok(numbers.clone()))
+            .returning(target)
+            .wrap(operand);
     }
     Ok(())
 }

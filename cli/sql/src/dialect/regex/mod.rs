@@ -157,8 +157,9 @@ struct Matcher {
     flags: String,
     /// Finds the first alternative that matches, and its groups.
     first: Regex,
-    /// Finds the end of the longest match, if PostgreSQL would choose that one.
-    longest: Option<Regex>,
+    /// Finds the ends of all matches, of which PostgreSQL chooses the last or the first.
+    all: Regex,
+    is_greedy: bool,
 }
 
 impl Matcher {
@@ -186,8 +187,14 @@ impl Matcher {
                 })
         };
         let first = compile(MatchKind::LeftmostFirst)?;
-        let longest = translated.is_greedy.then(|| compile(MatchKind::All)).transpose()?;
-        Ok(Self { pattern: pattern.to_owned(), flags: flags.to_owned(), first, longest })
+        let all = compile(MatchKind::All)?;
+        Ok(Self {
+            pattern: pattern.to_owned(),
+            flags: flags.to_owned(),
+            first,
+            all,
+            is_greedy: translated.is_greedy,
+        })
     }
 
     /// Returns the groups of the first match at or after an offset.
@@ -197,11 +204,15 @@ impl Matcher {
         let Some(found) = groups.get_match() else { return Ok(None) };
 
         let from_start = Input::new(text).range(found.start()..).anchored(Anchored::Yes);
-        let longest = self.longest.as_ref().and_then(|longest| longest.search_half(&from_start));
-        if longest.is_some_and(|longest| longest.offset() > found.end()) {
+        let preferred = self.all.search_half(&from_start.earliest(!self.is_greedy));
+        if preferred.is_some_and(|preferred| preferred.offset() != found.end()) {
+            let remedy = if self.is_greedy {
+                "a longer one; put the longer alternative first, and use only greedy quantifiers"
+            } else {
+                "a shorter one; use only lazy quantifiers, or none"
+            };
             return not_impl_err!(
-                "a regular expression matches both '{}' and a longer text, which PostgreSQL would prefer; put the \
-                 longer alternative first",
+                "a regular expression has the match '{}', but PostgreSQL would prefer {remedy}",
                 &text[found.range()]
             );
         }

@@ -5,7 +5,8 @@ use datafusion::common::{Result, not_impl_err};
 /// A translated pattern.
 pub(super) struct Pattern {
     pub(super) text: String,
-    /// Whether the pattern has no lazy quantifier, so that PostgreSQL finds its longest match.
+    /// Whether PostgreSQL finds the longest match, or else the shortest. The first quantifier decides for the whole
+    /// pattern, unless that has several branches.
     pub(super) is_greedy: bool,
 }
 
@@ -38,17 +39,31 @@ pub(super) fn translate(pattern: &str, flags: &str) -> Result<Pattern> {
         text += "(?:|)";
     }
 
-    let mut is_greedy = true;
+    let mut is_greedy = None;
+    let mut depth = 0;
     while let Some(first) = rest.chars().next() {
         rest = &rest[first.len_utf8()..];
         match first {
             '\\' => rest = translate_escape(rest, &mut text)?,
             '[' => rest = translate_brackets(rest, has_lines, &mut text)?,
+            '(' if rest.starts_with('?') => {
+                text += "(?";
+                rest = &rest[1..];
+            }
             _ => text.push(first),
         }
-        is_greedy &= !("*+?}".contains(first) && rest.starts_with('?'));
+
+        match first {
+            '(' => depth += 1,
+            ')' => depth -= 1,
+            '|' if depth == 0 || is_greedy.is_none() => is_greedy = Some(true),
+            '*' | '+' | '?' | '}' if is_greedy.is_none() => {
+                is_greedy = Some(!rest.starts_with('?'))
+            }
+            _ => {}
+        }
     }
-    Ok(Pattern { text, is_greedy })
+    Ok(Pattern { text, is_greedy: is_greedy.unwrap_or(true) })
 }
 
 /// Separates leading flags such as `(?i)` from the rest of a pattern.

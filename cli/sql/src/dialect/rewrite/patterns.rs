@@ -1,4 +1,4 @@
-//! Translates the patterns of `LIKE`, and the constant ones of `to_char`, `to_date`, `to_timestamp` and `format`.
+//! Translates the patterns of `LIKE`, and the constant ones of `format`.
 
 use datafusion::common::{Result, not_impl_err};
 use datafusion::sql::sqlparser::ast::{Expr, Value, ValueWithSpan};
@@ -9,69 +9,8 @@ use crate::error::SqlError;
 
 const INVALID_ESCAPE_SEQUENCE: &str = "22025";
 
-/// The fields of PostgreSQL's patterns, and strftime's for writing and for reading them. A longer one comes first.
-const TIME_FIELDS: [(&str, &str, &str); 9] = [
-    ("YYYY", "%Y", "%Y"),
-    ("HH24", "%H", "%H"),
-    ("MM", "%m", "%m"),
-    ("DD", "%d", "%d"),
-    ("MI", "%M", "%M"),
-    ("SS", "%S", "%S"),
-    (".US", "%.6f", "%.f"),
-    (".MS", "%.3f", "%.f"),
-    ("\"T\"", "T", "T"),
-];
-
 /// A pattern is a single token, so the limits on the size of a statement do not cover its parts.
 const MAX_FORMAT_PARTS: usize = 100;
-
-/// Translates a pattern such as `YYYY-MM-DD` for strftime, unless it already is one of those.
-pub fn translate_time(function: &str, pattern: &mut String) -> Result<()> {
-    if !pattern.contains('%') {
-        *pattern = to_strftime(function, pattern)?;
-    }
-
-    // DataFusion would read only the date of such a time.
-    let has_hour = ["%H", "%I", "%k", "%l"].iter().any(|field| pattern.contains(field));
-    if function == "to_timestamp" && has_hour != pattern.contains("%M") {
-        return not_impl_err!(
-            "to_timestamp needs both the hour and the minute, or neither; append ':00' to the text, and MI to the \
-             pattern"
-        );
-    }
-    Ok(())
-}
-
-fn to_strftime(function: &str, pattern: &str) -> Result<String> {
-    let mut translated = String::new();
-    let mut rest = pattern;
-    while let Some(first) = rest.chars().next() {
-        let starts_with = |name: &str| {
-            rest.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name))
-        };
-        let field = TIME_FIELDS.iter().find(|(name, ..)| starts_with(name));
-
-        // DDD and SSSS are fields of their own.
-        let length = match field.filter(|_| !starts_with("DDD") && !starts_with("SSSS")) {
-            Some((name, written, read)) => {
-                translated += if function == "to_char" { written } else { read };
-                name.len()
-            }
-            None if " -/:.".contains(first) => {
-                translated.push(first);
-                1
-            }
-            None => {
-                return not_impl_err!(
-                    "{function} does not support '{pattern}'; use only YYYY, MM, DD, HH24, MI, SS, MS and US, or a \
-                     strftime format such as '%Y-%m-%d'"
-                );
-            }
-        };
-        rest = &rest[length..];
-    }
-    Ok(translated)
-}
 
 /// Expresses `format(pattern, ...)` as a call of `concat`, which also ignores nulls.
 pub fn format(pattern: &str, values: &mut [&mut Expr]) -> Result<Expr> {

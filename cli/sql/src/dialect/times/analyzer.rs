@@ -4,12 +4,13 @@ use std::mem;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::DataType::{
-    self, Date32, Duration, Float64, Int32, Int64, Interval, Timestamp,
+    self, Binary, Date32, Duration, Float64, Int32, Int64, Interval, List, Time64, Timestamp,
 };
 use datafusion::arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result, not_impl_err};
 use datafusion::config::ConfigOptions;
+use datafusion::functions::expr_fn::encode;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
@@ -17,8 +18,9 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::AnalyzerRule;
 
-use super::functions::Operation;
-use super::{frames, has_offset};
+use super::functions::{Operation, convert};
+use super::{frames, has_offset, patterns};
+use crate::kernel::{Kernel, map_elements};
 use crate::rules::{self, Context, compared_operands, retype, rewrite_expressions};
 use crate::values::intervals::{INTERVAL, is_interval};
 use crate::values::times::complete_timestamp;
@@ -47,7 +49,7 @@ impl AnalyzerRule for CoerceTimes {
             let schema = merge_schema(&node.inputs());
             frames::protect(node, &schema).map(Transformed::yes)
         })?;
-        rules::correct(framed.data, config, &[correct])
+        rules::correct(framed.data, config, &[correct, patterns::correct])
     }
 }
 
@@ -109,15 +111,18 @@ fn unify(mut expr: Expr, context: &Context) -> Transformed<Expr> {
         Expr::WindowFunction(call) => {
             is_changed |= split_addend(call.fun.name(), &mut call.params.args, schema);
 
-            // DataFusion has no frames over intervals, so it gets their lengths.
+            // DataFusion has no frames over these types, so it gets keys with the same order.
             for key in &mut call.params.order_by {
-                let length = match type_of(&key.expr, schema) {
-                    Duration(_) => mem::take(&mut key.expr),
-                    INTERVAL => Operation::Convert
-                        .call(vec![mem::take(&mut key.expr)], Duration(Microsecond)),
+                key.expr = match type_of(&key.expr, schema) {
+                    Binary => encode(mem::take(&mut key.expr), lit("hex")),
+                    Duration(_) | Time64(_) => cast(mem::take(&mut key.expr), Int64),
+                    INTERVAL => cast(
+                        Operation::Convert
+                            .call(vec![mem::take(&mut key.expr)], Duration(Microsecond)),
+                        Int64,
+                    ),
                     _ => continue,
                 };
-                key.expr = cast(length, Int64);
                 is_changed = true;
             }
             Vec::new()
@@ -200,9 +205,20 @@ fn correct(expr: &mut Expr, context: &Context) -> Result<()> {
 /// Converts the operand of a cast. The cast remains and changes at most the unit, which a scan can undo.
 fn correct_cast(Cast { expr, field }: &mut Cast, schema: &DFSchema) {
     let target = field.data_type();
+    if let (List(source), List(element)) = (type_of(expr, schema), target)
+        && element.data_type().is_temporal()
+        && source.data_type() != element.data_type()
+    {
+        let element = element.data_type().clone();
+        let kernel = Kernel::unary("convert_times", move |lists| {
+            map_elements(lists, &|times| convert(times, &element))
+        });
+        return kernel.returning(target.clone()).wrap(expr);
+    }
     if !target.is_temporal() {
         return;
     }
+
     if let Some(text) = expr.as_literal().and_then(|value| value.try_as_str()?)
         && let Some(completed) = complete_timestamp(text, target)
     {
@@ -216,6 +232,9 @@ fn correct_cast(Cast { expr, field }: &mut Cast, schema: &DFSchema) {
             Timestamp(*unit, zone.clone())
         }
         (Timestamp(unit, _), Timestamp(_, None)) if has_offset(&source) => Timestamp(*unit, None),
+        (_, Date32 | Timestamp(..)) if source.is_string() && expr.as_literal().is_none() => {
+            target.clone()
+        }
         (_, Interval(_)) if source.is_string() || matches!(source, Duration(_)) => INTERVAL,
         _ => return,
     };
@@ -228,6 +247,16 @@ fn correct_call(call: &mut ScalarFunction, schema: &DFSchema) -> Result<Option<E
         ("to_timestamp", [seconds]) if type_of(seconds, schema).is_numeric() => {
             let result_type = call.func.return_type(&[Float64])?;
             Some(Operation::Convert.call(vec![cast(mem::take(seconds), Float64)], result_type))
+        }
+        // A double would round the nanoseconds before they are divided.
+        ("date_part", [Expr::Literal(field, _), time])
+            if field.to_string().to_ascii_lowercase().contains("epoch")
+                && matches!(type_of(time, schema), Timestamp(Nanosecond, _)) =>
+        {
+            if let Timestamp(_, zone) = type_of(time, schema) {
+                *time = cast(mem::take(time), Timestamp(Microsecond, zone));
+            }
+            None
         }
         ("date_part", [Expr::Literal(field, _), operand])
             if is_interval(&type_of(operand, schema)) =>

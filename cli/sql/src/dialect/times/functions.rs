@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Months, NaiveDateTime, Offset as _, TimeDelta, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
-use datafusion::arrow::array::{ArrayRef, AsArray as _, Int64Array, IntervalMonthDayNanoArray};
+use datafusion::arrow::array::{
+    ArrayRef, AsArray as _, Int64Array, IntervalMonthDayNanoArray, StringArray,
+};
 use datafusion::arrow::compute::kernels::numeric;
 use datafusion::arrow::compute::try_binary;
 use datafusion::arrow::datatypes::DataType::{
@@ -23,7 +25,7 @@ use crate::error::{SqlError, sqlstate};
 use crate::kernel::{Kernel, cast};
 use crate::scan::nanos_per;
 use crate::values::intervals::{self, out_of_range, split_days, total_nanos};
-use crate::values::times::{local_to_utc, parse_interval};
+use crate::values::times::{complete_timestamp, local_to_utc, parse_interval};
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// The seconds by which a year of 365.25 days exceeds twelve months of 30 days.
@@ -105,6 +107,18 @@ pub fn convert(values: &ArrayRef, target: &DataType) -> Result<ArrayRef> {
             let intervals =
                 strings.as_string_view().iter().map(|text| text.map(parse_interval).transpose());
             Arc::new(intervals.collect::<Result<IntervalMonthDayNanoArray>>()?)
+        }
+        (source, Date32 | Timestamp(..)) if source.is_string() => {
+            let strings = cast(values, &DataType::Utf8View)?;
+            let complete =
+                |text: &str| complete_timestamp(text, target).unwrap_or_else(|| text.to_owned());
+            Arc::new(
+                strings
+                    .as_string_view()
+                    .iter()
+                    .map(|text| text.map(complete))
+                    .collect::<StringArray>(),
+            )
         }
         _ => values.clone(),
     };

@@ -1,6 +1,6 @@
 //! Corrects expressions on times before DataFusion determines their types.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use datafusion::arrow::datatypes::DataType::{self, Date32, Float64, Timestamp};
 use datafusion::arrow::datatypes::TimeUnit::Microsecond;
@@ -14,14 +14,19 @@ use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, Functi
 
 use super::functions::Operation;
 use super::has_offset;
-use crate::dialect::syntax::{builtin_name, expand, stop_on_error, take};
+use crate::dialect::syntax::{builtin_name, expand, stop_on_error, take, without_casts};
 use crate::values::intervals::{INTERVAL, is_interval};
 use crate::values::times::spell_out_clock;
+
+const NANOSECOND_YEARS: RangeInclusive<u16> = 1678..=2261;
 
 /// Rewrites literals such as `interval '01:30'`, rounds a cast to a lower precision, and keeps the fraction of extracted
 /// seconds.
 pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
     ast::visit_expressions_mut(statement, |expr| {
+        widen_distant_time(expr);
+        stop_on_error(normalize_field(expr))?;
+
         if let ast::Expr::Interval(ast::Interval { value, leading_field: None, .. }) = expr
             && let ast::Expr::Value(literal) = value.as_mut()
             && let ast::Value::SingleQuotedString(text) = &mut literal.value
@@ -54,14 +59,59 @@ pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
             };
 
             // Unlike `extract`, `date_part` returns a double.
-            let cast = if is_numeric { "" } else { "::float8" };
-            let template = &format!("(date_part('microsecond', $1) / {divisor}{cast})");
+            let (field, cast) =
+                if is_numeric { ("MICROSECOND", "") } else { ("microsecond", "::float8") };
+            let template = &format!("(date_part('{field}', $1) / {divisor}{cast})");
             *expr = stop_on_error(expand(template, &mut [time]))?;
         }
         ControlFlow::Continue(())
     })
     .break_value()
     .map_or(Ok(()), Err)
+}
+
+/// Gives microseconds to a constant such as `'9999-12-31'::timestamp`, which is beyond the range of nanoseconds.
+fn widen_distant_time(expr: &mut ast::Expr) {
+    let (text, data_type) = match expr {
+        ast::Expr::Cast { expr: operand, data_type, .. } => match &**operand {
+            ast::Expr::Value(literal) => (&literal.value, data_type),
+            _ => return,
+        },
+        ast::Expr::TypedString(typed) => (&typed.value.value, &mut typed.data_type),
+        _ => return,
+    };
+
+    if let (ast::Value::SingleQuotedString(text), ast::DataType::Timestamp(precision @ None, _)) =
+        (text, data_type)
+        && let Some(year) = text.get(..4).and_then(|year| year.parse().ok())
+        && !NANOSECOND_YEARS.contains(&year)
+    {
+        *precision = Some(6);
+    }
+}
+
+/// Makes the field of `date_part` a bare literal in lowercase. The result's type depends on it.
+fn normalize_field(expr: &mut ast::Expr) -> Result<()> {
+    let ast::Expr::Function(ast::Function { name, args: FunctionArguments::List(list), .. }) = expr
+    else {
+        return Ok(());
+    };
+    let ("date_part", [FunctionArg::Unnamed(FunctionArgExpr::Expr(field)), _]) =
+        (builtin_name(name).as_str(), &mut list.args[..])
+    else {
+        return Ok(());
+    };
+
+    let ast::Expr::Value(ast::ValueWithSpan {
+        value: ast::Value::SingleQuotedString(text), ..
+    }) = without_casts(field)
+    else {
+        return not_impl_err!(
+            "the field of date_part must be a constant; write extract(hour FROM x)"
+        );
+    };
+    *field = ast::Expr::value(ast::Value::SingleQuotedString(text.to_ascii_lowercase()));
+    Ok(())
 }
 
 /// Returns the replacement for a cast to a type such as `timestamp(0)`, which Arrow would truncate.

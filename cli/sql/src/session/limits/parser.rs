@@ -85,6 +85,12 @@ fn correct_tokens(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
             token = Token::make_keyword(truth);
         }
 
+        // The parser needs the characters in `trim(BOTH FROM s)`.
+        if is_keyword(&token, Keyword::FROM) && follows_trim_side(&corrected) {
+            corrected
+                .push(TokenWithSpan { token: Token::SingleQuotedString(" ".to_owned()), span });
+        }
+
         match split_sign(&token) {
             Some(parts) => corrected.extend(parts.map(|token| TokenWithSpan { token, span })),
             None => corrected.push(TokenWithSpan { token, span }),
@@ -95,20 +101,32 @@ fn correct_tokens(tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
 
 /// Translates the value in `COPY ... TO STDOUT (HEADER off)`, for which the parser knows only `TRUE` and `FALSE`.
 fn header_value(earlier: &[TokenWithSpan], token: &Token) -> Option<&'static str> {
-    let is_keyword = |token: &TokenWithSpan, keyword| matches!(&token.token, Token::Word(word) if word.keyword == keyword);
     let mut earlier = earlier.iter().rev().filter(|token| !is_space(&token.token));
-    if !earlier.next().is_some_and(|previous| is_keyword(previous, Keyword::HEADER)) {
+    if !earlier.next().is_some_and(|previous| is_keyword(&previous.token, Keyword::HEADER)) {
         return None;
     }
 
     let mut options =
         earlier.take(MAX_COPY_OPTION_TOKENS).take_while(|token| token.token != Token::SemiColon);
-    options.find(|token| is_keyword(token, Keyword::STDOUT))?;
+    options.find(|token| is_keyword(&token.token, Keyword::STDOUT))?;
     match token.to_string().trim_matches('\'').to_ascii_lowercase().as_str() {
         "on" | "true" | "1" => Some("TRUE"),
         "off" | "false" | "0" => Some("FALSE"),
         _ => None,
     }
+}
+
+fn follows_trim_side(earlier: &[TokenWithSpan]) -> bool {
+    let mut earlier =
+        earlier.iter().rev().map(|token| &token.token).filter(|token| !is_space(token));
+    let (Some(Token::Word(side)), Some(Token::LParen)) = (earlier.next(), earlier.next()) else {
+        return false;
+    };
+    matches!(side.keyword, Keyword::BOTH | Keyword::LEADING | Keyword::TRAILING)
+}
+
+fn is_keyword(token: &Token, keyword: Keyword) -> bool {
+    matches!(token, Token::Word(word) if word.keyword == keyword)
 }
 
 /// Separates the comparison and the sign in `x>-1`, which the tokenizer takes for one operator.
