@@ -23,13 +23,14 @@ const CASES: &str = include_str!("../tests/corrections.txt");
 const TESTED_HERE: [&str; 2] = ["aggregate/collections", "dialect/references"];
 
 /// The modules in `aggregate` and `dialect` that correct nothing themselves.
-const NO_CORRECTIONS: [&str; 9] = [
+const NO_CORRECTIONS: [&str; 10] = [
     "aggregate/buckets",
     "aggregate/exec",
     "aggregate/mod",
     "aggregate/partials",
     "aggregate/rule",
     "dialect/mod",
+    "dialect/numbers/mod",
     "dialect/rewrite/copies",
     "dialect/syntax",
     "dialect/times/mod",

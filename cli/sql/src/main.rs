@@ -5,8 +5,8 @@
 //! exchange [`control`] messages. A worker and the one-shot [`command`] read their [`args`], log in to the [`cluster`],
 //! and run statements in a [`session`]. A session plans a query with the [`catalog`] and the [`dialect`], and
 //! [`as_of`], [`aggregate`] and [`scan`] push its work down to the tablets. Their corrections of DataFusion are
-//! [`rules`] that insert calls of a [`kernel`]. [`values`] converts PostgreSQL's formats, and [`error`] gives each failure
-//! a SQLSTATE. None of these modules depends on one that is named before it.
+//! [`rules`] that insert calls of a [`kernel`]. [`values`] converts PostgreSQL's formats, and [`error`] gives each
+//! failure a SQLSTATE. None of these modules depends on one that is named before it.
 
 mod aggregate;
 mod args;

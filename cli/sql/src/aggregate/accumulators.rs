@@ -40,7 +40,7 @@ impl Encoding {
         }
     }
 
-    pub(super) fn encode(&self, values: &ArrayRef) -> Result<ArrayRef> {
+    fn encode(&self, values: &ArrayRef) -> Result<ArrayRef> {
         match self {
             Self::WideInteger => {
                 let wide: Decimal128Array = as_int64_array(values)?.unary(i128::from);
@@ -58,7 +58,7 @@ impl Encoding {
         }
     }
 
-    pub(super) fn decode(&self, results: &ArrayRef) -> Result<ArrayRef> {
+    fn decode(&self, results: &ArrayRef) -> Result<ArrayRef> {
         match self {
             Self::WideInteger => {
                 let narrow = |sum: i128| {

@@ -20,7 +20,8 @@ use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan, Projection, SortExpr};
 use parking_lot::Mutex;
 
-use super::accumulators::{Encoding, canonical};
+use super::accumulators::canonical;
+use super::intervals;
 use crate::kernel::{Kernel, cast};
 use crate::rules::{Context, compared_operands};
 use crate::values::intervals::{INTERVAL, out_of_range, split_days, total_nanos};
@@ -48,13 +49,13 @@ pub(super) fn correct_nodes(plan: LogicalPlan, config: &ConfigOptions) -> Result
                 }
             }
             LogicalPlan::Projection(projection) => {
-                let outputs = projection
-                    .expr
-                    .iter_mut()
-                    .filter(|output| may_be_other_nan(output, &projection.input));
-                outputs
-                    .filter(|output| context.type_of(output).is_floating())
-                    .for_each(|output| represent(output, context));
+                for output in &mut projection.expr {
+                    if may_be_other_nan(output, &projection.input)
+                        && context.type_of(output).is_floating()
+                    {
+                        represent(output, context);
+                    }
+                }
             }
             LogicalPlan::Aggregate(aggregate) => {
                 for key in aggregate.group_expr.iter_mut() {
@@ -108,35 +109,17 @@ pub(super) fn correct_operands(expr: &mut Expr, context: &Context) -> Result<()>
         Expr::Case(_) => normalize(compared_operands(expr), context),
         Expr::ScalarFunction(call) if matches!(call.name(), "greatest" | "least") => {
             if context.type_of(&call.args[0]) == INTERVAL {
-                let encode = || {
-                    Kernel::unary("encode_interval", |values| {
-                        Encoding::OrderedInterval.encode(values)
-                    })
-                };
-                let encoded_type = Encoding::OrderedInterval.data_type();
-                call.args
-                    .iter_mut()
-                    .for_each(|argument| encode().returning(encoded_type.clone()).wrap(argument));
-
-                let decode = Kernel::unary("decode_interval", |values| {
-                    Encoding::OrderedInterval.decode(values)
-                });
-                decode.returning(INTERVAL).wrap(expr);
-            } else {
-                call.args
-                    .iter_mut()
-                    .filter(|argument| context.type_of(argument).is_floating())
-                    .for_each(|float| one_nan().wrap(float));
+                call.args.iter_mut().for_each(pack_interval);
+                unpack_interval(expr);
+            } else if context.type_of(&call.args[0]).is_floating() {
+                call.args.iter_mut().for_each(|float| one_nan().wrap(float));
             }
         }
         _ => {
             // Comparisons of columns must stay as they are, so that the tablets can evaluate them.
-            let operands = compared_operands(expr).into_iter();
-            normalize(
-                operands
-                    .filter(|operand| is_computed(operand) || context.type_of(operand) == INTERVAL),
-                context,
-            );
+            let is_affected =
+                |operand: &&mut Expr| is_computed(operand) || context.type_of(operand) == INTERVAL;
+            normalize(compared_operands(expr).into_iter().filter(is_affected), context);
         }
     }
     Ok(())
@@ -217,6 +200,15 @@ fn map_intervals(plan: &mut Arc<LogicalPlan>, map: impl Fn(&mut Expr)) -> Result
     typed.filter(|(_, field)| *field.data_type() == INTERVAL).for_each(|(column, _)| map(column));
     *plan = Arc::new(LogicalPlan::Projection(Projection::try_new(columns, plan.clone())?));
     Ok(())
+}
+
+fn pack_interval(interval: &mut Expr) {
+    let kernel = Kernel::unary("pack_interval", |intervals| Ok(intervals::pack_ordered(intervals)));
+    kernel.returning(intervals::PACKED).wrap(interval);
+}
+
+fn unpack_interval(packed: &mut Expr) {
+    Kernel::unary("unpack_interval", intervals::unpack_ordered).returning(INTERVAL).wrap(packed);
 }
 
 fn one_nan() -> Kernel {

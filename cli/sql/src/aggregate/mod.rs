@@ -6,8 +6,8 @@
 //!
 //! DataFusion's integers wrap around, and its aggregates mishandle NaN and infinity. With or without pushdown, they are
 //! therefore replaced by checked [`arithmetic`] and corrected aggregate [`functions`], which also take [`intervals`].
-//! Sorts, groups and comparisons use the values of their [`keys`]. Further rules correct [`statistics`], a [`percentile`], the
-//! [`input_order`] and [`sort_keys`] of aggregates, and the cost of [`collections`].
+//! Sorts, groups and comparisons use the values of their [`keys`]. Further rules correct [`statistics`], a
+//! [`percentile`], the [`input_order`] and [`sort_keys`] of aggregates, and the cost of [`collections`].
 
 mod accumulators;
 mod arithmetic;

@@ -1,7 +1,7 @@
 //! Gives the common columns of `USING` and `NATURAL` their position under `*`, and checks their types.
 //!
-//! PostgreSQL lists these columns first, with a type that holds the values of both tables. DataFusion takes them from one
-//! table, with that table's position and type.
+//! PostgreSQL lists these columns first, with a type that holds the values of both tables. DataFusion takes them from
+//! one table, with that table's position and type.
 
 use std::mem;
 
@@ -18,8 +18,9 @@ use datafusion::sql::sqlparser::ast::{
 
 use super::unsupported::merges_columns;
 
-/// Marks the joins whose common columns a `SELECT *` must list first. The mark is the keyword `GLOBAL`, which DataFusion
-/// ignores. Each marked join is also put into parentheses, because DataFusion offers its extensions no other joins.
+/// Marks the joins whose common columns a `SELECT *` must list first. The mark is the keyword `GLOBAL`, which
+/// DataFusion ignores. Each marked join is also put into parentheses, because DataFusion offers its extensions no other
+/// joins.
 pub(super) fn mark_joins(select: &mut Select) -> Result<()> {
     if !select.projection.iter().any(|item| matches!(item, SelectItem::Wildcard(_))) {
         return Ok(());
@@ -136,7 +137,9 @@ pub fn check_common_types(plan: &LogicalPlan) -> Result<()> {
             let is_narrower = matches!(types, (DataType::Date32, DataType::Timestamp(..)))
                 || (types.0.is_integer() && (types.1.is_floating() || types.1.is_decimal()));
             if is_narrower {
-                return not_impl_err!("USING and NATURAL do not support the different types of {left} and {right}; use ON");
+                return not_impl_err!(
+"USING and NATURAL do not support the different types of {left} and {right}; use ON"
+);
             }
         }
         Ok(TreeNodeRecursion::Continue)

@@ -2,10 +2,11 @@
 //!
 //! [`names`] and [`mod@rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
-//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`empty_subqueries`], [`common_columns`] and [`unsupported`] correct
-//! or reject queries for which DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals.
-//! [`literals`], [`coalesce`] and [`strings`] give quoted constants their types and values. [`numbers`] computes
-//! as PostgreSQL's types do, and [`text_casts`], [`regex`] and [`arrays`] apply its formats, patterns and subscripts.
+//! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`empty_subqueries`],
+//! [`common_columns`] and [`unsupported`] correct or reject queries for which DataFusion returns wrong rows, and
+//! [`times`] corrects dates, timestamps and intervals. [`literals`], [`coalesce`] and [`strings`] give quoted constants
+//! their types and values. [`numbers`] computes as PostgreSQL's types do, and [`text_casts`], [`regex`] and [`arrays`]
+//! apply its formats, patterns and subscripts.
 
 mod arrays;
 mod coalesce;

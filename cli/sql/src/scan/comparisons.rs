@@ -4,8 +4,8 @@
 //! * It rejects times after the year 2262.
 //! * It distinguishes 0 from -0 in a list.
 //!
-//! A comparison of a timestamp's date also becomes a range of the timestamp, and one of an integer with a whole `numeric`
-//! loses its cast, so that the tablets can apply them.
+//! A comparison of a timestamp's date also becomes a range of the timestamp, and one of an integer with a whole
+//! `numeric` loses its cast, so that the tablets can apply them.
 
 use std::sync::Arc;
 

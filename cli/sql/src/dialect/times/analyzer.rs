@@ -110,20 +110,8 @@ fn unify(mut expr: Expr, context: &Context) -> Transformed<Expr> {
         }
         Expr::WindowFunction(call) => {
             is_changed |= split_addend(call.fun.name(), &mut call.params.args, schema);
-
-            // DataFusion has no frames over these types, so it gets keys with the same order.
             for key in &mut call.params.order_by {
-                key.expr = match type_of(&key.expr, schema) {
-                    Binary => encode(mem::take(&mut key.expr), lit("hex")),
-                    Duration(_) | Time64(_) => cast(mem::take(&mut key.expr), Int64),
-                    INTERVAL => cast(
-                        Operation::Convert
-                            .call(vec![mem::take(&mut key.expr)], Duration(Microsecond)),
-                        Int64,
-                    ),
-                    _ => continue,
-                };
-                is_changed = true;
+                is_changed |= replace_frame_key(&mut key.expr, schema);
             }
             Vec::new()
         }
@@ -156,6 +144,19 @@ fn unify(mut expr: Expr, context: &Context) -> Transformed<Expr> {
 
     is_changed |= unify_operands(operands, schema);
     Transformed::new_transformed(expr, is_changed)
+}
+
+/// Replaces a key over which DataFusion has no frames with one that has the same order. Returns whether it has.
+fn replace_frame_key(key: &mut Expr, schema: &DFSchema) -> bool {
+    *key = match type_of(key, schema) {
+        Binary => encode(mem::take(key), lit("hex")),
+        Duration(_) | Time64(_) => cast(mem::take(key), Int64),
+        INTERVAL => {
+            cast(Operation::Convert.call(vec![mem::take(key)], Duration(Microsecond)), Int64)
+        }
+        _ => return false,
+    };
+    true
 }
 
 /// Casts a duration that is summed or averaged, so that its days and hours are added separately.

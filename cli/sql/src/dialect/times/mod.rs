@@ -1,12 +1,12 @@
 //! Gives dates, timestamps and intervals PostgreSQL's semantics.
 //!
 //! Arrow drops a zone by converting to UTC, and rejects local times that the clocks skip or repeat. The [`planner`]
-//! corrects the expressions for which DataFusion finds no type or the wrong one, and the [`analyzer`] corrects the rest.
-//! Both insert calls of [`functions`]. DataFusion also adds intervals in a [`series`] and in window [`frames`], and
-//! has other [`patterns`].
+//! corrects the expressions for which DataFusion finds no type or the wrong one, and the [`analyzer`] corrects the
+//! rest. Both insert calls of [`functions`]. DataFusion also adds intervals in a [`series`] and in window [`frames`],
+//! and has other [`patterns`].
 //!
-//! The difference of two timestamps stays an Arrow duration, which stands for days and less than 24 hours. Arithmetic on
-//! it yields an Arrow interval, because its hours may then exceed a day.
+//! The difference of two timestamps stays an Arrow duration, which stands for days and less than 24 hours. Arithmetic
+//! on it yields an Arrow interval, because its hours may then exceed a day.
 
 mod analyzer;
 mod frames;

@@ -1,6 +1,6 @@
 //! Corrects expressions on times before DataFusion determines their types.
 
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::RangeInclusive;
 
 use datafusion::arrow::datatypes::DataType::{self, Date32, Float64, Timestamp};
 use datafusion::arrow::datatypes::TimeUnit::Microsecond;
@@ -20,54 +20,57 @@ use crate::values::times::spell_out_clock;
 
 const NANOSECOND_YEARS: RangeInclusive<u16> = 1678..=2261;
 
-/// Rewrites literals such as `interval '01:30'`, rounds a cast to a lower precision, and keeps the fraction of extracted
-/// seconds.
+/// Rewrites the literals, casts and extractions of times that DataFusion would misread.
 pub fn rewrite_syntax(statement: &mut ast::Statement) -> Result<()> {
-    ast::visit_expressions_mut(statement, |expr| {
+    let outcome = ast::visit_expressions_mut(statement, |expr| {
+        let steps =
+            [rewrite_interval, round_to_precision, normalize_field, keep_fraction_of_seconds];
         widen_distant_time(expr);
-        stop_on_error(normalize_field(expr))?;
+        stop_on_error(steps.iter().try_for_each(|step| step(expr)))
+    });
+    outcome.break_value().map_or(Ok(()), Err)
+}
 
-        if let ast::Expr::Interval(ast::Interval { value, leading_field: None, .. }) = expr
-            && let ast::Expr::Value(literal) = value.as_mut()
-            && let ast::Value::SingleQuotedString(text) = &mut literal.value
-        {
-            *text = spell_out_clock(text);
-        } else if let ast::Expr::Interval(ast::Interval {
-            value, leading_field: Some(field), ..
-        }) = expr
-            && *field != ast::DateTimeField::Second
-            && value.to_string().contains('.')
-        {
-            // PostgreSQL would drop the fraction.
-            return stop_on_error(not_impl_err!(
-                "interval {value} {field} is not supported; put the unit in the quotes"
-            ));
-        } else if let ast::Expr::UnaryOp { expr: operand, .. } = expr
-            && matches!(**operand, ast::Expr::Interval(_))
-        {
-            // Without parentheses, DataFusion negates only the first field of the literal.
-            **operand = ast::Expr::Nested(Box::new(take(operand)));
-        } else if let Some(rounded) = stop_on_error(round_to_precision(expr))? {
-            *expr = rounded;
-        } else if let is_numeric = matches!(expr, ast::Expr::Extract { .. })
-            && let Some((field, time)) = as_extraction(expr)
-        {
-            let divisor = match field.to_ascii_lowercase().trim_matches('\'') {
-                "second" | "seconds" | "sec" | "secs" | "s" => "1e6",
-                "millisecond" | "milliseconds" | "msec" | "ms" => "1e3",
-                _ => return ControlFlow::Continue(()),
-            };
-
-            // Unlike `extract`, `date_part` returns a double.
-            let (field, cast) =
-                if is_numeric { ("MICROSECOND", "") } else { ("microsecond", "::float8") };
-            let template = &format!("(date_part('{field}', $1) / {divisor}{cast})");
-            *expr = stop_on_error(expand(template, &mut [time]))?;
+/// Rewrites a literal such as `interval '01:30'`, or its negation.
+fn rewrite_interval(expr: &mut ast::Expr) -> Result<()> {
+    match expr {
+        ast::Expr::Interval(ast::Interval { value, leading_field: None, .. }) => {
+            if let ast::Expr::Value(literal) = value.as_mut()
+                && let ast::Value::SingleQuotedString(text) = &mut literal.value
+            {
+                *text = spell_out_clock(text);
+            }
         }
-        ControlFlow::Continue(())
-    })
-    .break_value()
-    .map_or(Ok(()), Err)
+        // PostgreSQL would drop the fraction.
+        ast::Expr::Interval(ast::Interval { value, leading_field: Some(field), .. })
+            if *field != ast::DateTimeField::Second && value.to_string().contains('.') =>
+        {
+            return not_impl_err!(
+                "interval {value} {field} is not supported; put the unit in the quotes"
+            );
+        }
+        // Without parentheses, DataFusion negates only the first field of the literal.
+        ast::Expr::UnaryOp { expr: operand, .. } if matches!(**operand, ast::Expr::Interval(_)) => {
+            **operand = ast::Expr::Nested(Box::new(take(operand)));
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn keep_fraction_of_seconds(expr: &mut ast::Expr) -> Result<()> {
+    let is_numeric = matches!(expr, ast::Expr::Extract { .. });
+    let Some((field, time)) = as_extraction(expr) else { return Ok(()) };
+    let divisor = match field.to_ascii_lowercase().trim_matches('\'') {
+        "second" | "seconds" | "sec" | "secs" | "s" => "1e6",
+        "millisecond" | "milliseconds" | "msec" | "ms" => "1e3",
+        _ => return Ok(()),
+    };
+
+    // Unlike `extract`, `date_part` returns a double.
+    let (field, cast) = if is_numeric { ("MICROSECOND", "") } else { ("microsecond", "::float8") };
+    *expr = expand(&format!("(date_part('{field}', $1) / {divisor}{cast})"), &mut [time])?;
+    Ok(())
 }
 
 /// Gives microseconds to a constant such as `'9999-12-31'::timestamp`, which is beyond the range of nanoseconds.
@@ -114,21 +117,22 @@ fn normalize_field(expr: &mut ast::Expr) -> Result<()> {
     Ok(())
 }
 
-/// Returns the replacement for a cast to a type such as `timestamp(0)`, which Arrow would truncate.
-fn round_to_precision(expr: &mut ast::Expr) -> Result<Option<ast::Expr>> {
+/// Rounds a cast to a type such as `timestamp(0)`, which Arrow would truncate.
+fn round_to_precision(expr: &mut ast::Expr) -> Result<()> {
     let (ast::Expr::Cast { data_type, .. }
     | ast::Expr::TypedString(ast::TypedString { data_type, .. })) = expr
     else {
-        return Ok(None);
+        return Ok(());
     };
     let coarse_type = data_type.to_string();
-    let ast::DataType::Timestamp(Some(precision @ (0 | 3)), _) = data_type else { return Ok(None) };
+    let ast::DataType::Timestamp(Some(precision @ (0 | 3)), _) = data_type else { return Ok(()) };
 
     let unit = if *precision == 0 { "second" } else { "millisecond" };
     *precision = 6;
     let template =
         format!("date_bin(interval '1 {unit}', $1 + interval '0.5 {unit}')::{coarse_type}");
-    expand(&template, &mut [expr]).map(Some)
+    *expr = expand(&template, &mut [expr])?;
+    Ok(())
 }
 
 /// Returns the field and the operand of `extract` or `date_part`.
