@@ -270,7 +270,7 @@ fn a_row_with_the_time_0_is_deleted_from_every_index() {
     succeed(&cluster, &script);
 
     for n in 0..8 {
-        let reply = cluster.http("GET", &format!("/tables/t/rows?index=by_n&n={n}"), "");
+        let reply = cluster.http("GET", &format!("/tables/t/rows?n={n}"), "");
         let times: Vec<_> =
             reply["rows"].as_array().unwrap().iter().map(|row| &row["at"]).collect();
         assert_eq!(times, [1], "{n}");
