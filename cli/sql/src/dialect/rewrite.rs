@@ -269,15 +269,10 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
         // DataFusion takes no `smallint` here, as which drivers send a small number.
         Expr::Substring { substring_from, substring_for, .. } => {
             let positions = [substring_from, substring_for].into_iter().flatten();
-            for position in positions.filter(|position| {
-                !matches!(
-                    ***position,
-                    Expr::Value(ValueWithSpan {
-                        value: Value::Number(..) | Value::SingleQuotedString(_),
-                        ..
-                    })
-                )
-            }) {
+            let is_parameter = |position: &Expr| {
+                matches!(position, Expr::Value(ValueWithSpan { value: Value::Placeholder(_), .. }))
+            };
+            for position in positions.filter(|position| is_parameter(position)) {
                 **position = expand("($1) + 0::int", &mut [position])?;
             }
             Ok(None)
