@@ -113,7 +113,10 @@ fn push_down(aggregate: &Aggregate, config: &dyn OptimizerConfig) -> Option<Logi
     });
     let partials =
         provider_as_source(Arc::new(PartialTable { query, rows: provider, filters, row_partials }));
-    let input = LogicalPlanBuilder::scan(scan.table_name.clone(), partials, None).ok()?;
+
+    // DataFusion compares scans by name, and evaluates subqueries that compare equal only once.
+    let name = config.alias_generator().next("partials");
+    let input = LogicalPlanBuilder::scan(name, partials, None).ok()?;
     merge_partials(input, groups, merges, results, aggregate).ok()
 }
 
