@@ -4,7 +4,7 @@
 //! This module lists the operators for which that preserves the result, and rejects all others.
 
 use datafusion::common::tree_node::{TreeNode as _, TreeNodeRecursion};
-use datafusion::common::{Result, not_impl_err};
+use datafusion::common::{Column, Result, not_impl_err};
 use datafusion::logical_expr::expr::{Exists, InSubquery, SetComparison};
 use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{BinaryExpr, Distinct, Expr, JoinType, LogicalPlan, Operator};
@@ -23,8 +23,11 @@ enum Correlation {
 struct Usage {
     ignores_duplicates: bool,
     only_tests_existence: bool,
-    /// Whether the rows are joined or aggregated. DataFusion restores the total of an empty input only afterwards.
+    /// Whether the rows are joined, aggregated or filtered. DataFusion restores the total of an empty input only
+    /// afterwards.
     is_combined: bool,
+    /// Whether a constant is selected, which DataFusion does not restore for an empty input.
+    has_constant: bool,
 }
 
 /// Checks all subqueries of a plan whose types are not yet coerced.
@@ -36,6 +39,7 @@ fn check(plan: &LogicalPlan, usage: Usage) -> Result<Correlation> {
     // The references of a LATERAL subquery are resolved by its own join.
     if let LogicalPlan::Subquery(lateral) = plan {
         check_subqueries(&lateral.subquery)?;
+        check_names(&lateral.subquery)?;
         return Ok(Correlation::None);
     }
     plan.apply_expressions(|root| root.apply(check_expression))?;
@@ -52,13 +56,61 @@ fn check(plan: &LogicalPlan, usage: Usage) -> Result<Correlation> {
         );
     }
 
+    if let LogicalPlan::Join(join) = plan
+        && join.filter.as_ref().is_some_and(Expr::contains_outer)
+    {
+        return not_impl_err!(
+            "a correlated subquery does not support an outer reference in ON; move it to WHERE"
+        );
+    }
+    if let LogicalPlan::SubqueryAlias(alias) = plan {
+        check_names(&alias.input)?;
+    }
+
+    Ok(conditions(plan).map(correlation_of).fold(inherited, Ord::max))
+}
+
+fn conditions(plan: &LogicalPlan) -> impl Iterator<Item = &Expr> {
     let predicate = match plan {
         LogicalPlan::Filter(filter) => Some(&filter.predicate),
-        LogicalPlan::Join(join) => join.filter.as_ref(),
         _ => None,
     };
-    let conditions = predicate.into_iter().flat_map(split_conjunction);
-    Ok(conditions.map(correlation_of).fold(inherited, Ord::max))
+    predicate.into_iter().flat_map(split_conjunction)
+}
+
+/// Checks that the columns of correlated filters can be told by name alone. DataFusion appends them to the subquery's
+/// result under one alias, and then takes the first column of each name.
+fn check_names(subquery: &LogicalPlan) -> Result<()> {
+    let filtered = filtered_columns(subquery);
+    let selected = subquery.schema().columns();
+
+    for column in &filtered {
+        let is_namesake = |other: &&Column| other.name == column.name && other.relation.is_some();
+        if let Some(first) = selected.iter().chain(&filtered).find(is_namesake)
+            && first != column
+        {
+            return not_impl_err!(
+                "a correlated subquery cannot tell {column} from {first}; rename one of them in a subquery in FROM"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns a plan's own columns that occur in its correlated filters.
+fn filtered_columns(plan: &LogicalPlan) -> Vec<Column> {
+    if matches!(plan, LogicalPlan::Subquery(_)) {
+        return Vec::new();
+    }
+
+    let mut columns: Vec<Column> = plan.inputs().into_iter().flat_map(filtered_columns).collect();
+    if let LogicalPlan::SubqueryAlias(alias) = plan {
+        columns.iter_mut().for_each(|column| column.relation = Some(alias.alias.clone()));
+    }
+
+    let correlated = conditions(plan).filter(|condition| condition.contains_outer());
+    columns.extend(correlated.flat_map(Expr::column_refs).cloned());
+    columns
 }
 
 fn check_expression(expr: &Expr) -> Result<TreeNodeRecursion> {
@@ -73,13 +125,21 @@ fn check_expression(expr: &Expr) -> Result<TreeNodeRecursion> {
         _ => return Ok(TreeNodeRecursion::Continue),
     };
     check(&subquery.subquery, usage)?;
+    check_names(&subquery.subquery)?;
     Ok(TreeNodeRecursion::Continue)
 }
 
 fn input_usage(plan: &LogicalPlan, usage: Usage) -> Usage {
     match plan {
-        LogicalPlan::Projection(_) | LogicalPlan::SubqueryAlias(_) => usage,
-        LogicalPlan::Filter(_) | LogicalPlan::Sort(_) | LogicalPlan::Limit(_) => {
+        LogicalPlan::SubqueryAlias(_) => usage,
+        LogicalPlan::Projection(projection) => {
+            let is_constant = |expr: &Expr| !expr.any_column_refs();
+            Usage {
+                has_constant: usage.has_constant || projection.expr.iter().any(is_constant),
+                ..usage
+            }
+        }
+        LogicalPlan::Sort(_) | LogicalPlan::Limit(_) => {
             Usage { only_tests_existence: false, ..usage }
         }
         _ => Usage { only_tests_existence: false, is_combined: true, ..usage },
@@ -113,7 +173,10 @@ fn unsupported_feature(
             [] if usage.ignores_duplicates => {
                 Some("an ungrouped aggregate in EXISTS, IN, ANY or ALL")
             }
-            [] if usage.is_combined => Some("joining or grouping an ungrouped aggregate"),
+            [] if usage.is_combined => {
+                Some("joining, grouping or filtering an ungrouped aggregate")
+            }
+            [] if usage.has_constant => Some("a constant beside an ungrouped aggregate"),
             _ => check_groups(aggregate.aggr_expr.is_empty()),
         },
         LogicalPlan::Join(join) => match (join.join_type, inputs) {
