@@ -117,6 +117,11 @@ REJECTED = [
     ("SELECT *, a.* FROM net a JOIN net b USING (host)", "list the columns"),
     ("WITH r AS (SELECT random() AS x) SELECT a.x = b.x FROM r a, r b", "only once"),
     ("WITH r AS (SELECT random() AS x), s AS (SELECT * FROM r) SELECT x = (SELECT x FROM s) FROM s", "only once"),
+    ("(SELECT count(*) FROM net a JOIN net b ON a.ok = b.ok AND b.port = net.port)", "move it to WHERE"),
+    ("(SELECT count(*) FROM net a, net b WHERE a.host = net.host AND b.host = net.note)", "rename one"),
+    ("SELECT 1 FROM net WHERE port IN (SELECT a.port FROM net a, net b WHERE b.port = net.errors)", "rename one"),
+    ("(SELECT sum(errors) FROM net a WHERE a.host = net.host HAVING count(*) < 4)", "filtering an ungrouped"),
+    ("SELECT s.* FROM net, LATERAL (SELECT count(*), 'x' FROM net a WHERE a.note = net.note) s", "a constant beside"),
 ]
 COPIES = [
     "COPY net TO STDOUT",
@@ -261,6 +266,9 @@ def test_a_corrected_query_is_right_or_rejected(
     ours: Connection, theirs: Connection, module: str, expected: str, query: str
 ) -> None:
     assert (Path(__file__).parents[1] / "src" / f"{module}.rs").exists()
+    if module == "dialect/introspection":
+        query = f"WITH only_for_catalog_queries AS (SELECT 1 FROM pg_class) {query}"
+
     assert outcome(theirs, query) == expected
     assert outcome(ours, query) in (expected, "0A000", "22003")
 

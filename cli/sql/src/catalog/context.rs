@@ -26,14 +26,14 @@ use datafusion::sql::sqlparser::ast::Statement;
 use super::snapshot::Snapshot;
 use super::{builtins, functions};
 use crate::as_of::AsOfPlanner;
-use crate::dialect::{CommonColumnsFirst, Kind, PostgresTypes, times};
+use crate::dialect::{CommonColumnsFirst, Kind, PostgresTypes, WithoutDependencies, times};
 
 /// Everything that one statement can refer to.
 pub struct PlanningContext<'a> {
     state: &'a SessionState,
     tables: HashMap<TableReference, Arc<dyn TableProvider>>,
     snapshot: Arc<Snapshot>,
-    joins: [Arc<dyn RelationPlanner>; 2],
+    relation_planners: [Arc<dyn RelationPlanner>; 3],
     is_single_use: Cell<bool>,
 }
 
@@ -48,7 +48,11 @@ impl<'a> PlanningContext<'a> {
             state,
             tables,
             snapshot: Arc::new(snapshot),
-            joins: [Arc::new(CommonColumnsFirst), Arc::new(joins)],
+            relation_planners: [
+                Arc::new(WithoutDependencies::default()),
+                Arc::new(CommonColumnsFirst),
+                Arc::new(joins),
+            ],
             is_single_use: Cell::new(false),
         }
     }
@@ -122,18 +126,16 @@ impl ContextProvider for PlanningContext<'_> {
             .into_iter()
             .map(|argument| self.evaluate(argument))
             .collect::<Result<Vec<_>>>()?;
-        if let Some(series) = times::calendar_series(name, &arguments)? {
-            return Ok(provider_as_source(Arc::new(series)));
-        }
+        let series = match times::calendar_series(name, &arguments)? {
+            Some(series) => Arc::new(series),
+            None => function
+                .create_table_provider_with_args(TableFunctionArgs::new(&arguments, self.state))?,
+        };
 
-        let table = function
-            .create_table_provider_with_args(TableFunctionArgs::new(&arguments, self.state))?;
-        if !has_bigint {
-            return Ok(provider_as_source(table));
-        }
-
-        // Every series has the type `bigint` here. Under another name, its values also have that `Kind`.
-        let scan = LogicalPlanBuilder::scan("bigint series", provider_as_source(table), None)?;
+        // DataFusion compares scans by name, so the name includes the arguments. It also tells the values' `Kind`.
+        let prefix = if has_bigint { "bigint " } else { "" };
+        let scan_name = TableReference::bare(format!("{prefix}{name}({arguments:?})"));
+        let scan = LogicalPlanBuilder::scan(scan_name, provider_as_source(series), None)?;
         Ok(provider_as_source(Arc::new(ViewTable::new(scan.build()?, None))))
     }
 
@@ -176,7 +178,7 @@ impl ContextProvider for PlanningContext<'_> {
     }
 
     fn get_relation_planners(&self) -> &[Arc<dyn RelationPlanner>] {
-        &self.joins
+        &self.relation_planners
     }
 
     fn get_type_planner(&self) -> Option<Arc<dyn TypePlanner>> {

@@ -3,15 +3,17 @@
 //! [`names`] and [`mod@rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
 //! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`empty_subqueries`],
-//! [`common_columns`] and [`unsupported`] correct or reject queries for which DataFusion returns wrong rows, and
-//! [`times`] corrects dates, timestamps and intervals. [`literals`], [`coalesce`] and [`strings`] give quoted constants
-//! their types and values. [`numbers`] computes as PostgreSQL's types do, and [`text_casts`], [`regex`] and [`arrays`]
-//! apply its formats, patterns and subscripts.
+//! [`common_columns`], [`dependencies`], [`constants`] and [`unsupported`] correct or reject queries for which
+//! DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals. [`literals`], [`coalesce`]
+//! and [`strings`] give quoted constants their types and values. [`numbers`] computes as PostgreSQL's types do, and
+//! [`text_casts`], [`regex`] and [`arrays`] apply its formats, patterns and subscripts.
 
 mod arrays;
 mod coalesce;
 mod common_columns;
+mod constants;
 mod correlation;
+mod dependencies;
 mod empty_subqueries;
 mod introspection;
 mod literals;
@@ -41,6 +43,7 @@ use datafusion_pg_catalog::pg_catalog::{array_bounds_udf, format_type, quote_ide
 
 pub use self::common_columns::{CommonColumnsFirst, check_common_types};
 pub use self::correlation::check_subqueries;
+pub use self::dependencies::WithoutDependencies;
 pub use self::introspection::Introspection;
 pub use self::names::ColumnNames;
 pub use self::numbers::{Kind, mark_doubles};
@@ -79,6 +82,10 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
         .get_or_insert_default()
         .extend(functions.map(Arc::new).into_iter().chain(regex::functions()));
     builder.expr_planners().get_or_insert_default().push(Arc::new(literals::CompareBooleans));
+
+    dependencies::register(builder.optimizer().get_or_insert_default());
+    let physical = builder.physical_optimizers().get_or_insert_default();
+    physical.rules.insert(0, Arc::new(constants::HideConstants));
 
     let analyzer = &mut builder.analyzer().get_or_insert_default().rules;
     analyzer.insert(0, Arc::new(Pass("type_literals", literals::type_literals)));

@@ -10,8 +10,8 @@ use datafusion::common::{Column, DFSchema, ScalarValue};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Distinct, Expr, ExprSchemable as _, LogicalPlan};
 
-/// The name of the scan of a series whose bounds are of the type `integer`.
-const INTEGER_SERIES: &str = "generate_series()";
+/// The start of the name of the scan of a series whose bounds are of the type `integer`.
+const INTEGER_SERIES: &str = "generate_series(";
 
 /// The types of PostgreSQL's numbers, in the order in which it promotes them. An array has the kind of its elements.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -186,7 +186,7 @@ fn output_kinds(plan: &LogicalPlan, outer: Option<&Scope>) -> Vec<Kind> {
             LogicalPlan::Values(list) => {
                 return list.values.iter().map(|row| values_kind(&row[position], &scope)).max();
             }
-            LogicalPlan::TableScan(scan) if scan.table_name.table() == INTEGER_SERIES => {
+            LogicalPlan::TableScan(scan) if scan.table_name.table().starts_with(INTEGER_SERIES) => {
                 return Some(Kind::Integer);
             }
             LogicalPlan::TableScan(scan) => {
