@@ -12,12 +12,13 @@ use datafusion::logical_expr::planner::{
     PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
 };
 use datafusion::logical_expr::{Distinct, LogicalPlan};
-use datafusion::optimizer::{Optimizer, OptimizerConfig, OptimizerRule};
+use datafusion::optimizer::replace_distinct_aggregate::ReplaceDistinctWithAggregate;
+use datafusion::optimizer::{ApplyOrder, Optimizer, OptimizerConfig, OptimizerRule};
 use datafusion::sql::sqlparser::ast::TableFactor;
 
-/// The optimizer rules that read dependencies. `eliminate_join` does so too, directly after the first of them.
+/// The optimizer rules that read dependencies from the root down.
 const DEPENDENT_RULES: [&str; 3] =
-    ["replace_distinct_aggregate", "eliminate_duplicated_expr", "optimize_projections"];
+    ["eliminate_join", "eliminate_duplicated_expr", "optimize_projections"];
 
 /// Removes the dependencies of each subquery and CTE in `FROM`. It must be the first relation planner of a statement.
 #[derive(Debug, Default)]
@@ -46,11 +47,41 @@ impl RelationPlanner for WithoutDependencies {
 
 /// Removes the dependencies again before each rule that reads them, because rebuilding a node derives them anew.
 pub(super) fn register(optimizer: &mut Optimizer) {
-    for name in DEPENDENT_RULES {
+    let position_of = |optimizer: &Optimizer, name: &str| {
         let position = optimizer.rules.iter().position(|rule| rule.name() == name);
-        optimizer
-            .rules
-            .insert(position.expect("DataFusion has this rule"), Arc::new(RemoveDependencies));
+        position.expect("DataFusion has this rule")
+    };
+
+    for name in DEPENDENT_RULES {
+        let position = position_of(optimizer, name);
+        optimizer.rules.insert(position, Arc::new(RemoveDependencies));
+    }
+    let position = position_of(optimizer, ReplaceDistinct.name());
+    optimizer.rules[position] = Arc::new(ReplaceDistinct);
+}
+
+/// Takes the place of a rule that works from the leaves up, and so reads the dependencies of its own results.
+#[derive(Debug)]
+struct ReplaceDistinct;
+
+impl OptimizerRule for ReplaceDistinct {
+    fn name(&self) -> &str {
+        "replace_distinct_aggregate"
+    }
+
+    fn apply_order(&self) -> Option<ApplyOrder> {
+        Some(ApplyOrder::BottomUp)
+    }
+
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        if !matches!(plan, LogicalPlan::Distinct(_)) {
+            return Ok(Transformed::no(plan));
+        }
+        ReplaceDistinctWithAggregate::new().rewrite(remove_all(plan)?.data, config)
     }
 }
 

@@ -3,7 +3,7 @@
 //! [`names`] and [`mod@rewrite`] apply to every query and preserve its meaning. [`introspection`] applies only to
 //! queries that read nothing but system tables. The rewrites of `datafusion-pg-catalog` are not used, because they
 //! replace subqueries with `NULL` or limit them to one row. [`membership`], [`correlation`], [`empty_subqueries`],
-//! [`common_columns`], [`dependencies`], [`constants`] and [`unsupported`] correct or reject queries for which
+//! [`common_columns`], [`dependencies`], [`properties`] and [`unsupported`] correct or reject queries for which
 //! DataFusion returns wrong rows, and [`times`] corrects dates, timestamps and intervals. [`literals`], [`coalesce`]
 //! and [`strings`] give quoted constants their types and values. [`numbers`] computes as PostgreSQL's types do, and
 //! [`text_casts`], [`regex`] and [`arrays`] apply its formats, patterns and subscripts.
@@ -11,7 +11,6 @@
 mod arrays;
 mod coalesce;
 mod common_columns;
-mod constants;
 mod correlation;
 mod dependencies;
 mod empty_subqueries;
@@ -20,6 +19,7 @@ mod literals;
 mod membership;
 mod names;
 mod numbers;
+mod properties;
 mod references;
 mod regex;
 mod rewrite;
@@ -85,7 +85,7 @@ pub fn configure(mut builder: SessionStateBuilder) -> SessionStateBuilder {
 
     dependencies::register(builder.optimizer().get_or_insert_default());
     let physical = builder.physical_optimizers().get_or_insert_default();
-    physical.rules.insert(0, Arc::new(constants::HideConstants));
+    physical.rules.insert(0, Arc::new(properties::HideProperties));
 
     let analyzer = &mut builder.analyzer().get_or_insert_default().rules;
     analyzer.insert(0, Arc::new(Pass("type_literals", literals::type_literals)));

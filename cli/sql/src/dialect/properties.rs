@@ -1,6 +1,7 @@
-//! Hides that a column is constant from the operators that add nulls to it: outer joins and grouping sets.
+//! Hides from joins and grouping sets that their input is constant or sorted.
 //!
-//! DataFusion would take their output for constant too, and skip sorting and partitioning by it.
+//! DataFusion would assume the same of their output, and skip a sort. But outer joins and grouping sets add nulls, and
+//! a join does not order the matches of rows that tie.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,25 +10,24 @@ use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{
     Transformed, TransformedResult as _, TreeNode as _, TreeNodeRecursion,
 };
-use datafusion::common::{JoinType, Result};
+use datafusion::common::{Result, Statistics};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::joins::{HashJoinExec, NestedLoopJoinExec};
-use datafusion::physical_plan::{
-    DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties, replace_children_if_necessary,
-};
+use datafusion::physical_plan::statistics::{ChildStats, StatisticsArgs};
+use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
 
 type Plan = Arc<dyn ExecutionPlan>;
 
 /// The rule must run before DataFusion's rules.
 #[derive(Debug)]
-pub(super) struct HideConstants;
+pub(super) struct HideProperties;
 
-impl PhysicalOptimizerRule for HideConstants {
+impl PhysicalOptimizerRule for HideProperties {
     fn name(&self) -> &str {
-        "hide_constants"
+        "hide_properties"
     }
 
     fn schema_check(&self) -> bool {
@@ -36,41 +36,37 @@ impl PhysicalOptimizerRule for HideConstants {
 
     fn optimize(&self, plan: Plan, _: &ConfigOptions) -> Result<Plan> {
         let rewritten = plan.transform_up(|node| {
-            let mut inputs: Vec<Plan> = node.children().into_iter().cloned().collect();
-            let mut is_changed = false;
-            for (position, input) in inputs.iter_mut().enumerate() {
-                if adds_nulls(&node, position)
-                    && !input.properties().eq_properties.constants().is_empty()
-                {
-                    *input = OpaqueExec::wrap(input.clone());
-                    is_changed = true;
-                }
-            }
-
-            if !is_changed {
+            if !misuses_properties(&node) {
                 return Ok(Transformed::no(node));
             }
-            replace_children_if_necessary(node, inputs).map(Transformed::yes)
+
+            node.map_children(|input| {
+                if input.exists(|operator| Ok(has_properties(operator)))? {
+                    return Ok(Transformed::yes(OpaqueExec::wrap(input)));
+                }
+                Ok(Transformed::no(input))
+            })
         });
         rewritten.data()
     }
 }
 
-/// Returns whether an operator can replace the values of its input at this position with nulls.
-fn adds_nulls(node: &Plan, position: usize) -> bool {
-    if let Some(aggregate) = node.downcast_ref::<AggregateExec>() {
-        return aggregate.group_expr().has_grouping_set();
+fn misuses_properties(node: &Plan) -> bool {
+    match node.downcast_ref::<AggregateExec>() {
+        Some(aggregate) => aggregate.group_expr().has_grouping_set(),
+        None => node.is::<HashJoinExec>() || node.is::<NestedLoopJoinExec>(),
     }
-
-    let hash_join = node.downcast_ref::<HashJoinExec>().map(HashJoinExec::join_type);
-    let loop_join = node.downcast_ref::<NestedLoopJoinExec>().map(NestedLoopJoinExec::join_type);
-    matches!(
-        (hash_join.or(loop_join), position),
-        (Some(JoinType::Full), _) | (Some(JoinType::Left), 1) | (Some(JoinType::Right), 0)
-    )
 }
 
-/// Passes rows on, and tells nothing about their values.
+/// Returns whether an operator's rows have a constant column or an order, or will be sorted by a later rule.
+fn has_properties(node: &Plan) -> bool {
+    let properties = node.properties();
+    !properties.eq_properties.constants().is_empty()
+        || properties.output_ordering().is_some()
+        || node.required_input_ordering().iter().any(Option::is_some)
+}
+
+/// Passes rows on, and tells only their number.
 #[derive(Debug)]
 struct OpaqueExec {
     input: Plan,
@@ -109,6 +105,19 @@ impl ExecutionPlan for OpaqueExec {
         _: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
     ) -> Result<TreeNodeRecursion> {
         Ok(TreeNodeRecursion::Continue)
+    }
+
+    fn child_stats_requests(&self, partition: Option<usize>) -> Vec<ChildStats> {
+        vec![ChildStats::At(partition)]
+    }
+
+    fn statistics_from_inputs(
+        &self,
+        inputs: &[Arc<Statistics>],
+        _: &StatisticsArgs,
+    ) -> Result<Arc<Statistics>> {
+        let column_statistics = Statistics::unknown_column(&self.schema());
+        Ok(Arc::new(Statistics { column_statistics, ..*inputs[0] }))
     }
 
     fn with_new_children(self: Arc<Self>, mut children: Vec<Plan>) -> Result<Plan> {
