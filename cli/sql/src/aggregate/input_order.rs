@@ -1,4 +1,4 @@
-//! Keeps a subquery's `ORDER BY` for the functions that observe it, such as `array_agg(x)` and `row_number() OVER ()`.
+//! Keeps a subquery's `ORDER BY` for what observes it, such as `OFFSET`, `array_agg(x)` and `row_number() OVER ()`.
 //!
 //! DataFusion removes every sort that no operator declares as a requirement.
 
@@ -11,6 +11,7 @@ use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_optimizer::output_requirements::OutputRequirements;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
+use datafusion::physical_plan::limit::GlobalLimitExec;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 
 const ORDER_SENSITIVE_FUNCTIONS: [&str; 5] =
@@ -44,6 +45,10 @@ impl PhysicalOptimizerRule for KeepInputOrder {
 }
 
 fn observes_order(node: &Plan) -> bool {
+    if let Some(limit) = node.downcast_ref::<GlobalLimitExec>() {
+        return limit.fetch().is_none();
+    }
+
     let Some(aggregate) = node.downcast_ref::<AggregateExec>() else {
         let is_window = node.is::<WindowAggExec>() || node.is::<BoundedWindowAggExec>();
         return is_window && node.required_input_ordering()[0].is_none();

@@ -1,7 +1,8 @@
-//! Hides from joins and grouping sets that their input is constant or sorted.
+//! Hides that rows are constant or sorted from the operators that would draw wrong conclusions, and skip or move a sort.
 //!
-//! DataFusion would assume the same of their output, and skip a sort. But outer joins and grouping sets add nulls, and
-//! a join does not order the matches of rows that tie.
+//! DataFusion assumes that joins and grouping sets keep these properties. But outer joins and grouping sets add nulls,
+//! and a join does not order the matches of rows that tie. DataFusion also moves a sort below `OFFSET`, and takes a
+//! running `min` or `max` for sorted although it starts with nulls.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +17,10 @@ use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::joins::{HashJoinExec, NestedLoopJoinExec};
+use datafusion::physical_plan::limit::GlobalLimitExec;
+use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::statistics::{ChildStats, StatisticsArgs};
+use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
 
 type Plan = Arc<dyn ExecutionPlan>;
@@ -36,12 +40,15 @@ impl PhysicalOptimizerRule for HideProperties {
 
     fn optimize(&self, plan: Plan, _: &ConfigOptions) -> Result<Plan> {
         let rewritten = plan.transform_up(|node| {
-            if !misuses_properties(&node) {
-                return Ok(Transformed::no(node));
-            }
+            let misuses_properties = misuses_properties(&node);
+            let needs_order = needs_order(&node);
+            let must_hide = |operator: &Plan| {
+                Ok((misuses_properties && has_properties(operator))
+                    || (needs_order && misleads_sort(operator)))
+            };
 
             node.map_children(|input| {
-                if input.exists(|operator| Ok(has_properties(operator)))? {
+                if input.exists(must_hide)? {
                     return Ok(Transformed::yes(OpaqueExec::wrap(input)));
                 }
                 Ok(Transformed::no(input))
@@ -63,7 +70,24 @@ fn has_properties(node: &Plan) -> bool {
     let properties = node.properties();
     !properties.eq_properties.constants().is_empty()
         || properties.output_ordering().is_some()
-        || node.required_input_ordering().iter().any(Option::is_some)
+        || needs_order(node)
+}
+
+fn needs_order(node: &Plan) -> bool {
+    node.is::<SortExec>() || node.required_input_ordering().iter().any(Option::is_some)
+}
+
+/// Returns whether an operator is an `OFFSET` without a limit, or computes `min` or `max` over a window.
+fn misleads_sort(node: &Plan) -> bool {
+    if let Some(limit) = node.downcast_ref::<GlobalLimitExec>() {
+        return limit.fetch().is_none();
+    }
+
+    let bounded =
+        node.downcast_ref::<BoundedWindowAggExec>().map(BoundedWindowAggExec::window_expr);
+    let unbounded = node.downcast_ref::<WindowAggExec>().map(WindowAggExec::window_expr);
+    let mut calls = bounded.or(unbounded).into_iter().flatten();
+    calls.any(|call| call.name().contains("min(") || call.name().contains("max("))
 }
 
 /// Passes rows on, and tells only their number.
