@@ -112,6 +112,7 @@ REJECTED = [
     ("interval '1.5' hour", "put the unit in the quotes"),
     ("SELECT x FROM (VALUES (date '2026-07-01'), (timestamptz '2026-07-01 10:00')) t(x)", "cast the date"),
     ("SELECT k / 2 FROM (VALUES (1)) a(k) JOIN (VALUES (1::float8)) b(k) USING (k)", "use ON"),
+    ("SELECT k FROM (SELECT day AS k FROM net) a JOIN (SELECT day::timestamp AS k FROM net) b USING (k)", "use ON"),
     ("SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY at - day) FROM net", "use extract"),
     ("SELECT * FROM ((VALUES (1, 2)) a(x, k) JOIN (VALUES (2)) b(k) USING (k)) j", "omit the alias"),
     ("SELECT *, a.* FROM net a JOIN net b USING (host)", "list the columns"),
@@ -235,6 +236,11 @@ def test_parameters_compute_in_their_own_type(
 def test_functions_take_parameters(ours: Connection, theirs: Connection, columns: str, values: list[object]) -> None:
     statement = f"SELECT {columns} FROM net ORDER BY at".encode()
     assert ours.execute(statement, values).fetchall() == theirs.execute(statement, values).fetchall()
+
+
+def test_a_parameter_in_a_frame_is_rejected(ours: Connection) -> None:
+    with pytest.raises(psycopg.NotSupportedError, match="write them as constants"):
+        ours.execute("SELECT sum(port) OVER (ORDER BY at ROWS %s PRECEDING) FROM net", [2])
 
 
 def test_now_is_the_start_of_the_transaction(ours: Connection) -> None:

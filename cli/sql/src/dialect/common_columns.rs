@@ -11,7 +11,7 @@ use datafusion::common::{JoinConstraint, Result, not_impl_err};
 use datafusion::logical_expr::planner::{
     PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
 };
-use datafusion::logical_expr::{Expr, ExprSchemable as _, Join, LogicalPlan, LogicalPlanBuilder};
+use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan, LogicalPlanBuilder};
 use datafusion::sql::sqlparser::ast::{
     self, JoinOperator, Select, SelectItem, TableFactor, TableWithJoins,
 };
@@ -128,18 +128,21 @@ impl RelationPlanner for CommonColumnsFirst {
 /// Rejects a common column that would compute differently in the type of the left table.
 pub fn check_common_types(plan: &LogicalPlan) -> Result<()> {
     let checked = plan.apply_with_subqueries(|node| {
-        let LogicalPlan::Join(join @ Join { join_constraint: JoinConstraint::Using, .. }) = node else {
-            return Ok(TreeNodeRecursion::Continue);
+        let join = match node {
+            LogicalPlan::Join(join) if join.join_constraint == JoinConstraint::Using => join,
+            _ => return Ok(TreeNodeRecursion::Continue),
         };
 
         for (left, right) in &join.on {
-            let types = (left.get_type(join.left.schema())?, right.get_type(join.right.schema())?);
-            let is_narrower = matches!(types, (DataType::Date32, DataType::Timestamp(..)))
-                || (types.0.is_integer() && (types.1.is_floating() || types.1.is_decimal()));
-            if is_narrower {
+            let left_type = left.get_type(join.left.schema())?;
+            let right_type = right.get_type(join.right.schema())?;
+
+            let loses_time = left_type == DataType::Date32 && matches!(right_type, DataType::Timestamp(..));
+            let loses_fraction = left_type.is_integer() && (right_type.is_floating() || right_type.is_decimal());
+            if loses_time || loses_fraction {
                 return not_impl_err!(
-"USING and NATURAL do not support the different types of {left} and {right}; use ON"
-);
+                    "USING and NATURAL do not support the different types of {left} and {right}; use ON"
+                );
             }
         }
         Ok(TreeNodeRecursion::Continue)

@@ -1,4 +1,4 @@
-//! Hides that rows are constant or sorted from the operators that would draw wrong conclusions, and skip or move a sort.
+//! Hides the constants and the order of a plan's rows wherever DataFusion would use them to skip or move a needed sort.
 //!
 //! DataFusion assumes that joins and grouping sets keep these properties. But outer joins and grouping sets add nulls,
 //! and a join does not order the matches of rows that tie. DataFusion also moves a sort below `OFFSET`, and takes a

@@ -22,8 +22,8 @@ use datafusion::sql::sqlparser::ast::{
 use self::copies::CopyBudget;
 use self::windows::Windows;
 use super::syntax::{
-    builtin_name, column_name, contains, expand, is_decimal_literal, normalize, stop_on_error,
-    take, without_casts,
+    builtin_name, column_name, contains, expand, is_decimal_literal, is_parameter, normalize,
+    stop_on_error, take, without_casts,
 };
 use super::{common_columns, unsupported};
 use crate::as_of;
@@ -266,12 +266,9 @@ fn rewrite_expr(expr: &mut Expr) -> Result<Option<Expr>> {
         Expr::Like { pattern, escape_char, .. } | Expr::ILike { pattern, escape_char, .. } => {
             patterns::use_backslash(pattern, escape_char).map(|()| None)
         }
-        // DataFusion takes no `smallint` here, as which drivers send a small number.
+        // Drivers send a small number as a `smallint`, which DataFusion rejects as a position.
         Expr::Substring { substring_from, substring_for, .. } => {
             let positions = [substring_from, substring_for].into_iter().flatten();
-            let is_parameter = |position: &Expr| {
-                matches!(position, Expr::Value(ValueWithSpan { value: Value::Placeholder(_), .. }))
-            };
             for position in positions.filter(|position| is_parameter(position)) {
                 **position = expand("($1) + 0::int", &mut [position])?;
             }

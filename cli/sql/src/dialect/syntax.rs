@@ -72,6 +72,11 @@ pub fn is_decimal_literal(expr: &Expr) -> bool {
     matches!(expr, Expr::Value(ValueWithSpan { value: Value::Number(digits, _), .. }) if digits.contains('.'))
 }
 
+/// Returns whether the expression is a parameter, such as `$1`.
+pub fn is_parameter(expr: &Expr) -> bool {
+    matches!(expr, Expr::Value(ValueWithSpan { value: Value::Placeholder(_), .. }))
+}
+
 /// Returns whether the expression is a call whose result differs each time.
 pub fn is_random(expr: &Expr) -> bool {
     matches!(expr, Expr::Function(call) if matches!(builtin_name(&call.name).as_str(), "random" | "rand" | "uuid"))

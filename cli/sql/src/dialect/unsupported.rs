@@ -8,12 +8,12 @@ use std::ops::ControlFlow;
 use datafusion::common::{Result, not_impl_err};
 use datafusion::functions::all_default_functions;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator,
-    Query, SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins, Value,
-    ValueWithSpan, Visit, WindowSpec, visit_relations,
+    Function, FunctionArg, FunctionArgExpr, FunctionArguments, JoinConstraint, JoinOperator, Query,
+    SelectItem, SetExpr, SetOperator, SetQuantifier, TableFactor, TableWithJoins, Visit,
+    WindowSpec, visit_relations,
 };
 
-use super::syntax::{builtin_name, contains, is_random, normalize};
+use super::syntax::{builtin_name, contains, is_parameter, is_random, normalize};
 
 /// Rejects the parts of a call that DataFusion would ignore.
 pub fn check_call(call: &Function) -> Result<()> {
@@ -39,9 +39,6 @@ pub fn check_call(call: &Function) -> Result<()> {
 
 /// Rejects a parameter in a frame, whose bounds DataFusion needs before any value is bound.
 pub fn check_frame(window: &WindowSpec) -> Result<()> {
-    let is_parameter = |expr: &Expr| {
-        matches!(expr, Expr::Value(ValueWithSpan { value: Value::Placeholder(_), .. }))
-    };
     if contains(&window.window_frame, is_parameter) {
         return not_impl_err!(
             "the bounds of a window frame do not support parameters; write them as constants"

@@ -1,4 +1,4 @@
-//! Converts numbers, both where a statement casts them and where PostgreSQL would do so by itself.
+//! Applies PostgreSQL's explicit and implicit casts of numbers.
 
 use std::mem;
 
