@@ -20,7 +20,7 @@ def main(program: str, share: str) -> None:
     """Write all files."""
     commands = list(read(program))
     date = time.strftime("%Y-%m-%d", time.gmtime(int(os.environ["SOURCE_DATE_EPOCH"])))
-    files = {f"man/man1/{'-'.join(command.words)}.1": man.page(command, date) for command in commands}
+    files = {f"man/man1/{man.page_name(command.words)}.1": man.page(command, date) for command in commands}
     if any(command.words == ["stela", "completions"] for command in commands):
         for shell, name in COMPLETIONS.items():
             files[name] = subprocess.check_output([program, "completions", shell], env={}, encoding="utf-8")

@@ -19,6 +19,7 @@ expect_success 6 "cd /packages/sql; sha256sum --check SHA256SUMS; $(manual 'Inst
 await_row 5432
 expect_output 6 'stat -c %U /proc/$(systemctl show --value -p MainPID stela-sql)' stela-sql
 expect_output 6 'zcat /usr/share/man/man1/stela-sql.1.gz' '\-\-listen\-cert'
+expect_output 6 'zcat /usr/share/man/man1/stela-sql-client.1.gz' 'stela sql ['
 expect_output 6 'grep "^datafusion " /usr/share/doc/stela-sql/THIRD-PARTY-LICENSES' Apache-2.0
 
 step "an upgrade restarts stela-sql with the operator's settings"
