@@ -139,6 +139,19 @@ def cpu_seconds(pids: list[int]) -> float:
     return seconds
 
 
+def tcp_counters(pids: list[int], counter: str) -> dict[str, float]:
+    """Returns a counter of `ss`, such as `bytes_sent`, for each TCP connection of these processes."""
+    counts = {}
+    for line in run(["ss", "--tcp", "--info", "--numeric", "--processes", "--oneline"]).splitlines():
+        fields = re.search(rf"(\S+) +(\S+) +users:.*?pid=(\d+),.* {counter}:(\d+)", line)
+        if fields and int(fields[3]) in pids:
+            counts[f"{fields[1]} {fields[2]}"] = float(fields[4])
+
+    if not counts:
+        sys.exit("ss reports no connections of the servers: the kernel must support TCP socket monitoring (tcp_diag)")
+    return counts
+
+
 def free_base_port() -> int:
     """Returns the first of six free ports on 127.0.0.1, below the ephemeral port range."""
     while True:
