@@ -4,8 +4,8 @@
 //! A *core* is the state machine of one replica. A *shard* is a subset of the tablet's partitions that share a lock,
 //! and a *critical section* is the work that is done while that lock is held once.
 //!
-//! * [`shard`](mod@shard), [`replica`], [`health`] and [`dedup`] hold the state. [`host`] is the interface that the
-//!   tablet and the simulation implement.
+//! * [`shard`](mod@shard), [`replica`], [`health`] and [`dedup`] hold the state, and [`partition_map`] finds it.
+//!   [`host`] is the interface that the tablet and the simulation implement.
 //! * [`step`](mod@step) runs critical sections, [`batch`] writes their records, and [`outputs`] executes the outputs of
 //!   the cores.
 //! * [`writes`] accepts writes, [`waiting`] tracks the callers that wait for them, and [`restart`] suspends and resumes
@@ -23,6 +23,8 @@ pub mod health;
 pub mod host;
 mod missed_leads;
 pub mod outbox;
+#[expect(clippy::disallowed_types, reason = "nothing depends on the order of its hash table")]
+pub mod partition_map;
 mod record;
 pub mod replica;
 pub mod shard;

@@ -17,6 +17,7 @@ use stela_types::wire::Member;
 use super::core::Core as _;
 use super::missed_leads::MissedLeads;
 use super::outbox::ShipCursor;
+use super::partition_map::PartitionMap;
 use super::replica::Replica;
 use super::waiting::Waiter as _;
 
@@ -42,7 +43,7 @@ pub struct Outgoing<Q> {
     /// The outbox of the stream.
     pub queue: Q,
     /// The partitions that are shipped on this stream, with their cursors.
-    pub ships: BTreeMap<PartitionKey, ShipCursor>,
+    pub ships: PartitionMap<ShipCursor>,
 }
 
 /// A stream from a leader.
@@ -70,7 +71,7 @@ pub struct Unsynced {
 /// The state of a shard.
 pub struct Shard<R: Replica> {
     /// The replicas.
-    pub partitions: BTreeMap<PartitionKey, R>,
+    pub partitions: PartitionMap<R>,
     /// The read permits received from followers (R11).
     pub permits: Permits,
     /// The read permits granted to leaders (R11).
@@ -106,7 +107,7 @@ impl<R: Replica> Shard<R> {
     #[must_use]
     pub fn new(now: Millis) -> Self {
         Self {
-            partitions: BTreeMap::new(),
+            partitions: PartitionMap::default(),
             permits: Permits::default(),
             grants: Grants::new(now),
             lags: Lags::default(),
@@ -171,7 +172,7 @@ impl<R: Replica> Shard<R> {
         let keys: Vec<_> = keys.map(|(key, _)| *key).collect();
 
         // After the last replica, the next slice starts from the beginning.
-        let is_last = keys.last() == self.partitions.last_key_value().map(|(key, _)| key);
+        let is_last = keys.last() == self.partitions.keys().next_back();
         self.ticked = if is_last { None } else { keys.last().copied() };
         keys
     }

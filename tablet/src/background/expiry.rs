@@ -152,7 +152,7 @@ async fn scan_runs(
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
 pub fn remove_surplus(context: &mut ShardContext<'_>) {
     let ShardContext { node, shard, work } = context;
-    for (key, replica) in &mut shard.partitions {
+    for (key, replica) in shard.partitions.iter_mut() {
         let ranges = replica.store.take_overfull_keys();
         if ranges.is_empty() {
             continue;

@@ -95,7 +95,7 @@ pub(crate) fn next_merge(
 
     let mut candidates = Vec::new();
     for shard in maintenance.node.shards() {
-        for (key, replica) in &shard.partitions {
+        for (key, replica) in shard.partitions.iter() {
             if replica.may_snapshot()
                 && !replica.snapshots.is_running()
                 && !failed.contains_key(key)

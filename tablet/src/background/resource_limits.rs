@@ -203,7 +203,7 @@ impl Usage {
     fn measure(node: &Node) -> Self {
         let mut usage = Self::default();
         for shard in node.shards() {
-            for (key, replica) in &shard.partitions {
+            for (key, replica) in shard.partitions.iter() {
                 let memory = replica.store.memory();
                 usage.indexes += memory;
                 usage.files += replica.store.disk();

@@ -59,7 +59,7 @@ impl Rewrites {
         let mut splitting_tables = BTreeSet::new();
 
         for shard in maintenance.node.shards() {
-            for (key, replica) in &shard.partitions {
+            for (key, replica) in shard.partitions.iter() {
                 let table = replica.store.table();
                 splitting_tables.extend(table.is_splitting().then_some(key.tid));
                 let must_wait = self.is_split_advancing(table, now)

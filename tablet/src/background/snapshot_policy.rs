@@ -108,7 +108,7 @@ impl Maintenance {
 
         let mut candidates = Candidates::default();
         for shard in self.node.shards() {
-            for (key, replica) in &shard.partitions {
+            for (key, replica) in shard.partitions.iter() {
                 if replica.may_snapshot()
                     && replica.snapshots.may_fit(free, replica.store.records())
                 {

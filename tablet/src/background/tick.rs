@@ -131,7 +131,7 @@ fn tick_shards(
 fn measure_partition_load(node: &Node, utilization: &Utilization) {
     let mut leaders = Vec::new();
     for shard in node.shards() {
-        for (key, replica) in &shard.partitions {
+        for (key, replica) in shard.partitions.iter() {
             let work = replica.work.take();
             if replica.core.leads() {
                 leaders.push((*key, work));

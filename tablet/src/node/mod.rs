@@ -189,7 +189,7 @@ impl Node {
     pub(crate) fn set_tablet_id(&self, tablet: TabletId) {
         self.cluster.tablet.store(tablet.0, Ordering::Release);
         for mut shard in self.shards() {
-            for (key, replica) in &mut shard.partitions {
+            for (key, replica) in shard.partitions.iter_mut() {
                 // Nothing was written yet: replicas act only on decisions, which come after a registration.
                 replica.restart(
                     self.identity(*key, replica.store.table()),

@@ -178,7 +178,7 @@ impl Shard {
 
     /// Returns the lowest log position from which entries are being sent to followers.
     pub(crate) fn shipped_from(&self) -> Option<Position> {
-        let ships = self.outgoing.values().flat_map(|stream| &stream.ships);
+        let ships = self.outgoing.values().flat_map(|stream| stream.ships.iter());
         ships
             .filter_map(|(key, ship)| {
                 self.partitions.get(key)?.entries.offset_index.before(ship.next)

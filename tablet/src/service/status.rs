@@ -20,7 +20,7 @@ pub(super) fn tables(node: &Node, request: &pb::GetTableStatusRequest) -> pb::Ge
 
     let mut rows = Vec::new();
     for shard in node.shards() {
-        for (key, replica) in &shard.partitions {
+        for (key, replica) in shard.partitions.iter() {
             if is_requested(key) && (request.tid.is_some() || replica.is_table_visible()) {
                 rows.push(row(node, *key, replica));
             }

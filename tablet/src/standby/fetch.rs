@@ -139,7 +139,7 @@ fn pending_requests(node: &Node, endpoint: &str) -> Vec<(PartitionKey, pb::Parti
 
     let mut requests = Vec::new();
     for mut shard in node.shards() {
-        for (key, replica) in &mut shard.partitions {
+        for (key, replica) in shard.partitions.iter_mut() {
             let Some(leader) = Leader::new(node, replica, *key, role) else { continue };
             let state = &leader.replica.standby;
             if state.reset.is_some()

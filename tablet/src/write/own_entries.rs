@@ -27,7 +27,7 @@ pub fn clear_dropped_indexes(context: &mut ShardContext<'_>) {
         return;
     }
 
-    for (key, replica) in &mut shard.partitions {
+    for (key, replica) in shard.partitions.iter_mut() {
         if !replica.core.serving()
             || replica.health.is_suspended()
             || replica.last_own_entry > replica.applied

@@ -163,7 +163,7 @@ fn judge_servers<H: Host>(host: &mut H, interval: Duration) {
 /// Extends the lease of the partitions that `filter` selects (R17).
 pub fn renew<H: Host>(host: &mut H, until: Millis, filter: impl Fn(PartitionKey) -> bool) {
     let mut waiting = Vec::new();
-    for (key, replica) in &mut host.shard().partitions {
+    for (key, replica) in host.shard().partitions.iter_mut() {
         if !filter(*key) {
             continue;
         }
@@ -173,6 +173,7 @@ pub fn renew<H: Host>(host: &mut H, until: Millis, filter: impl Fn(PartitionKey)
         }
     }
 
+    waiting.sort_unstable();
     for key in waiting {
         step(host, key, Input::MetaLease(until), &[]);
     }

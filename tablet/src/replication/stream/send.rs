@@ -12,6 +12,7 @@ use stela_proto::replication::replication_client::ReplicationClient;
 use stela_replica::message::Conn;
 use stela_replica::message::JOIN_ROUND_TRIPS;
 use stela_shard::outbox::FollowerOutbox;
+use stela_shard::partition_map::PartitionMap;
 use stela_shard::streams::{connected, disconnected, handle_follower_messages};
 use stela_shard::wire;
 use stela_types::ids::TabletId;
@@ -331,7 +332,7 @@ impl LeaderStream<'_> {
                 peer: self.peer,
                 incarnation: self.address.incarnation,
                 queue: queue.clone(),
-                ships: BTreeMap::new(),
+                ships: PartitionMap::default(),
             };
             self.node.with_shard_at(shard_index, |context| connected(context, self.conn, outgoing));
         }

@@ -1,10 +1,9 @@
 //! Both ends of the replication streams between tablets. The leading tablet opens the stream (R4).
 
-use std::collections::BTreeMap;
-
 use stela_proto::replication as pb;
 use stela_replica::message::{Conn, ToFollower, ToLeader};
 use stela_shard::outbox::LeaderOutbox;
+use stela_shard::partition_map::PartitionMap;
 use stela_shard::shard::{Incoming, Outgoing};
 use stela_shard::step::finish;
 use stela_shard::streams::{
@@ -219,7 +218,7 @@ impl ShardContext<'_> {
         if let Some(open) = &message.open {
             self.process.dialing.remove(&peer);
             let incarnation = Incarnation(open.incarnation);
-            let ships = BTreeMap::new();
+            let ships = PartitionMap::default();
             let queue = Outbox::default();
             connected(self, conn, Outgoing { peer: tablet_id_of(peer), incarnation, queue, ships });
             self.schedule_soon(TabletAction::KeepAlive(conn));
