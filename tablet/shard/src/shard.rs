@@ -6,7 +6,7 @@ use std::ops::Bound;
 use stela_replica::core::Env;
 use stela_replica::lag::Lags;
 use stela_replica::lease::{Grants, Permits};
-use stela_replica::message::{Conn, Standing, Write};
+use stela_replica::message::{Conn, Output, Standing, Write};
 use stela_types::clock::Millis;
 use stela_types::eligibility::EligibilityChange;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
@@ -100,6 +100,8 @@ pub struct Shard<R: Replica> {
     pub behind: BTreeSet<PartitionKey>,
     /// Writes that may not be on the disk yet, in the order of the log.
     pub unsynced: VecDeque<Unsynced>,
+    /// An empty buffer for the outputs of a step, which would otherwise allocate one.
+    pub(crate) spare_outputs: Vec<Output>,
 }
 
 impl<R: Replica> Shard<R> {
@@ -122,6 +124,7 @@ impl<R: Replica> Shard<R> {
             early: BTreeSet::new(),
             behind: BTreeSet::new(),
             unsynced: VecDeque::new(),
+            spare_outputs: Vec::new(),
         }
     }
 

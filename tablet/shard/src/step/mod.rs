@@ -7,11 +7,10 @@ pub mod batch;
 pub mod outputs;
 pub mod restart;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_replica::core::Env;
-use stela_replica::message::{Input, Write};
+use stela_replica::message::Input;
 use stela_types::clock::Millis;
 use stela_types::ids::PartitionKey;
 use stela_types::position::Position;
@@ -21,13 +20,13 @@ use self::batch::flush;
 use self::outputs::{acknowledge_early, enqueue_output, execute_output};
 use crate::core::Core as _;
 use crate::host::{Host, Received};
-use crate::shard::Shard;
+use crate::shard::{Shard, Unsynced};
 
 /// Passes an input to the core of one replica. `frame` holds the entries that arrived with it.
 pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Received<H>]) {
     let now = host.now();
-    let shard = host.shard();
-    let Some(replica) = shard.partitions.get_mut(&key) else { return };
+    let Shard { partitions, permits, grants, lags, awake, spare_outputs, .. } = host.shard();
+    let Some(replica) = partitions.get_mut(&key) else { return };
     if replica.health.is_suspended() {
         // The core will be rebuilt and its connections will rejoin, so only views need to be kept.
         if let Input::View(view) = input {
@@ -38,13 +37,11 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
 
     // Any other input may start work that needs ticks, and may be the progress of a replica.
     let is_periodic = matches!(input, Input::Tick | Input::MetaLease(_));
-    if !is_periodic {
-        shard.wake(key);
+    if !is_periodic && !std::mem::replace(&mut replica.awake, true) {
+        awake.push(key);
     }
 
-    let Shard { partitions, permits, grants, lags, .. } = shard;
-    let Some(replica) = partitions.get_mut(&key) else { return };
-    let mut outputs = Vec::new();
+    let mut outputs = std::mem::take(spare_outputs);
     replica.core.step(now, &Env { permits, grants, lags }, input, &mut outputs);
     if !is_periodic {
         replica.core.report_progress(lags, now);
@@ -55,13 +52,14 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
         host.changed(key);
     }
 
-    for output in outputs {
+    for output in outputs.drain(..) {
         enqueue_output(host, key, output, frame);
         // A write has failed, so discard the remaining outputs.
         if host.shard().is_suspended(key) {
             break;
         }
     }
+    host.shard().spare_outputs = outputs;
 }
 
 /// Passes an input to every replica that `filter` selects.
@@ -88,12 +86,15 @@ pub fn finish<H: Host>(host: &mut H) {
 
 /// Notifies the cores that the log is synced up to `to`.
 pub fn synced<H: Host>(host: &mut H, to: Position) {
-    // Each core only needs its latest synced write, which covers the earlier ones.
     let unsynced = &mut host.shard().unsynced;
     let count = unsynced.partition_point(|pending| pending.end <= to);
-    let synced_writes: BTreeMap<PartitionKey, Write> =
-        unsynced.drain(..count).map(|pending| (pending.key, pending.write)).collect();
-    for (key, write) in synced_writes {
+    let mut writes: Vec<Unsynced> = unsynced.drain(..count).collect();
+
+    // Each core only needs its latest synced write, which covers the earlier ones.
+    writes.reverse();
+    writes.sort_by_key(|synced| synced.key);
+    writes.dedup_by_key(|synced| synced.key);
+    for Unsynced { key, write, .. } in writes {
         step(host, key, Input::Synced(write), &[]);
     }
 }
