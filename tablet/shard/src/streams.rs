@@ -69,7 +69,7 @@ pub fn leader_disconnected<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
 pub fn handle_leader_messages<H: Host>(
     host: &mut H,
     conn: Conn,
-    messages: impl IntoIterator<Item = (LeaderMessage, Vec<Received<H>>)>,
+    messages: impl IntoIterator<Item = (LeaderMessage, impl AsRef<[Received<H>]>)>,
 ) {
     for (LeaderMessage { key, created_index, message }, entries) in messages {
         let shard = host.shard();
@@ -96,7 +96,7 @@ pub fn handle_leader_messages<H: Host>(
         if let Some(replica) = shard.partitions.get_mut(&key) {
             replica.record_received(conn, &message);
         }
-        step(host, key, Input::FromLeader { conn, peer, incarnation, message }, &entries);
+        step(host, key, Input::FromLeader { conn, peer, incarnation, message }, entries.as_ref());
     }
 }
 

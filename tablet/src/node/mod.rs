@@ -228,7 +228,9 @@ impl Node {
         &self,
         items: impl Iterator<Item = (PartitionKey, T)>,
     ) -> Vec<Vec<(PartitionKey, T)>> {
-        let mut groups: Vec<Vec<_>> = self.shards.iter().map(|_| Vec::new()).collect();
+        let share = items.size_hint().0 / self.shards.len();
+        let mut groups: Vec<Vec<_>> =
+            self.shards.iter().map(|_| Vec::with_capacity(share)).collect();
         for (key, item) in items {
             groups[self.shard_of(key)].push((key, item));
         }

@@ -44,7 +44,7 @@ impl PendingBatch {
     }
 
     /// Returns the number of records and their total size.
-    fn size(&self) -> (usize, usize) {
+    pub(super) fn size(&self) -> (usize, usize) {
         let records = self.records.as_deref().unwrap_or_default();
         (records.len(), records.iter().map(|record| record.raw().len()).sum())
     }
@@ -139,6 +139,7 @@ impl BatchScheduler {
         selection: &mut Selection<'_>,
     ) {
         let Some(outgoing) = shard.outgoing.get_mut(&selection.conn) else { return };
+        selection.batches.reserve(dirty.len());
         let mut still_dirty = Vec::new();
         for key in shipping_order(dirty, self.last_filled_by) {
             let Some(cursor) = outgoing.ships.get_mut(&key) else { continue };

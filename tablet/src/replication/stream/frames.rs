@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream};
 use stela_common::log::{self, Position, RecordRef};
@@ -176,13 +176,17 @@ enum ShipError {
 /// Verifies the records and copies them into wire messages. No lock is held, so that a lagging follower delays no
 /// other.
 fn encode_batches(node: &Node, pending: Vec<PendingBatch>) -> Vec<pb::Run> {
+    // The batches share one buffer, because with many partitions most have only one record.
+    let mut buffer = BytesMut::with_capacity(pending.iter().map(|batch| batch.size().1).sum());
     let mut batches = Vec::with_capacity(pending.len());
+
     for PendingBatch { key, header, records } in pending {
-        match records.map_err(ShipError::Read).and_then(|records| copy_records(&records)) {
+        let records = records.map_err(ShipError::Read);
+        match records.and_then(|records| copy_records(&records, &mut buffer)) {
             Ok(raw) if raw.is_empty() => {}
-            Ok(raw) => {
-                let records = Bytes::from(raw).slice(header.prefix_bytes as usize..);
-                batches.push(pb::Run { records, ..header });
+            Ok(mut raw) => {
+                raw.advance(header.prefix_bytes as usize);
+                batches.push(pb::Run { records: raw, ..header });
             }
             // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
@@ -194,14 +198,13 @@ fn encode_batches(node: &Node, pending: Vec<PendingBatch>) -> Vec<pb::Run> {
     batches
 }
 
-/// Verifies the records and concatenates them.
-fn copy_records(records: &[RecordRef]) -> Result<Vec<u8>, ShipError> {
-    let mut raw = Vec::with_capacity(records.iter().map(|record| record.raw().len()).sum());
-    for record in records {
-        verify_record(record)?;
-        raw.extend_from_slice(record.raw());
-    }
-    Ok(raw)
+/// Verifies the records, and concatenates them in the memory of an empty `buffer`, which remains empty.
+fn copy_records(records: &[RecordRef], buffer: &mut BytesMut) -> Result<Bytes, ShipError> {
+    let copied = records.iter().try_for_each(|record| {
+        verify_record(record).map(|()| buffer.extend_from_slice(record.raw()))
+    });
+    let raw = buffer.split().freeze();
+    copied.map(|()| raw)
 }
 
 /// Verifies a record before it is sent. It may have been corrupted since it was written or the log was opened, and

@@ -2,6 +2,7 @@
 //! appended with one `pwrite` and acknowledged after the sync (R3, R5).
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,7 +18,7 @@ use stela_shard::outbox::LeaderOutbox;
 use stela_shard::replica::RequestId;
 use stela_shard::streams::{handle_leader_messages, leader_disconnected};
 use stela_shard::wire::{self, key};
-use stela_types::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -207,9 +208,15 @@ enum InvalidBatch {
     Foreign(log::Malformed),
 }
 
-/// Parses and checks the records of a batch (R25).
-fn parse_batch(batch: &pb::Run) -> Result<Vec<ReceivedRecord>, InvalidBatch> {
-    let mut records = Vec::new();
+/// The intact batches of a message. They share one list of records, because with many partitions most have only one.
+struct ParsedBatches<'a> {
+    /// Each batch, with its part of `records`.
+    batches: Vec<(&'a pb::Run, Range<usize>)>,
+    records: Vec<ReceivedRecord>,
+}
+
+/// Parses and checks the records of a batch (R25), and adds them to `records`. A failure may leave some of them there.
+fn parse_batch(batch: &pb::Run, records: &mut Vec<ReceivedRecord>) -> Result<(), InvalidBatch> {
     for record in log::parse(&batch.records) {
         let record = record.map_err(InvalidBatch::Corrupt)?;
         if record.kind != Kind::Entry || record.partition != key(batch.tid, batch.pid) {
@@ -227,7 +234,7 @@ fn parse_batch(batch: &pb::Run) -> Result<Vec<ReceivedRecord>, InvalidBatch> {
             request: RequestId { session: entry.session(), seq: entry.seq() },
         });
     }
-    Ok(records)
+    Ok(())
 }
 
 /// Passes the content of a leader's message to the replicas, and answers its request for a read permit.
@@ -239,14 +246,17 @@ fn handle_frame(
     logged_corrupt: &mut BTreeSet<PartitionKey>,
 ) -> Result<(), log::Malformed> {
     let node = &streams.node;
-    let batches = parse_batches(streams, peer, &frame, logged_corrupt)?;
-    let batches = batches.into_iter().map(|(batch, records)| {
+    let ParsedBatches { batches, records } = parse_batches(peer, &frame, logged_corrupt)?;
+    let batches = batches.iter().map(|(batch, range)| (*batch, &records[range.clone()]));
+    record_write_activity(streams, batches.clone());
+
+    let batches = batches.map(|(batch, records)| {
         let entries = records.iter().map(|record| (record.offset, record.epoch)).collect();
         (wire::records(batch, entries), records)
     });
 
     // Each shard handles its messages in protocol order, in one critical section.
-    let without_records = |message| (message, Vec::new());
+    let without_records = |message| (message, &records[..0]);
     let messages = wire::before_records(&frame)
         .map(without_records)
         .chain(batches)
@@ -275,24 +285,19 @@ fn handle_frame(
     Ok(())
 }
 
-/// Returns the intact batches of a message with their records, and notes which tables clients are writing to.
+/// Returns the intact batches of a message with their records.
 fn parse_batches<'a>(
-    streams: &Streams,
     peer: TabletId,
     frame: &'a pb::ToFollower,
     logged_corrupt: &mut BTreeSet<PartitionKey>,
-) -> Result<Vec<(&'a pb::Run, Vec<ReceivedRecord>)>, log::Malformed> {
-    let mut batches = Vec::new();
+) -> Result<ParsedBatches<'a>, log::Malformed> {
+    let mut batches = Vec::with_capacity(frame.runs.len());
+    let mut records = Vec::with_capacity(frame.runs.len());
     for batch in &frame.runs {
         let key = key(batch.tid, batch.pid);
-        match parse_batch(batch) {
-            Ok(records) => {
-                // Entries that a leader generates itself have no session, and no client waits for them.
-                if records.iter().any(|record| record.request.session != 0) {
-                    streams.admission.write_activity.lock().record(key.tid, Instant::now());
-                }
-                batches.push((batch, records));
-            }
+        let start = records.len();
+        match parse_batch(batch, &mut records) {
+            Ok(()) => batches.push((batch, start..records.len())),
             // Drop the batch and continue with the others (R5). It will be resent, so log it only once per stream.
             Err(InvalidBatch::Corrupt(e)) => {
                 if logged_corrupt.insert(key) {
@@ -302,7 +307,23 @@ fn parse_batches<'a>(
             Err(InvalidBatch::Foreign(e)) => return Err(e),
         }
     }
-    Ok(batches)
+    Ok(ParsedBatches { batches, records })
+}
+
+/// Notes which tables clients are writing to.
+fn record_write_activity<'a>(
+    streams: &Streams,
+    batches: impl Iterator<Item = (&'a pb::Run, &'a [ReceivedRecord])>,
+) {
+    let mut last_table = None;
+    for (batch, records) in batches {
+        // Entries that a leader generates itself have no session, and no client waits for them.
+        let is_from_client = records.iter().any(|record| record.request.session != 0);
+        let table = TableId(batch.tid);
+        if is_from_client && last_table.replace(table) != Some(table) {
+            streams.admission.write_activity.lock().record(table, Instant::now());
+        }
+    }
 }
 
 #[cfg(test)]
@@ -334,6 +355,11 @@ mod tests {
             pid,
             records: records.into(),
             ..Default::default()
+        };
+
+        let parse_batch = |batch: &pb::Run| {
+            let mut records = Vec::new();
+            parse_batch(batch, &mut records).map(|()| records)
         };
 
         let body = stela_engine::entry::Writer::put(0, 0, 0).finish();

@@ -168,7 +168,7 @@ impl ShardContext<'_> {
         let batches = frame.runs.iter().zip(records).map(|(header, records)| {
             let epochs = records.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
             let entries = records.into_iter().map(|(offset, entry)| ReceivedEntry(offset, entry));
-            (wire::records(header, epochs), entries.collect())
+            (wire::records(header, epochs), entries.collect::<Vec<_>>())
         });
         let without_records = |received| (received, Vec::new());
         let received = wire::before_records(&frame)
