@@ -152,16 +152,17 @@ async fn scan_runs(
 /// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
 pub fn remove_surplus(context: &mut ShardContext<'_>) {
     let ShardContext { node, shard, work } = context;
-    for (key, replica) in shard.partitions.iter_mut() {
+    for key in std::mem::take(&mut shard.overfull) {
+        let Some(replica) = shard.partitions.get_mut(&key) else { continue };
         let ranges = replica.store.take_overfull_keys();
         if ranges.is_empty() {
             continue;
         }
 
         if node.level() >= EXPIRY_RULES_LEVEL {
-            expiry_rules::trim_overfull_keys(node, replica, *key, work, &ranges);
+            expiry_rules::trim_overfull_keys(node, replica, key, work, &ranges);
         } else {
-            remove(node, replica, *key, work, &ranges, node.time.now());
+            remove(node, replica, key, work, &ranges, node.time.now());
         }
     }
 }

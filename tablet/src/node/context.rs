@@ -277,9 +277,13 @@ impl Host for ShardContext<'_> {
         let earlier_splits = replica.store.splits().len();
         let applied = replica.apply(&self.node.log, &self.node.splits, key, until);
         let has_split = replica.store.splits().len() != earlier_splits;
+        let is_overfull = replica.store.has_overfull_keys();
         let read = replica.disk_wait.take_request();
         self.shard.pending_reads.extend(read.map(|read| (key, read)));
 
+        if is_overfull {
+            self.shard.overfull.insert(key);
+        }
         if has_split {
             self.on_split_applied(key);
         }

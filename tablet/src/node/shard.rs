@@ -44,6 +44,8 @@ pub struct Shard {
     pub purging: BTreeMap<PartitionKey, Option<Position>>,
     /// Replicas whose store must be rebuilt.
     pub(crate) needs_rebuild: BTreeSet<PartitionKey>,
+    /// Replicas in which applied entries have left a key with far more rows than its TTL retains.
+    pub(crate) overfull: BTreeSet<PartitionKey>,
     /// Disk reads for which replicas are waiting, and which have not been started.
     pub(crate) pending_reads: Vec<(PartitionKey, Box<PendingRead>)>,
     /// Time spent waiting for this shard's lock.
@@ -128,6 +130,7 @@ impl Shard {
             leaving: BTreeMap::new(),
             purging: BTreeMap::new(),
             needs_rebuild: BTreeSet::new(),
+            overfull: BTreeSet::new(),
             pending_reads: Vec::new(),
             lock_waits: Histogram::default(),
             lock_holds: Histogram::default(),

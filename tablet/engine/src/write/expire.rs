@@ -166,6 +166,13 @@ impl Store {
         in_runs.chain(self.memtables[index].oldest()).min()
     }
 
+    /// Returns whether [`take_overfull_keys`](Self::take_overfull_keys) has any keys to remove.
+    #[inline]
+    #[must_use]
+    pub fn has_overfull_keys(&self) -> bool {
+        !self.overfull_keys.is_empty()
+    }
+
     /// Removes and returns the keys that have exceeded their row limit since the last call.
     pub fn take_overfull_keys(&mut self) -> Vec<ExpiryRange> {
         let overfull = std::mem::take(&mut self.overfull_keys);
