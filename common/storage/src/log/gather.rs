@@ -8,7 +8,8 @@
 //! * A sync waits only after one with a high concurrency, so a few writers of single rows never wait.
 //! * A sync waits only if records arrive in batches. Writers that send one record after the other are the bottleneck
 //!   themselves, and a wait would leave them idle during the sync.
-//! * Waits back off if most of them time out, as they do when writers do not wait for their replies.
+//! * Waits back off if most of them are *futile*: they time out, and have gained few records. A busy machine also causes
+//!   timeouts, but without the waits it would sync several times as often and become busier still.
 //! * The wait is proportional to the duration of the fastest recent sync, and never exceeds [`MAX_WAIT`].
 
 use std::time::{Duration, Instant};
@@ -23,7 +24,10 @@ const MIN_RECORDS_PER_APPEND: usize = 2;
 const MAX_WAIT_IN_SYNCS: u32 = 20;
 /// The limit on a wait, however slow the disk is.
 const MAX_WAIT: Duration = Duration::from_millis(2);
-/// A backoff starts once timeouts outnumber successful waits by this much.
+/// A wait during which this many records arrive has saved syncs, and so is successful even if it times out. A lower
+/// number would also delay moderate loads whose writers do not wait for their replies.
+const MIN_USEFUL_RECORDS: usize = 24;
+/// A backoff starts once futile waits outnumber successful ones by this much.
 const MAX_EXCESS_TIMEOUTS: u32 = 8;
 /// The first backoff. It is longer than [`MAX_EXCESS_TIMEOUTS`] waits, and doubles each time.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
@@ -50,11 +54,15 @@ struct CompletedSync {
 enum Wait {
     #[default]
     NotStarted,
-    Until(Instant),
+    /// The wait has begun with `initial_records`.
+    Running {
+        deadline: Instant,
+        initial_records: usize,
+    },
     Cancelled,
 }
 
-/// Suspends the waits while they mostly time out.
+/// Suspends the waits while most of them are futile.
 #[derive(Default)]
 struct Backoff {
     excess_timeouts: u32,
@@ -102,7 +110,7 @@ impl Gathering {
     pub(super) fn add(&mut self, records: usize) -> bool {
         self.pending.records += records;
         self.pending.appends += 1;
-        matches!(self.wait, Wait::Until(_)) && self.is_complete()
+        matches!(self.wait, Wait::Running { .. }) && self.is_complete()
     }
 
     /// Lets the next sync start without waiting.
@@ -118,21 +126,25 @@ impl Gathering {
 
         if matches!(self.wait, Wait::NotStarted) && self.should_wait(now) {
             let fastest = self.recent.iter().map(|sync| sync.duration).min().unwrap_or_default();
-            self.wait = Wait::Until(now + MAX_WAIT.min(fastest * MAX_WAIT_IN_SYNCS));
+            let deadline = now + MAX_WAIT.min(fastest * MAX_WAIT_IN_SYNCS);
+            self.wait = Wait::Running { deadline, initial_records: self.pending.records };
         }
 
         match self.wait {
-            Wait::Until(deadline) if now < deadline => Some(deadline),
+            Wait::Running { deadline, .. } if now < deadline => Some(deadline),
             _ => None,
         }
     }
 
     /// Ends the wait, and returns what has been appended so far.
     pub(super) fn take(&mut self) -> Arrivals {
-        match std::mem::take(&mut self.wait) {
-            Wait::Until(_) if self.is_complete() => self.backoff.on_success(),
-            Wait::Until(deadline) => self.backoff.on_timeout(deadline),
-            Wait::NotStarted | Wait::Cancelled => {}
+        if let Wait::Running { deadline, initial_records } = std::mem::take(&mut self.wait) {
+            let gained_records = self.pending.records - initial_records;
+            if self.is_complete() || gained_records >= MIN_USEFUL_RECORDS {
+                self.backoff.on_success();
+            } else {
+                self.backoff.on_timeout(deadline);
+            }
         }
         std::mem::take(&mut self.pending)
     }
@@ -231,6 +243,31 @@ mod tests {
             gathering.on_synced(covered, SYNC_TIME);
         }
         assert!(!waited.is_zero() && waited < duration / 100, "{waited:?}");
+    }
+
+    /// Returns how many of 100 syncs wait, if each wait times out after `gained_records` have arrived.
+    fn waits_with_late_writers(gained_records: usize) -> usize {
+        let now = Instant::now();
+        let mut gathering = after_syncs(50, 3, SYNC_TIME);
+        let mut waits = 0;
+
+        for _ in 0..100 {
+            gathering.add(5);
+            waits += usize::from(gathering.wait_until(now).is_some());
+            gathering.add(gained_records);
+
+            // The late writers arrive during the sync.
+            let covered = gathering.take();
+            gathering.add(10);
+            gathering.on_synced(covered, SYNC_TIME);
+        }
+        waits
+    }
+
+    #[test]
+    fn timeouts_cause_a_backoff_only_if_few_records_arrive() {
+        assert_eq!(waits_with_late_writers(MIN_USEFUL_RECORDS), 100);
+        assert!(waits_with_late_writers(MIN_USEFUL_RECORDS - 1) < 20);
     }
 
     #[test]
