@@ -146,7 +146,7 @@ pub struct ReplicaState<C, W> {
     pub health: Health,
     /// The callers that wait for a write.
     pub waiting: WaitList<W>,
-    /// Whether the replica has had input since its core was last quiescent, and therefore gets every tick.
+    /// Whether the replica has had input as a leader since its core was last quiescent, and therefore gets every tick.
     pub awake: bool,
     /// The last epoch in which the replica joined the leader or served as leader.
     joined: Epoch,

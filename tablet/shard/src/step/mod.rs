@@ -35,16 +35,16 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
         return;
     }
 
-    // Any other input may start work that needs ticks, and may be the progress of a replica.
     let is_periodic = matches!(input, Input::Tick | Input::MetaLease(_));
-    if !is_periodic && !std::mem::replace(&mut replica.awake, true) {
-        awake.push(key);
-    }
-
     let mut outputs = std::mem::take(spare_outputs);
     replica.core.step(now, &Env { permits, grants, lags }, input, &mut outputs);
-    if !is_periodic {
+
+    // Any other input may be the progress of a replica, and may start work that needs ticks. A follower needs none.
+    if !is_periodic && replica.core.leads() {
         replica.core.report_progress(lags, now);
+        if !std::mem::replace(&mut replica.awake, true) {
+            awake.push(key);
+        }
     }
 
     // A leader without connections starts waiting without any output, and the nameserver must still learn of it (R23).
