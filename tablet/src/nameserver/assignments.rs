@@ -150,7 +150,7 @@ fn is_untrusted_member(node: &Node, view: &View) -> bool {
 /// Warns if this directory lacks replicas that the cluster expects, which suggests that it is the wrong directory.
 fn warn_of_missing_copies(node: &Node, untrusted_keys: &[PartitionKey]) {
     let is_empty = |key: &&PartitionKey| {
-        node.shard(**key).partitions.get(*key).is_some_and(|replica| replica.last() == Offset(0))
+        node.shard(**key).partitions.get(key).is_some_and(|replica| replica.last() == Offset(0))
     };
     let partitions = untrusted_keys.iter().filter(is_empty).count();
     if partitions > 0 {
