@@ -7,10 +7,11 @@ pub mod batch;
 pub mod outputs;
 pub mod restart;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stela_replica::core::Env;
-use stela_replica::message::Input;
+use stela_replica::message::{Input, Write};
 use stela_types::clock::Millis;
 use stela_types::ids::PartitionKey;
 use stela_types::position::Position;
@@ -20,7 +21,7 @@ use self::batch::flush;
 use self::outputs::{acknowledge_early, enqueue_output, execute_output};
 use crate::core::Core as _;
 use crate::host::{Host, Received};
-use crate::shard::{Shard, Unsynced};
+use crate::shard::Shard;
 
 /// Passes an input to the core of one replica. `frame` holds the entries that arrived with it.
 pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Received<H>]) {
@@ -86,15 +87,12 @@ pub fn finish<H: Host>(host: &mut H) {
 
 /// Notifies the cores that the log is synced up to `to`.
 pub fn synced<H: Host>(host: &mut H, to: Position) {
+    // Each core only needs its latest synced write, which covers the earlier ones.
     let unsynced = &mut host.shard().unsynced;
     let count = unsynced.partition_point(|pending| pending.end <= to);
-    let mut writes: Vec<Unsynced> = unsynced.drain(..count).collect();
-
-    // Each core only needs its latest synced write, which covers the earlier ones.
-    writes.reverse();
-    writes.sort_by_key(|synced| synced.key);
-    writes.dedup_by_key(|synced| synced.key);
-    for Unsynced { key, write, .. } in writes {
+    let synced_writes: BTreeMap<PartitionKey, Write> =
+        unsynced.drain(..count).map(|pending| (pending.key, pending.write)).collect();
+    for (key, write) in synced_writes {
         step(host, key, Input::Synced(write), &[]);
     }
 }
