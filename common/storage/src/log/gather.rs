@@ -28,8 +28,8 @@ const MAX_WAIT: Duration = Duration::from_millis(2);
 /// number would also delay moderate loads whose writers do not wait for their replies.
 const MIN_USEFUL_RECORDS: usize = 24;
 /// A backoff starts once futile waits outnumber successful ones by this much.
-const MAX_EXCESS_TIMEOUTS: u32 = 8;
-/// The first backoff. It is longer than [`MAX_EXCESS_TIMEOUTS`] waits, and doubles each time.
+const MAX_EXCESS_FUTILE_WAITS: u32 = 8;
+/// The first backoff. It is longer than [`MAX_EXCESS_FUTILE_WAITS`] waits, and doubles each time.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// This many consecutive successful waits reset the backoff.
@@ -65,7 +65,7 @@ enum Wait {
 /// Suspends the waits while most of them are futile.
 #[derive(Default)]
 struct Backoff {
-    excess_timeouts: u32,
+    excess_futile_waits: u32,
     consecutive_successes: u32,
     duration: Duration,
     until: Option<Instant>,
@@ -77,18 +77,18 @@ impl Backoff {
     }
 
     fn on_success(&mut self) {
-        self.excess_timeouts = self.excess_timeouts.saturating_sub(1);
+        self.excess_futile_waits = self.excess_futile_waits.saturating_sub(1);
         self.consecutive_successes += 1;
         if self.consecutive_successes == SUCCESSES_TO_RESET {
             *self = Self::default();
         }
     }
 
-    fn on_timeout(&mut self, now: Instant) {
+    fn on_futile_wait(&mut self, now: Instant) {
         self.consecutive_successes = 0;
-        self.excess_timeouts += 1;
-        if self.excess_timeouts == MAX_EXCESS_TIMEOUTS {
-            self.excess_timeouts = 0;
+        self.excess_futile_waits += 1;
+        if self.excess_futile_waits == MAX_EXCESS_FUTILE_WAITS {
+            self.excess_futile_waits = 0;
             self.duration = (2 * self.duration).clamp(MIN_BACKOFF, MAX_BACKOFF);
             self.until = Some(now + self.duration);
         }
@@ -143,7 +143,7 @@ impl Gathering {
             if self.is_complete() || gained_records >= MIN_USEFUL_RECORDS {
                 self.backoff.on_success();
             } else {
-                self.backoff.on_timeout(deadline);
+                self.backoff.on_futile_wait(deadline);
             }
         }
         std::mem::take(&mut self.pending)
@@ -276,7 +276,7 @@ mod tests {
         let mut backoff = Backoff { duration: MAX_BACKOFF, ..Backoff::default() };
 
         (0..SUCCESSES_TO_RESET).for_each(|_| backoff.on_success());
-        (0..MAX_EXCESS_TIMEOUTS).for_each(|_| backoff.on_timeout(now));
+        (0..MAX_EXCESS_FUTILE_WAITS).for_each(|_| backoff.on_futile_wait(now));
         assert!(backoff.is_active(now));
         assert!(!backoff.is_active(now + MIN_BACKOFF));
     }
