@@ -87,7 +87,7 @@ impl Store {
         debug_assert_eq!(runs.len(), self.memtables.len(), "every index must have been flushed");
 
         self.memtables.fill_with(Memtable::default);
-        self.runs = runs;
+        self.runs = runs.into();
         self.same_time_rows = None;
     }
 }

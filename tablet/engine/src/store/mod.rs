@@ -42,6 +42,7 @@ pub mod unlogged_rules;
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use stela_proto::tablet::RowCounts;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
@@ -62,6 +63,10 @@ use crate::memtable::table::Memtable;
 use crate::rows::error::PendingRead;
 use crate::snapshot::{IndexRuns, Layer, Snapshot};
 
+/// A value for each index. Most tables have one index, whose state is stored inline. On a tablet with hundreds of
+/// replicas, each separate allocation would cost every write and every periodic check a cache miss.
+type PerIndex<T> = SmallVec<[T; 1]>;
+
 /// The indexes of one replica.
 #[derive(Debug)]
 pub struct Store {
@@ -71,9 +76,9 @@ pub struct Store {
     /// The timestamp column of each index.
     pub(crate) ts_columns: Vec<Option<usize>>,
     /// The memtable of each index.
-    pub(crate) memtables: Vec<Memtable>,
+    pub(crate) memtables: PerIndex<Memtable>,
     /// The runs of each index, which start as those of the snapshot.
-    pub(crate) runs: Vec<IndexRuns>,
+    pub(crate) runs: PerIndex<IndexRuns>,
     /// The state of expiry in each index.
     pub(crate) expiry: Vec<IndexExpiry>,
     /// The expiry rules that reads apply although the log lacks them.
@@ -87,7 +92,7 @@ pub struct Store {
     /// Whether the entries after the snapshot include a long one that has been applied completely.
     pub(crate) has_applied_long_entry: bool,
     /// The size of the rows in each index.
-    pub(crate) sizes: Vec<SizeEstimate>,
+    pub(crate) sizes: PerIndex<SizeEstimate>,
     /// The snapshot with the entries that precede those applied from the log.
     pub(crate) snapshot: Option<Arc<Snapshot>>,
     /// The size of the entries applied since the snapshot.
@@ -99,7 +104,7 @@ pub struct Store {
     /// Whether rows expire.
     pub(crate) expires: bool,
     /// For each index, the number of rows per key that its TTL retains.
-    pub(crate) row_limits: Vec<usize>,
+    pub(crate) row_limits: PerIndex<usize>,
     /// The keys that exceed their row limit and should be trimmed soon, as `(index, key hash)`.
     pub(crate) overfull_keys: Vec<(usize, u64)>,
     /// The progress of a partly applied entry.
@@ -124,16 +129,16 @@ impl Store {
             table: table.clone(),
             signature: Signature::default(),
             ts_columns: Vec::new(),
-            memtables: Vec::new(),
-            sizes: Vec::new(),
+            memtables: PerIndex::new(),
+            sizes: PerIndex::new(),
             snapshot: None,
             bytes_since_snapshot: 0,
             markers: Markers::default(),
             splits: Vec::new(),
             expires: true,
-            row_limits: Vec::new(),
+            row_limits: PerIndex::new(),
             overfull_keys: Vec::new(),
-            runs: Vec::new(),
+            runs: PerIndex::new(),
             expiry: Vec::new(),
             unlogged_rules: None,
             old_row_use: Vec::new(),
