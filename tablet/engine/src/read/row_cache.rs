@@ -6,20 +6,20 @@
 //! Eviction follows the CLOCK algorithm: a *hand* cycles through the entries, and removes those that have not been hit
 //! since it last passed them.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
 use parking_lot::Mutex;
 
 /// The number of independently locked parts, which share the capacity equally.
 const STRIPES: usize = 16;
-/// The memory of an entry besides its key and value: its share of a half-full tree node, and three allocations.
+/// The memory of an entry besides its key and value: its share of a half-full table, and three allocations.
 const ENTRY_OVERHEAD_BYTES: usize = 320;
 /// A row is cached only if a stripe can hold this many of its size.
 const MIN_ENTRIES_PER_STRIPE: usize = 8;
 
 /// The key's hash and the run's ID, under which a row is cached.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct EntryId {
     pub(super) hash: u64,
     pub(super) run: u64,
@@ -57,29 +57,28 @@ pub struct RowCacheStats {
 
 #[derive(Default)]
 struct Stripe {
-    entries: BTreeMap<EntryId, Entry>,
-    hand: EntryId,
+    /// The table has a random seed, because clients choose the keys, and thus their hashes.
+    entries: IndexMap<EntryId, Entry, RandomState>,
+    /// The position in `entries` of the next candidate for eviction.
+    hand: usize,
     stats: RowCacheStats,
 }
 
 impl Stripe {
-    fn remove(&mut self, id: EntryId) {
-        if let Some(entry) = self.entries.remove(&id) {
-            self.stats.bytes -= entry_bytes(&entry.key, &entry.row);
-        }
-    }
-
-    /// Evicts the next entry that has not been hit, or returns the hand to the start if there is none.
+    /// Evicts the entry at the hand, unless it has been hit, and moves the hand on. There must be an entry.
     fn advance_hand(&mut self) {
-        let mut upcoming = self.entries.range_mut(self.hand..);
-        let victim = upcoming.find_map(|(id, entry)| {
-            let was_hit = std::mem::take(&mut entry.was_hit);
-            (!was_hit).then_some(*id)
-        });
+        let position = if self.hand < self.entries.len() { self.hand } else { 0 };
+        self.hand = position + 1;
 
-        self.hand = victim.unwrap_or_default();
-        if let Some(id) = victim {
-            self.remove(id);
+        // The last entry, which is usually the newest, takes the victim's place just behind the hand.
+        let was_hit = std::mem::take(&mut self.entries[position].was_hit);
+        if !was_hit && let Some((_, victim)) = self.entries.swap_remove_index(position) {
+            self.stats.bytes -= entry_bytes(&victim.key, &victim.row);
+        }
+
+        // When a few large rows displace many small ones, the table must not keep its size.
+        if self.entries.len() < self.entries.capacity() / 4 {
+            self.entries.shrink_to(2 * self.entries.len());
         }
     }
 }
@@ -171,6 +170,20 @@ mod tests {
             assert_eq!(cache.get(ID, b"hot"), Some(row(10)));
         }
         assert!(cache.stats().bytes > CAPACITY_BYTES * 9 / 10);
+    }
+
+    #[test]
+    fn the_table_shrinks_when_large_rows_displace_small_ones() {
+        let cache = RowCache::new(CAPACITY_BYTES);
+        let table_capacity_after = |runs: std::ops::Range<u64>, value_bytes| {
+            for run in runs {
+                cache.insert(EntryId { run, ..ID }, b"a", &row(value_bytes));
+            }
+            cache.stripe(ID).lock().entries.capacity()
+        };
+
+        assert!(table_capacity_after(0..1000, 0) >= 50);
+        assert!(table_capacity_after(1000..2000, 1500) < 40);
     }
 
     #[test]
