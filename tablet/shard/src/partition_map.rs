@@ -3,10 +3,10 @@
 //! A write looks its replica up dozens of times on its way through a tablet, so a search tree would make every write
 //! slower as partitions are added.
 //!
-//! **Invariants**: `positions` and `order` have exactly the keys of `entries`. No result depends on the order of the
-//! hash table, so a simulation is reproducible.
+//! **Invariants**: `positions` and `order` both map exactly the keys of `entries` to their positions. No result depends
+//! on the order of the hash table, so a simulation is reproducible.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::{Index, RangeBounds};
 
 use foldhash::fast::FixedState;
@@ -18,12 +18,12 @@ pub struct PartitionMap<V> {
     entries: Vec<(PartitionKey, V)>,
     /// The position of each key in `entries`. The nameservers assign the keys, so no client can make them collide.
     positions: HashMap<PartitionKey, usize, FixedState>,
-    order: BTreeSet<PartitionKey>,
+    order: BTreeMap<PartitionKey, usize>,
 }
 
 impl<V> Default for PartitionMap<V> {
     fn default() -> Self {
-        Self { entries: Vec::new(), positions: HashMap::default(), order: BTreeSet::new() }
+        Self { entries: Vec::new(), positions: HashMap::default(), order: BTreeMap::new() }
     }
 }
 
@@ -74,7 +74,7 @@ impl<V> PartitionMap<V> {
         }
 
         self.positions.insert(key, self.entries.len());
-        self.order.insert(key);
+        self.order.insert(key, self.entries.len());
         self.entries.push((key, value));
         None
     }
@@ -87,6 +87,7 @@ impl<V> PartitionMap<V> {
         let (_, value) = self.entries.swap_remove(position);
         if let Some((moved, _)) = self.entries.get(position) {
             self.positions.insert(*moved, position);
+            self.order.insert(*moved, position);
         }
 
         // A dropped table must not keep the memory of its replicas allocated.
@@ -99,7 +100,7 @@ impl<V> PartitionMap<V> {
 
     /// Iterates over the partitions in ascending order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &PartitionKey> {
-        self.order.iter()
+        self.order.keys()
     }
 
     /// Iterates over a range of partitions and their values, in ascending order.
@@ -107,7 +108,7 @@ impl<V> PartitionMap<V> {
         &self,
         range: impl RangeBounds<PartitionKey>,
     ) -> impl Iterator<Item = (&PartitionKey, &V)> {
-        self.order.range(range).map(|key| (key, &self[key]))
+        self.order.range(range).map(|(key, position)| (key, &self.entries[*position].1))
     }
 
     /// Iterates over the partitions and their values, in ascending order.
