@@ -39,8 +39,10 @@ impl Maintenance {
 
         // The replicas that retain the oldest log release it one by one, until it is short enough.
         let mut pinning = Vec::new();
-        for shard in self.node.shards() {
-            pinning.extend(shard.needed_log_positions());
+        if self.is_log_over_limit() {
+            for shard in self.node.shards() {
+                pinning.extend(shard.needed_log_positions());
+            }
         }
         pinning.sort_by_key(|(_, position)| *position);
         let mut pinning = pinning.into_iter();
@@ -187,6 +189,14 @@ impl Maintenance {
         let recent = Position(self.node.log.end().0.saturating_sub(self.log_keep() / 4));
         let mut oldest_needed =
             pins.values().copied().chain(self.retained_for_standbys()).fold(recent, Ord::min);
+
+        // Only entire segments can be deleted. The replicas are asked only if one could be.
+        let length = self.segment_length();
+        let segment_start = |position: Position| Position(position.0 / length * length);
+        if segment_start(oldest_needed) <= self.node.log.start() {
+            return Ok(());
+        }
+
         for shard in self.node.shards() {
             let needed = shard.needed_log_positions().map(|(_, position)| position);
             let replicas = shard.partitions.values();
@@ -195,9 +205,7 @@ impl Maintenance {
             oldest_needed = needed.chain(optional).fold(oldest_needed, Ord::min);
         }
 
-        // Only entire segments can be deleted.
-        let length = self.segment_length();
-        let new_start = Position(oldest_needed.0 / length * length);
+        let new_start = segment_start(oldest_needed);
         if new_start <= self.node.log.start() {
             return Ok(());
         }
