@@ -14,6 +14,8 @@ from harness import wait_until
 TABLE_PREFIX = "stela_bench_"
 # A flush must finish within the warm-up. If it does not, the measurement is repeated with the next value.
 FLUSH_WARMUP_SECONDS = (3, 10, 30)
+# The first request follows the preload, which may be millions of rows.
+START_TIMEOUT_SECONDS = 900
 
 
 class Bench(NamedTuple):
@@ -59,7 +61,7 @@ def start_bench(running: RunningCluster, workload: str, *flags: str) -> Iterator
             return False
 
         try:
-            wait_until(f"the tablets serve the workload {workload}", has_started)
+            wait_until(f"the tablets serve the workload {workload}", has_started, START_TIMEOUT_SECONDS)
             yield Bench(process, last_idle)
         finally:
             process.kill()
