@@ -143,6 +143,11 @@ impl LoadPlan {
         }
     }
 
+    /// Returns whether the callers have had a second measurement period to send the requests that were due.
+    fn is_long_over(&self) -> bool {
+        Instant::now() > self.end + (self.end - self.begin)
+    }
+
     /// Sends requests until the measurement ends. With a fixed rate, the callers' start times are staggered.
     async fn run_caller(
         &self,
@@ -158,16 +163,22 @@ impl LoadPlan {
             let mut start = Instant::now();
             if let Some(interval) = self.interval {
                 let planned = first_start + interval * sent;
-                if planned > start {
+                if (start..self.end).contains(&planned) {
                     tokio::time::sleep_until(planned.into()).await;
                     start = Instant::now();
                 } else {
-                    // The previous response was late, so the delay counts towards this request's latency.
+                    // After a late response, the delay counts towards this request's latency.
                     start = planned;
                 }
             }
 
-            if start >= self.end || self.is_over_quota.load(Ordering::Relaxed) {
+            let is_overdue = start < self.end && self.interval.is_some() && self.is_long_over();
+            if is_overdue {
+                let advice = "the cluster is too slow for --rate: lower it, or give more --callers";
+                recorder.lock().record_failure(advice.into());
+            }
+
+            if start >= self.end || is_overdue || self.is_over_quota.load(Ordering::Relaxed) {
                 if self.workload == Workload::Metadata && sent % 2 == 1 {
                     // The last request created a database, which must be dropped again.
                     if let Err(error) = write_metadata(&client, table.name(), caller, sent).await {
@@ -178,7 +189,7 @@ impl LoadPlan {
             }
 
             match self.send_request(&client, &table, caller, sent).await {
-                Ok(()) => recorder.lock().record_success(start),
+                Ok(()) => recorder.lock().record_success(start, Instant::now()),
                 Err(error) => recorder.lock().record_failure(format!("{error:#}")),
             }
         }
@@ -385,7 +396,7 @@ async fn run(
         latencies.add(&recorder.lock());
     }
     check_validity(args, &latencies, &cpu, elapsed)?;
-    Ok(Report::new(args, workload, latencies, &cpu, elapsed))
+    Ok(Report::new(args, workload, latencies, &cpu))
 }
 
 /// Divides the callers among the clients. Each runs on its client's thread and uses that client's recorder.
@@ -433,7 +444,8 @@ fn check_validity(
     if let Some(first) = &latencies.first_error {
         bail!("{} requests failed; the first: {first}", latencies.failures);
     }
-    ensure!(!latencies.total.is_empty(), "no request was answered in time: increase --duration");
+    let has_answers = !latencies.total.is_empty() && latencies.completions > 0;
+    ensure!(has_answers, "no request was answered in time: increase --duration");
 
     let busiest = cpu.clients.iter().max().copied().unwrap_or_default();
     if busiest.as_secs_f64() > elapsed.as_secs_f64() * MAX_CLIENT_UTILIZATION {

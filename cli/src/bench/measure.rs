@@ -17,6 +17,8 @@ pub(super) struct LatencyRecorder {
     pub(super) total: Histogram<u64>,
     /// The same latencies, by time slice.
     pub(super) slices: Vec<Histogram<u64>>,
+    /// The number of requests that succeeded during the measurement, whenever they started.
+    pub(super) completions: u64,
     /// The number of failed requests.
     pub(super) failures: u64,
     /// The error message of the first failed request.
@@ -36,20 +38,27 @@ impl LatencyRecorder {
             slice_duration: time / u32::try_from(TIME_SLICES).unwrap_or(1),
             total: histogram(3),
             slices: (0..TIME_SLICES).map(|_| histogram(2)).collect(),
+            completions: 0,
             failures: 0,
             first_error: None,
         }
     }
 
-    /// Records the completion of a request that was sent at `start`.
-    pub(super) fn record_success(&mut self, start: Instant) {
-        // Requests that started during the warm-up or after the last slice do not count.
-        let Some(offset) = start.checked_duration_since(self.begin) else { return };
+    /// Returns the time slice of an instant, or `None` if it is during the warm-up or after the last slice.
+    fn slice_at(&self, instant: Instant) -> Option<usize> {
+        let offset = instant.checked_duration_since(self.begin)?;
         let index = (offset.as_nanos() / self.slice_duration.as_nanos().max(1)) as usize;
-        let Some(slice) = self.slices.get_mut(index) else { return };
+        (index < TIME_SLICES).then_some(index)
+    }
 
-        let latency = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
-        slice.saturating_record(latency);
+    /// Records a request that was due at `start`, and succeeded at `end`.
+    pub(super) fn record_success(&mut self, start: Instant, end: Instant) {
+        self.completions += u64::from(self.slice_at(end).is_some());
+        let Some(index) = self.slice_at(start) else { return };
+
+        let elapsed = end.saturating_duration_since(start);
+        let latency = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1);
+        self.slices[index].saturating_record(latency);
         self.total.saturating_record(latency);
     }
 
@@ -68,6 +77,7 @@ impl LatencyRecorder {
             debug_assert!(added.is_ok(), "the bounds are the same");
         }
 
+        self.completions += other.completions;
         self.failures += other.failures;
         self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
     }

@@ -22,7 +22,11 @@ pub(super) struct Report {
     /// A short description of the workload and its parameters.
     pub(super) title: String,
     workload: Workload,
+    /// The number of requests that were due during the measurement, and have a latency.
     requests: u64,
+    /// The requests that completed during the measurement. At a fixed rate that is too high, these are fewer.
+    completions: u64,
+    /// The rows of the completed requests.
     rows: u64,
     time: Duration,
     /// The latencies in microseconds, corrected for coordinated omission.
@@ -40,15 +44,15 @@ impl Report {
         workload: Workload,
         mut latencies: LatencyRecorder,
         cpu: &CpuUsage,
-        time: Duration,
     ) -> Self {
         let requests = latencies.total.len();
+        let completions = latencies.completions;
         // With a fixed rate, latencies already count from the scheduled send time.
         if args.rate.is_none() {
             latencies.correct_omission();
         }
 
-        let per_request = |time: Duration| time.as_secs_f64() * 1e6 / requests as f64;
+        let per_request = |time: Duration| time.as_secs_f64() * 1e6 / completions as f64;
         let rows = match workload {
             Workload::Put => args.batch,
             Workload::Scan => args.scan,
@@ -59,22 +63,14 @@ impl Report {
             title: title(args, workload, rows),
             workload,
             requests,
-            rows: requests * u64::from(rows),
+            completions,
+            rows: completions * u64::from(rows),
             time: args.duration(),
             latency: latencies.total,
             slices: latencies.slices,
             tablet_cpu_us: cpu.tablets.map(per_request),
             client_cpu_us: per_request(cpu.process),
         }
-        .scale_cpu_times(time)
-    }
-
-    /// Scales the CPU times to the measurement period, because they were sampled over the slightly longer `time`.
-    fn scale_cpu_times(mut self, time: Duration) -> Self {
-        let share = self.time.as_secs_f64() / time.as_secs_f64().max(self.time.as_secs_f64());
-        self.tablet_cpu_us = self.tablet_cpu_us.map(|used| used * share);
-        self.client_cpu_us *= share;
-        self
     }
 
     /// Returns the duration of the measurement in seconds.
@@ -94,8 +90,8 @@ impl Report {
             let _ = writeln!(text, "  {name:<10}  {value}");
         };
 
-        let mut rate = format!("{} requests/s", count(self.per_second(self.requests) as u64));
-        if self.rows != self.requests {
+        let mut rate = format!("{} requests/s", count(self.per_second(self.completions) as u64));
+        if self.rows != self.completions {
             rate += &format!(", {} rows/s", count(self.per_second(self.rows) as u64));
         }
         line("throughput", rate);
@@ -133,7 +129,7 @@ impl Report {
             "workload": self.workload.word(),
             "seconds": self.time.as_secs_f64(),
             "requests": self.requests,
-            "requests_per_second": self.per_second(self.requests),
+            "requests_per_second": self.per_second(self.completions),
             "rows_per_second": self.per_second(self.rows),
             "latency_us": latency,
             "tablet_cpu_us": self.tablet_cpu_us,

@@ -23,10 +23,11 @@ fn only_requests_within_the_measurement_count() {
     let begin = Instant::now();
     let mut measured = LatencyRecorder::new(begin, Duration::from_secs(100));
 
-    measured.record_success(begin.checked_sub(Duration::from_millis(1)).unwrap());
-    measured.record_success(begin);
-    measured.record_success(begin + Duration::from_secs(99));
-    measured.record_success(begin + Duration::from_secs(100));
+    let warmup = begin.checked_sub(Duration::from_millis(1)).unwrap();
+    let after = |seconds| begin + Duration::from_secs(seconds);
+    for start in [warmup, begin, after(99), after(100)] {
+        measured.record_success(start, start);
+    }
     assert_eq!(measured.total.len(), 2);
     let counts: Vec<u64> = measured.slices.iter().map(|part| part.len()).collect();
     assert_eq!((counts[0], counts[TIME_SLICES - 1], counts.iter().sum()), (1, 1, 2));
@@ -35,6 +36,19 @@ fn only_requests_within_the_measurement_count() {
     other.record_failure("first".into());
     other.record_failure("second".into());
     other.add(&measured);
-    assert_eq!((other.total.len(), other.failures), (2, 2));
+    assert_eq!((other.total.len(), other.completions, other.failures), (2, 2, 2));
     assert_eq!(other.first_error.as_deref(), Some("first"));
+}
+
+#[test]
+fn requests_that_finish_after_the_measurement_add_latency_but_no_throughput() {
+    let begin = Instant::now();
+    let after = |seconds| begin + Duration::from_secs(seconds);
+    let mut measured = LatencyRecorder::new(begin, Duration::from_secs(10));
+
+    // A request is due each second, but takes four.
+    for second in 0..10 {
+        measured.record_success(after(second), after(4 * (second + 1)));
+    }
+    assert_eq!((measured.total.len(), measured.completions), (10, 2));
 }
