@@ -1,4 +1,4 @@
-//! Tests of the advice to split a table, and of the report of a stalled split.
+//! Tests of the advice to split a table, and of the reports during a split.
 
 use stela_proto::nameserver::{JobRow, SplitProgress};
 use stela_types::options::Replace;
@@ -33,6 +33,34 @@ fn split_job(progress_time: u64) -> JobRow {
         ..SplitProgress::default()
     };
     JobRow { id: 3, why: "no leader".into(), split: Some(split), ..JobRow::default() }
+}
+
+#[test]
+fn only_a_brief_pause_of_the_splitting_partitions_is_not_reported() {
+    let table =
+        schema::Table { split: Some(SplitCounts { initial: 3, target: 6 }), ..table_with(4) };
+    let splitting = |progress_time, unserved: &[u32]| {
+        let mut facts = cluster_with(&table, 0, 1);
+        facts.jobs = vec![split_job(progress_time)];
+        let serving = facts.tables[0].partitions[0].clone();
+        let partition =
+            |pid| PartitionRow { pid, serving: !unserved.contains(&pid), ..serving.clone() };
+        facts.tables[0].partitions = (0..4).map(partition).collect();
+        facts
+    };
+    let both = "2 partitions are not served: t 0, t 3".to_owned();
+
+    assert_eq!(found(&splitting(9995, &[0, 1, 3])), [""; 0]);
+    assert_eq!(found(&splitting(9995, &[0, 2, 3])), ["1 partition is not served: t 2"]);
+    assert_eq!(found(&splitting(9994, &[0, 3])), [both.as_str()]);
+    assert_eq!(found(&splitting(10_006, &[0, 3])), [both.as_str()], "the clocks differ");
+
+    let mut offline = splitting(9995, &[0, 3]);
+    offline.tablets[0].healthy = false;
+    for partition in &mut offline.tables[0].partitions {
+        partition.replicas[0].endpoint = "t1:1".into();
+    }
+    assert!(found(&offline).contains(&both), "{:?}", found(&offline));
 }
 
 #[test]
