@@ -79,21 +79,23 @@ fn is_splitting(facts: &Facts, table: &Table) -> bool {
 /// Returns the partitions that a job has just split or is about to split, unless it has stopped advancing.
 fn splitting_partitions(facts: &Facts, row: &TableRow) -> Option<Vec<PartitionId>> {
     let message = row.table.as_ref()?;
-    let mut splits = facts.jobs.iter().filter_map(|job| Some((job, job.split.as_ref()?)));
-    let (job, split) = splits.find(|(_, split)| {
-        let is_advancing = facts.now_secs.abs_diff(split.progress_time) <= MAX_PAUSE_SECS;
-        is_advancing && split.db == message.db && split.name == message.name
-    })?;
+    let partitioning = Table::try_from(message).ok()?.partitioning();
+    let splits = facts.jobs.iter().filter_map(|job| Some((job, job.split.as_ref()?)));
+    let advancing = splits.filter(|(_, split)| {
+        let is_recent = facts.now_secs.abs_diff(split.progress_time) <= MAX_PAUSE_SECS;
+        is_recent && split.db == message.db && split.name == message.name
+    });
 
     // A parent stops serving before its child is created, and both resume afterwards.
-    let partitioning = Table::try_from(message).ok()?.partitioning();
     let mut partitions = Vec::new();
-    if job.end_time == 0 {
-        partitions.push(partitioning.next_parent().pid);
-    }
-    if split.partitions > split.start_partitions {
-        let child = PartitionId(partitioning.count().checked_sub(1)?);
-        partitions.extend([partitioning.parent_of(child)?, child]);
+    for (job, split) in advancing {
+        if job.end_time == 0 {
+            partitions.push(partitioning.next_parent().pid);
+        }
+        if split.partitions > split.start_partitions {
+            let child = PartitionId(partitioning.count().checked_sub(1)?);
+            partitions.extend([partitioning.parent_of(child)?, child]);
+        }
     }
     Some(partitions)
 }

@@ -55,6 +55,12 @@ fn only_a_brief_pause_of_the_splitting_partitions_is_not_reported() {
     assert_eq!(found(&splitting(9994, &[0, 3])), [both.as_str()]);
     assert_eq!(found(&splitting(10_006, &[0, 3])), [both.as_str()], "the clocks differ");
 
+    let mut second_job = splitting(9999, &[1]);
+    second_job.jobs[0].end_time = 9999;
+    assert_eq!(found(&second_job), ["1 partition is not served: t 1"]);
+    second_job.jobs.push(split_job(10_000));
+    assert_eq!(found(&second_job), [""; 0]);
+
     let mut offline = splitting(9995, &[0, 3]);
     offline.tablets[0].healthy = false;
     for partition in &mut offline.tables[0].partitions {
