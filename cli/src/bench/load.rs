@@ -383,6 +383,8 @@ async fn run(
     // CPU time is sampled at both ends of the measurement, so that the warm-up does not count.
     let started_at = Instant::now();
     let cpu_before = CpuUsage::now(&tablets, &clients).await;
+    // A stalled tablet delays the first sample, which then misses the work of these requests.
+    let unsampled: u64 = recorders.iter().map(|recorder| recorder.lock().completions).sum();
     wait_for_end(&plan, live).await?;
     let cpu = CpuUsage::now(&tablets, &clients).await.since(&cpu_before);
     let elapsed = started_at.elapsed();
@@ -395,8 +397,9 @@ async fn run(
     for recorder in &recorders {
         latencies.add(&recorder.lock());
     }
-    check_validity(args, &latencies, &cpu, elapsed)?;
-    Ok(Report::new(args, workload, latencies, &cpu))
+    let sampled_requests = latencies.completions - unsampled;
+    check_validity(args, &latencies, &cpu, sampled_requests, elapsed)?;
+    Ok(Report::new(args, workload, latencies, &cpu, sampled_requests))
 }
 
 /// Divides the callers among the clients. Each runs on its client's thread and uses that client's recorder.
@@ -439,6 +442,7 @@ fn check_validity(
     args: &Args,
     latencies: &LatencyRecorder,
     cpu: &CpuUsage,
+    sampled_requests: u64,
     elapsed: Duration,
 ) -> Result<()> {
     if let Some(first) = &latencies.first_error {
@@ -446,6 +450,10 @@ fn check_validity(
     }
     let has_answers = !latencies.total.is_empty() && latencies.completions > 0;
     ensure!(has_answers, "no request was answered in time: increase --duration");
+    ensure!(
+        sampled_requests > latencies.completions / 2,
+        "a tablet stalled when the measurement began: check its log, or increase --duration"
+    );
 
     let busiest = cpu.clients.iter().max().copied().unwrap_or_default();
     if busiest.as_secs_f64() > elapsed.as_secs_f64() * MAX_CLIENT_UTILIZATION {

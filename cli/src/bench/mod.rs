@@ -6,7 +6,7 @@
 //! Invariants:
 //! * A result is reported only if it is valid: every request succeeded, every replica was in sync before and after, no
 //!   leader changed, and the client was not the bottleneck.
-//! * The benchmark removes everything it creates: its tables and its local cluster.
+//! * The benchmark drops its tables, and removes its local cluster.
 
 mod chart;
 mod cpu;

@@ -39,11 +39,13 @@ pub(super) struct Report {
 }
 
 impl Report {
+    /// Creates a report. `sampled_requests` have completed in the period that `cpu` covers.
     pub(super) fn new(
         args: &Args,
         workload: Workload,
         mut latencies: LatencyRecorder,
         cpu: &CpuUsage,
+        sampled_requests: u64,
     ) -> Self {
         let requests = latencies.total.len();
         let completions = latencies.completions;
@@ -52,7 +54,7 @@ impl Report {
             latencies.correct_omission();
         }
 
-        let per_request = |time: Duration| time.as_secs_f64() * 1e6 / completions as f64;
+        let per_request = |time: Duration| time.as_secs_f64() * 1e6 / sampled_requests as f64;
         let rows = match workload {
             Workload::Put => args.batch,
             Workload::Scan => args.scan,
