@@ -158,13 +158,14 @@ async fn planning_loop(control: &Arc<Control>) -> OutcomeUnknown {
     let mut wakeup = control.planner_wakeup.subscribe();
     let mut applied = control.group.store().watch();
     let mut checked_index = *applied.borrow_and_update();
+    let mut idle_at = None;
 
     loop {
         let planning_time = match run_pass(control).await {
             Ok(planning_time) => planning_time,
             Err(outcome_unknown) => return outcome_unknown,
         };
-        execute::execute(control);
+        execute::execute(control, &mut idle_at);
 
         // With thousands of partitions a pass takes milliseconds, so a burst of events is coalesced into one pass.
         if planning_time > THROTTLE_THRESHOLD {

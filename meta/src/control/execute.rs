@@ -69,8 +69,20 @@ enum CallError {
 }
 
 /// Starts the required calls that are not already in flight.
-pub(super) fn execute(control: &Arc<Control>) {
-    for required in control.group.store().read(required_calls) {
+///
+/// Finding them examines every partition. `idle_at` holds the applied index of a state that required none, which is
+/// therefore not examined again.
+pub(super) fn execute(control: &Arc<Control>, idle_at: &mut Option<u64>) {
+    let calls = control.group.store().read(|state| {
+        if *idle_at == Some(state.applied) {
+            return Vec::new();
+        }
+        let calls = required_calls(state);
+        *idle_at = calls.is_empty().then_some(state.applied);
+        calls
+    });
+
+    for required in calls {
         if control.calls.0.lock().insert(required.op) {
             tokio::spawn(perform_call(control.clone(), required));
         }
