@@ -47,12 +47,13 @@ pub async fn maintain_follower_streams(streams: Arc<Streams>) {
     let node = &streams.node;
     let mut tasks: BTreeMap<TabletId, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
-        let followers = followers_wanted(node);
         tasks.retain(|_, task| !task.is_finished());
-        for peer in followers {
-            tasks
-                .entry(peer)
-                .or_insert_with(|| tokio::spawn(maintain_follower_stream(streams.clone(), peer)));
+        let mut unconnected: BTreeSet<TabletId> =
+            node.cluster.addresses.read().keys().copied().collect();
+        unconnected.retain(|peer| *peer != node.tablet() && !tasks.contains_key(peer));
+
+        for peer in followers_among(node, unconnected) {
+            tasks.insert(peer, tokio::spawn(maintain_follower_stream(streams.clone(), peer)));
         }
 
         tokio::select! {
@@ -68,13 +69,20 @@ pub async fn maintain_follower_streams(streams: Arc<Streams>) {
     }
 }
 
-/// Returns the other tablets with replicas of partitions that this one leads.
-fn followers_wanted(node: &Node) -> BTreeSet<TabletId> {
-    let mut followers = BTreeSet::new();
+/// Returns those of the `candidates` that have replicas of partitions that this tablet leads. The search ends as soon as
+/// all have been found, which is usually early on a tablet with many partitions.
+fn followers_among(node: &Node, mut candidates: BTreeSet<TabletId>) -> Vec<TabletId> {
+    let mut followers = Vec::new();
     for shard in node.shards() {
-        followers.extend(shard.followers_wanted());
+        for tablet in shard.followers_wanted() {
+            if candidates.remove(&tablet) {
+                followers.push(tablet);
+            }
+            if candidates.is_empty() {
+                return followers;
+            }
+        }
     }
-    followers.remove(&node.tablet());
     followers
 }
 
@@ -82,7 +90,7 @@ fn followers_wanted(node: &Node) -> BTreeSet<TabletId> {
 async fn maintain_follower_stream(streams: Arc<Streams>, peer: TabletId) {
     let node = &streams.node;
     loop {
-        if !followers_wanted(node).contains(&peer) {
+        if followers_among(node, BTreeSet::from([peer])).is_empty() {
             return;
         }
 
