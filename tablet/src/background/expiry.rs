@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stela_client::metering::Pacer;
 use stela_engine::entry::{ExpiryRange, Writer};
 use stela_engine::format::{EXPIRY_RULES_LEVEL, Format, LOGGED_EXPIRY_LEVEL};
 use stela_engine::write::expire::{ExpiryCursor, ExpiryStep, RunExpiryScan};
@@ -53,9 +54,10 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
         }
 
         let mut scan_time = Duration::ZERO;
+        let mut pacer = Pacer::default();
         for key in node.keys() {
             if node.level() >= EXPIRY_RULES_LEVEL {
-                scan_time += expiry_rules::sweep(&node, key).await;
+                scan_time += expiry_rules::sweep(&node, key, &mut pacer).await;
                 continue;
             }
 
@@ -64,7 +66,7 @@ pub async fn run_expiry_scans(node: Arc<Node>) {
                 let began = Instant::now();
                 next_cursor = scan_step(&node, key, cursor).await;
                 scan_time += began.elapsed();
-                tokio::task::yield_now().await;
+                pacer.tick().await;
             }
         }
 

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use stela_client::metering::Pacer;
 use stela_engine::format::EXPIRY_RULES_LEVEL;
 use stela_types::code::Code;
 use stela_types::schema::TtlKind;
@@ -73,7 +74,7 @@ impl Running {
 
     /// Sweeps, and waits until the rules that this has logged are applied.
     pub(super) async fn sweep(&self) {
-        sweep(&self.node, KEY).await;
+        sweep(&self.node, KEY, &mut Pacer::default()).await;
         let is_applied = |replica: &LocalReplica| replica.applied == replica.last();
         until("the rules are applied", || self.with_replica(is_applied)).await;
     }
@@ -290,7 +291,7 @@ async fn a_leader_knows_the_rules_that_it_has_not_applied_yet() {
     running.put("k", 2, b"value").await;
     // The other member never connects, so the rules stay uncommitted.
     running.assign_in_sync(KEY, (1, 2), &[ME, TabletId(2)], table(latest(1)));
-    sweep(&running.node, KEY).await;
+    sweep(&running.node, KEY, &mut Pacer::default()).await;
 
     running.assign_in_sync(KEY, (2, 3), &[ME, TabletId(2)], table(latest(1)));
 

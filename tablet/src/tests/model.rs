@@ -5,6 +5,7 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use stela_client::metering::Pacer;
 use stela_engine::fixtures::remove_expired;
 use stela_engine::format::{EXPIRY_RULES_LEVEL, RUNS_LEVEL};
 use stela_engine::read::query::{CountFilter, Get, Match};
@@ -431,7 +432,7 @@ impl Scenario {
     /// Removes expired rows through the log, as a leader with runs must.
     async fn sweep(&self) {
         if self.running.node.level() >= EXPIRY_RULES_LEVEL {
-            expiry_rules::sweep(&self.running.node, KEY).await;
+            expiry_rules::sweep(&self.running.node, KEY, &mut Pacer::default()).await;
             return;
         }
         let mut from = Some(Default::default());

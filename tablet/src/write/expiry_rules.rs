@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stela_client::metering::Pacer;
 use stela_engine::entry::{ExpiryRange, Writer};
 use stela_engine::expiry::ttl::ExpiryRules;
 use stela_engine::format::EXPIRY_RULES_LEVEL;
@@ -247,11 +248,11 @@ pub(crate) fn log_now(node: &Node, key: PartitionKey) {
 
 /// Frees the rows of a replica's memtables that count as removed. A leader then logs new rules if they would remove
 /// more. Returns the time for which the shard was locked.
-pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
+pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey, pacer: &mut Pacer) -> Duration {
     let now = node.time.now();
     sample_runs(node, key, now).await;
 
-    // The lock is released after each step, so that requests are served in between.
+    // The lock is released after each step, and the pacer lets this thread serve requests in between.
     let mut locked_time = Duration::ZERO;
     let mut has_expired_rows = false;
     let mut next = Some(ExpiryCursor::default());
@@ -263,7 +264,7 @@ pub(crate) async fn sweep(node: &Arc<Node>, key: PartitionKey) -> Duration {
         has_expired_rows |= has_expired_in_step;
         next = next_cursor;
         locked_time += started.elapsed();
-        tokio::task::yield_now().await;
+        pacer.tick().await;
     }
 
     node.with_shard(key, |context| {
