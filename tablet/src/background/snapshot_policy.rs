@@ -107,12 +107,17 @@ impl Maintenance {
         self.snapshot_demand.set_memory_short(backlog.is_memory_short());
 
         let mut candidates = Candidates::default();
+        let mut flush_sizes = Vec::new();
         for shard in self.node.shards() {
             for (key, replica) in shard.partitions.iter() {
-                if replica.may_snapshot()
-                    && replica.snapshots.may_fit(free, replica.store.records())
-                {
+                if !replica.may_snapshot() {
+                    continue;
+                }
+                if replica.snapshots.may_fit(free, replica.store.records()) {
                     self.classify_replica(*key, replica, may_rewrite, &mut candidates);
+                }
+                if self.may_flush_early(replica) {
+                    flush_sizes.push((replica.store.max_flush_bytes(), *key));
                 }
             }
         }
@@ -133,7 +138,8 @@ impl Maintenance {
             due.make_urgent(key);
         }
 
-        for key in self.early_flushes() {
+        // These flushes cannot wait, because the disk might soon be too full for them.
+        for key in choose_early_flushes(flush_sizes, self.flush_space_left()) {
             if !due.urgent.contains(&key) {
                 due.make_urgent(key);
             }
@@ -194,22 +200,12 @@ impl Maintenance {
         }
     }
 
-    /// Returns the replicas that must be flushed now, because the disk might soon be too full for that.
-    fn early_flushes(&self) -> Vec<PartitionKey> {
-        let may_flush = |replica: &LocalReplica| {
-            replica.may_snapshot()
-                && self.node.uses_runs(replica)
-                && !replica.store.has_full_snapshot()
-                && replica.has_entries_to_flush()
-                && !replica.store.is_applying_long_entry()
-        };
-
-        let mut flushes = Vec::new();
-        for shard in self.node.shards() {
-            let replicas = shard.partitions.iter().filter(|(_, replica)| may_flush(replica));
-            flushes.extend(replicas.map(|(key, replica)| (replica.store.max_flush_bytes(), *key)));
-        }
-        choose_early_flushes(flushes, self.flush_space_left())
+    /// Returns whether a lack of disk space may cause a flush of this replica.
+    fn may_flush_early(&self, replica: &LocalReplica) -> bool {
+        replica.has_entries_to_flush()
+            && self.node.uses_runs(replica)
+            && !replica.store.has_full_snapshot()
+            && !replica.store.is_applying_long_entry()
     }
 
     /// Returns whether a flush should look for expired rows in the runs. Small runs wait for the next flush while their
