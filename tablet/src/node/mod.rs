@@ -247,6 +247,12 @@ impl Node {
         LockedShard::new(&self.shards[self.shard_of(key)].state)
     }
 
+    /// Like [`shard`](Self::shard), but records no metrics. This is for frequent constant-time work, for which
+    /// reading the clock twice would be a noticeable cost.
+    pub(crate) fn untimed_shard(&self, key: PartitionKey) -> MutexGuard<'_, Shard> {
+        self.shards[self.shard_of(key)].state.lock()
+    }
+
     /// Locks one shard.
     pub fn shard_at(&self, index: usize) -> LockedShard<'_> {
         LockedShard::new(&self.shards[index].state)

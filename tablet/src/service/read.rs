@@ -379,7 +379,7 @@ pub(super) fn confirm_read<R: Read>(
     // A read that any replica may serve needs no permit.
     let Some(epoch) = epoch else { return ReadStep::Answer(R::reply(Ok(result), metadata)) };
 
-    let shard = node.shard(key);
+    let shard = node.untimed_shard(key);
     let Some(replica) = visible_replica(request, &shard, key) else {
         return ReadStep::reject(Code::TableNotFound, ReplyMetadata::default());
     };

@@ -190,6 +190,7 @@ impl Session {
     /// Serves the calls of one frame in order.
     async fn serve_frame(&mut self, frame: pb::SessionFrame) -> Result<(), Status> {
         let started = Instant::now();
+        let since = Millis::now();
         let mut counts = [0; READ_KIND_COUNT];
         let mut pacer = Pacer::default();
 
@@ -209,7 +210,7 @@ impl Session {
                 && let Err(refusal) = authorize_call(&self.reads.node, authorizer, started, &call)
             {
                 reject_call(&self.queue, call, refusal);
-            } else if let Some(kind) = self.serve_call(call) {
+            } else if let Some(kind) = self.serve_call(call, since) {
                 counts[kind as usize] += 1;
             }
             if !is_brief || position.is_multiple_of(BRIEF_CALLS_PER_TICK) {
@@ -225,11 +226,11 @@ impl Session {
         Ok(())
     }
 
-    /// Dispatches one call. Returns the read kind if it was a read that was answered immediately.
-    fn serve_call(&self, call: pb::Call) -> Option<ReadKind> {
+    /// Dispatches a call that arrived at `since`. Returns the read kind if it was a read that was answered immediately.
+    fn serve_call(&self, call: pb::Call, since: Millis) -> Option<ReadKind> {
         let pb::Call { id, max_reply_bytes, .. } = call;
         let account = if max_reply_bytes == 0 { &self.account } else { &self.gateway_account };
-        let read = ReadCall { session: self, account, id, max_reply_bytes };
+        let read = ReadCall { session: self, account, id, max_reply_bytes, since };
         let caller = || Caller::Session(self.queue.clone(), id);
         let write = |request| submit(&self.reads.node, &self.admission, request, caller());
 
@@ -319,6 +320,8 @@ struct ReadCall<'a> {
     id: u64,
     /// The memory that the caller allows for the reply, or 0 for no limit.
     max_reply_bytes: u64,
+    /// When the call's frame arrived.
+    since: Millis,
 }
 
 impl ReadCall<'_> {
@@ -328,8 +331,7 @@ impl ReadCall<'_> {
         R: SessionRead + Message + Default + Send + Sync + 'static,
         R::Reply: Send,
     {
-        let Self { session, id, max_reply_bytes, .. } = self;
-        let since = Millis::now();
+        let Self { session, id, max_reply_bytes, since, .. } = self;
         let limit = match usize::try_from(max_reply_bytes) {
             Ok(allowed @ 1..MAX_SMALL_REPLY_BYTES) => allowed,
             _ => MAX_SMALL_REPLY_BYTES,

@@ -27,6 +27,7 @@ pub fn clear_dropped_indexes(context: &mut ShardContext<'_>) {
         return;
     }
 
+    let now = node.time.now();
     for (key, replica) in shard.partitions.iter_mut() {
         if !replica.core.serving()
             || replica.health.is_suspended()
@@ -34,9 +35,7 @@ pub fn clear_dropped_indexes(context: &mut ShardContext<'_>) {
         {
             continue;
         }
-        let Some(body) = replica.store.purge_deleted_indexes_entry(node.time.now()) else {
-            continue;
-        };
+        let Some(body) = replica.store.purge_deleted_indexes_entry(now) else { continue };
         write_internal_entry(node, replica, *key, work, body);
     }
 }
