@@ -4,7 +4,7 @@
 //! running and no call is in flight. Duplicate calls are harmless, because they only create another snapshot or find
 //! all rows already indexed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use stela_proto::common::Status;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_types::code::Refusal;
-use stela_types::ids::{OpId, PartitionKey};
+use stela_types::ids::{OpId, PartitionKey, TableId};
 use stela_types::wire;
 use tonic::transport::Endpoint;
 
@@ -35,6 +35,9 @@ const BACKFILL_TIMEOUT: Duration = Duration::from_secs(86_400);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying a leader that cannot backfill the index yet.
 const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The most partitions of one table that a tablet backfills at a time. Each backfill is a client of the nameservers, so hundreds
+/// of them would overload these. Other tables do not wait, because a backfill can take hours.
+const MAX_CONCURRENT_BACKFILLS: usize = 4;
 
 /// The operations that have a call in flight.
 #[derive(Default)]
@@ -82,11 +85,31 @@ pub(super) fn execute(control: &Arc<Control>, idle_at: &mut Option<u64>) {
         calls
     });
 
-    for required in calls {
-        if control.calls.0.lock().insert(required.op) {
-            tokio::spawn(perform_call(control.clone(), required));
-        }
+    let mut in_flight = control.calls.0.lock();
+    for required in calls_to_start(calls, &in_flight) {
+        in_flight.insert(required.op);
+        tokio::spawn(perform_call(control.clone(), required));
     }
+}
+
+/// Selects the calls that are neither in flight nor beyond the limit on backfills.
+fn calls_to_start(calls: Vec<RequiredCall>, in_flight: &BTreeSet<OpId>) -> Vec<RequiredCall> {
+    let (running, mut waiting): (Vec<_>, Vec<_>) =
+        calls.into_iter().partition(|required| in_flight.contains(&required.op));
+
+    let mut backfills: BTreeMap<(TableId, String), usize> = BTreeMap::new();
+    let mut take_slot = |required: &RequiredCall| {
+        let Call::FillIndex(_) = required.call else { return true };
+        let count = backfills.entry((required.key.tid, required.endpoint.clone())).or_default();
+        *count += 1;
+        *count <= MAX_CONCURRENT_BACKFILLS
+    };
+
+    for required in &running {
+        take_slot(required);
+    }
+    waiting.retain(take_slot);
+    waiting
 }
 
 /// Calls the tablet and records the outcome of the operation.
@@ -202,4 +225,29 @@ async fn send_request(
             tablet.fill_index(request).await?.into_inner().status
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backfills_are_limited_for_each_table_and_tablet() {
+        let required = |op: u32, tid: u32, endpoint: &str, call: Call| RequiredCall {
+            op: OpId(op.into()),
+            key: PartitionKey::new(tid, op),
+            endpoint: endpoint.to_owned(),
+            call,
+        };
+        let mut calls: Vec<_> =
+            (0..10).map(|op| required(op, 1, "a:1", Call::FillIndex(1))).collect();
+        calls.push(required(10, 1, "b:1", Call::FillIndex(1)));
+        calls.push(required(11, 2, "a:1", Call::FillIndex(1)));
+        calls.push(required(12, 1, "a:1", Call::MakeSnapshot));
+
+        let in_flight = BTreeSet::from([OpId(1), OpId(9)]);
+        let started = calls_to_start(calls, &in_flight);
+        let ops: Vec<_> = started.iter().map(|required| required.op.0).collect();
+        assert_eq!(ops, [0, 2, 10, 11, 12]);
+    }
 }
