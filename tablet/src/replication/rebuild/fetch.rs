@@ -264,6 +264,7 @@ impl<S: Sender> Source<'_, S> {
                         key,
                         created,
                         id_and_size,
+                        node.config.disk_reserve,
                     )?
                 }
             };
@@ -330,7 +331,8 @@ fn link_local_runs(
 
     let missing_bytes = total_bytes(&missing_runs);
     if missing_bytes > 0 {
-        partial_file::check_space(&node.files.incoming_dir(), missing_bytes)?;
+        let dir = node.files.incoming_dir();
+        partial_file::check_space(&dir, missing_bytes, node.config.disk_reserve)?;
     }
     Ok(missing_runs)
 }

@@ -19,8 +19,8 @@ use stela_types::ids::PartitionKey;
 
 /// The file is synced after this many bytes, so that the final sync is short.
 const MAX_UNSYNCED_BYTES: u64 = 16 << 20;
-/// The free disk space that a snapshot must leave for the log.
-const LOG_RESERVE_BYTES: u64 = 256 << 20;
+/// A snapshot must leave the disk reserve free for the log, up to this many bytes.
+const MAX_LOG_RESERVE_BYTES: u64 = 256 << 20;
 
 /// A partially received snapshot file.
 pub(super) struct PartialSnapshot {
@@ -108,10 +108,11 @@ impl PartialSnapshot {
         key: PartitionKey,
         created: u64,
         (id, total): (u64, u64),
+        disk_reserve: u64,
     ) -> io::Result<Self> {
         fs::create_dir_all(disk, dir)?;
         remove_matching(disk, dir, |path| parse(kind, path).is_some_and(|name| name.key == key))?;
-        check_space(dir, total)?;
+        check_space(dir, total, disk_reserve)?;
 
         let path = dir.join(name(kind, key, created, id, total));
         let file = disk.create_new(&path)?;
@@ -185,14 +186,15 @@ pub(super) fn adopt_run(disk: &Disk, dir: &Path, key: PartitionKey, id: u64) -> 
 }
 
 /// Checks that the disk has room for `bytes` of incoming files.
-pub(super) fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {
+pub(super) fn check_space(dir: &Path, bytes: u64, disk_reserve: u64) -> io::Result<()> {
     let free = fs::free_bytes(dir)?.available;
-    if bytes.saturating_add(LOG_RESERVE_BYTES) <= free {
+    let kept = disk_reserve.min(MAX_LOG_RESERVE_BYTES);
+    if bytes.saturating_add(kept) <= free {
         return Ok(());
     }
 
     let text = format!(
-        "it has {bytes} bytes, and {LOG_RESERVE_BYTES} of the {free} free bytes are kept for the log: free disk space"
+        "it has {bytes} bytes, and {kept} of the {free} free bytes are kept for the log: free disk space"
     );
     Err(io::Error::new(io::ErrorKind::StorageFull, text))
 }
@@ -256,11 +258,11 @@ mod tests {
         let dir = home.path().join("incoming");
         assert!(PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 3).unwrap().is_none());
         let mut part =
-            PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (0xab, 6)).unwrap();
+            PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (0xab, 6), 0).unwrap();
         part.append(b"snap").unwrap();
         drop(part);
         let other = PartitionKey::new(7, 11);
-        drop(PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, other, 3, (1, 6)).unwrap());
+        drop(PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, other, 3, (1, 6), 0).unwrap());
 
         let mut part =
             PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 3).unwrap().unwrap();
@@ -270,7 +272,7 @@ mod tests {
         assert_eq!(part.append(b"?").unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert_eq!(fs::read(part.finish().unwrap()).unwrap(), b"snaps!");
 
-        drop(PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (2, 9)).unwrap());
+        drop(PartialSnapshot::begin(&disk, &dir, PartKind::Snapshot, KEY, 3, (2, 9), 0).unwrap());
         assert_eq!(fs::read_dir(&dir).unwrap().len(), 2, "in place of the one before");
         assert!(
             PartialSnapshot::find(&disk, &dir, PartKind::Snapshot, KEY, 4).unwrap().is_none(),
@@ -286,13 +288,30 @@ mod tests {
     }
 
     #[test]
+    fn a_small_disk_reserve_leaves_more_space_for_a_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let free = fs::free_bytes(dir.path()).unwrap().available;
+        let bytes = free - MAX_LOG_RESERVE_BYTES / 2;
+
+        assert!(check_space(dir.path(), bytes, 1 << 20).is_ok());
+        assert!(check_space(dir.path(), bytes, MAX_LOG_RESERVE_BYTES).is_err());
+    }
+
+    #[test]
     fn snapshot_larger_than_free_space_is_rejected() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("incoming");
-        let error =
-            PartialSnapshot::begin(&Disk::real(), &dir, PartKind::Snapshot, KEY, 3, (1, u64::MAX))
-                .err()
-                .unwrap();
+        let error = PartialSnapshot::begin(
+            &Disk::real(),
+            &dir,
+            PartKind::Snapshot,
+            KEY,
+            3,
+            (1, u64::MAX),
+            0,
+        )
+        .err()
+        .unwrap();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(error.to_string().contains("free disk space"), "{error}");
         assert!(fs::read_dir(&dir).unwrap().is_empty());
