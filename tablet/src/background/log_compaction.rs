@@ -30,13 +30,16 @@ impl DailySchedule {
     }
 }
 
-/// The properties of a replica's active snapshot, at least one of which every useful snapshot changes.
+/// The properties of a replica's active snapshot, at least one of which every useful snapshot changes, and whether a
+/// snapshot has anything to add.
 #[derive(PartialEq, Default)]
 struct SnapshotProgress {
     offset: Offset,
     is_manifest: bool,
     runs: usize,
     expiry: Vec<IndexExpiry>,
+    /// An attempt without new entries changes nothing, but does not predict that one with them will fail.
+    has_new_entries: bool,
 }
 
 impl SnapshotProgress {
@@ -46,12 +49,13 @@ impl SnapshotProgress {
             is_manifest: snapshot.is_manifest(),
             runs: snapshot.run_files().count(),
             expiry: snapshot.header().expiry.clone(),
+            has_new_entries: replica.has_entries_to_flush(),
         })
     }
 }
 
 /// The last automatic attempt to snapshot a partition.
-struct Attempt {
+pub(crate) struct Attempt {
     /// The active snapshot before the attempt.
     progress: SnapshotProgress,
     started_at: Millis,
@@ -59,7 +63,7 @@ struct Attempt {
 
 /// Returns whether a snapshot may be attempted now, and if so records the attempt. A partition whose snapshot has not
 /// changed since the last attempt waits for the retry delay.
-fn claim_attempt(
+pub(crate) fn claim_attempt(
     node: &Node,
     attempts: &mut BTreeMap<PartitionKey, Attempt>,
     key: PartitionKey,

@@ -9,6 +9,7 @@ use stela_types::row::{self, Value};
 use stela_types::schema::TtlKind;
 
 use super::*;
+use crate::background::log_compaction::claim_attempt;
 use crate::background::merge_scheduler::{LANES, next_merge};
 use crate::background::snapshot::SnapshotKind;
 use crate::background::{Maintenance, backlog};
@@ -30,6 +31,24 @@ async fn fill(running: &Running, from: u64, to: u64) {
 
 fn base(node: &Node) -> u64 {
     node.shard(KEY).partitions[&KEY].store.base().0
+}
+
+#[tokio::test]
+async fn an_attempt_without_new_entries_does_not_delay_the_next_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    running.lead(KEY, 1).await;
+    fill(&running, 0, 10).await;
+    running.maintenance.make_snapshot(KEY).await.unwrap();
+
+    let mut attempts = std::collections::BTreeMap::new();
+    let mut claim = || claim_attempt(&running.node, &mut attempts, KEY);
+    assert_eq!([claim(), claim()], [true, false]);
+
+    fill(&running, 10, 12).await;
+    assert!(claim());
+    fill(&running, 12, 14).await;
+    assert!(!claim(), "that attempt has not flushed its entries");
 }
 
 #[tokio::test]
