@@ -255,12 +255,21 @@ impl Facts {
             Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
 
+        // The jobs are read after the tables, so that they include any split that has paused a partition.
+        let tables_and_jobs = async {
+            let tables = admin.show_table("", "", true).await;
+            let jobs = match &tables {
+                Ok(_) => admin.show_jobs(ALL_JOBS).await,
+                Err(refusal) => Err(refusal.clone()),
+            };
+            (tables, jobs)
+        };
+
         let (
             members,
             tablets,
-            tables,
+            (tables, jobs),
             ops,
-            jobs,
             levels,
             placement,
             quotas,
@@ -271,9 +280,8 @@ impl Facts {
         ) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
-            Box::pin(admin.show_table("", "", true)),
+            Box::pin(tables_and_jobs),
             admin.show_op_status("", "", None),
-            Box::pin(admin.show_jobs(ALL_JOBS)),
             admin.show_level(),
             Box::pin(admin.show_placement()),
             Box::pin(admin.show_quotas()),

@@ -89,10 +89,11 @@ fn splitting_partitions(facts: &Facts, row: &TableRow) -> Option<Vec<PartitionId
     // A parent stops serving before its child is created, and both resume afterwards.
     let mut partitions = Vec::new();
     for (job, split) in advancing {
-        if job.end_time == 0 {
+        // The job may have ended since the table was read.
+        if job.end_time == 0 || partitioning.count() < split.partitions {
             partitions.push(partitioning.next_parent().pid);
         }
-        if split.partitions > split.start_partitions {
+        if partitioning.count() > split.start_partitions {
             let child = PartitionId(partitioning.count().checked_sub(1)?);
             partitions.extend([partitioning.parent_of(child)?, child]);
         }

@@ -61,6 +61,11 @@ fn only_a_brief_pause_of_the_splitting_partitions_is_not_reported() {
     second_job.jobs.push(split_job(10_000));
     assert_eq!(found(&second_job), [""; 0]);
 
+    let mut ended_meanwhile = splitting(9999, &[1]);
+    ended_meanwhile.jobs[0].end_time = 9999;
+    ended_meanwhile.jobs[0].split.as_mut().unwrap().partitions = 5;
+    assert_eq!(found(&ended_meanwhile), [""; 0]);
+
     let mut offline = splitting(9995, &[0, 3]);
     offline.tablets[0].healthy = false;
     for partition in &mut offline.tables[0].partitions {
