@@ -165,7 +165,9 @@ impl LoadPlan {
                 let planned = first_start + interval * sent;
                 if (start..self.end).contains(&planned) {
                     tokio::time::sleep_until(planned.into()).await;
-                    start = Instant::now();
+                    // If this process has stalled past the end, its backlog must still be sent.
+                    let woken = Instant::now();
+                    start = if woken < self.end { woken } else { planned };
                 } else {
                     // After a late response, the delay counts towards this request's latency.
                     start = planned;
