@@ -44,13 +44,18 @@ struct SnapshotProgress {
 
 impl SnapshotProgress {
     fn of(replica: &LocalReplica) -> Self {
-        replica.store.snapshot().map_or_else(Self::default, |snapshot| Self {
+        let has_new_entries = replica.has_entries_to_flush();
+        let Some(snapshot) = replica.store.snapshot() else {
+            return Self { has_new_entries, ..Self::default() };
+        };
+
+        Self {
             offset: snapshot.header().offset,
             is_manifest: snapshot.is_manifest(),
             runs: snapshot.run_files().count(),
             expiry: snapshot.header().expiry.clone(),
-            has_new_entries: replica.has_entries_to_flush(),
-        })
+            has_new_entries,
+        }
     }
 }
 

@@ -38,11 +38,13 @@ async fn an_attempt_without_new_entries_does_not_delay_the_next_flush() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
     running.lead(KEY, 1).await;
-    fill(&running, 0, 10).await;
-    running.maintenance.make_snapshot(KEY).await.unwrap();
-
     let mut attempts = std::collections::BTreeMap::new();
     let mut claim = || claim_attempt(&running.node, &mut attempts, KEY);
+    assert_eq!([claim(), claim()], [true, false]);
+
+    fill(&running, 0, 10).await;
+    assert!(claim(), "the first snapshot is not delayed either");
+    running.maintenance.make_snapshot(KEY).await.unwrap();
     assert_eq!([claim(), claim()], [true, false]);
 
     fill(&running, 10, 12).await;
