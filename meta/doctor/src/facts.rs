@@ -16,12 +16,13 @@ use tokio::sync::Notify;
 use crate::diagnosis::PASSIVE_SCRAPE_QUERY;
 use crate::metrics::{MAX_CLOCK_SKEW_SECS, ServerMetrics, slow_syncs};
 use crate::names::ALL_JOBS;
+use crate::pauses::read_past_pauses;
 use crate::quoting::quoted;
 use crate::readiness::{ALL_LINKS_QUERY, BROKEN_LINKS};
 use crate::readiness::{DISK_HANGS, LAGS};
 use crate::standbys::standby_of;
 
-/// The delay before a server that seems slow is sampled again.
+/// How long a slow server or a paused partition may take to recover before it is reported.
 const RESAMPLE_DELAY: Duration = Duration::from_secs(2);
 /// A leader that no quorum has acknowledged for this long has lost it.
 const MAX_QUORUM_SILENCE_SECS: f64 = 1.0;
@@ -255,20 +256,13 @@ impl Facts {
             Ok::<_, Refusal>((tablets, metrics, running_offline))
         };
 
-        // The jobs are read after the tables, so that they include any split that has paused a partition.
-        let tables_and_jobs = async {
-            let tables = admin.show_table("", "", true).await;
-            let jobs = match &tables {
-                Ok(_) => admin.show_jobs(ALL_JOBS).await,
-                Err(refusal) => Err(refusal.clone()),
-            };
-            (tables, jobs)
-        };
+        let read_tables = || async { Ok(admin.show_table("", "", true).await?.tables) };
 
         let (
             members,
             tablets,
-            (tables, jobs),
+            tables,
+            jobs,
             ops,
             levels,
             placement,
@@ -280,7 +274,8 @@ impl Facts {
         ) = tokio::join!(
             admin.members(),
             Box::pin(tablets_with_metrics),
-            Box::pin(tables_and_jobs),
+            Box::pin(read_past_pauses(read_tables, RESAMPLE_DELAY)),
+            admin.show_jobs(ALL_JOBS),
             admin.show_op_status("", "", None),
             admin.show_level(),
             Box::pin(admin.show_placement()),
@@ -307,7 +302,7 @@ impl Facts {
 
         (facts.tablets, facts.servers, facts.running_offline) =
             facts.accept("the tablets", tablets).unwrap_or_default();
-        facts.tables = facts.accept("the tables", tables).unwrap_or_default().tables;
+        facts.tables = facts.accept("the tables", tables).unwrap_or_default();
         facts.ops = facts.accept("the operations", ops).unwrap_or_default().ops;
         facts.jobs = facts.accept("the jobs", jobs).unwrap_or_default().jobs;
         facts.quotas = facts.accept("the quotas", quotas).unwrap_or_default().quotas;

@@ -15,6 +15,7 @@ pub mod findings;
 pub mod health;
 pub mod metrics;
 pub mod names;
+mod pauses;
 pub mod quoting;
 pub mod readiness;
 pub mod report;

@@ -1,7 +1,6 @@
 //! Finds tables that need more partitions, and splits that make no progress.
 
 use stela_proto::nameserver::{PartitionRow, ReplicaRow, TableRow};
-use stela_types::ids::PartitionId;
 use stela_types::plural::pluralize;
 use stela_types::schema::{Table, limits};
 use stela_types::units::size;
@@ -18,8 +17,6 @@ const MIN_SPREAD_TABLE_BYTES: u64 = 1 << 30;
 const ADVISED_PARTITIONS_PER_TABLET: u64 = 2;
 /// A job is reported if it has split no partition for this long.
 const STALL_TIMEOUT_SECS: u64 = 600;
-/// The partitions of a split are expected to serve again within this time.
-const MAX_PAUSE_SECS: u64 = 5;
 
 /// A table that could split now.
 struct Candidate {
@@ -74,47 +71,6 @@ fn is_splitting(facts: &Facts, table: &Table) -> bool {
     let running = facts.jobs.iter().filter(|job| job.end_time == 0);
     let mut splits = running.filter_map(|job| job.split.as_ref());
     table.is_splitting() || splits.any(|split| split.db == table.db && split.name == table.name)
-}
-
-/// Returns the partitions that a job has just split or is about to split, unless it has stopped advancing.
-fn splitting_partitions(facts: &Facts, row: &TableRow) -> Option<Vec<PartitionId>> {
-    let message = row.table.as_ref()?;
-    let partitioning = Table::try_from(message).ok()?.partitioning();
-    let splits = facts.jobs.iter().filter_map(|job| Some((job, job.split.as_ref()?)));
-    let advancing = splits.filter(|(_, split)| {
-        let is_recent = facts.now_secs.abs_diff(split.progress_time) <= MAX_PAUSE_SECS;
-        is_recent && split.db == message.db && split.name == message.name
-    });
-
-    // A parent stops serving before its child is created, and both resume afterwards.
-    let mut partitions = Vec::new();
-    for (job, split) in advancing {
-        // The job may have ended since the table was read.
-        if job.end_time == 0 || partitioning.count() < split.partitions {
-            partitions.push(partitioning.next_parent().pid);
-        }
-        if partitioning.count() > split.start_partitions {
-            let child = PartitionId(partitioning.count().checked_sub(1)?);
-            partitions.extend([partitioning.parent_of(child)?, child]);
-        }
-    }
-    Some(partitions)
-}
-
-/// Returns the partitions of a table that only the planned pause of a split may keep from serving.
-pub(super) fn pausing_partitions(facts: &Facts, row: &TableRow) -> Vec<u32> {
-    let Some(splitting) = splitting_partitions(facts, row) else { return Vec::new() };
-    let is_intact = |replica: &ReplicaRow| {
-        let mut tablets = facts.tablets.iter();
-        !replica.set_aside
-            && tablets.all(|tablet| tablet.healthy || tablet.endpoint != replica.endpoint)
-    };
-    let is_pausing = |partition: &&PartitionRow| {
-        splitting.contains(&PartitionId(partition.pid))
-            && partition.waits.is_empty()
-            && partition.replicas.iter().all(is_intact)
-    };
-    row.partitions.iter().filter(is_pausing).map(|partition| partition.pid).collect()
 }
 
 pub(super) fn check(facts: &Facts, findings: &mut Findings) {

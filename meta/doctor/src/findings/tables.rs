@@ -8,7 +8,6 @@ use stela_types::units::count;
 
 use super::leaderless::Obstacle;
 use super::replica_counts::set_command;
-use super::splits::pausing_partitions;
 use super::{Facts, Findings, Level, MAX_LISTED_NAMES, Suspects, list_names, quoted, summarize};
 use crate::names::table_name;
 use crate::round_trip::{required_deadline_ms, round_trip_remedy};
@@ -216,8 +215,7 @@ fn classify_partitions(facts: &Facts) -> PartitionProblems {
     for row in &facts.tables {
         let table = row.table.clone().unwrap_or_default();
         let title = table_name(&table.db, &table.name);
-        let pausing = pausing_partitions(facts, row);
-        for partition in row.partitions.iter().filter(|row| !pausing.contains(&row.pid)) {
+        for partition in &row.partitions {
             // A replica beyond the table's number must be in sync too, unless an operation is still copying it.
             let is_changing =
                 changing.contains(&(table.db.as_str(), table.name.as_str(), Some(partition.pid)));

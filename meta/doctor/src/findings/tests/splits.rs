@@ -36,45 +36,6 @@ fn split_job(progress_time: u64) -> JobRow {
 }
 
 #[test]
-fn only_a_brief_pause_of_the_splitting_partitions_is_not_reported() {
-    let table =
-        schema::Table { split: Some(SplitCounts { initial: 3, target: 6 }), ..table_with(4) };
-    let splitting = |progress_time, unserved: &[u32]| {
-        let mut facts = cluster_with(&table, 0, 1);
-        facts.jobs = vec![split_job(progress_time)];
-        let serving = facts.tables[0].partitions[0].clone();
-        let partition =
-            |pid| PartitionRow { pid, serving: !unserved.contains(&pid), ..serving.clone() };
-        facts.tables[0].partitions = (0..4).map(partition).collect();
-        facts
-    };
-    let both = "2 partitions are not served: t 0, t 3".to_owned();
-
-    assert_eq!(found(&splitting(9995, &[0, 1, 3])), [""; 0]);
-    assert_eq!(found(&splitting(9995, &[0, 2, 3])), ["1 partition is not served: t 2"]);
-    assert_eq!(found(&splitting(9994, &[0, 3])), [both.as_str()]);
-    assert_eq!(found(&splitting(10_006, &[0, 3])), [both.as_str()], "the clocks differ");
-
-    let mut second_job = splitting(9999, &[1]);
-    second_job.jobs[0].end_time = 9999;
-    assert_eq!(found(&second_job), ["1 partition is not served: t 1"]);
-    second_job.jobs.push(split_job(10_000));
-    assert_eq!(found(&second_job), [""; 0]);
-
-    let mut ended_meanwhile = splitting(9999, &[1]);
-    ended_meanwhile.jobs[0].end_time = 9999;
-    ended_meanwhile.jobs[0].split.as_mut().unwrap().partitions = 5;
-    assert_eq!(found(&ended_meanwhile), [""; 0]);
-
-    let mut offline = splitting(9995, &[0, 3]);
-    offline.tablets[0].healthy = false;
-    for partition in &mut offline.tables[0].partitions {
-        partition.replicas[0].endpoint = "t1:1".into();
-    }
-    assert!(found(&offline).contains(&both), "{:?}", found(&offline));
-}
-
-#[test]
 fn the_advised_count_is_valid_and_solves_both_problems() {
     for (partitions, bytes, tablets, row, count) in [
         (3, 17 * GIB, 3, "large-partitions", 6),
