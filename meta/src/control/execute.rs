@@ -35,8 +35,8 @@ const BACKFILL_TIMEOUT: Duration = Duration::from_secs(86_400);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying a leader that cannot backfill the index yet.
 const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(300);
-/// The maximum number of concurrent backfills per table and tablet. Each backfill opens its own client, and hundreds of
-/// clients overload the nameservers. The limit is per table, because one table's backfill can take hours.
+/// The maximum number of concurrent backfills per table and tablet. Each backfill fetches its table's routes and holds
+/// a page of rows. The limit is per table, because one table's backfill can take hours.
 const MAX_CONCURRENT_BACKFILLS: usize = 4;
 
 /// The operations that have a call in flight.

@@ -12,7 +12,7 @@
 //!   They would resurrect rows that have been deleted since.
 //! * Any leader may restart the backfill any number of times, because existing rows are not put again.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stela_client::{Client, Options, Row, WriteError};
@@ -23,6 +23,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::{Table, limits};
 use stela_types::{row, wire};
+use tokio::sync::Mutex;
 
 use super::read;
 use super::read_scheduling::serve_read;
@@ -38,6 +39,33 @@ const ROW_OVERHEAD_BYTES: usize = 64;
 /// How often to check whether the accepted entries have been applied.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The client that a tablet's running backfills share. Every client has its own thread and connections, and hundreds
+/// of clients overload the nameservers.
+#[derive(Default)]
+pub(super) struct SharedClient(Mutex<Weak<Client>>);
+
+impl SharedClient {
+    /// Returns the client of the running backfills, or connects if none is running.
+    async fn connect(&self, node: &Node) -> Result<Arc<Client>, Refusal> {
+        let mut shared = self.0.lock().await;
+        if let Some(client) = shared.upgrade() {
+            return Ok(client);
+        }
+
+        let options = Options {
+            cluster: Some(node.config.cluster.clone()),
+            timeout: WRITE_TIMEOUT,
+            ..Options::new(node.nameservers())
+        };
+        let client = Client::connect(options)
+            .await
+            .map(Arc::new)
+            .map_err(|error| Refusal::new(Code::AddIndexFailed, error.to_string()))?;
+        *shared = Arc::downgrade(&client);
+        Ok(client)
+    }
+}
+
 /// The state of the leader when a backfill starts.
 struct BackfillStart {
     table: Arc<Table>,
@@ -51,7 +79,11 @@ struct BackfillStart {
 /// # Errors
 /// Fails if this tablet is not the leader, the table version is unknown, or a row could not be stored. The call can be
 /// retried.
-pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
+pub(super) async fn fill(
+    reads: &Arc<Reads>,
+    shared_client: &SharedClient,
+    request: pb::FillIndexRequest,
+) -> Result<(), Refusal> {
     let node = &reads.node;
     let key = PartitionKey::new(request.tid, request.pid);
     let BackfillStart { table, epoch, last } = start_backfill(node, key, request.table_version)?;
@@ -65,13 +97,7 @@ pub(super) async fn fill(reads: &Arc<Reads>, request: pb::FillIndexRequest) -> R
         tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }
 
-    let client = Client::connect(Options {
-        cluster: Some(node.config.cluster.clone()),
-        timeout: WRITE_TIMEOUT,
-        ..Options::new(node.nameservers())
-    });
-    let client =
-        client.await.map_err(|error| Refusal::new(Code::AddIndexFailed, error.to_string()))?;
+    let client = shared_client.connect(node).await?;
     let handle = client.table(&table.db, &table.name).await?;
 
     // After a repair or a promotion, another backfill can start without a new table version.

@@ -129,6 +129,7 @@ pub struct Service {
     /// Limits the unary watches.
     watching: Arc<Semaphore>,
     lost_snapshot: Arc<lost::OpenSnapshot>,
+    backfill_client: Arc<backfill::SharedClient>,
 }
 
 impl Service {
@@ -154,6 +155,7 @@ impl Service {
             parked: semaphore(MAX_PARKED_READS),
             watching: semaphore(MAX_WATCHERS),
             lost_snapshot: Arc::default(),
+            backfill_client: Arc::default(),
         }
     }
 
@@ -364,7 +366,7 @@ impl Tablet for Service {
         &self,
         request: Request<pb::FillIndexRequest>,
     ) -> Result<Response<pb::ReplicaReply>, Status> {
-        let filled = backfill::fill(&self.reads, request.into_inner()).await;
+        let filled = backfill::fill(&self.reads, &self.backfill_client, request.into_inner()).await;
         Ok(Response::new(replica::reply(filled)))
     }
 
