@@ -160,19 +160,10 @@ impl LoadPlan {
         let first_start = Instant::now() + self.interval.unwrap_or_default().mul_f64(phase);
 
         for sent in 0.. {
-            let mut start = Instant::now();
-            if let Some(interval) = self.interval {
-                let planned = first_start + interval * sent;
-                if (start..self.end).contains(&planned) {
-                    tokio::time::sleep_until(planned.into()).await;
-                    // If this process has stalled past the end, its backlog must still be sent.
-                    let woken = Instant::now();
-                    start = if woken < self.end { woken } else { planned };
-                } else {
-                    // After a late response, the delay counts towards this request's latency.
-                    start = planned;
-                }
-            }
+            let start = match self.interval {
+                Some(interval) => wait_until_due(first_start + interval * sent, self.end).await,
+                None => Instant::now(),
+            };
 
             let is_overdue = start < self.end && self.interval.is_some() && self.is_long_over();
             if is_overdue {
@@ -196,6 +187,20 @@ impl LoadPlan {
             }
         }
     }
+}
+
+/// Waits until a request is due, and returns the time from which its latency counts. That time is before the `end` of
+/// the measurement if `due` is.
+pub(super) async fn wait_until_due(due: Instant, end: Instant) -> Instant {
+    // After a late response, the delay counts towards this request's latency.
+    if !(Instant::now()..end).contains(&due) {
+        return due;
+    }
+
+    tokio::time::sleep_until(due.into()).await;
+    // If this process has stalled past the end, its backlog must still be sent.
+    let woken = Instant::now();
+    if woken < end { woken } else { due }
 }
 
 /// Alternately creates and drops the caller's database.

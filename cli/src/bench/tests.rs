@@ -1,5 +1,6 @@
 use std::time::{Duration, Instant};
 
+use super::load::wait_until_due;
 use super::measure::{LatencyRecorder, TIME_SLICES};
 
 #[test]
@@ -51,4 +52,14 @@ fn requests_that_finish_after_the_measurement_add_latency_but_no_throughput() {
         measured.record_success(after(second), after(4 * (second + 1)));
     }
     assert_eq!((measured.total.len(), measured.completions), (10, 2));
+}
+
+#[tokio::test]
+async fn a_request_that_is_due_during_a_stall_past_the_end_is_measured() {
+    let due = Instant::now() + Duration::from_millis(50);
+    let end = due + Duration::from_millis(50);
+    let stall = async { std::thread::sleep(end.saturating_duration_since(Instant::now())) };
+
+    let (start, ()) = tokio::join!(wait_until_due(due, end), stall);
+    assert_eq!(start, due);
 }
