@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rand::seq::SliceRandom as _;
 use stela_client::secure::{self, Channel};
 use stela_common::failpoint;
 use stela_meta_state::command::Command;
@@ -35,9 +36,11 @@ const BACKFILL_TIMEOUT: Duration = Duration::from_secs(86_400);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying a leader that cannot backfill the index yet.
 const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(300);
-/// The maximum number of concurrent backfills per table and tablet. Each backfill fetches its table's routes and holds
-/// a page of rows. The limit is per table, because one table's backfill can take hours.
-const MAX_CONCURRENT_BACKFILLS: usize = 4;
+/// The maximum number of concurrent backfills on a tablet. Each backfill opens a connection and fetches its table's
+/// routes, and hundreds at once overload the nameservers.
+const MAX_BACKFILLS_PER_TABLET: usize = 8;
+/// The share of one table. It leaves room for other tables, because one table's backfill can take hours.
+const MAX_BACKFILLS_PER_TABLE: usize = MAX_BACKFILLS_PER_TABLET / 2;
 
 /// The operations that have a call in flight.
 #[derive(Default)]
@@ -76,7 +79,7 @@ enum CallError {
 /// Finding them examines every partition. `idle_at` holds the applied index of a state that required none, which is
 /// therefore not examined again.
 pub(super) fn execute(control: &Arc<Control>, idle_at: &mut Option<u64>) {
-    let calls = control.group.store().read(|state| {
+    let mut calls = control.group.store().read(|state| {
         if *idle_at == Some(state.applied) {
             return Vec::new();
         }
@@ -85,6 +88,9 @@ pub(super) fn execute(control: &Arc<Control>, idle_at: &mut Option<u64>) {
         calls
     });
 
+    // In a fixed order, backfills that keep failing would take the same slots again, and starve the others.
+    calls.shuffle(&mut rand::rng());
+
     let mut in_flight = control.calls.0.lock();
     for required in calls_to_start(calls, &in_flight) {
         in_flight.insert(required.op);
@@ -92,23 +98,30 @@ pub(super) fn execute(control: &Arc<Control>, idle_at: &mut Option<u64>) {
     }
 }
 
-/// Selects the calls that are neither in flight nor beyond the limit on backfills.
+/// Selects the calls that are neither in flight nor beyond the limits on backfills.
 fn calls_to_start(calls: Vec<RequiredCall>, in_flight: &BTreeSet<OpId>) -> Vec<RequiredCall> {
     let (running, mut waiting): (Vec<_>, Vec<_>) =
         calls.into_iter().partition(|required| in_flight.contains(&required.op));
 
-    let mut backfills: BTreeMap<(TableId, String), usize> = BTreeMap::new();
-    let mut take_slot = |required: &RequiredCall| {
-        let Call::FillIndex(_) = required.call else { return true };
-        let count = backfills.entry((required.key.tid, required.endpoint.clone())).or_default();
-        *count += 1;
-        *count <= MAX_CONCURRENT_BACKFILLS
-    };
-
-    for required in &running {
-        take_slot(required);
+    // Each tablet has one entry for each of its backfills.
+    let mut backfills: BTreeMap<String, Vec<TableId>> = BTreeMap::new();
+    for required in running {
+        if let Call::FillIndex(_) = required.call {
+            backfills.entry(required.endpoint).or_default().push(required.key.tid);
+        }
     }
-    waiting.retain(take_slot);
+
+    waiting.retain(|required| {
+        let Call::FillIndex(_) = required.call else { return true };
+        let tables = backfills.entry(required.endpoint.clone()).or_default();
+        let of_this_table = tables.iter().filter(|tid| **tid == required.key.tid).count();
+        let has_room =
+            tables.len() < MAX_BACKFILLS_PER_TABLET && of_this_table < MAX_BACKFILLS_PER_TABLE;
+        if has_room {
+            tables.push(required.key.tid);
+        }
+        has_room
+    });
     waiting
 }
 
@@ -242,12 +255,12 @@ mod tests {
         let mut calls: Vec<_> =
             (0..10).map(|op| required(op, 1, "a:1", Call::FillIndex(1))).collect();
         calls.push(required(10, 1, "b:1", Call::FillIndex(1)));
-        calls.push(required(11, 2, "a:1", Call::FillIndex(1)));
-        calls.push(required(12, 1, "a:1", Call::MakeSnapshot));
+        calls.extend((11..30).map(|op| required(op, op, "a:1", Call::FillIndex(1))));
+        calls.push(required(30, 1, "a:1", Call::MakeSnapshot));
 
-        let in_flight = BTreeSet::from([OpId(1), OpId(9)]);
+        let in_flight = BTreeSet::from([OpId(1), OpId(9), OpId(29)]);
         let started = calls_to_start(calls, &in_flight);
         let ops: Vec<_> = started.iter().map(|required| required.op.0).collect();
-        assert_eq!(ops, [0, 2, 10, 11, 12]);
+        assert_eq!(ops, [0, 2, 10, 11, 12, 13, 30]);
     }
 }
