@@ -4,6 +4,7 @@
 //! running and no call is in flight. Duplicate calls are harmless, because they only create another snapshot or find
 //! all rows already indexed.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,8 +40,8 @@ const BACKFILL_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The maximum number of concurrent backfills on a tablet. Each backfill opens a connection and fetches its table's
 /// routes, and hundreds at once overload the nameservers.
 const MAX_BACKFILLS_PER_TABLET: usize = 8;
-/// The share of one table. It leaves room for other tables, because one table's backfill can take hours.
-const MAX_BACKFILLS_PER_TABLE: usize = MAX_BACKFILLS_PER_TABLET / 2;
+/// This limit leaves room for other tables, because one table's backfill can take hours.
+const MAX_BACKFILLS_PER_SHARE: usize = MAX_BACKFILLS_PER_TABLET / 2;
 
 /// The operations that have a call in flight.
 #[derive(Default)]
@@ -59,6 +60,15 @@ struct RequiredCall {
     key: PartitionKey,
     endpoint: String,
     call: Call,
+    share: Share,
+}
+
+/// The backfills to which [`MAX_BACKFILLS_PER_SHARE`] applies together.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Share {
+    Table(TableId),
+    /// All tables with a partition that accepts no writes. Their backfills hold a slot until a write times out.
+    UnwritableTables,
 }
 
 /// The reason why a call to a tablet failed.
@@ -104,21 +114,21 @@ fn calls_to_start(calls: Vec<RequiredCall>, in_flight: &BTreeSet<OpId>) -> Vec<R
         calls.into_iter().partition(|required| in_flight.contains(&required.op));
 
     // Each tablet has one entry for each of its backfills.
-    let mut backfills: BTreeMap<String, Vec<TableId>> = BTreeMap::new();
+    let mut backfills: BTreeMap<String, Vec<Share>> = BTreeMap::new();
     for required in running {
         if let Call::FillIndex(_) = required.call {
-            backfills.entry(required.endpoint).or_default().push(required.key.tid);
+            backfills.entry(required.endpoint).or_default().push(required.share);
         }
     }
 
     waiting.retain(|required| {
         let Call::FillIndex(_) = required.call else { return true };
-        let tables = backfills.entry(required.endpoint.clone()).or_default();
-        let of_this_table = tables.iter().filter(|tid| **tid == required.key.tid).count();
+        let shares = backfills.entry(required.endpoint.clone()).or_default();
+        let in_this_share = shares.iter().filter(|share| **share == required.share).count();
         let has_room =
-            tables.len() < MAX_BACKFILLS_PER_TABLET && of_this_table < MAX_BACKFILLS_PER_TABLE;
+            shares.len() < MAX_BACKFILLS_PER_TABLET && in_this_share < MAX_BACKFILLS_PER_SHARE;
         if has_room {
-            tables.push(required.key.tid);
+            shares.push(required.share);
         }
         has_room
     });
@@ -127,7 +137,7 @@ fn calls_to_start(calls: Vec<RequiredCall>, in_flight: &BTreeSet<OpId>) -> Vec<R
 
 /// Calls the tablet and records the outcome of the operation.
 async fn perform_call(control: Arc<Control>, required: RequiredCall) {
-    let RequiredCall { op, key, endpoint, call } = required;
+    let RequiredCall { op, key, endpoint, call, .. } = required;
     let kind = match call {
         Call::MakeSnapshot => OpKind::MakeSnapshot,
         Call::FillIndex(_) => OpKind::AddIndex,
@@ -165,6 +175,7 @@ async fn perform_call(control: Arc<Control>, required: RequiredCall) {
 
 /// Returns a call for each running operation that a tablet must perform.
 fn required_calls(state: &State) -> Vec<RequiredCall> {
+    let unwritable = LazyCell::new(|| unwritable_tables(state));
     let mut calls = Vec::new();
     for (key, partition) in &state.partitions {
         let Some((id, op)) = state.current_op(partition) else { continue };
@@ -190,9 +201,29 @@ fn required_calls(state: &State) -> Vec<RequiredCall> {
             | OpKind::SplitPartition
             | OpKind::Backup => continue,
         };
-        calls.push(RequiredCall { op: id, key: *key, endpoint: state.endpoint(tablet), call });
+        let share = if unwritable.contains(&key.tid) {
+            Share::UnwritableTables
+        } else {
+            Share::Table(key.tid)
+        };
+        calls.push(RequiredCall {
+            op: id,
+            key: *key,
+            endpoint: state.endpoint(tablet),
+            call,
+            share,
+        });
     }
     calls
+}
+
+/// Returns the tables with a partition whose leader is offline, or has too few replicas in sync.
+fn unwritable_tables(state: &State) -> BTreeSet<TableId> {
+    let unwritable = state.partitions.iter().filter(|(key, partition)| {
+        let members = partition.in_sync.iter().map(|member| member.tablet);
+        !state.is_healthy(partition.leader) || !state.meets_minimums(**key, members)
+    });
+    unwritable.map(|(key, _)| key.tid).collect()
 }
 
 async fn call_tablet(
@@ -244,23 +275,40 @@ async fn send_request(
 mod tests {
     use super::*;
 
-    #[test]
-    fn backfills_are_limited_for_each_table_and_tablet() {
-        let required = |op: u32, tid: u32, endpoint: &str, call: Call| RequiredCall {
+    fn required(op: u32, tid: u32, endpoint: &str, call: Call) -> RequiredCall {
+        RequiredCall {
             op: OpId(op.into()),
             key: PartitionKey::new(tid, op),
             endpoint: endpoint.to_owned(),
             call,
-        };
+            share: Share::Table(TableId(tid)),
+        }
+    }
+
+    fn started(calls: Vec<RequiredCall>, in_flight: &[u64]) -> Vec<u64> {
+        let in_flight = in_flight.iter().copied().map(OpId).collect();
+        calls_to_start(calls, &in_flight).iter().map(|required| required.op.0).collect()
+    }
+
+    #[test]
+    fn backfills_are_limited_for_each_table_and_tablet() {
         let mut calls: Vec<_> =
             (0..10).map(|op| required(op, 1, "a:1", Call::FillIndex(1))).collect();
         calls.push(required(10, 1, "b:1", Call::FillIndex(1)));
         calls.extend((11..30).map(|op| required(op, op, "a:1", Call::FillIndex(1))));
         calls.push(required(30, 1, "a:1", Call::MakeSnapshot));
 
-        let in_flight = BTreeSet::from([OpId(1), OpId(9), OpId(29)]);
-        let started = calls_to_start(calls, &in_flight);
-        let ops: Vec<_> = started.iter().map(|required| required.op.0).collect();
-        assert_eq!(ops, [0, 2, 10, 11, 12, 13, 30]);
+        assert_eq!(started(calls, &[1, 9, 29]), [0, 2, 10, 11, 12, 13, 30]);
+    }
+
+    #[test]
+    fn unwritable_tables_leave_room_for_others() {
+        let mut calls: Vec<_> =
+            (0..12).map(|op| required(op, op, "a:1", Call::FillIndex(1))).collect();
+        for required in &mut calls[..10] {
+            required.share = Share::UnwritableTables;
+        }
+
+        assert_eq!(started(calls, &[]), [0, 1, 2, 3, 10, 11]);
     }
 }
