@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::process::{Signal, getpid, kill_process};
@@ -15,6 +16,9 @@ use stela_common::fs::{self, Handle, Hook, Op, SyncReason, Synced};
 
 /// The environment variable that names the directory.
 pub const ENVIRONMENT: &str = "STELA_DRILL_POINTS";
+/// How long to wait for a failpoint to be reached after the operation appears to be complete.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Installs the failpoint handler if the environment requests it. `disk` also installs the snapshot failpoints, which
 /// requires that the process has no other disk hook.
@@ -119,4 +123,13 @@ pub fn arm(dir: &Path, name: &str) -> std::io::Result<()> {
 /// Returns whether the failpoint is still armed, that is, no process has reached it yet.
 pub fn is_armed(dir: &Path, name: &str) -> bool {
     fs::exists(dir.join(name))
+}
+
+/// Waits briefly for a process to reach the failpoint. The last step of an operation may run after the state already
+/// looks complete.
+pub async fn await_reached(dir: &Path, name: &str) {
+    let deadline = Instant::now() + GRACE_PERIOD;
+    while is_armed(dir, name) && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }

@@ -24,8 +24,6 @@ use crate::faults::points;
 use crate::workload::{DB, create_table};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a failpoint to be reached after the operation appears to be complete.
-const FAILPOINT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Some failpoints are reached only with certain timing, so the operation runs up to this many times.
 const MAX_OPERATIONS_PER_FAILPOINT: usize = 5;
 
@@ -140,12 +138,7 @@ impl Harness {
         points::arm(&self.failpoint_dir, name)?;
         for _ in 0..MAX_OPERATIONS_PER_FAILPOINT {
             self.run_round(operation).await.with_context(|| format!("with a kill at {name}"))?;
-
-            // The last step may run after the state already looks complete.
-            let deadline = Instant::now() + FAILPOINT_GRACE_PERIOD;
-            while points::is_armed(&self.failpoint_dir, name) && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+            points::await_reached(&self.failpoint_dir, name).await;
 
             self.restart_killed().await?;
             self.await_settled().await?;

@@ -68,6 +68,7 @@ impl Killer {
 
             // A failpoint whose file is gone has killed a server.
             for name in failpoints {
+                points::await_reached(&self.dir, &name).await;
                 let has_killed = fs::remove_file(self.dir.join(&name)).is_err();
                 *self.kills.entry(name).or_default() += usize::from(has_killed);
             }
