@@ -7,12 +7,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::{Signal, getpid, kill_process};
 use stela_common::failpoint;
 use stela_common::fs::{self, Handle, Hook, Op, SyncReason, Synced};
+use stela_test_support::Poller;
 
 /// The environment variable that names the directory.
 pub const ENVIRONMENT: &str = "STELA_DRILL_POINTS";
@@ -128,8 +129,6 @@ pub fn is_armed(dir: &Path, name: &str) -> bool {
 /// Waits briefly for a process to reach the failpoint. The last step of an operation may run after the state already
 /// looks complete.
 pub async fn await_reached(dir: &Path, name: &str) {
-    let deadline = Instant::now() + GRACE_PERIOD;
-    while is_armed(dir, name) && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let poller = Poller::start(GRACE_PERIOD, POLL_INTERVAL);
+    while is_armed(dir, name) && poller.next_attempt_async().await {}
 }
