@@ -23,6 +23,8 @@ NAMESERVERS = 3
 SERVERS = 6
 RUNS_LEVEL = 4
 SEGMENT_BYTES = 64 << 20
+# After a scrape without this query, a nameserver diagnoses the cluster for minutes, which would be measured too.
+METRICS_PATH = "/metrics?diagnose=false"
 METRICS_TIMEOUT_SECONDS = 60
 PASSWORD = secrets.token_hex(16)
 
@@ -114,7 +116,7 @@ class RunningCluster(NamedTuple):
 def _metrics(port: int) -> dict[str, float]:
     """Returns the metrics of a server by series, which is the name with its labels."""
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=METRICS_TIMEOUT_SECONDS)) as connection:
-        connection.request("GET", "/metrics")
+        connection.request("GET", METRICS_PATH)
         lines = connection.getresponse().read().decode().splitlines()
 
     samples = [line.rpartition(" ") for line in lines if line.startswith("stela_")]

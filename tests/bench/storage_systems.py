@@ -19,7 +19,7 @@ from typing import Any
 import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.csv  # type: ignore[import-untyped]
 import pyarrow.parquet as pq  # type: ignore[import-untyped]
-from cluster import cpu_seconds, run
+from cluster import METRICS_PATH, cpu_seconds, run
 from data_sets import START_MS, TIMESTAMP, Files
 from harness import Processes, free_port, wait_until
 
@@ -90,7 +90,7 @@ class Server:
 
     def metric(self, name: str) -> float | None:
         """Returns the sum of a metric over its labels, or the value of one series. Returns None if it is absent."""
-        samples = [line.rpartition(" ") for line in self.request("/metrics").decode().splitlines()]
+        samples = [line.rpartition(" ") for line in self.request(METRICS_PATH).decode().splitlines()]
         values = [float(value) for series, _, value in samples if name in (series, series.partition("{")[0])]
         return sum(values) if values else None
 
@@ -173,7 +173,7 @@ class Stela:
     def has_highest_level(self) -> bool:
         """Returns whether the active format level is the one that the binary reports in `stela_build_info`."""
         level = self.nameserver.metric("stela_format_level") or 0
-        return f'level="{level:.0f}"'.encode() in self.nameserver.request("/metrics")
+        return f'level="{level:.0f}"'.encode() in self.nameserver.request(METRICS_PATH)
 
     def create_table(self, schema: pa.Schema | None) -> None:
         """Creates the table. With a schema, the first two columns are the key and the time of its index."""
