@@ -1,46 +1,10 @@
-import java.lang.reflect.InvocationTargetException;
-import java.lang.reflect.Method;
-import java.lang.reflect.Modifier;
-import java.util.Arrays;
-import java.util.Comparator;
 import java.util.List;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.TimeUnit;
 
-/** Runs the public methods of the test classes whose names contain the argument. */
+/** Runs the tests whose names contain the argument. */
 final class Main {
     public static void main(String[] args) throws Exception {
-        Runtime.getRuntime().addShutdownHook(new Thread(Cluster::killAll));
-        CompletableFuture.delayedExecutor(15, TimeUnit.MINUTES).execute(() -> {
-            System.out.println("FAILED: a test timed out");
-            System.exit(1);
-        });
-        Cluster cluster = Cluster.open();
-        int passed = 0;
-        int failed = 0;
-        for (Object suite : List.of(new RowsTest(cluster), new ReadsTest(cluster), new RetriesTest(cluster),
+        Runner.run(args[0], cluster -> List.of(new RowsTest(cluster), new ReadsTest(cluster), new RetriesTest(cluster),
                 new TimeUnitsTest(cluster), new TableOptionsTest(cluster), new LineProtocolTest(cluster),
-                new ManualTest(cluster), new SecurityTest(), new FailoverTest(cluster))) {
-            Method[] tests = suite.getClass().getDeclaredMethods();
-            Arrays.sort(tests, Comparator.comparing(Method::getName));
-            for (Method test : tests) {
-                String name = suite.getClass().getName() + "." + test.getName();
-                if (!Modifier.isPublic(test.getModifiers()) || !name.contains(args[0])) {
-                    continue;
-                }
-                long start = System.nanoTime();
-                try {
-                    test.invoke(suite);
-                    System.out.printf("ok %s (%.1f s)%n", name, (System.nanoTime() - start) / 1e9);
-                    passed++;
-                } catch (InvocationTargetException e) {
-                    System.out.println("FAILED " + name);
-                    e.getCause().printStackTrace(System.out);
-                    failed++;
-                }
-            }
-        }
-        System.out.println(passed + " passed, " + failed + " failed");
-        System.exit(failed == 0 && passed > 0 ? 0 : 1);
+                new ManualTest(cluster), new SecurityTest(), new FailoverTest(cluster)));
     }
 }

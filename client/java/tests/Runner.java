@@ -6,31 +6,34 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Function;
 
-/** Runs the public methods of the test classes whose names contain the argument. */
-final class Main {
-    public static void main(String[] args) throws Exception {
+/** Runs test classes against a new cluster. */
+final class Runner {
+    private Runner() {}
+
+    /** Runs the public methods of the suites whose names contain the filter, and exits with the result. */
+    static void run(String filter, Function<Cluster, List<Object>> suites) throws Exception {
         Runtime.getRuntime().addShutdownHook(new Thread(Cluster::killAll));
         CompletableFuture.delayedExecutor(15, TimeUnit.MINUTES).execute(() -> {
-            System.out.println("FAILED: a test does not end");
+            System.out.println("FAILED: a test timed out");
             System.exit(1);
         });
         Cluster cluster = Cluster.open();
         int passed = 0;
         int failed = 0;
-        for (Object suite : List.of(new RowsTest(cluster), new ReadsTest(cluster), new RetriesTest(cluster),
-                new ManualTest(cluster), new SecurityTest(), new FailoverTest(cluster))) {
+        for (Object suite : suites.apply(cluster)) {
             Method[] tests = suite.getClass().getDeclaredMethods();
             Arrays.sort(tests, Comparator.comparing(Method::getName));
             for (Method test : tests) {
                 String name = suite.getClass().getName() + "." + test.getName();
-                if (!Modifier.isPublic(test.getModifiers()) || !name.contains(args[0])) {
+                if (!Modifier.isPublic(test.getModifiers()) || !name.contains(filter)) {
                     continue;
                 }
-                long began = System.nanoTime();
+                long start = System.nanoTime();
                 try {
                     test.invoke(suite);
-                    System.out.printf("ok %s (%.1f s)%n", name, (System.nanoTime() - began) / 1e9);
+                    System.out.printf("ok %s (%.1f s)%n", name, (System.nanoTime() - start) / 1e9);
                     passed++;
                 } catch (InvocationTargetException e) {
                     System.out.println("FAILED " + name);
