@@ -1,6 +1,6 @@
 """The cluster that all tests share, started with ``stela demo --keep``.
 
-The tests in ``released`` never change, so the fixtures and helpers that they use must remain compatible.
+The programs in ``released`` use these fixtures and helpers too.
 """
 
 import contextlib
@@ -21,24 +21,9 @@ import harness
 import stela
 
 STELA = os.environ.get("STELA", str(Path(__file__).parents[1] / "target" / "debug" / "stela"))
+COLUMNAR_LEVEL = 5
 
 harness.ignore_configured_cluster()
-
-# The tests of released/level_4/test_http_formats.py that assert a fault of that release. tests/ has their corrections.
-CORRECTED_RESULTS = {
-    "test_points_create_their_table_and_columns_and_are_stored_once": "the lines of a point merge",
-    "test_many_points_of_one_millisecond_are_all_stored_once": "the lines of a point merge",
-    "test_concurrent_writers_extend_one_table": "the lines of a point merge",
-    "test_a_dropped_line_changes_no_table": "a tag and a field may share a name, and a table may gain 64 columns",
-    "test_a_table_that_cannot_be_created_yet_does_not_block_the_others": "tables are created while a tablet is down",
-}
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Require the released tests of corrected results to fail an assertion."""
-    for item in items:
-        if item.path.match("released/level_4/test_http_formats.py") and item.name in CORRECTED_RESULTS:
-            item.add_marker(pytest.mark.xfail(reason=CORRECTED_RESULTS[item.name], raises=AssertionError, strict=True))
 
 
 class Cluster(NamedTuple):
@@ -65,6 +50,12 @@ def ns_client(nameservers: str, command: str) -> str:
     return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
 
 
+def format_level(nameserver: str) -> int:
+    """Return the format level at which a nameserver operates."""
+    with urllib.request.urlopen(f"http://{nameserver}/metrics") as metrics:
+        return sum(int(line.split()[1]) for line in metrics if line.startswith(b"stela_format_level "))
+
+
 def wait_until(condition: Callable[[], bool]) -> None:
     """Wait until the condition holds. An error of the cluster counts as not yet."""
     harness.wait_until("the condition holds", condition, retry_on=(stela.Error,))
@@ -84,7 +75,9 @@ def small_cluster(home: Path, *flags: str) -> Iterator[str]:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Start a cluster, and stop it after the last test."""
     home = tmp_path_factory.mktemp("stela") / "demo"
-    output = subprocess.run([STELA, "demo", "--keep", "--dir", home], capture_output=True, text=True, check=True).stdout
+    demo = subprocess.run([STELA, "demo", "--keep", "--dir", home], capture_output=True, text=True)
+    output = demo.stdout
+    assert demo.returncode == 0, output + demo.stderr
     nameservers = re.findall(r"--zk_cluster=(\S+)", output)[0]
     pids = [int(pid) for pid in re.findall(r"kill ([\d ]+) &&", output)[0].split()]
     ip = nameservers.split(":")[0]
@@ -98,6 +91,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def client(cluster: Cluster) -> stela.Client:
     """A client of the cluster."""
     return stela.connect(cluster.nameservers)
+
+
+@pytest.fixture
+def own_cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster whose three tablets the test may kill."""
+    host = harness.random_loopback_host()
+    tablets = [f"{host}:{9527 + number}" for number in range(3)]
+    with harness.Processes(tmp_path) as processes:
+        pids = processes.start_cluster(STELA, [f"{host}:6527"], tablets)
+        wait_until(lambda: format_level(f"{host}:6527") >= COLUMNAR_LEVEL)
+        yield Cluster(f"{host}:6527", {tablet: pids[tablet] for tablet in tablets})
 
 
 @pytest.fixture

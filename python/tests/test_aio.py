@@ -54,3 +54,42 @@ def test_every_method_can_be_awaited(cluster: Cluster) -> None:
             await call_every_method(client)
 
     asyncio.run(asyncio.wait_for(main(), 120))
+
+
+def test_concurrent_requests(cluster: Cluster) -> None:
+    async def main() -> None:
+        client = await stela.aio.connect(cluster.nameservers)
+        table = await client.create_table("many", {"key": "string", "n": "bigint"}, ["key"])
+        watch = await table.watch()
+        await asyncio.gather(*(table.put({"key": f"k{n}", "n": n}) for n in range(300)))
+        assert {(await anext(watch)).row["n"] for _ in range(300)} == set(range(300))
+        found = await asyncio.gather(*(table.get(f"k{n}") for n in range(300)))
+        assert [row and row["n"] for row in found] == list(range(300))
+        assert len([row async for row in table.rows()]) == 300
+        assert (await table.to_arrow()).num_rows == 300
+        assert await table.count("k7") == 1
+        await client.drop_table("many")
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_wait_loses_no_row_of_a_watch(cluster: Cluster) -> None:
+    async def main() -> None:
+        client = await stela.aio.connect(cluster.nameservers)
+        table = await client.create_table("quiet")
+        watch = await table.watch("k")
+        waits = 0
+        for n in range(50):
+            put = asyncio.create_task(table.put({"key": "k", "value": str(n)}))
+            while True:
+                try:
+                    new = await asyncio.wait_for(anext(watch), 0.0005)
+                    break
+                except asyncio.TimeoutError:
+                    waits += 1
+            assert new.row["value"] == str(n).encode()
+            await put
+        assert waits > 0
+        await client.drop_table("quiet")
+
+    asyncio.run(main())

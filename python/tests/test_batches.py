@@ -7,7 +7,6 @@ import random
 import signal
 import subprocess
 import sys
-import urllib.request
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta, timezone
 from pathlib import Path
@@ -18,9 +17,8 @@ import pandas
 import polars
 import pyarrow
 import pytest
-from conftest import STELA, Cluster, ns_client, wait_until
+from conftest import Cluster, ns_client, wait_until
 
-import harness
 import stela
 import stela.aio
 
@@ -40,7 +38,6 @@ COLUMNS = {
 }
 SCHEMA = pyarrow.schema({name: arrow_type for name, (_, arrow_type, _) in COLUMNS.items()})
 ROWS = 600
-COLUMNAR_LEVEL = 5
 
 Read = Callable[[Any], pyarrow.Table]
 LIBRARIES: dict[str, Read] = {
@@ -182,22 +179,6 @@ def test_a_forked_process_cannot_continue_a_scan(table: stela.Table) -> None:
     process.join(60)
     assert process.exitcode == 0
     assert len(first) + len(reader.read_all()) == ROWS
-
-
-def format_level(nameserver: str) -> int:
-    with urllib.request.urlopen(f"http://{nameserver}/metrics") as metrics:
-        return sum(int(line.split()[1]) for line in metrics if line.startswith(b"stela_format_level "))
-
-
-@pytest.fixture
-def own_cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster whose three tablets the test may kill."""
-    host = harness.random_loopback_host()
-    tablets = [f"{host}:{9527 + number}" for number in range(3)]
-    with harness.Processes(tmp_path) as processes:
-        pids = processes.start_cluster(STELA, [f"{host}:6527"], tablets)
-        wait_until(lambda: format_level(f"{host}:6527") >= COLUMNAR_LEVEL)
-        yield Cluster(f"{host}:6527", {tablet: pids[tablet] for tablet in tablets})
 
 
 def test_a_stream_survives_a_failover_and_never_ends_early_without_an_error(own_cluster: Cluster) -> None:

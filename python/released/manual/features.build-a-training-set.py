@@ -1,0 +1,1 @@
+labeled = features.training_set(payments_with_labels)

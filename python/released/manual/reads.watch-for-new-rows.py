@@ -1,0 +1,2 @@
+for new in table.watch("roof"):
+    print(new.row, new.token)

@@ -1,0 +1,1 @@
+table.put_all(rows, if_absent=True)
