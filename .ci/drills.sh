@@ -5,9 +5,9 @@ source .ci/lib.sh
 need_rust
 need_drill_tools
 
-step "compiling the release build and the released versions"
+step "compiling the release build and the previous release"
 build_release
-target/release/stela-tests build-releases
+target/release/stela-tests build-previous-release
 
 # The drills must ignore the cluster that an operator's settings name. They fail if they use these.
 export stela_env=$PWD/target/operator-env.sh

@@ -9,7 +9,7 @@ PATH=$PWD/target/cargo-deny/bin:$PWD/target/actionlint/bin:$PATH
 long_drills() {
     need_drill_tools
     build_release
-    target/release/stela-tests build-releases
+    target/release/stela-tests build-previous-release
     in_memory target/release/stela-tests nightly --group "$1" --dir "target/nightly/$1" --again --seeds 2 --seconds 90 \
         "${@:2}"
 }
@@ -18,13 +18,6 @@ failover_drills() { long_drills failover; }
 detection_drills() { long_drills detection; }
 correctness_drills() { long_drills correctness --jobs 4; }
 speed_drills() { long_drills speed; }
-
-# The drills tier upgrades from the previous release.
-earlier_upgrades() {
-    need_program git git
-    build_release
-    in_memory target/release/stela-tests suite --earlier-releases
-}
 
 replication_simulation() {
     build_release
@@ -157,7 +150,7 @@ workflow_lint() {
 all_parts=(
     workflow_lint all_documentation dependency_audit instruction_budget long_package_test long_image_test
     package_build long_storage_tests fuzzing replication_simulation placement_simulation split_simulation
-    standby_simulation nameserver_simulation planning_time cpu_regression earlier_upgrades speed_drills failover_drills
+    standby_simulation nameserver_simulation planning_time cpu_regression speed_drills failover_drills
     detection_drills correctness_drills
 )
 for name; do

@@ -26,7 +26,7 @@ jobs:
           - name: speed
             parts: cpu_regression speed_drills
           - name: drills
-            parts: earlier_upgrades failover_drills detection_drills correctness_drills
+            parts: failover_drills detection_drills correctness_drills
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     # The tier installs packages of Debian 12, and its package tests start containers.
@@ -36,7 +36,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade drills build releases from the git history.
+          # The upgrade drills build the previous release from the git history.
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Each timeout includes compiling from an empty cache. The drills build releases from the git history.
+        # Each timeout includes compiling from an empty cache. The drills build the last release from git.
         include:
           - { tier: default, timeout: 40, depth: 1, options: "" }
           - { tier: drills, timeout: 120, depth: 0, options: "" }

@@ -83,8 +83,8 @@ enum Command {
     StandbySim(standby_sim::Args),
     /// Run the short form of every drill, including an upgrade from the previous release
     Suite(suite::Args),
-    /// Build the released versions that drills need, unless they are cached
-    BuildReleases,
+    /// Build the last release, which the drills with mixed versions need, unless it is cached
+    BuildPreviousRelease,
     /// Run every drill and the simulation with many seeds, resume after an interruption, and print a summary table
     Nightly(nightly::Args),
     /// Run puts through the leader and follower code in one thread, without a network, for tests/bench/cost
@@ -171,7 +171,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
         Command::Placement(args) => Ok(placement::run_command(&args)),
         Command::StandbySim(args) => Ok(standby_sim::run_command(&args)),
         Command::Suite(args) => suite::run(&args),
-        Command::BuildReleases => suite::build_releases().map(|()| Outcome::Pass),
+        Command::BuildPreviousRelease => drills::previous_binary().map(|_| Outcome::Pass),
         Command::Nightly(args) => nightly::run(&args),
         Command::PutCost { puts } => put_cost::run(puts).map(|()| Outcome::Pass),
         Command::ComparisonLoad(system) => {

@@ -47,11 +47,7 @@ impl Cluster {
 
         // The audit needs to know every server, to check what the cluster reports about it.
         if server.role == Role::Nameserver {
-            let probe = Probe {
-                address: server.listen.clone(),
-                flags: server.extra.flags.clone(),
-                may_be_released: server.program.is_some(),
-            };
+            let probe = Probe { address: server.listen.clone(), flags: server.extra.flags.clone() };
             self.audit.set_nameserver(index, probe);
         } else {
             self.audit.add_tablet(&server.endpoint);

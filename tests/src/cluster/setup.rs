@@ -12,7 +12,7 @@ pub enum Timeouts {
     /// by its closed port.
     #[default]
     Generous,
-    /// The defaults of the product, for a drill that is about timing. Releases before 0.3 lack the flags for the others.
+    /// The defaults of the product, for a drill that is about timing.
     Production,
 }
 

@@ -21,8 +21,7 @@ use clap::ValueEnum as _;
 use stela_common::fs::{self, LockError};
 
 pub use self::compatibility::rolling_restart::OTHER as UPGRADE_FROM_VARIABLE;
-pub use self::compatibility::upgrade::other_version::{binary as release_binary, releases};
-pub use self::compatibility::upgrade::standbys::REQUIRED_LEVEL as STANDBY_LEVEL;
+pub use self::compatibility::upgrade::other_version::{previous_binary, previous_release};
 pub use self::sizes::Sizes;
 pub use crate::check::Outcome;
 use crate::cluster::Setup;
@@ -232,7 +231,7 @@ pub enum Drill {
     /// authorization of RPCs and HTTP routes, for every kind of caller and server state
     #[value(alias = "closed")]
     Authorization,
-    /// the drill `authorization` with one nameserver of format level 2
+    /// the drill `authorization` with one nameserver of the last release
     #[value(alias = "closed-mixed")]
     AuthorizationMixed,
     /// idle connections, floods and calls from unauthorized clients
@@ -339,11 +338,6 @@ impl Drill {
                 | Self::SlowCopy
                 | Self::SplitCost
         )
-    }
-
-    /// Returns whether the short form of the drill runs the binary of a release before the previous one.
-    pub fn needs_earlier_releases(self) -> bool {
-        matches!(self, Self::Split | Self::AuthorizationMixed | Self::OpenmldbFaults)
     }
 
     /// Runs the drill that `plan` names, prints its progress, and returns the verdict.

@@ -19,7 +19,7 @@ use super::promise::Promise;
 use super::stall_probe::StallProbe;
 use super::{Outcome, Plan};
 use crate::check;
-use crate::cluster::{Cluster, Setup, Timeouts};
+use crate::cluster::{Cluster, Setup};
 use crate::drills::compatibility::upgrade::other_version;
 use crate::history::{History, StoredHistory};
 use crate::workload::{
@@ -92,8 +92,7 @@ impl Stage {
             .ok()
             .map(|name| other_version::binary(&name))
             .transpose()?;
-        let timeouts = if old.is_some() { Timeouts::Production } else { config.setup.timeouts };
-        let setup = Setup { old_tablet: old, timeouts, ..config.setup.clone() };
+        let setup = Setup { old_tablet: old, ..config.setup.clone() };
         let cluster = Cluster::start(&setup).await?;
         let client = cluster.client().await?;
 

@@ -11,24 +11,23 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 use parking_lot::Mutex;
 use stela_common::fs::{self, Disk};
-use stela_types::level::Level;
 
 use self::invocation::Invocation;
 pub use self::invocation::drill_command;
 use self::short_forms::ShortForm;
 pub use self::short_forms::{Group, short_form};
 use crate::check::Outcome;
-use crate::drills::{Drill, STANDBY_LEVEL, release_binary, releases};
+use crate::drills::{Drill, previous_binary, previous_release};
 
 /// Most drills wait for much of their time, so three for each core keep the machine busy.
 const DRILLS_PER_CORE: usize = 3;
 /// More drills than this would need too much memory for their servers' data.
 const MAX_CONCURRENT_DRILLS: usize = 8;
-/// Releases are built without optimization, so only a rolling restart of this version is timed.
+/// The last release is built without optimization, so only a rolling restart of this version is timed.
 const ROLLING_UPGRADE_GROUP: Group = Group::Correctness;
 
 /// The arguments of `suite`.
@@ -39,9 +38,6 @@ pub struct Args {
     /// Run only the drills of these groups, separated by commas
     #[arg(long, conflicts_with = "drills", value_delimiter = ',')]
     group: Vec<Group>,
-    /// Run only the upgrades from the releases before the previous one, one at a time unless --jobs is given
-    #[arg(long, conflicts_with_all = ["drills", "group"])]
-    earlier_releases: bool,
     /// The number of drills that run concurrently, unless they are timed (default: three per core, at most 8)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     jobs: Option<u8>,
@@ -73,16 +69,14 @@ impl Phase {
 /// Runs the drills, and prints a line for each. The suite passes only if every drill passes.
 ///
 /// # Errors
-/// Fails if a selected drill has no short form, a release cannot be built, or the output cannot be stored.
+/// Fails if a selected drill has no short form, the last release cannot be built, or the output cannot be stored.
 pub fn run(args: &Args) -> Result<Outcome> {
-    let mut runs = if args.earlier_releases { earlier_upgrades()? } else { select(args)? };
+    let mut runs = select(args)?;
     runs.sort_by_key(|run| Reverse(run.seconds));
     fs::create_dir_all(&Disk::real(), &args.dir)?;
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    // The first releases have only the production timeouts, which their unoptimized builds miss on a busy machine.
-    let max_jobs = if args.earlier_releases { 1 } else { MAX_CONCURRENT_DRILLS };
-    let default_jobs = (DRILLS_PER_CORE * cores).min(max_jobs);
+    let default_jobs = (DRILLS_PER_CORE * cores).min(MAX_CONCURRENT_DRILLS);
     let jobs = args.jobs.map_or(default_jobs, usize::from);
 
     let mut failed = Vec::new();
@@ -103,19 +97,10 @@ pub fn run(args: &Args) -> Result<Outcome> {
     Ok(if failed.is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Builds the binaries of all releases that are not cached yet.
-///
-/// # Errors
-/// Fails if a release cannot be built.
-pub fn build_releases() -> Result<()> {
-    releases(Level::FIRST).iter().try_for_each(|commit| release_binary(commit).map(drop))
-}
-
-/// Lists the runs of the selected drills. Releases are built here, so that no compiler runs beside a drill.
+/// Lists the runs of the selected drills. The last release is built here, so that no compiler runs beside a drill.
 fn select(args: &Args) -> Result<Vec<Invocation>> {
     let selected = &args.drills[..];
     let drills = if selected.is_empty() { Drill::value_variants() } else { selected };
-    let previous = releases(Level::FIRST).pop().context("there is no release")?;
     let is_selected = |group| args.group.is_empty() || args.group.contains(&group);
 
     let mut runs = Vec::new();
@@ -127,54 +112,46 @@ fn select(args: &Args) -> Result<Vec<Invocation>> {
         };
 
         if drill == Drill::RollingRestart && is_selected(ROLLING_UPGRADE_GROUP) {
-            runs.push(rolling_upgrade(&previous)?);
+            runs.push(rolling_upgrade()?);
         }
         if !is_selected(group) {
             continue;
         }
         if drill == Drill::StandbyUpgrade {
-            runs.push(standby_upgrade(&previous)?);
+            runs.push(standby_upgrade()?);
         } else {
             let name = drill.to_string();
             runs.push(Invocation { name, drill, group, arguments, seconds, upgrade_from: None });
         }
     }
 
-    if runs.iter().any(|run| run.drill.needs_earlier_releases()) {
-        build_releases()?;
+    if runs.iter().any(|run| run.drill == Drill::AuthorizationMixed) {
+        previous_binary()?;
     }
     Ok(runs)
 }
 
-/// Lists the upgrades that [`select`] omits.
-fn earlier_upgrades() -> Result<Vec<Invocation>> {
-    let earlier = |level| releases(level).into_iter().rev().skip(1);
-    let rolling = earlier(Level::FIRST).map(|commit| rolling_upgrade(&commit));
-    let standbys = earlier(STANDBY_LEVEL).map(|commit| standby_upgrade(&commit));
-    rolling.chain(standbys).collect()
-}
-
-fn rolling_upgrade(commit: &str) -> Result<Invocation> {
+fn rolling_upgrade() -> Result<Invocation> {
     Ok(Invocation {
-        name: format!("upgrade-from-{commit}"),
+        name: format!("upgrade-from-{}", previous_release().commit),
         drill: Drill::RollingRestart,
         group: ROLLING_UPGRADE_GROUP,
         arguments: "--rounds 1",
         seconds: 130,
-        upgrade_from: Some(release_binary(commit)?),
+        upgrade_from: Some(previous_binary()?),
     })
 }
 
-fn standby_upgrade(commit: &str) -> Result<Invocation> {
+fn standby_upgrade() -> Result<Invocation> {
     let drill = Drill::StandbyUpgrade;
     let ShortForm { group, arguments, seconds } = short_form(drill);
     Ok(Invocation {
-        name: format!("standby-with-{commit}"),
+        name: format!("standby-with-{}", previous_release().commit),
         drill,
         group,
         arguments: arguments.unwrap_or_default(),
         seconds,
-        upgrade_from: Some(release_binary(commit)?),
+        upgrade_from: Some(previous_binary()?),
     })
 }
 

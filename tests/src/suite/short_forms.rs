@@ -55,7 +55,7 @@ pub fn short_form(drill: Drill) -> ShortForm {
         ZoneLoss => (Failover, 80, "--rounds 1"),
 
         Alerts => (Detection, 60, ""),
-        // An odd seed would also upgrade from an early release.
+        // An odd seed would also upgrade from the last release.
         CombinedFaults => (Detection, 130, "--rounds 2 --seed 2"),
         LeadersTogether => (Detection, 70, "--rounds 1"),
         NameserverBandwidth => (Detection, 10, ""),

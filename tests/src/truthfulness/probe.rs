@@ -29,8 +29,6 @@ pub enum Report {
     Bad(String),
     /// The request failed, or the nameserver does not know the state, for this reason.
     Unavailable(String),
-    /// The nameserver runs an early release, which has no console or lacks the peer handshake.
-    Unsupported,
 }
 
 #[derive(Deserialize)]
@@ -44,18 +42,18 @@ struct Verdict {
     text: String,
     #[serde(default)]
     unknown: bool,
-    /// The findings, by their anchors in the troubleshooting page. Released binaries do not list them.
-    rows: Option<Vec<String>>,
+    /// The findings, by their anchors in the troubleshooting page.
+    rows: Vec<String>,
 }
 
 impl From<Verdict> for Report {
     fn from(verdict: Verdict) -> Self {
         let explains_outage =
-            |rows: &Vec<String>| rows.iter().any(|row| OUTAGE_WARNINGS.contains(&row.as_str()));
+            verdict.rows.iter().any(|row| OUTAGE_WARNINGS.contains(&row.as_str()));
         match verdict.level.as_str() {
             "good" => Self::Healthy,
             "warning" if verdict.unknown => Self::Unavailable(verdict.text),
-            "warning" if verdict.rows.as_ref().is_none_or(explains_outage) => Self::Degraded,
+            "warning" if explains_outage => Self::Degraded,
             "warning" => Self::Healthy,
             _ => Self::Bad(verdict.text),
         }
@@ -69,8 +67,6 @@ pub struct Probe {
     pub address: String,
     /// The server's flags. They name the CA certificate and the peer secrets that the drill has created.
     pub flags: Vec<String>,
-    /// Whether the server runs another binary than the harness, which may be an early release.
-    pub may_be_released: bool,
 }
 
 impl Probe {
@@ -79,10 +75,7 @@ impl Probe {
         let parse = |body: String| serde_json::from_str::<ConsoleData>(&body);
         match self.get().await.map(parse) {
             Ok(Ok(data)) => data.verdict.into(),
-            Ok(Err(_)) if self.may_be_released => Report::Unsupported,
             Ok(Err(error)) => Report::Unavailable(error.to_string()),
-            // The error for a response begins with its HTTP status.
-            Err(error) if self.may_be_released && error.starts_with('4') => Report::Unsupported,
             Err(error) => Report::Unavailable(error),
         }
     }
@@ -107,7 +100,7 @@ pub fn recovery_problem(reports: &[(String, Report)]) -> Option<String> {
         return Some("no nameserver runs".into());
     }
     reports.iter().find_map(|(address, report)| match report {
-        Report::Healthy | Report::Degraded | Report::Unsupported => None,
+        Report::Healthy | Report::Degraded => None,
         Report::Bad(text) => Some(format!("{address} reports a bad state: {text}")),
         Report::Unavailable(error) => Some(format!("{address} reports no state: {error}")),
     })
@@ -118,7 +111,7 @@ mod tests {
     use super::*;
 
     fn warning(unknown: bool, rows: &[&str]) -> Report {
-        let rows = Some(rows.iter().map(ToString::to_string).collect());
+        let rows = rows.iter().map(ToString::to_string).collect();
         Verdict { level: "warning".into(), text: "Headline.".into(), unknown, rows }.into()
     }
 

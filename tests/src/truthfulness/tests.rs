@@ -18,13 +18,13 @@ fn fake_nameserver(levels: &'static [&'static str]) -> Probe {
 
             let status = if level.is_empty() { "404 Not Found" } else { "200 OK" };
             let body = format!(
-                r#"{{"verdict": {{"level": "{level}", "text": "Headline.", "more": []}}}}"#
+                r#"{{"verdict": {{"level": "{level}", "text": "Headline.", "rows": ["tablet-offline"]}}}}"#
             );
             write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
                 .unwrap();
         }
     });
-    Probe { address, flags: Vec::new(), may_be_released: false }
+    Probe { address, flags: Vec::new() }
 }
 
 /// Returns an audit that is not registered, and therefore affects no other test.
@@ -86,9 +86,8 @@ fn every_running_nameserver_must_report_the_recovery() {
     assert!(passes(fake_nameserver(&["bad"]), &[0]));
     assert!(!passes(fake_nameserver(&["good"]), &[]));
 
-    // Only a released binary may lack the console.
+    // A nameserver without a console reports no state.
     assert!(!passes(fake_nameserver(&[""]), &[0, 1]));
-    assert!(passes(Probe { may_be_released: true, ..fake_nameserver(&[""]) }, &[0, 1]));
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use stela_client::Client;
 use stela_proto::nameserver::ShowLevelReply;
-use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
 const RAISE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -16,7 +15,7 @@ const RAISE_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// Fails if the level is not raised within a minute.
 pub async fn await_level(client: &Client, level: Level) -> Result<()> {
-    await_reply(client, |reply| reply.as_ref().is_ok_and(|reply| reply.level >= level.0)).await
+    await_reply(client, |reply| reply.level >= level.0).await
 }
 
 /// Waits until the highest format level that the nameservers support is active.
@@ -24,23 +23,15 @@ pub async fn await_level(client: &Client, level: Level) -> Result<()> {
 /// # Errors
 /// Fails if no nameserver reports its level, or if the level is not raised within a minute.
 pub async fn await_supported_level(client: &Client) -> Result<()> {
-    await_reply(client, |reply| match reply {
-        Ok(reply) => reply.next > 0 && reply.level >= reply.next,
-        // The first release has only one level, and does not implement this RPC.
-        Err(error) => error.code == Code::Malformed,
-    })
-    .await
+    await_reply(client, |reply| reply.next > 0 && reply.level >= reply.next).await
 }
 
 /// Polls the nameservers for their format level until the reply of one satisfies the predicate.
-async fn await_reply(
-    client: &Client,
-    predicate: impl Fn(&Result<ShowLevelReply, Refusal>) -> bool,
-) -> Result<()> {
+async fn await_reply(client: &Client, predicate: impl Fn(&ShowLevelReply) -> bool) -> Result<()> {
     let started = Instant::now();
     loop {
         let replies = client.admin().show_level().await;
-        if replies.iter().any(|(_, reply)| predicate(reply)) {
+        if replies.iter().any(|(_, reply)| reply.as_ref().is_ok_and(&predicate)) {
             return Ok(());
         }
         ensure!(started.elapsed() < RAISE_TIMEOUT, "the format level is not raised: {replies:?}");

@@ -1,5 +1,5 @@
 //! Disrupts an import from OpenMLDB in several ways: another table is restored concurrently, the user lacks permission
-//! or is removed, the table is dropped, the tablets' disks are full, strings are not UTF-8, or the servers are too old.
+//! or is removed, the table is dropped, the tablets' disks are full, or strings are not UTF-8.
 //!
 //! Pass: the command either succeeds or reports the problem. Once the problem is fixed, the same command resumes, and
 //! the table contains each row exactly once.
@@ -19,7 +19,6 @@ use stela_stand_in::write::{Writer, table};
 use tokio::process::{Child, Command};
 
 use crate::cluster::{Cluster, ExtraSettings, Role, Setup, stela};
-use crate::drills::compatibility::upgrade::other_version;
 use crate::drills::{Outcome, Plan};
 use crate::faults::{Disk, Faults};
 
@@ -30,8 +29,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// "Beijing" in the GBK encoding.
 const GBK_CITY: &[u8] = b"\xb1\xb1\xbe\xa9";
-/// The commit of the first release, whose servers cannot deduplicate retried rows.
-const FIRST_RELEASE: &str = "27b3895";
 
 struct Drill {
     cluster: Cluster,
@@ -59,7 +56,6 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     drill.check_dropped_table().await?;
     drill.check_full_disk().await?;
     drill.check_permissions().await?;
-    check_old_servers(&drill.dir).await?;
 
     ensure!(drill.cluster.panics().is_empty(), "panics: {:?}", drill.cluster.panics());
     Ok(Outcome::Pass)
@@ -340,15 +336,4 @@ impl Drill {
             .expect(0, "complete")?;
         self.verify_table("users").await
     }
-}
-
-async fn check_old_servers(dir: &std::path::Path) -> Result<()> {
-    println!("\nthe servers run the first release");
-    let program = Some(other_version::binary(FIRST_RELEASE)?);
-    let cluster = Cluster::start(&Setup { program, ..Setup::production() }).await?;
-    let import = import(cluster.nameservers(), dir, "old", &[])?;
-    CommandOutput::wait_for(import).await?.expect(1, "upgrade all servers")?;
-    let tables = cluster.client().await?.tables(DB).await?;
-    ensure!(tables.is_empty(), "the rejected import created tables: {tables:?}");
-    Ok(())
 }

@@ -4,13 +4,13 @@
 //! The nameservers and tablets run a mix of both versions. After each step, the drill runs every command that changes
 //! tables and every operation (with `--rounds 0`, only before and after the upgrades). If the old version supports
 //! fewer format levels, the level is raised only after the second upgrade. The old version must then reject the data
-//! directories. Servers get a `--zone` with their first upgrade, and keep it if the old version supports zones. If it
-//! supports runs, the partitions are flushed before each change of version, so that each version reads the other's runs.
+//! directories. Servers get a `--zone` with their first upgrade, and keep it. The partitions are flushed before each
+//! change of version, so that each version reads the other's runs.
 //!
 //! Pass: no data is lost, no client sees an error after its own retries, and no metadata write waits for more than 2 s.
 //! The state of each stopped nameserver equals the state that this version computes from the same log entries, and all
-//! commands respond as in the reference. Zone options and quotas are rejected below format level 4, and work from then
-//! on, whichever version has set them. The hold on the level survives every change of version.
+//! commands respond as in the reference. Zone options and quotas work, whichever version has set them. The hold on the
+//! level survives every change of version.
 
 mod exercise;
 pub mod other_version;
@@ -19,19 +19,18 @@ pub mod states;
 mod writes;
 mod zones;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use stela_engine::format::RUNS_LEVEL;
+use stela_client::Client;
 use stela_proto::nameserver::TableName;
-use stela_types::code::Code;
 use stela_types::level::Level;
 
 use self::states::StateChecker;
 use self::writes::MetadataWriter;
 use self::zones::zone_of;
-use crate::cluster::{Role, Setup, Timeouts, isolated_command};
+use crate::cluster::{Role, Setup, Timeouts};
 use crate::drills::promise::Promise;
 use crate::drills::stage::{PARTITIONS, Stage, StageConfig, TABLES};
 use crate::drills::{Outcome, Plan};
@@ -61,17 +60,18 @@ struct Upgrade {
 
 /// Upgrades the cluster from the binary `old` to this version, rolls it back, and upgrades it again.
 pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
-    let timeouts = choose_timeouts(plan, &old)?;
+    let timeouts = if plan.enforce_time_limits { Timeouts::Production } else { Timeouts::Generous };
     let setup = Setup { tablets: 4, program: Some(old.clone()), timeouts, ..Setup::default() };
     let stage = Stage::start(plan, StageConfig { setup, ..StageConfig::default() }).await?;
     let writes = MetadataWriter::start(stage.cluster.client().await?);
     let rounds = plan.rounds.unwrap_or(usize::MAX);
     let states = StateChecker::default();
+    let old_level = active_level(&stage.client).await?;
     let mut upgrade = Upgrade {
         stage,
         states,
         old,
-        old_level: Level::FIRST,
+        old_level,
         rounds,
         zoned_databases: Vec::new(),
         phases: 0,
@@ -79,10 +79,10 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     };
 
     upgrade.exercise("all old").await?;
-    upgrade.old_level = upgrade.level().await?;
-    upgrade.switch_version(true, true).await?;
-    upgrade.switch_version(false, false).await?;
-    upgrade.switch_version(true, false).await?;
+    upgrade.hold_level().await?;
+    upgrade.switch_version(true).await?;
+    upgrade.switch_version(false).await?;
+    upgrade.switch_version(true).await?;
     let raised = upgrade.raise_level().await?;
     if raised {
         upgrade.check_zones_and_quotas().await?;
@@ -112,14 +112,11 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
     upgrade.stage.conclude(&promises).await
 }
 
-/// Returns generous timeouts for an untimed run, if the old version has the flags for them.
-fn choose_timeouts(plan: Plan, old: &Path) -> Result<Timeouts> {
-    let version = isolated_command(old).arg("--version").output()?;
-    // The flags and the format level in this output both appeared in 0.3.
-    let has_flags = String::from_utf8_lossy(&version.stdout).contains("format level");
-
-    let is_generous = has_flags && !plan.enforce_time_limits;
-    Ok(if is_generous { Timeouts::Generous } else { Timeouts::Production })
+/// Returns the format level that is active in the cluster.
+async fn active_level(client: &Client) -> Result<Level> {
+    let replies = client.admin().show_level().await;
+    let level = replies.iter().find_map(|(_, reply)| Some(Level(reply.as_ref().ok()?.level)));
+    level.with_context(|| format!("no nameserver reports the level: {replies:?}"))
 }
 
 /// Returns the pass criteria on client errors, metadata writes and the nameservers' states.
@@ -148,26 +145,26 @@ fn collect_promises(upgrade: &mut Upgrade, written: &writes::WriteStats) -> [Pro
 }
 
 impl Upgrade {
+    /// Holds the format level back, so that the old version can return.
+    async fn hold_level(&self) -> Result<()> {
+        let replies = self.stage.client.admin().hold_level(true).await;
+        ensure!(
+            replies.iter().any(|(_, answer)| answer.is_ok()),
+            "no nameserver holds the level back: {replies:?}"
+        );
+        Ok(())
+    }
+
     /// Restarts every server with the new version, or with the old one if `to_new` is false. Each step replaces one
-    /// nameserver and one or two tablets, and the first `rounds` steps then run all commands. With `hold`, the format
-    /// level is held back as soon as the first nameserver has been replaced.
-    async fn switch_version(&mut self, to_new: bool, hold: bool) -> Result<()> {
-        if self.old_level >= RUNS_LEVEL {
-            self.flush().await?;
-        }
+    /// nameserver and one or two tablets, and the first `rounds` steps then run all commands.
+    async fn switch_version(&mut self, to_new: bool) -> Result<()> {
+        self.flush().await?;
 
         let nameservers = self.stage.cluster.servers_with_role(Role::Nameserver);
         let mut tablets = self.stage.cluster.servers_with_role(Role::Tablet).into_iter();
         let last = nameservers.len() - 1;
         for (step, nameserver) in nameservers.into_iter().enumerate() {
             self.restart(nameserver, to_new).await?;
-            if hold && step == 0 {
-                let replies = self.stage.client.admin().hold_level(true).await;
-                ensure!(
-                    replies.iter().any(|(_, answer)| answer.is_ok()),
-                    "no nameserver holds the level back: {replies:?}"
-                );
-            }
 
             let tablet_count = if step == last { usize::MAX } else { 1 };
             for tablet in tablets.by_ref().take(tablet_count) {
@@ -181,11 +178,8 @@ impl Upgrade {
             }
         }
 
-        if self.old_level >= zones::REQUIRED_LEVEL {
-            self.check_hold().await?;
-            self.check_zones_and_quotas().await?;
-        }
-        Ok(())
+        self.check_hold().await?;
+        self.check_zones_and_quotas().await
     }
 
     /// Makes a snapshot of every partition that the load writes.
@@ -234,7 +228,7 @@ impl Upgrade {
 
         let server = &mut self.stage.cluster.servers[index];
         server.program = (!to_new).then(|| self.old.clone());
-        server.zone = (to_new || self.old_level >= zones::REQUIRED_LEVEL).then(|| zone_of(index));
+        server.zone = Some(zone_of(index));
         let role = server.role;
         let endpoint = server.endpoint.clone();
         let dir = server.dir.clone();
@@ -253,9 +247,8 @@ impl Upgrade {
     async fn exercise(&mut self, phase: &str) -> Result<()> {
         let started = Instant::now();
         let database = format!("phase{}", self.phases);
-        let commands = Box::pin(exercise::run_all(&self.stage, &database));
-        let results = tokio::try_join!(commands, Box::pin(self.check_level_gates()));
-        let (commands, ()) = results.with_context(|| format!("while {phase}"))?;
+        let commands = Box::pin(exercise::run_all(&self.stage, &database)).await;
+        let commands = commands.with_context(|| format!("while {phase}"))?;
         self.check_queries(&database).await.with_context(|| format!("while {phase}"))?;
 
         self.phases += 1;
@@ -264,49 +257,25 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Checks that aggregates and filters are rejected below format level 3, while an old tablet may still belong to
-    /// the cluster, and that they succeed from that level on.
+    /// Checks that a filtered count and a filtered scan find their row.
     async fn check_queries(&self, database: &str) -> Result<()> {
         let table = self.stage.client.table(database, "rows").await?;
         let counted = table.count("c1").filter("value > 2").await;
         let scanned = table.scan::<serde_json::Value>("c1").filter("value > 2").await;
 
-        let expected = if self.level().await? < Level(3) { Err(Code::LevelTooLow) } else { Ok(1) };
         for count in [counted, scanned.map(|rows| rows.len() as u64)] {
-            ensure!(
-                count.clone().map_err(|e| e.code) == expected,
-                "a filtered query returned {count:?}"
-            );
+            ensure!(matches!(count, Ok(1)), "a filtered query returned {count:?}");
         }
         Ok(())
-    }
-
-    /// Checks that zone options and quotas are rejected if the active format level does not support them.
-    async fn check_level_gates(&self) -> Result<()> {
-        if self.level().await? < zones::REQUIRED_LEVEL {
-            zones::check_rejected(&self.stage.client).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns the active format level. Nameservers of the first release do not report it, which implies the first
-    /// level.
-    async fn level(&self) -> Result<Level> {
-        let mut errors = Vec::new();
-        for (endpoint, reply) in self.stage.client.admin().show_level().await {
-            match reply {
-                Ok(reply) => return Ok(Level(reply.level)),
-                Err(refusal) if refusal.code == Code::Malformed => return Ok(Level::FIRST),
-                Err(refusal) => errors.push((endpoint, refusal)),
-            }
-        }
-        anyhow::bail!("no nameserver reports the level: {errors:?}")
     }
 
     /// Releases the hold on the format level, waits until the level is raised, and runs all commands at the new level.
     /// Returns `false` if there is no higher level.
     async fn raise_level(&mut self) -> Result<bool> {
-        ensure!(self.level().await? == self.old_level, "the level was not held back");
+        ensure!(
+            active_level(&self.stage.client).await? == self.old_level,
+            "the level was not held back"
+        );
         self.stage.client.admin().hold_level(false).await;
         if self.old_level == Level::KNOWN {
             println!("both versions have level {}, so it is not raised", self.old_level);
@@ -314,7 +283,7 @@ impl Upgrade {
         }
 
         let started = Instant::now();
-        while self.level().await? < Level::KNOWN {
+        while active_level(&self.stage.client).await? < Level::KNOWN {
             ensure!(started.elapsed() < LEVEL_RAISE_TIMEOUT, "the level is not raised");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -336,7 +305,6 @@ impl Upgrade {
             let index = *self.stage.cluster.servers_with_role(role).last().context("no server")?;
             self.stage.cluster.stop(index)?;
             self.stage.cluster.servers[index].program = Some(self.old.clone());
-            self.stage.cluster.servers[index].zone = None;
             self.stage.cluster.launch(index)?;
 
             let exited = self.stage.cluster.await_exit(index, Duration::from_secs(20)).await?;
@@ -350,7 +318,6 @@ impl Upgrade {
 
             // The rejection must have left the directory usable for this version.
             self.stage.cluster.servers[index].program = None;
-            self.stage.cluster.servers[index].zone = Some(zone_of(index));
             self.stage.cluster.launch(index)?;
             self.stage.cluster.await_ready(index).await?;
             self.stage.await_fully_replicated().await?;

@@ -12,10 +12,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use stela_common::fs::{self, Disk};
 use stela_golden as golden;
-use stela_types::level::Level;
 
-/// Early releases optimize every crate in their debug profile, which takes several times as long to compile. With these
-/// settings, all releases also share most of their dependencies.
+/// The drills do not time the other version, so it is built as quickly as possible.
 const FAST_BUILD_SETTINGS: [&str; 5] = [
     "profile.dev.opt-level=0",
     "profile.dev.debug=false",
@@ -24,10 +22,17 @@ const FAST_BUILD_SETTINGS: [&str; 5] = [
     "profile.dev.package.'*'.debug=false",
 ];
 
-/// Returns the commits of the releases that support `level`, oldest first.
-pub fn releases(level: Level) -> Vec<String> {
-    let releases = golden::releases().into_iter().filter(|release| release.level >= level.0);
-    releases.map(|release| release.commit).collect()
+/// Returns the last release, which is the oldest version that may run beside this one.
+pub fn previous_release() -> golden::Release {
+    golden::releases().pop().expect("the list of releases is never empty")
+}
+
+/// Returns the binary of the last release, and builds it unless it is cached.
+///
+/// # Errors
+/// Fails if the release does not build.
+pub fn previous_binary() -> Result<PathBuf> {
+    binary(&previous_release().commit)
 }
 
 /// Returns the binary for `name`, which is a path or a commit. Set `STELA_RELEASE_<commit>` to use an existing binary

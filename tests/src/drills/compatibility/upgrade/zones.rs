@@ -1,21 +1,17 @@
-//! Checks zone options and quotas during an upgrade. Both require format level 4.
+//! Checks zone options and quotas during an upgrade.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::future::try_join_all;
-use stela_client::{Client, Code, Refusal, WriteError};
+use stela_client::{Client, Code, WriteError};
 use stela_proto::nameserver::Survival;
-use stela_types::level::Level;
 use stela_types::schema::{OptionChanges, Options, Table};
 
 use crate::cluster::Cluster;
-use crate::drills::stage::TABLES;
 use crate::wait::until_ok;
-use crate::workload::{DB, create_defined_table};
+use crate::workload::create_defined_table;
 
 const ZONES: [&str; 3] = ["east", "north", "west"];
-pub const REQUIRED_LEVEL: Level = Level(4);
 const ZONE_OPTIONS: [&str; 2] = ["min_insync_zones=2", "leader_zone=west"];
 
 const NEW_TABLE: &str = "zoned";
@@ -24,28 +20,6 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the zone of the server with this index.
 pub fn zone_of(server: usize) -> &'static str {
     ZONES[server % ZONES.len()]
-}
-
-/// Checks that each zone option and quota is rejected. An old nameserver must not silently ignore them. The requests
-/// are concurrent, because each waits briefly for a higher level.
-pub async fn check_rejected(client: &Client) -> Result<()> {
-    let admin = client.admin();
-    let checks = ZONE_OPTIONS.map(async |option: &str| {
-        let changes = OptionChanges::parse(&[option])?;
-        let table = new_table(DB, changes.apply(Options::default()));
-        let (created, changed) =
-            tokio::join!(admin.create(&table), admin.change_options(DB, TABLES[0], &changes));
-        expect_level_error(&format!("creating a table with {option}"), created.err())?;
-        expect_level_error(&format!("changing a table to {option}"), changed.err())
-    });
-    try_join_all(checks).await?;
-
-    let tables = client.tables(DB).await?;
-    ensure!(
-        tables.iter().all(|table| table.definition.name != NEW_TABLE),
-        "a rejected table was created"
-    );
-    expect_level_error("setting a quota", admin.set_quota(DB, Some(1), None).await.err())
 }
 
 /// Checks in a new database that the zones which the tablets have reported take effect, and that a quota does.
@@ -104,14 +78,4 @@ pub async fn check_kept(client: &Client, database: &str) -> Result<()> {
 
 fn new_table(database: &str, options: Options) -> Table {
     Table { db: database.into(), options, ..Table::new(NEW_TABLE, 2, 3) }
-}
-
-fn expect_level_error(request: &str, error: Option<Refusal>) -> Result<()> {
-    let error =
-        error.with_context(|| format!("{request} succeeded below level {REQUIRED_LEVEL}"))?;
-    ensure!(
-        error.code == Code::LevelTooLow,
-        "{request} failed with {error:?}, not with LevelTooLow"
-    );
-    Ok(())
 }

@@ -2,8 +2,8 @@
 //! time are killed, paused or partitioned, lose power or a disk, or have slow disks ([`injector`]). Meanwhile an
 //! operator creates, alters and drops tables, moves leaders, runs jobs and takes backups ([`work`]), nameservers are
 //! added and removed, and client applications of every kind write and watch
-//! ([`app_workload`](crate::drills::app_workload)). With an odd seed, servers switch back and forth between a released
-//! version and the current build during the first half of the drill.
+//! ([`app_workload`](crate::drills::app_workload)). With an odd seed, servers switch back and forth between the last
+//! release and the current build during the first half of the drill.
 //!
 //! Fault phases alternate with recovery phases, in which all faults are healed.
 //!
@@ -33,8 +33,6 @@ use crate::drills::stage::{Stage, StageConfig};
 use crate::drills::{Outcome, Plan};
 use crate::workload::LoadOptions;
 
-/// The release that servers are upgraded from when the seed is odd. Its format level is lower than the current one.
-const OLD_RELEASE: &str = "3aefb4a";
 const DEFAULT_DURATION_SECS: u64 = 540;
 /// The range from which the duration of a fault phase is drawn.
 const FAULT_PHASE_MS: std::ops::Range<u64> = 10_000..40_000;
@@ -47,7 +45,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let old_binary = match plan.seed % 2 {
-        1 => Some(upgrade::other_version::binary(OLD_RELEASE)?),
+        1 => Some(upgrade::other_version::previous_binary()?),
         _ => None,
     };
     let setup = Setup {

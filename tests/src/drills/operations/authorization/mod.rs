@@ -319,17 +319,14 @@ async fn watch_ends_on_user_removal(admin: &Client, endpoint: &str) -> Result<bo
     Ok(ended)
 }
 
-/// The last release that authenticates peers with the raw secret.
-const OLDER_RELEASE: &str = "3aefb4a";
-
 /// Runs the drill on servers of this version.
 pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     Ok(if check_cluster(None).await? { Outcome::Pass } else { Outcome::Fail })
 }
 
-/// Runs the drill with one nameserver of an older release, which keeps its format level active.
+/// Runs the drill with one nameserver of the last release, which keeps its format level active.
 pub(crate) async fn run_mixed(_: Plan) -> Result<Outcome> {
-    Ok(if check_cluster(Some(other_version::binary(OLDER_RELEASE)?)).await? {
+    Ok(if check_cluster(Some(other_version::previous_binary()?)).await? {
         Outcome::Pass
     } else {
         Outcome::Fail
@@ -343,7 +340,8 @@ async fn check_cluster(older: Option<PathBuf>) -> Result<bool> {
     let secrets = home.path().join("secrets");
     fs::write(&secrets, "the secret of this drill")?;
     let flags = vec![format!("--peer_secrets={}", secrets.display())];
-    let level = if older.is_some() { Level(2) } else { Level::KNOWN };
+    let level =
+        if older.is_some() { Level(other_version::previous_release().level) } else { Level::KNOWN };
     let mut cluster = start_cluster(older, &flags).await?;
     let last = cluster.servers.len() - 1;
     let anonymous = cluster.client().await?;
@@ -412,7 +410,7 @@ async fn start_cluster(older: Option<PathBuf>, flags: &[String]) -> Result<Clust
         tablets: 1,
         nameserver: extra.clone(),
         tablet: extra,
-        ..if older.is_some() { Setup::production() } else { Setup::default() }
+        ..Setup::default()
     };
 
     let [a, b, c]: [u8; 3] = rand::random();

@@ -1,14 +1,12 @@
 //! Splits tables from 4 to 32 partitions under load, beside a standby and a backup schedule, while a server is killed
 //! at every step ([`kills`]). Besides the shared load and the [application workload](crate::drills::app_workload), the
-//! clients are [`writers`], [`readers`] of an entire table, and the binary of each release ([`released`]).
+//! clients are [`writers`], and [`readers`] of an entire table.
 //!
-//! Pass: no row is lost or duplicated on any replica, on the standby or in a restored backup. No current client gets a
-//! wrong result, and a released one gets the right result or an error that names the split. `--rounds` sets in how many of
-//! the five tables each step has a kill.
+//! Pass: no row is lost or duplicated on any replica, on the standby or in a restored backup. No client gets a wrong
+//! result. `--rounds` sets in how many of the five tables each step has a kill.
 
 mod kills;
 mod readers;
-mod released;
 mod writers;
 
 use std::sync::Arc;
@@ -42,7 +40,6 @@ const TABLES: [&str; 5] =
 const THINK_TIME: Duration = Duration::from_millis(40);
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let releases = released::binaries()?;
     let failpoint_dir = tempfile::tempdir()?;
     let variable = (points::ENVIRONMENT.to_owned(), failpoint_dir.path().display().to_string());
     let settings = ExtraSettings { environment: vec![variable], ..ExtraSettings::default() };
@@ -58,7 +55,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let scenario = Box::pin(async {
         let rounds = plan.rounds.unwrap_or(TABLES.len());
         let killer = Killer::discover(&stage, failpoint_dir.path(), rounds).await?;
-        split_tables(&mut stage, &standby, killer, releases).await
+        split_tables(&mut stage, &standby, killer).await
     })
     .await;
 
@@ -77,7 +74,6 @@ async fn split_tables(
     stage: &mut Stage,
     standby: &Cluster,
     mut killer: Killer,
-    releases: Vec<released::Release>,
 ) -> Result<Vec<Promise>> {
     let client = stage.client.clone();
     let endpoints: Arc<[String]> =
@@ -102,11 +98,7 @@ async fn split_tables(
     // The readers are expensive, so they run only while their own table splits.
     let stop_readers = stop.child_token();
     let nameservers = stage.cluster.nameservers().to_owned();
-    clients.spawn(readers::query(archive, endpoints, nameservers.clone(), stop_readers.clone()));
-    for release in releases {
-        let session = released::Session::start(release, &nameservers).await?;
-        clients.spawn(session.run(stop_readers.clone()));
-    }
+    clients.spawn(readers::query(archive, endpoints, nameservers, stop_readers.clone()));
 
     // The command line accepts no interval below a minute.
     let backups = stage.cluster.root().join("backups").display().to_string();

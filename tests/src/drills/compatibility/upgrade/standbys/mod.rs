@@ -28,8 +28,6 @@ use crate::site::{self, WAIT_TIMEOUT, await_standbys};
 use crate::wait::until_ok;
 use crate::workload::{DB, await_fully_replicated, await_supported_level, create_table};
 
-/// The first format level that has standby clusters.
-pub const REQUIRED_LEVEL: Level = Level(4);
 const TABLE: &str = "orders";
 const PARTITIONS: u32 = 2;
 /// The number of keys over which the rows are spread.
@@ -39,9 +37,8 @@ const INITIAL_ROWS: u64 = 400;
 const DELETED_ROWS: u64 = 10;
 
 pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
-    let newest_release = || other_version::releases(REQUIRED_LEVEL).pop();
-    let other = std::env::var(OTHER).ok().or_else(newest_release);
-    let old = other_version::binary(&other.context("no release supports standby clusters")?)?;
+    let other = std::env::var(OTHER).unwrap_or_else(|_| other_version::previous_release().commit);
+    let old = other_version::binary(&other)?;
 
     let mut outcome = Outcome::Pass;
     for (version, upgraded) in [("old", 1), ("new", 0)] {
