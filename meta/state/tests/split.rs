@@ -228,6 +228,20 @@ fn a_running_split_excludes_cancelation_other_targets_and_new_indexes_but_not_ot
     assert!(world.state.jobs.values().all(|job| job.status == OpStatus::Done));
 }
 
+/// Returns a cluster whose split into eight partitions was canceled after the first doubling.
+pub(super) fn canceled_between_doublings() -> World {
+    let (mut world, ..) = cluster();
+    world.done(Command::SetLevel { level: BOUNDED_SPLIT_LEVEL });
+    world.done(split_table(8));
+    while definition(&world).partition_num == 1 {
+        assert!(pass(&mut world));
+    }
+
+    world.done(Command::Order(Order::CancelJob(JOB)));
+    settle(&mut world);
+    world
+}
+
 #[test]
 fn a_canceled_split_ends_with_its_current_doubling() {
     for (splits_before, expected) in [(1, Some(2)), (2, Some(4)), (3, Some(4)), (4, None)] {

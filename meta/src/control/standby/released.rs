@@ -89,11 +89,23 @@ fn catalog_with_history() -> Catalog {
     catalog
 }
 
+/// Returns a catalog with the fields that level 6 added.
+fn catalog_with_replica_counts() -> Catalog {
+    let mut catalog = catalog(false);
+    for table in catalog.tables.values_mut() {
+        table.declared_replicas = 5;
+        table.options.min_insync = 2;
+        table.options.min_insync_majority = true;
+    }
+    catalog
+}
+
 #[test]
 fn catalog_matches_the_released_encoding() {
     let samples = |level| {
         let mut samples = vec![("users".into(), catalog(true)), ("tables".into(), catalog(false))];
         samples.extend((level >= 5).then(|| ("history".into(), catalog_with_history())));
+        samples.extend((level >= 6).then(|| ("replicas".into(), catalog_with_replica_counts())));
         samples
     };
     let write = |catalog: &Catalog| wire::encode_catalog(catalog).encode_to_vec();

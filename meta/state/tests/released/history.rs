@@ -169,7 +169,14 @@ fn record(level: u32) -> String {
         text += &from_snapshot(State::default(), &standbys::repair_history().log);
     }
     if level >= 6 {
-        text += &from_snapshot(State::default(), &level_6::history().log);
+        for world in [
+            level_6::history(),
+            level_6::recovery_history(),
+            crate::split::canceled_between_doublings(),
+            standbys::removal_history(),
+        ] {
+            text += &from_snapshot(State::default(), &world.log);
+        }
     }
     text
 }

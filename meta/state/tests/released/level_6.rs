@@ -1,12 +1,13 @@
 //! The commands of level 6, and a history that applies them.
 
-use stela_meta_state::command::{ChangeInSync, Command};
+use stela_meta_state::command::{ChangeInSync, Command, Elect};
 use stela_meta_state::job::JobKind;
 use stela_meta_state::order::Order;
 use stela_meta_state::plan::plan;
-use stela_types::drill::Verdict;
-use stela_types::ids::{Epoch, Incarnation, TabletId, Version};
+use stela_types::drill::{Changes, DrillRecord, Verdict};
+use stela_types::ids::{Epoch, Incarnation, PartitionKey, TabletId, Version};
 use stela_types::schema::Table;
+use stela_types::standby::read_only::ReadOnly;
 
 use super::super::random::all_reported;
 use super::super::{World, table};
@@ -61,4 +62,43 @@ pub(super) fn history() -> World {
     }
     world.restart(second);
     world
+}
+
+/// A cluster that elects an unassigned copy, and skips table IDs after a change of the controller.
+pub(super) fn recovery_history() -> World {
+    let mut world = world_at(6);
+    let [assigned, unassigned] = ["a:1", "b:1"].map(|endpoint| world.register(endpoint));
+    let tid = world.create("t", &[&[assigned]]);
+    let key = PartitionKey { tid, pid: 0.into() };
+
+    world.offline(assigned);
+    let unclean = Some("b:1 has the only copy".to_owned());
+    world.done(Command::Elect(Elect { auto: false, unclean, ..world.elect(key, unassigned) }));
+
+    world.done(Command::TakeOver { node: super::node() });
+    assert!(world.create("next", &[&[unassigned]]).0 > tid.0 + 1);
+    world
+}
+
+/// Returns the record of a drill with every field set.
+pub(super) fn drill_record(verdict: Verdict) -> DrillRecord {
+    let changes = Changes {
+        table: Some("stela_drill_temporary_0000002a".into()),
+        disabled_auto_failover: true,
+        nameservers: vec!["n:1".into()],
+        tablets: vec!["a:1".into()],
+    };
+    DrillRecord {
+        owner: u64::MAX,
+        revision: 3,
+        updated_ms: 1_700_000_000_000,
+        scenario: Some("kill-all".into()),
+        changes,
+        verdict: Some(verdict),
+        summary: "no row was lost".into(),
+    }
+}
+
+pub(super) fn read_only() -> ReadOnly {
+    ReadOnly { databases: ["db1".to_owned()].into(), former_primary: "east".into() }
 }

@@ -29,6 +29,7 @@ use stela_meta_state::reply::Reply;
 use stela_meta_state::standby::{CatalogChange, StandbyChange};
 use stela_meta_state::state::{Doubt, Setting, State};
 use stela_types::access::Role;
+use stela_types::drill::Verdict;
 use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TimeUnit, TtlKind};
 
@@ -209,23 +210,33 @@ fn access_policy_matches_the_released_encoding() {
     );
 }
 
-/// Compares values that are stored in settings as JSON, from level 4 on.
+/// Compares values that are stored in settings as JSON, from the level `first` on.
 fn compare_json<T: Serialize + DeserializeOwned + Clone + PartialEq + Debug>(
+    first: u32,
     kind: &str,
     samples: &[(&str, T)],
 ) {
     let named = |_| samples.iter().map(|(name, it)| ((*name).to_owned(), it.clone())).collect();
     let write = |value: &T| serde_json::to_vec(value).unwrap();
     let read = |bytes: &[u8]| serde_json::from_slice(bytes);
-    assert_golden_round_trip(FILE, kind, since_level(4, named), write, read);
+    assert_golden_round_trip(FILE, kind, since_level(first, named), write, read);
 }
 
 #[test]
 fn quotas_and_replication_settings_match_the_released_encoding() {
-    compare_json("Quota", &[("setting", level_4::QUOTA)]);
+    compare_json(4, "Quota", &[("setting", level_4::QUOTA)]);
     let roles = [("standby", standbys::standby()), ("draining", standbys::draining_primary())];
-    compare_json("Replication", &roles);
-    compare_json("Watermarks", &[("setting", standbys::watermarks())]);
+    compare_json(4, "Replication", &roles);
+    compare_json(4, "Watermarks", &[("setting", standbys::watermarks())]);
+}
+
+#[test]
+fn drills_and_the_read_only_state_match_the_released_encoding() {
+    let verdicts = variants!(Verdict { 6: Passed Failed CouldNotRun; });
+    let records = [Verdict::Passed, Verdict::Failed, Verdict::CouldNotRun]
+        .map(|verdict| ((verdicts.of)(&verdict), level_6::drill_record(verdict)));
+    compare_json(6, "DrillRecord", &records);
+    compare_json(6, "ReadOnly", &[("setting", level_6::read_only())]);
 }
 
 fn key() -> PartitionKey {

@@ -239,6 +239,31 @@ pub(super) fn standby_history() -> World {
 }
 
 /// Applies every kind of change from the primary's catalog. The table with the ID 1 remains.
+/// Returns a cluster of level 6 that is removed as a standby and opened, and then gets a standby of its own.
+pub(super) fn removal_history() -> World {
+    use StandbyChange::*;
+    let mut world = cluster(WEST);
+    for level in [5, 6] {
+        world.done(Command::SetLevel { level: Level(level) });
+    }
+    apply(&mut world, Join { group: GROUP, generation: generation(), membership: membership() });
+    follow_catalog(&mut world);
+
+    apply(&mut world, Leave(Some(generation())));
+    assert!(world.state.read_only().is_some());
+    apply(&mut world, Open);
+
+    // The stream ID of the table contains its table ID.
+    world.create("own", &[&[tablet(1)]]);
+    apply(&mut world, SetLeaderMode(true));
+    let alone = Membership { sites: BTreeMap::from([(WEST, site("west"))]), ..membership() };
+    apply(
+        &mut world,
+        AddStandby { group: GROUP - 1, membership: alone, cluster: EAST, site: site("east") },
+    );
+    world
+}
+
 fn follow_catalog(world: &mut World) {
     let mirror = |world: &mut World, change| {
         let version = CatalogVersion { generation: generation(), index: world.state.applied };

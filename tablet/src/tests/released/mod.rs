@@ -21,6 +21,7 @@ use stela_engine::entry::{
 use stela_engine::expiry::ttl::{ExpiryRule, ExpiryRules};
 use stela_engine::format::Format;
 use stela_engine::memtable::list::RowPointer;
+use stela_engine::read::anchor::Anchor;
 use stela_engine::snapshot::write::Writer as SnapshotWriter;
 use stela_engine::snapshot::{Header, Snapshot};
 use stela_engine::store::Store;
@@ -30,6 +31,7 @@ use stela_shard::dedup::{Dedup, DedupSnapshot};
 use stela_standby::generation::{ClusterId, Generation, Lineage};
 use stela_standby::history::Marker;
 use stela_types::history::{Before, IndexBefore};
+use stela_types::idempotency;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, StreamId, TableId};
 use stela_types::level::Level;
 use stela_types::put_rows;
@@ -218,6 +220,11 @@ fn unique_marker(offset: u64) -> MarkerEntry {
     entry
 }
 
+/// Returns a marker of level 6.
+fn counted_marker(offset: u64) -> MarkerEntry {
+    MarkerEntry { uncleans: Some(70_000), ..unique_marker(offset) }
+}
+
 /// Returns the markers of a partition at offset 9.
 pub(crate) fn markers(level: u32) -> Markers {
     let mut markers = Markers::default();
@@ -227,6 +234,9 @@ pub(crate) fn markers(level: u32) -> Markers {
     }
     if level >= 5 {
         markers.push(unique_marker(8));
+    }
+    if level >= 6 {
+        markers.push(counted_marker(9));
     }
     markers
 }
@@ -316,6 +326,7 @@ fn entries() {
         ];
         samples.extend((level >= 4).then(|| ("units", expiry_with_units())));
         samples.extend((level >= 5).then(|| ("unique", Body::Marker(unique_marker(1 << 33)))));
+        samples.extend((level >= 6).then(|| ("counted", Body::Marker(counted_marker(1 << 33)))));
         samples
     };
     let which = variants!(RowSelector = Which { 1: Key Times Row; 2: Nothing; });
@@ -328,6 +339,11 @@ fn entries() {
         bodies.named_samples(level, all(level)).into_iter().chain(deletes).collect()
     };
     assert_golden_round_trip(FILE, "Entry", samples, write, read);
+}
+
+/// Returns the sequence number of a write with a fingerprint.
+fn fingerprint_seq() -> u64 {
+    idempotency::seq_of(idempotency::Fingerprint::new(0xfedc_ba98).unwrap())
 }
 
 /// Returns the entries that requests produce while `level` is active. Every process that knows the level must be able
@@ -381,6 +397,15 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
         );
         entries.push(("delete_once", entry.unwrap()));
     }
+    if level >= 6 {
+        let once = pb::PutRequest { seq: fingerprint_seq(), once: true, ..request.clone() };
+        entries.push(("put_with_fingerprint", put(once, None)));
+
+        let widened = Store::new(Arc::new(Table { added_columns: 1, ..table(1) }));
+        let if_absent = pb::PutRequest { if_absent: true, ..request };
+        let entry = widened.encode_put(&if_absent, None, Format::Summed, NOW, Level(level));
+        entries.push(("put_if_content_absent", entry.unwrap()));
+    }
     let named = |(name, entry): (&str, Bytes)| (format!("{name}.{level}"), entry.to_vec());
     entries.into_iter().map(named).collect()
 }
@@ -414,6 +439,15 @@ fn the_packed_rows_of_a_put() {
         |bytes: &[u8]| Ok::<_, Infallible>(put_rows::Rows::new(&[], bytes).map(message).collect());
     let samples = since_level(5, |_| vec![("rows".into(), rows.clone())]);
     assert_golden_round_trip(FILE, "PackedRows", samples, write, read);
+}
+
+/// Applications keep anchors in their page tokens.
+#[test]
+fn the_anchor_of_a_page() {
+    let read = |bytes: &[u8]| Anchor::from_bytes(bytes).ok_or("the anchor has another length");
+    let anchor = read(&[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]).unwrap();
+    let samples = since_level(6, |_| vec![("page".into(), anchor)]);
+    assert_golden_round_trip(FILE, "Anchor", samples, |anchor| anchor.to_bytes(), read);
 }
 
 /// Compares the file that `write` produces, and the value that `read` parses, with the released recording.
@@ -471,6 +505,7 @@ fn table(level: u32) -> Table {
         options.min_insync_zones = 2;
         options.leader_zone = "eu-1a".parse().unwrap();
     }
+    options.min_insync_majority = level >= 6;
     Table {
         tid: TableId(5),
         stream: (level >= 4).then_some(STREAM),
@@ -497,7 +532,7 @@ fn table(level: u32) -> Table {
         hidden: (level >= 2).then_some(Hidden::Dropped(NOW)),
         created: if level >= 3 { NOW - 1 } else { 0 },
         before: if level >= 3 { vec![before] } else { Vec::new() },
-        declared_replicas: 0,
+        declared_replicas: if level >= 6 { 5 } else { 0 },
     }
 }
 
@@ -619,6 +654,11 @@ fn the_position_of_the_scrub() {
 /// Returns the deduplication state of a partition at offset 9.
 fn requests(level: u32) -> DedupSnapshot {
     let mut dedup = Dedup::default();
+    if level >= 6 {
+        dedup.appended(Offset(7), u64::MAX - 1, fingerprint_seq());
+        dedup.committed(Offset(7));
+        dedup.applied(Offset(7), NOW);
+    }
     if level >= 2 {
         dedup.appended(Offset(8), u64::MAX, 0);
     }
@@ -643,6 +683,7 @@ fn header(level: u32, corrupt: Option<&str>) -> Header {
         corruption: corrupt.map(str::to_owned),
         markers: markers(level),
         splits: if level >= 5 { vec![split(Some(Offset(7)))] } else { Vec::new() },
+        entry_times: if level >= 6 { vec![(Offset(3), 0), (Offset(9), NOW)] } else { Vec::new() },
         ..Default::default()
     }
 }
