@@ -206,10 +206,9 @@ fn every_flag_of_a_release_is_taken() {
         format!("--{}={} {kind} {roles}\n", flag.name, flag.default)
     };
     let ours = || FLAGS.iter().map(line).chain(foreign::names().map(|name| format!("--{name}\n")));
-    let recorded = |level| golden::text(&format!("level-{level}/flags.txt"), || ours().collect());
-    let recordings: Vec<String> = golden::levels().into_iter().map(recorded).collect();
+    let released = golden::text("interface/flags.txt", || ours().collect());
 
-    for line in recordings.iter().flat_map(|text| text.lines()) {
+    for line in released.lines() {
         let Some((assignment, rest)) = line.split_once(' ') else {
             assert!(Flags::find(&line[2..]).is_some(), "{line} is not known any more");
             continue;
@@ -217,7 +216,7 @@ fn every_flag_of_a_release_is_taken() {
         let (name, default) = assignment[2..].split_once('=').unwrap();
         let (kind, roles) = rest.split_once(' ').unwrap();
 
-        let flag = FLAGS.iter().find(|f| f.name == table::current_name(name));
+        let flag = FLAGS.iter().find(|f| f.name == name);
         let flag = flag.unwrap_or_else(|| panic!("no --{name}"));
         assert_eq!(flag.default, default, "the default of --{name}");
         let has = |role| flag.roles.iter().any(|supported| supported.word() == role);

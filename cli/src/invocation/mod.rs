@@ -476,14 +476,18 @@ mod tests {
         assert_eq!(broken, [""; 0]);
     }
 
-    /// Lists the interface of a command that scripts may rely on, one fact per line.
+    /// Lists the interface of a command that scripts may rely on, one fact per line. Hidden arguments and former names
+    /// are left out, because the manual does not show them.
     fn facts(path: &str, command: &clap::Command, to: &mut Vec<String>) {
         to.push(format!("{path}\n"));
-        for arg in command.get_arguments() {
-            let longs = arg.get_long_and_visible_aliases().into_iter().flatten();
-            let hidden = arg.get_all_aliases().into_iter().flatten();
-            let mut names: Vec<String> =
-                longs.chain(hidden).map(|long| format!("--{long}")).collect();
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            let shown = arg.get_long_and_visible_aliases().unwrap_or_default();
+            let aliases = arg.get_all_aliases().unwrap_or_default();
+            let other_spellings = aliases.into_iter().filter(|alias| {
+                !shown.contains(alias) && shown.contains(&spelling::displayed(alias).as_str())
+            });
+            let longs = shown.iter().copied().chain(other_spellings);
+            let mut names: Vec<String> = longs.map(|long| format!("--{long}")).collect();
             names.extend(arg.get_short().map(|short| format!("-{short}")));
             names.extend(arg.get_index().map(|index| format!("argument {index}")));
 
@@ -502,11 +506,6 @@ mod tests {
 
         for inner in command.get_subcommands() {
             facts(&format!("{path} {}", inner.get_name()), inner, to);
-            for alias in inner.get_all_aliases() {
-                facts(&format!("{path} {alias}"), inner, to);
-                // The tree of clap's `help` subcommand omits aliases, although it accepts them.
-                to.push(format!("{path} help {alias}\n"));
-            }
         }
     }
 
@@ -564,7 +563,7 @@ mod tests {
         }
     }
 
-    /// Every released command must accept the same arguments with the same defaults, and require no new ones.
+    /// Every command of the last release must accept the same arguments with the same defaults, and require no new ones.
     #[test]
     fn every_command_of_a_release_is_taken() {
         let mut present = Vec::new();
@@ -575,28 +574,18 @@ mod tests {
             facts(&format!("stela {}", command.name), &line, &mut present);
         }
 
-        for level in golden::levels() {
-            let file = format!("level-{level}/commands.txt");
-            let released = golden::text(&file, || present.concat());
-            let released: BTreeSet<&str> = released.lines().collect();
-            let present: BTreeSet<&str> = present.iter().map(|fact| fact.trim_end()).collect();
+        let released = golden::text("interface/commands.txt", || present.concat());
+        let released: BTreeSet<&str> = released.lines().collect();
+        let present: BTreeSet<&str> = present.iter().map(|fact| fact.trim_end()).collect();
 
-            let removed: Vec<&&str> =
-                released.difference(&present).filter(|f| !f.contains(" needs ")).collect();
-            assert!(removed.is_empty(), "{file}: this version does not take these: {removed:#?}");
+        let removed: Vec<&&str> =
+            released.difference(&present).filter(|fact| !fact.contains(" needs ")).collect();
+        assert!(removed.is_empty(), "this version does not take these: {removed:#?}");
 
-            // A released command must not gain a required argument.
-            let respelled: BTreeSet<String> =
-                released.iter().copied().map(spelling::displayed).collect();
-            let newly_required = present.difference(&released).filter(|fact| {
-                fact.split_once(" needs ").is_some_and(|(command, _)| released.contains(command))
-                    && !respelled.contains(&spelling::displayed(fact))
-            });
-            let newly_required: Vec<&&str> = newly_required.collect();
-            assert!(
-                newly_required.is_empty(),
-                "{file}: scripts do not give these: {newly_required:#?}"
-            );
-        }
+        let newly_required = present.difference(&released).filter(|fact| {
+            fact.split_once(" needs ").is_some_and(|(command, _)| released.contains(command))
+        });
+        let newly_required: Vec<&&str> = newly_required.collect();
+        assert!(newly_required.is_empty(), "scripts do not give these: {newly_required:#?}");
     }
 }

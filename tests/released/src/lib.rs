@@ -3,9 +3,11 @@
 //!
 //! ```text
 //! released/level-N/<file>      each line: name, space, bytes; non-printable bytes are \xNN, a backslash is \\
+//! released/interface/<file>    the commands, flags, messages and responses of the last release
 //! ```
 //!
-//! The files belong to the release that first wrote that level, and never change afterwards (`docs/internals/compatibility.md`).
+//! A level's files belong to the release that first wrote that level, and never change afterwards. Each release replaces
+//! the interface (`docs/internals/compatibility.md`).
 //! With `STELA_GOLDEN=write` in the environment, a test creates missing files; existing ones are never overwritten.
 #![allow(clippy::disallowed_methods, reason = "these files are not part of any crash test")]
 

@@ -1,4 +1,4 @@
-//! Captures the output and exit status of the `stela` commands and of both shells. Scripts parse this output, so it is
+//! Captures the output and exit status of the `stela` commands and of the shells. Scripts parse this output, so it is
 //! recorded as sessions. Timestamps are masked, and consecutive spaces count as one.
 
 use std::path::PathBuf;
@@ -11,8 +11,9 @@ use tokio::process::Command;
 
 use crate::cluster::stela;
 
-/// The commands for the cluster of level 1. They only change options, which they then restore.
-pub const LEVEL_1_COMMANDS: &[&str] = &[
+/// The commands for the newest recorded cluster. Those for backups are in `files`, and those for standby clusters in
+/// `standby_pair`.
+pub const COMMANDS: &[&str] = &[
     "table show db1.plain",
     "table show db1.typed --output=json",
     "table show db1.none",
@@ -20,19 +21,12 @@ pub const LEVEL_1_COMMANDS: &[&str] = &[
     "table show db1.typed",
     "table set db1.typed ack=all sync=commit min_insync=1 read=permit",
     "table set db1.typed colour=red",
-    "ops list",
-    "ops recoverdata --wait",
-    "ops list",
-    "ops show 1 --output=json",
     "ops show 99",
     "ops cancel 1",
+    "ops ok-to-stop none",
     "lost list",
     "lost list --output=json",
     "lost show",
-];
-
-/// The commands for what level 2 added.
-pub const LEVEL_2_COMMANDS: &[&str] = &[
     "access show",
     "access on",
     "user list",
@@ -41,7 +35,7 @@ pub const LEVEL_2_COMMANDS: &[&str] = &[
     "user add new --no-password",
     "user set new --role =reader --role db2=",
     "user set new",
-    "user token shop t --end",
+    "user token shop t --revoke",
     "user list",
     "user remove new",
     "user remove new",
@@ -57,20 +51,12 @@ pub const LEVEL_2_COMMANDS: &[&str] = &[
     "cluster adopt",
     "export --db db2 --table notes --to -",
     "export --db db2 --table none --to -",
-];
-
-/// The commands for what level 3 added.
-pub const LEVEL_3_COMMANDS: &[&str] = &[
     "table show db3.samples",
     "table show db3.samples --output=json",
     "table set db3.changed replace=time",
     "export --db db3 --table changed --to -",
     "export --db db2 --table notes --to - --without-time",
     "lost remove",
-];
-
-/// The commands for what level 4 added. Those for standby clusters are in `standby_pair`.
-pub const LEVEL_4_COMMANDS: &[&str] = &[
     "table show db4.zoned",
     "table show db4.zoned --output=json",
     "table set db4.zoned min_insync_zones=3",
@@ -85,13 +71,6 @@ pub const LEVEL_4_COMMANDS: &[&str] = &[
     "replication status",
     "replication verify",
     "export --db db4 --table cpu --to - --null NULL",
-];
-
-/// The commands of level 4 whose values differ between runs.
-pub const LEVEL_4_JSON_COMMANDS: &[&str] = &["cluster placement", "quota show"];
-
-/// The commands for what level 5 added.
-pub const LEVEL_5_COMMANDS: &[&str] = &[
     "table list --db db5",
     "table list --db db5 --output=json",
     "table show trades --db db5",
@@ -112,14 +91,50 @@ pub const LEVEL_5_COMMANDS: &[&str] = &[
     "defaults set db5 ttl_rows=",
     "defaults show none",
     "export --db db5 --table clock --to -",
+    "table show db6.copied",
+    "table show db6.orders --output=json",
+    "table set db6.copied min_insync=1",
+    "table set db6.copied min_insync=majority",
+    "table set db6.copied replicas=0",
 ];
 
-/// The commands of level 5 whose values differ between runs.
-pub const LEVEL_5_JSON_COMMANDS: &[&str] = &[
+/// The commands whose values differ between runs.
+pub const VARYING_COMMANDS: &[&str] = &[
+    "cluster placement",
+    "quota show",
     "cluster timeline --kind table --table db5/trades",
     "table split db5.trades --partitions 8 --dry-run",
     "table check-indexes db2.readings --settle 0",
     "table merge db5.trades --partition 0",
+];
+
+/// The statements of `stela sql`, which run in this order on a new cluster. Queries are missing, because they need
+/// `stela-sql`.
+const SQL_STATEMENTS: &[&str] = &[
+    "SET @@execute_mode='online'",
+    "CREATE DATABASE plant",
+    "CREATE DATABASE IF NOT EXISTS plant",
+    "SHOW DATABASES",
+    "USE plant",
+    "CREATE TABLE plant.readings (sensor STRING NOT NULL, at TIMESTAMP, celsius DOUBLE, \
+     INDEX by_sensor (KEY=sensor, TS=at, TTL_TYPE=ABSOLUTE, TTL=30d)) OPTIONS (PARTITIONNUM=1, REPLICANUM=1)",
+    "CREATE TABLE IF NOT EXISTS plant.readings (sensor STRING)",
+    "ALTER TABLE plant.readings SET OPTIONS(REPLICANUM=1)",
+    "USE plant; SHOW TABLES",
+    "DESC plant.readings",
+    "DESCRIBE plant.readings",
+    "SHOW CREATE TABLE plant.readings",
+    "INSERT INTO plant.readings VALUES ('roof', 4102444800000, 18.5), ('hall', 4102444800000, NULL)",
+    "INSERT OR IGNORE INTO plant.readings (sensor, at) VALUES ('hall', 4102444800000)",
+    "DELETE FROM plant.readings WHERE sensor = 'roof' AND at < 4102444800001",
+    "SHOW JOBS FROM NAMESERVER LIKE '99999'",
+    "SHOW TABLE STATUS LIKE 'none'",
+    "DROP TABLE plant.readings",
+    "DROP TABLE IF EXISTS plant.readings",
+    "DROP DATABASE plant",
+    "DROP DATABASE IF EXISTS plant",
+    "EXIT",
+    "QUIT",
 ];
 
 /// The commands that do not connect to a cluster.
@@ -161,6 +176,7 @@ const NS_CLIENT_COMMANDS: &[&str] = &[
     "preview notes 2",
     "agg readings key=s1 by=sensor every=1d avg=celsius count=true",
     "confget auto_balance",
+    "settable readings min_insync=1",
 ];
 /// The tablet shell's commands for which the JSON field names and types are recorded.
 const TABLET_CLIENT_COMMANDS: &[&str] = &["gettablestatus 1 0", "showschema 2 0"];
@@ -214,15 +230,41 @@ impl Runner {
     pub async fn session(&self, commands: &[&str]) -> Result<String> {
         let mut session = String::new();
         for args in commands {
-            let CapturedOutput { status, out, err } = self.run(args).await?;
-            session += &format!("> {args}\n");
-            out.lines().for_each(|line| session += &format!("{}\n", self.mask(line)));
-            // A slow command prints its progress to standard error, which is not part of its result.
-            let causes = err.lines().filter(|_| status != 0);
-            causes.for_each(|line| session += &format!("! {}\n", self.mask(line)));
-            session += &format!("status {status}\n");
+            session += &self.format_case(args, &self.run(args).await?);
         }
         Ok(session)
+    }
+
+    /// Runs each SQL statement in a shell of its own, and returns their transcript as a session.
+    pub async fn sql_session(&self) -> Result<String> {
+        let shell = |output: &str| -> Result<Command> {
+            let mut command = self.command()?;
+            command.args(["sql", "--strict-exit", "--output", output]);
+            command.arg(format!("--nameservers={}", self.nameservers));
+            Ok(command)
+        };
+
+        let mut session = String::new();
+        for statement in SQL_STATEMENTS {
+            let mut output = capture_output(shell("text")?, &format!("{statement};\n")).await?;
+            // The first line is the greeting, which names the version.
+            output.out = output.out.split_once('\n').unwrap_or_default().1.to_owned();
+            session += &self.format_case(statement, &output);
+        }
+
+        // The endpoints and times of the servers differ between runs.
+        let components = capture_output(shell("json")?, "SHOW COMPONENTS;\n").await?;
+        Ok(format!("{session}> SHOW COMPONENTS\n{}\n", field_types(&components.out)?))
+    }
+
+    fn format_case(&self, command: &str, output: &CapturedOutput) -> String {
+        let CapturedOutput { status, out, err } = output;
+        let mut case = format!("> {command}\n");
+        out.lines().for_each(|line| case += &format!("{}\n", self.mask(line)));
+        // A slow command prints its progress to standard error, which is not part of its result.
+        let causes = err.lines().filter(|_| *status != 0);
+        causes.for_each(|line| case += &format!("! {}\n", self.mask(line)));
+        case + &format!("status {status}\n")
     }
 
     /// Returns a session with the field names and types that each command prints with `--output=json`.

@@ -1,18 +1,15 @@
-//! Loads the files that a release wrote into a new cluster: a backup with its log and metadata, and exported rows. The
-//! same cluster also serves the recorded HTTP calls.
+//! Loads the files that a release wrote into a new cluster: a backup with its log and metadata, and exported rows.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use stela_client::Client;
 use stela_common::fs;
 use stela_golden as golden;
 
 use super::commands::Runner;
 use super::level::Level;
-use super::level_2::{self, data};
-use super::{
-    WAIT_TIMEOUT, ensure_same_facts, http, level_1, level_3, level_4, level_5, listing_path, pack,
-    sessions, shared_runs,
-};
+use super::stored::{level_1, level_2, level_3, level_4, level_5, level_6, zones_and_quotas};
+use super::{WAIT_TIMEOUT, ensure_same_facts, listing_path, pack, sessions, shared_runs};
 use crate::cluster::{Cluster, Setup};
 use crate::workload::await_fully_replicated;
 
@@ -30,8 +27,6 @@ pub async fn restore_and_import(level: Level) -> Result<usize> {
     let cluster = Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: None, dir: dir.path().to_owned() };
-    let calls = http::session(&cluster.servers[1].endpoint).await?;
-    sessions::compare(&level.name(), "http", &calls)?;
 
     let restore_time = level.recorded_value("moment")?;
     let restore = format!("restore --from backups --at {restore_time} --replicas 1");
@@ -44,7 +39,14 @@ pub async fn restore_and_import(level: Level) -> Result<usize> {
         &restore,
         &restore,
     ];
-    sessions::compare(&level.name(), "backup", &stela.session(&commands).await?)?;
+    if level.is_newest() {
+        sessions::compare("backup", &stela.session(&commands).await?)?;
+    } else {
+        for command in ["backup show --from backups", "backup verify --from backups", &restore] {
+            stela.succeed(command).await?;
+        }
+    }
+
     let client = cluster.client().await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let rows = |facts: &str| -> String {
@@ -58,38 +60,47 @@ pub async fn restore_and_import(level: Level) -> Result<usize> {
         "rows written after the restore point were restored"
     );
     ensure_same_facts(&rows(&released), &rows(&restored))?;
-    if level >= Level(3) {
-        let facts = released.lines().filter(|line| line.starts_with(level_3::DB));
-        ensure_same_facts(
-            &facts.collect::<Vec<_>>().join("\n"),
-            &level_3::data::read(&client).await?,
-        )?;
-    }
+    ensure_restored_tables(level, &client, &released).await?;
     if level >= Level(4) {
-        let facts: Vec<&str> =
-            released.lines().filter(|line| line.starts_with(level_4::DB)).collect();
-        ensure_same_facts(&facts.join("\n"), &level_4::data::read(&client).await?)?;
         shared_runs::restore(&stela, &client).await?;
     }
-    if level >= Level(5) {
-        let facts: Vec<&str> =
-            released.lines().filter(|line| line.starts_with(level_5::DB)).collect();
-        ensure_same_facts(&facts.join("\n"), &level_5::data::read(&client).await?)?;
-    }
 
-    let readings = data::rows(&*client.table(level_2::DB, "readings").await?).await?;
+    let readings = level_2::rows(&*client.table(level_2::DB, "readings").await?).await?;
     for extension in EXPORT_EXTENSIONS {
         let name = format!("from_{extension}");
-        client.create_table(data::readings(level_2::DB, &name)).await?;
+        client.create_table(level_2::readings(&name)).await?;
         let import =
             format!("import --db {} --table {name} exported/readings.{extension}", level_2::DB);
         stela.succeed(&import).await?;
-        let imported = data::rows(&*client.table(level_2::DB, &name).await?).await?;
+        let imported = level_2::rows(&*client.table(level_2::DB, &name).await?).await?;
         ensure!(imported == readings, "{import} imported different rows: {imported:#?}");
     }
     restore_metadata(level, &stela).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(rows(&restored).lines().count())
+}
+
+/// Compares what each level has added to the backup with the lines of the listing `released` that concern it.
+async fn ensure_restored_tables(level: Level, client: &Client, released: &str) -> Result<()> {
+    let compare = |prefix: &str, found: String| {
+        let facts: Vec<&str> = released.lines().filter(|line| line.starts_with(prefix)).collect();
+        ensure_same_facts(&facts.join("\n"), &found)
+    };
+
+    if level >= Level(3) {
+        compare(level_3::DB, level_3::read(client).await?)?;
+    }
+    if level >= Level(4) {
+        compare(level_4::DB, level_4::read(client).await?)?;
+    }
+    if level >= Level(5) {
+        compare(level_5::DB, level_5::read(client).await?)?;
+    }
+    if level >= Level(6) {
+        compare(level_6::DB, level_6::read(client).await?)?;
+        compare("quota of ", zones_and_quotas::read_quotas(client).await?)?;
+    }
+    Ok(())
 }
 
 /// Starts a nameserver from the metadata in the backup, and checks that metadata.
@@ -109,7 +120,7 @@ async fn restore_metadata(level: Level, stela: &Runner) -> Result<()> {
     cluster.launch_all().await?;
     let client = level.connect(cluster.nameservers()).await?;
     let released = fs::read_to_string(listing_path(level))?;
-    for fact in data::metadata(&client).await? {
+    for fact in level_2::metadata(&client).await? {
         ensure!(
             released.lines().any(|line| line == fact),
             "unexpected fact in the restored metadata: {fact}"

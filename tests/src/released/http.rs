@@ -1,7 +1,6 @@
 //! Captures the HTTP responses of a server: the results of API calls, and the names of its metrics.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -12,11 +11,14 @@ use stela_client::secure::{Credentials, Security};
 use stela_golden as golden;
 use tonic::codegen::http::Request;
 
+use super::WAIT_TIMEOUT;
 use super::commands::field_types;
 use crate::cluster::{Cluster, Role};
+use crate::wait::until_ok;
 
 const REPLACING_TABLE: &str = r#"{"name":"s","columns":[{"name":"site","type":"string"},{"name":"room","type":"string"},{"name":"at","type":"timestamp"},{"name":"v","type":"double"}],"indexes":[{"columns":["site","room"],"time":"at"}],"partitions":1,"replace":"time","exist_ok":true}"#;
 const TABLE_IN_SECONDS: &str = r#"{"name":"m","columns":[{"name":"meter","type":"string"},{"name":"at","type":"bigint"},{"name":"n","type":"int"}],"indexes":[{"columns":["meter"],"time":"at","time_unit":"s"}],"ttl_rows":5000,"partitions":1,"min_insync":1,"sync":"interval:100","leader_zone":"east"}"#;
+const TEMPERATURES: &str = r#"{"name":"temperatures","columns":[{"name":"sensor","type":"string"},{"name":"at","type":"timestamp"},{"name":"n","type":"bigint"}],"indexes":[{"columns":["sensor"],"time":"at"}],"partitions":1}"#;
 const FEATURES: &str = r#"{"definition":{"table":"m","current_event":true,"windows":[{"name":"hour","range":"1h","aggregates":["count(*)","sum(n)"]},{"name":"last2","rows":2,"where":"n > 1","aggregates":["lag1(n)"]}],"lookups":[{"name":"latest","table":"m","columns":["n"]}]},"entities":[{"meter":"a","at":1766203300,"n":5},{"meter":"b","at":1766203300}]}"#;
 
 /// The calls, which are sent in this order to a cluster without tables. A word after the path is the request's
@@ -82,7 +84,7 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("POST", "/tables/notes/rows", r#"{"key":"k","value":{"base64":"/wA="},"time":1766200000000}"#),
     ("GET", "/tables/notes/rows?key=k", ""),
     ("DELETE", "/tables/notes", ""),
-    // From level 3 on.
+    // Replacing rows, filters, aggregates and changes of a table.
     ("POST", "/tables", REPLACING_TABLE),
     ("POST", "/tables", REPLACING_TABLE),
     (
@@ -107,7 +109,7 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("PATCH", "/tables/s", r#"{"drop_indexes":["none"]}"#),
     ("GET", "/tables/s", ""),
     ("DELETE", "/tables/s", ""),
-    // From level 4 on.
+    // Line protocol, time units and features.
     ("POST", "/query", "q=CREATE+DATABASE+iot"),
     ("POST", "/query", "q=SELECT+1"),
     ("GET", "/ping", ""),
@@ -164,7 +166,7 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("DELETE", "/dbs/iot/tables/m", ""),
     ("DELETE", "/dbs/iot/tables/cpu", ""),
     ("DELETE", "/dbs/iot", ""),
-    // From level 5 on.
+    // Defaults of databases, and points.
     ("POST", "/query", "q=CREATE+DATABASE+plant+WITH+DURATION+36500d"),
     ("GET", "/query?q=SHOW+DATABASES", ""),
     ("PATCH", "/dbs/plant", r#"{"defaults":{"partitions":1,"split_size_mb":4096}}"#),
@@ -184,7 +186,18 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("GET", "/dbs/plant", ""),
     ("DELETE", "/dbs/plant/tables/pump", ""),
     ("DELETE", "/dbs/plant", ""),
-    // At every level.
+    // Idempotency keys, the counts of a put, and formats.
+    ("POST", "/tables", TEMPERATURES),
+    ("POST", "/tables/temperatures/rows attic-1", r#"{"sensor":"attic","at":1768464000000,"n":1}"#),
+    ("POST", "/tables/temperatures/rows attic-1", r#"{"sensor":"attic","at":1768464000000,"n":1}"#),
+    ("POST", "/tables/temperatures/rows attic-1", r#"{"sensor":"attic","at":1768464000000,"n":2}"#),
+    ("POST", "/tables/temperatures/rows", r#"{"at":"2026-01-15T09:00:00+01:00","n":"3"}"#),
+    ("GET", "/tables/temperatures/rows?sensor=attic&numbers=text", ""),
+    ("GET", "/tables/temperatures/rows?sensor=null&/limit=1", ""),
+    ("DELETE", "/tables/temperatures/rows?sensor=attic&expired=true", ""),
+    ("GET", "/tables/none/watch", ""),
+    ("DELETE", "/tables/temperatures", ""),
+    // The server itself.
     ("GET", "/nowhere", ""),
     ("GET", "/livez", ""),
     ("GET", "/readyz", ""),
@@ -225,14 +238,14 @@ pub async fn health(cluster: &Cluster) -> Result<String> {
     Ok(session)
 }
 
-/// Checks that every metric of a release still exists, with the same type and labels. The cluster must have a backup
+/// Checks that every metric of the last release still exists, with the same type and labels. The cluster must have a backup
 /// schedule.
-pub async fn check_metrics(level: &str, cluster: &Cluster, token: Option<String>) -> Result<()> {
-    const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
+pub async fn check_metrics(cluster: &Cluster, token: Option<String>) -> Result<()> {
     let security = Security::new(&Credentials { token, ..Credentials::default() });
     let security = security.map_err(anyhow::Error::msg)?;
-    let started = Instant::now();
-    loop {
+
+    // Some metrics appear only after the server has run for a while.
+    until_ok("the servers have every released metric", WAIT_TIMEOUT, async || {
         let mut present = BTreeSet::new();
         for server in &cluster.servers {
             let text = security.get(&server.endpoint, "/metrics").await;
@@ -242,18 +255,12 @@ pub async fn check_metrics(level: &str, cluster: &Cluster, token: Option<String>
             );
         }
         let all = || present.iter().map(|fact| format!("{fact}\n")).collect();
-        let released = golden::text(&format!("{level}/metrics.txt"), all);
+        let released = golden::text("interface/metrics.txt", all);
         let missing: Vec<&str> = released.lines().filter(|fact| !present.contains(*fact)).collect();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        // Some metrics appear only after the server has run for a while.
-        ensure!(
-            started.elapsed() < METRICS_TIMEOUT,
-            "these released metrics are missing in this version: {missing:#?}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        ensure!(missing.is_empty(), "these metrics are missing: {missing:#?}");
+        Ok(())
+    })
+    .await
 }
 
 /// Extracts the name and type of a metric, or its label names, from one line of the Prometheus text format.

@@ -1,20 +1,22 @@
-//! The released format levels: the addresses of their servers, and the client programs that were written for them.
+//! The released format levels: the addresses of their servers, and the values that were recorded with them.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
-use stela_client::{Client, ConnectError};
+use anyhow::{Context as _, Result};
+use stela_client::secure::{Credentials, Security};
+use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_golden as golden;
 
-use super::{WAIT_TIMEOUT, level_1, level_2, level_3, level_4, level_5};
+use super::WAIT_TIMEOUT;
+use super::stored::{level_2, zones_and_quotas};
 use crate::cluster::{Cluster, Role, Setup};
+use crate::wait::until_ok;
 
 /// The secret with which the servers of a cluster authenticate each other.
 const PEER_SECRET: &str = "secret-of-the-release";
 
-/// A released format level. Its cluster also contains the data that the programs for lower levels stored.
+/// A released format level. Its cluster also contains the data of all lower levels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Level(pub u32);
 
@@ -29,6 +31,11 @@ impl Level {
         format!("level-{}", self.0)
     }
 
+    /// Returns whether this is the level of the last release, whose cluster also produces the recorded sessions.
+    pub fn is_newest(self) -> bool {
+        levels().last() == Some(&self)
+    }
+
     /// Returns the last three bytes of the IP address of the level's cluster with this number. They must never
     /// change, because a data directory is tied to its endpoint. The clusters of other drills use 127.1.0.0 to
     /// 127.254.255.255.
@@ -38,7 +45,7 @@ impl Level {
 
     /// Configures one nameserver and `tablets` tablets, at the addresses that the released servers had.
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
-        let zones: &[&str] = if self >= Self(4) { &level_4::manage::ZONES } else { &[] };
+        let zones: &[&str] = if self >= Self(4) { &zones_and_quotas::ZONES } else { &[] };
         let mut cluster = Cluster::prepare(
             &Setup { nameservers: 1, tablets, zones, ..Setup::default() },
             self.address_suffix(1)?,
@@ -69,77 +76,29 @@ impl Level {
     /// # Errors
     /// Fails if another process still listens on one of them after the timeout.
     pub async fn await_free_endpoints(cluster: &Cluster) -> Result<()> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
         for server in &cluster.servers {
-            while let Err(e) = TcpListener::bind(&server.endpoint) {
-                if Instant::now() > deadline {
-                    bail!(
-                        "{} is in use ({e}): the data directories need this endpoint; stop the process that listens on it",
-                        server.endpoint
-                    );
-                }
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+            let condition = format!("no other process listens on {}", server.endpoint);
+            until_ok(&condition, WAIT_TIMEOUT, async || {
+                Ok(TcpListener::bind(&server.endpoint).map(drop)?)
+            })
+            .await?;
         }
         Ok(())
     }
 
-    /// Connects to this level's cluster, with retries. On a busy machine, verifying the password may exceed the
-    /// client's timeout, but the server has the result cached on the next attempt.
+    /// Connects to this level's cluster, which requires a login from level 2 on. On a busy machine, verifying the
+    /// password may exceed the client's timeout, but the server has the result cached on the next attempt.
     pub async fn connect(self, nameservers: &str) -> Result<Client> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            let connected = match self {
-                Self(1) => level_1::connect(nameservers).await,
-                _ => level_2::data::connect(nameservers).await,
-            };
-            match connected {
-                Err(e) if e.is::<ConnectError>() && Instant::now() < deadline => {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                connected => return connected,
-            }
-        }
-    }
+        let (name, password) = level_2::ADMIN;
+        let user = (self >= Self(2)).then(|| (name.to_owned(), password.to_owned()));
+        let security = Security::new(&Credentials { user, ..Credentials::default() });
+        let security = security.map_err(anyhow::Error::msg)?;
 
-    /// Lists everything that the cluster stores, one fact per line.
-    pub async fn read(self, client: &Client) -> Result<String> {
-        let mut facts = level_1::read(client).await?;
-        if self >= Self(2) {
-            facts += &level_2::data::read(client).await?;
-        }
-        if self >= Self(3) {
-            facts += &level_3::data::read(client).await?;
-        }
-        if self >= Self(4) {
-            facts += &level_4::data::read(client).await?;
-            facts += &level_4::manage::read(client).await?;
-        }
-        if self >= Self(5) {
-            facts += &level_5::data::read(client).await?;
-            facts += &level_5::manage::read(client).await?;
-        }
-        Ok(facts)
-    }
-
-    /// Runs the released client programs on a cluster that already has data.
-    pub async fn run_programs(self, client: &Client, tablet: &str) -> Result<()> {
-        level_1::write(client, "another").await?;
-        level_1::operate(&client.admin(), tablet).await?;
-        if self >= Self(2) {
-            level_2::requests::run(client, level_2::DB).await?;
-            level_2::manage::run(client, level_2::DB).await?;
-        }
-        if self >= Self(3) {
-            level_3::run(client).await?;
-        }
-        if self >= Self(4) {
-            Box::pin(level_4::run(client, tablet)).await?;
-        }
-        if self >= Self(5) {
-            Box::pin(level_5::run(client, tablet)).await?;
-        }
-        Ok(())
+        let options = Options { timeout: WAIT_TIMEOUT, ..Options::from(nameservers) };
+        until_ok("the client has connected", WAIT_TIMEOUT, async || {
+            Ok(Client::connect_with(options.clone(), security.clone()).await?)
+        })
+        .await
     }
 
     /// Returns a value that was recorded with the release: a user's `token`, or the point in time to restore

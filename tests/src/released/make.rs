@@ -8,22 +8,20 @@ use stela_client::{Client, ReadFrom, TableHandle};
 use stela_common::clock::wall_ms;
 use stela_common::fs::{self, Disk};
 use stela_golden as golden;
-use stela_proto::common::Index;
-use stela_proto::nameserver::alter_table_request::Change;
-use stela_proto::nameserver::{ChangeUserRequest, TableName};
+use stela_proto::nameserver::ChangeUserRequest;
 use stela_test_support::Poller;
 
 use super::commands::Runner;
 use super::files::{ARCHIVE, EXPORT_EXTENSIONS, LATE_KEY_PREFIX};
 use super::level::Level;
+use super::stored::{self, level_1, level_2, level_5, level_6};
 use super::{
-    MOVED_TABLET, SHUTDOWN_MODES, WAIT_TIMEOUT, archive_path, ensure_same_facts, level_1, level_2,
-    level_3, level_4, level_5, listing_path, pack, shared_runs, standby_pair,
+    MOVED_TABLET, SHUTDOWN_MODES, WAIT_TIMEOUT, archive_path, ensure_same_facts, listing_path,
+    pack, shared_runs, standby_pair,
 };
 use crate::cluster::{Cluster, Role};
-use crate::workload::await_fully_replicated;
+use crate::workload::{await_fully_replicated, await_supported_level};
 
-const DB: &str = "db1";
 /// A backup schedule that never triggers: the next backup would start in a hundred years.
 const BACKUP_SCHEDULE: &str = r#"{"to":"/backups","every_s":3153600000,"keep":7,"log":true}"#;
 
@@ -42,21 +40,20 @@ pub async fn record_level(level: Level) -> Result<()> {
     for at in 0..forgotten {
         cluster.await_ready(at).await?;
     }
-    let client = level_1::connect(cluster.nameservers()).await?;
-    wait_until("the format level is raised", async || {
-        let replies = client.admin().show_level().await;
-        Ok(replies.iter().all(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level == r.next)))
-    })
-    .await?;
-    level_1::write(&client, DB).await?;
-    alter_indexes(&client).await?;
-    level_2::data::write(&client, level_2::DB).await?;
-    level_3::data::write(&client).await?;
-    Box::pin(level_4::write(&client, &cluster.servers[0].endpoint)).await?;
-    Box::pin(level_5::write(&client, &cluster.servers[0].endpoint)).await?;
+    let client = cluster.client().await?;
+    await_supported_level(&client).await?;
+    await_two_tablets(&client).await?;
+    Box::pin(stored::write(&client, &cluster.servers[0].endpoint)).await?;
     // Otherwise the tablet that is to be forgotten would get replicas.
     client.admin().conf_set("auto_balance", "false").await?;
     add_and_forget_tablet(&mut cluster, forgotten, &client).await?;
+
+    // The first table of a new controller epoch leaves a gap in the table IDs.
+    cluster.kill(0)?;
+    restart(&mut cluster, 0, &client).await?;
+    Box::pin(level_6::write(&client)).await?;
+    Box::pin(level_6::write_settings(&client)).await?;
+
     let admin = client.admin();
     admin.conf_set("backup_last", &wall_ms().to_string()).await?;
     admin.conf_set("backup_schedule", BACKUP_SCHEDULE).await?;
@@ -78,6 +75,7 @@ pub async fn record_level(level: Level) -> Result<()> {
     let token = admin.change_user(request).await?.token;
     admin.set_access(Some(true), None).await?;
     let client = level.connect(cluster.nameservers()).await?;
+    level_6::write_as_user(&client).await?;
     let dir = tempfile::tempdir()?;
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: Some(token.clone()), dir: dir.path().to_owned() };
@@ -87,7 +85,7 @@ pub async fn record_level(level: Level) -> Result<()> {
     let recorded = format!("token {token}\nmoment {restore_time}\n");
     fs::write(golden::path(&format!("{}/known.txt", level.name())), recorded)?;
 
-    let facts = level.read(&client).await?;
+    let facts = stored::read(level, &client).await?;
     for at in 0..forgotten {
         cluster.kill(at)?;
     }
@@ -95,28 +93,12 @@ pub async fn record_level(level: Level) -> Result<()> {
     pack::pack(cluster.root(), &archive_path(level, killed))?;
     cluster.launch_all().await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
-    ensure_same_facts(&facts, &level.read(&client).await?)?;
+    ensure_same_facts(&facts, &stored::read(level, &client).await?)?;
     for at in (0..forgotten).rev() {
         cluster.stop(at)?;
     }
     pack::pack(cluster.root(), &archive_path(level, stopped))?;
     Ok(fs::write(listing_path(level), facts)?)
-}
-
-/// Adds an index, and deletes another one.
-async fn alter_indexes(client: &Client) -> Result<()> {
-    await_operations(client).await?;
-    let name = || TableName { db: DB.into(), name: "typed".into(), tid: 0 };
-    let index = Index {
-        name: "flag".into(),
-        columns: vec!["c2".into()],
-        ts_column: "c1".into(),
-        ..Default::default()
-    };
-    client.admin().alter_table(name(), Change::AddIndex(index)).await?;
-    await_operations(client).await?;
-    client.admin().alter_table(name(), Change::DeleteIndex("day".into())).await?;
-    Ok(())
 }
 
 /// Starts a tablet, kills it permanently, and makes the cluster forget it.
@@ -144,8 +126,8 @@ async fn back_up_and_export(cluster: &mut Cluster, client: &Client, stela: &Runn
     cluster.kill(tablet)?;
     restart(cluster, tablet, client).await?;
     // The new partitions inherit the chunks of the first backup.
-    level_5::data::split(client).await?;
-    let plain = client.table(DB, "plain").await?;
+    stored::split(client, level_5::DB, level_5::TRADES).await?;
+    let plain = client.table(level_1::DB, "plain").await?;
     let put = async |plain: &TableHandle, key: &str| {
         let rows = (0..20).map(|n| plain.plain(format!("{key} {n}"), "x", 4_102_444_900_000));
         client.put(plain, rows.collect()).await
@@ -174,10 +156,10 @@ async fn restart(cluster: &mut Cluster, at: usize, client: &Client) -> Result<()
     Ok(())
 }
 
-async fn await_operations(client: &Client) -> Result<()> {
-    wait_until("all operations have ended", async || {
-        let ops = client.admin().show_op_status("", "", None).await?.ops;
-        Ok(ops.iter().all(|op| op.end_time != 0))
+/// Waits until the nameserver can place replicas on both tablets.
+async fn await_two_tablets(client: &Client) -> Result<()> {
+    wait_until("both tablets are online", async || {
+        Ok(client.tablets().await?.iter().filter(|tablet| tablet.online).count() == 2)
     })
     .await
 }

@@ -1,35 +1,32 @@
-//! Checks that this version opens the data of released versions, and gives the same responses
+//! Checks that this version opens the data of every release, and keeps the interface of the last one
 //! (`docs/internals/compatibility.md`).
 //!
 //! The drill starts a small cluster from the data directories of each release, once after a clean shutdown and once
 //! after a kill.
-//! * `level` describes the format levels, and `level_N` has the client programs that wrote the data and read it back.
+//! * `level` describes the format levels, and `stored` writes, lists and changes the data of each.
 //! * `make` records the directories, and `pack` stores them in archives.
 //! * `files` restores the backups and imports the exported rows of a release into a new cluster.
 //!   `shared_runs` adds two backups that share runs.
 //! * `standby_pair` records and starts a primary with its standby, and `snapshots` counts the runs in a recording.
-//! * `commands` and `http` capture command output and HTTP responses, which `sessions` compares with the recordings.
+//! * `programs` has the frozen Rust programs of the last release.
+//! * `commands` and `http` capture command output and HTTP responses, which `sessions` compares with the last release's.
 //! * `wire` checks the protobuf messages, and needs no cluster.
 //!
-//! The drill passes if all files are readable, the listing of the data matches the one that the release recorded, and
-//! the client programs written for the release still run.
+//! The drill passes if all files are readable, the listing of the data matches the one that the release recorded, the
+//! cluster accepts further writes, and the frozen programs and sessions have their results.
 
 mod commands;
 mod files;
 pub mod http;
 mod level;
-#[expect(deprecated, reason = "it is written against the first release")]
-mod level_1;
-mod level_2;
-mod level_3;
-mod level_4;
-mod level_5;
 mod make;
 mod pack;
+mod programs;
 mod sessions;
 mod shared_runs;
 mod snapshots;
 mod standby_pair;
+mod stored;
 #[cfg(test)]
 mod wire;
 
@@ -46,7 +43,7 @@ use tokio::sync::Semaphore;
 use self::commands::Runner;
 use self::level::{Level, levels};
 use crate::check::Outcome;
-use crate::cluster::{Cluster, Role};
+use crate::cluster::{Cluster, Role, Setup};
 use crate::wait::until_ok;
 use crate::workload::await_fully_replicated;
 
@@ -81,30 +78,34 @@ pub async fn run() -> Result<Outcome> {
     let directories = levels().into_iter().map(async |level| {
         let mut outcome = Outcome::Pass;
         for shutdown in SHUTDOWN_MODES {
-            outcome = outcome
-                .max(run_check(level, shutdown, check_data_directories(level, shutdown)).await);
+            outcome = outcome.max(
+                run_check(level.name(), shutdown, check_data_directories(level, shutdown)).await,
+            );
         }
         outcome
     });
     // Level 1 had no backups.
     let with_files = levels().into_iter().filter(|level| *level >= Level(2));
-    let files = with_files.map(|level| run_check(level, "files", files::restore_and_import(level)));
+    let files =
+        with_files.map(|level| run_check(level.name(), "files", files::restore_and_import(level)));
     let with_standbys = levels().into_iter().filter(|level| *level >= Level(4));
     let pairs = with_standbys
-        .map(|level| run_check(level, "standby", Box::pin(standby_pair::check(level))));
-    let (directories, files, pairs) =
-        futures::join!(join_all(directories), join_all(files), join_all(pairs));
-    Ok(directories.into_iter().chain(files).chain(pairs).fold(Outcome::Pass, Outcome::max))
+        .map(|level| run_check(level.name(), "standby", Box::pin(standby_pair::check(level))));
+    let interface = run_check("interface".into(), "new cluster", Box::pin(check_new_cluster()));
+
+    let (interface, directories, files, pairs) =
+        futures::join!(interface, join_all(directories), join_all(files), join_all(pairs));
+    Ok(directories.into_iter().chain(files).chain(pairs).fold(interface, Outcome::max))
 }
 
 /// Runs one check once a slot is free, and prints its result.
 async fn run_check(
-    level: Level,
+    name: String,
     label: &str,
     check: impl Future<Output = Result<usize>>,
 ) -> Outcome {
     let _slot = CHECK_SLOTS.acquire().await;
-    let (name, started) = (level.name(), Instant::now());
+    let started = Instant::now();
     match check.await {
         Ok(facts) => {
             println!("{name}, {label}: {facts} facts in {:.1?}", started.elapsed());
@@ -141,46 +142,47 @@ async fn check_data_directories(level: Level, shutdown: &str) -> Result<usize> {
     let client = level.connect(cluster.nameservers()).await?;
     await_fully_replicated(&client, WAIT_TIMEOUT).await?;
     let listing = fs::read_to_string(listing_path(level))?;
-    // The released programs assume that no leader changes while they run. The log shows whether one did.
+    // The listing assumes that no leader changes while it is made. The log shows whether one did.
     let log = || format!("the log of the nameserver ends with:\n{}\n", cluster.servers[0].tail());
-    ensure_same_facts(&listing, &level.read(&client).await.with_context(log)?)?;
-    if shutdown == "stopped" {
-        compare_outputs(level, &cluster, &client, &stela).await?;
+    ensure_same_facts(&listing, &stored::read(level, &client).await.with_context(log)?)?;
+    if level.is_newest() && shutdown == "stopped" {
+        compare_outputs(&cluster, &client, &stela).await?;
     }
-    level.run_programs(&client, &cluster.servers[1].endpoint).await?;
+    stored::change(level, &client, &cluster.servers[1].endpoint).await?;
     ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     Ok(listing.lines().count())
 }
 
-/// Compares the command output, JSON fields and metrics of the cluster with those of the release.
-async fn compare_outputs(
-    level: Level,
-    cluster: &Cluster,
-    client: &Client,
-    stela: &Runner,
-) -> Result<()> {
-    let name = &level.name();
-    if level == Level(1) {
-        return sessions::compare(name, "stela", &stela.session(commands::LEVEL_1_COMMANDS).await?);
-    }
-    http::check_metrics(name, cluster, stela.token.clone()).await?;
+/// Runs the HTTP calls, the SQL statements and the frozen programs on a new cluster. Returns the number of compared
+/// lines.
+async fn check_new_cluster() -> Result<usize> {
+    let cluster = Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
+    let nameservers = cluster.nameservers().to_owned();
+    let stela = Runner { nameservers, token: None, dir: cluster.root().to_owned() };
+
+    let calls = http::session(&cluster.servers[1].endpoint).await?;
+    sessions::compare("http", &calls)?;
+    let statements = stela.sql_session().await?;
+    sessions::compare("sql", &statements)?;
+    programs::run(cluster.nameservers()).await?;
+
+    ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
+    Ok(calls.lines().count() + statements.lines().count())
+}
+
+/// Compares the command output, JSON fields and metrics of the newest recorded cluster with those of the last release.
+async fn compare_outputs(cluster: &Cluster, client: &Client, stela: &Runner) -> Result<()> {
+    programs::log_in(cluster.nameservers(), stored::level_2::ADMIN).await?;
+    http::check_metrics(cluster, stela.token.clone()).await?;
+
     let health = http::health(cluster).await?;
     let fields = stela.json_fields_session(&cluster.servers[1].endpoint).await?;
-    sessions::compare(name, "json", &(health + &fields))?;
-    let mut session = stela.session(commands::LEVEL_2_COMMANDS).await?;
-    if level >= Level(3) {
-        session += &stela.session(commands::LEVEL_3_COMMANDS).await?;
-    }
-    if level >= Level(4) {
-        await_resource_reports(client).await?;
-        session += &stela.session(commands::LEVEL_4_COMMANDS).await?;
-        session += &stela.json_lines_session(commands::LEVEL_4_JSON_COMMANDS).await?;
-    }
-    if level >= Level(5) {
-        session += &stela.session(commands::LEVEL_5_COMMANDS).await?;
-        session += &stela.json_lines_session(commands::LEVEL_5_JSON_COMMANDS).await?;
-    }
-    sessions::compare(name, "stela", &session)
+    sessions::compare("json", &(health + &fields))?;
+
+    await_resource_reports(client).await?;
+    let mut session = stela.session(commands::COMMANDS).await?;
+    session += &stela.json_lines_session(commands::VARYING_COMMANDS).await?;
+    sessions::compare("stela", &session)
 }
 
 /// Waits until every tablet has reported its capacity. Until then, some cells of the placement are empty.

@@ -1,10 +1,10 @@
-//! Checks that commands and HTTP calls produce the same output as in a release.
+//! Checks that commands and HTTP calls produce the same output as in the last release.
 //!
 //! A session is a transcript of commands (`> ...`) and their results. Commands may be added, but existing ones must
-//! keep their results, except for the corrected bugs in [`CORRECTED_RESULTS`]. JSON objects may gain fields.
+//! keep their results. JSON objects may gain fields.
 //!
 //! The drills `command-output` and `openmldb-transcript` compare the sessions in `tests/golden` with the output of this
-//! version, and this module compares them with those of each release. The drill `backward-compatibility` produces the
+//! version, and this module compares them with those of the release. The drill `backward-compatibility` produces the
 //! other sessions.
 
 use std::iter::zip;
@@ -14,24 +14,6 @@ use serde_json::Value;
 use stela_golden as golden;
 
 use super::commands::is_type_name;
-
-const NOT_SUPPORTED: &str =
-    "the command failed as unsupported, instead of answering as OpenMLDB does";
-/// The results that were incorrect in a release and have since been fixed, as (session, command, reason).
-const CORRECTED_RESULTS: [(&str, &str, &str); 8] = [
-    ("ns_client", "> addrepcluster a b c", NOT_SUPPORTED),
-    ("ns_client", "> showrepcluster", NOT_SUPPORTED),
-    ("ns_client", "> removerepcluster dc2", NOT_SUPPORTED),
-    ("ns_client", "> switchmode leader", NOT_SUPPORTED),
-    ("ns_client", "> synctable flow dc2", NOT_SUPPORTED),
-    ("ns_client", "> createdb a/b", "the error did not explain why the name is invalid"),
-    ("http", "> POST /query q=SELECT+1", "the list of supported statements has grown"),
-    (
-        "http",
-        "> GET /dbs/web/tables/t/rows?town=rome ",
-        "the list of valid parameters was incomplete",
-    ),
-];
 
 /// Returns whether a line starts a case: `> command`, `A db> command` at a prompt, or `~ event`.
 fn starts_case(line: &str) -> bool {
@@ -98,14 +80,12 @@ fn json_contains(present: &Value, released: &Value) -> bool {
 }
 
 /// Returns the first case of the release that is missing, changed or out of order in the current session.
-fn first_missing(session: &str, released: &str, present: &str) -> Option<String> {
-    let corrected =
-        |command: &str| CORRECTED_RESULTS.iter().any(|c| (c.0, c.1) == (session, command));
+fn first_missing(released: &str, present: &str) -> Option<String> {
     let present = parse_cases(present);
     let mut rest = present.as_slice();
     for (command, printed) in parse_cases(released) {
         let is_match = |(found, now): &(&str, Vec<&str>)| {
-            *found == command && (corrected(command) || result_matches(command, &printed, now))
+            *found == command && result_matches(command, &printed, now)
         };
         let Some(at) = rest.iter().position(is_match) else {
             let now = rest.iter().find(|(found, _)| *found == command);
@@ -116,14 +96,14 @@ fn first_missing(session: &str, released: &str, present: &str) -> Option<String>
     None
 }
 
-/// Compares a session with its recording from a release.
+/// Compares a session with its recording from the last release.
 ///
 /// # Errors
 /// Fails if a recorded command is missing or has a different result.
-pub fn compare(level: &str, session: &str, present: &str) -> Result<()> {
-    let file = format!("{level}/sessions/{session}.txt");
+pub fn compare(session: &str, present: &str) -> Result<()> {
+    let file = format!("interface/sessions/{session}.txt");
     let released = golden::text(&file, || present.to_owned());
-    let missing = first_missing(session, &released, present);
+    let missing = first_missing(&released, present);
     ensure!(missing.is_none(), "{file}: {}", missing.unwrap_or_default());
     Ok(())
 }
@@ -132,7 +112,6 @@ pub fn compare(level: &str, session: &str, present: &str) -> Result<()> {
 mod tests {
     use stela_common::fs;
 
-    use super::super::levels;
     use super::*;
 
     #[test]
@@ -140,9 +119,7 @@ mod tests {
         for session in ["client", "downtime_and_recovery", "manual_mode", "ns_client"] {
             let path = format!("{}/golden/{session}.txt", env!("CARGO_MANIFEST_DIR"));
             let present = fs::read_to_string(path).unwrap();
-            for level in levels() {
-                compare(&level.name(), session, &present).unwrap();
-            }
+            compare(session, &present).unwrap();
         }
     }
 
@@ -151,7 +128,7 @@ mod tests {
         assert!(["> a", "~ a", "A> b", "A db> b"].into_iter().all(starts_case));
         assert!(!["ab> c", "1 > 2", "a"].into_iter().any(starts_case));
         let released = "about\n> a\n1\n~ kill\n> help\nx\ny\n> a\n2\n";
-        let missing = |present| first_missing("a", released, present);
+        let missing = |present| first_missing(released, present);
         assert_eq!(missing(released), None);
         assert_eq!(missing("> new\n> a\n1\n~ kill\n> help\nx\nnew\ny\n> new\n0\n> a\n2\n"), None);
         assert!(missing("> a\n1\n~ kill\n> help\nx\ny\n> a\n3\n").unwrap().starts_with("> a\n"));

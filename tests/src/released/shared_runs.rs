@@ -10,8 +10,8 @@ use stela_common::fs::{self, Disk};
 
 use super::WAIT_TIMEOUT;
 use super::commands::Runner;
-use super::level_4::DB;
-use super::level_4::data::{self, METERS, Reading};
+use super::stored::flush;
+use super::stored::level_4::{self, DB, METERS, Reading};
 use crate::cluster::{Cluster, Setup};
 use crate::wait::until_ok;
 
@@ -32,13 +32,13 @@ pub async fn record(dir: &Path) -> Result<()> {
     let back_up = format!("backup create --to {LOCATION} --table {DB}/{METERS}");
 
     fs::create_dir_all(&Disk::real(), dir.join(LOCATION))?;
-    data::create(&client).await?;
-    data::write_run(&client).await?;
+    level_4::create(&client).await?;
+    level_4::write_run(&client).await?;
     stela.succeed(&back_up).await?;
     let first = backup_folders(dir)?;
 
     // An incremental backup has a snapshot only after the tablet has discarded the log since the previous backup.
-    data::write_dead_rows(&client).await?;
+    level_4::write_dead_rows(&client).await?;
     client.create_table(NewTable::new(FILLER).in_db(DB).partitions(1)).await?;
     until_ok("the second backup has a snapshot", WAIT_TIMEOUT, async || {
         for folder in backup_folders(dir)?.into_iter().filter(|folder| !first.contains(folder)) {
@@ -56,7 +56,7 @@ async fn fill_log(client: &Client) -> Result<()> {
     for time in 1..=8 {
         client.put(&filler, vec![filler.plain("key", vec![b'x'; 512 << 10], time)]).await?;
     }
-    data::flush(client, FILLER).await
+    flush(client, DB, FILLER, 0).await
 }
 
 /// Returns the folders of the backups, oldest first.

@@ -12,9 +12,9 @@ use stela_golden as golden;
 
 use super::commands::Runner;
 use super::level::Level;
-use super::level_4::data::{self, METERS};
-use super::level_4::{DB, standbys};
-use super::{WAIT_TIMEOUT, ensure_same_facts, level_5, pack, sessions, snapshots};
+use super::stored::level_4::{self, DB, METERS};
+use super::stored::{flush, level_5, level_6, standbys};
+use super::{WAIT_TIMEOUT, ensure_same_facts, pack, sessions, snapshots};
 use crate::cluster::Cluster;
 use crate::site::{self, await_standbys};
 use crate::wait::until_ok;
@@ -35,9 +35,12 @@ fn listing_path(level: Level, role: &str) -> PathBuf {
 
 async fn list_rows(level: Level, cluster: &Cluster) -> Result<String> {
     let client = cluster.client().await?;
-    let mut facts = data::read(&client).await?;
+    let mut facts = level_4::read(&client).await?;
     if level >= Level(5) {
-        facts += &level_5::data::read(&client).await?;
+        facts += &level_5::read(&client).await?;
+    }
+    if level >= Level(6) {
+        facts += &level_6::read(&client).await?;
     }
     Ok(facts)
 }
@@ -64,17 +67,18 @@ pub async fn record(level: Level) -> Result<()> {
     // The table has a run and dead rows before the standby is added, so the first copy is a snapshot.
     let client = east.client().await?;
     let meters = async || client.table(DB, METERS).await;
-    data::write(&client).await?;
+    level_4::write(&client).await?;
     standbys::add(&client, west.nameservers()).await?;
     await_standbys(&east).await?;
 
     // The standby follows the split of this table.
-    Box::pin(level_5::data::write(&client)).await?;
+    Box::pin(level_5::write(&client)).await?;
+    Box::pin(level_6::write(&client)).await?;
     await_standbys(&east).await?;
 
     fail_over_and_return(&mut east, &mut west).await?;
-    data::flush(&client, METERS).await?;
-    data::put(&*meters().await?, "water", 3..4).await?;
+    flush(&client, DB, METERS, 0).await?;
+    level_4::put(&*meters().await?, "water", 3..4).await?;
     await_standbys(&east).await?;
 
     fs::write(listing_path(level, STANDBY), list_facts(level, &west).await?)?;
@@ -82,8 +86,8 @@ pub async fn record(level: Level) -> Result<()> {
     pack::pack(west.root(), &archive_path(level, STANDBY))?;
 
     // The standby lacks these entries, one of which deletes rows from a run.
-    data::put(&*meters().await?, "water", 4..5).await?;
-    data::trim(&*meters().await?, 4).await?;
+    level_4::put(&*meters().await?, "water", 4..5).await?;
+    level_4::trim(&*meters().await?, 4).await?;
     fs::write(listing_path(level, PRIMARY), list_facts(level, &east).await?)?;
     kill_all(&mut east)?;
     pack::pack(east.root(), &archive_path(level, PRIMARY))
@@ -92,13 +96,13 @@ pub async fn record(level: Level) -> Result<()> {
 /// Fails over to `west` while `east` has a row more, and then switches back.
 async fn fail_over_and_return(east: &mut Cluster, west: &mut Cluster) -> Result<()> {
     kill_all(west)?;
-    data::put(&*east.client().await?.table(DB, METERS).await?, LOST_METER, 1..2).await?;
+    level_4::put(&*east.client().await?.table(DB, METERS).await?, LOST_METER, 1..2).await?;
     kill_all(east)?;
 
     west.launch_all().await?;
     let promoted = west.client().await?;
     standbys::fail_over(&promoted).await?;
-    data::put(&*promoted.table(DB, METERS).await?, "water", 2..3).await?;
+    level_4::put(&*promoted.table(DB, METERS).await?, "water", 2..3).await?;
 
     east.launch_all().await?;
     await_standbys(west).await?;
@@ -136,7 +140,9 @@ pub async fn check(level: Level) -> Result<usize> {
     );
 
     let session = operate(&east, &west).await?;
-    sessions::compare(&level.name(), "replication", &session)?;
+    if level.is_newest() {
+        sessions::compare("replication", &session)?;
+    }
     for cluster in [&east, &west] {
         ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
     }
@@ -174,7 +180,7 @@ async fn operate(east: &Cluster, west: &Cluster) -> Result<String> {
     // A client that knows both clusters writes to the new primary.
     let both = format!("{},{}", east.nameservers(), west.nameservers());
     let client = stela_client::Client::connect(both.as_str()).await?;
-    data::put(&*client.table(DB, METERS).await?, "water", 5..6).await?;
+    level_4::put(&*client.table(DB, METERS).await?, "water", 5..6).await?;
     await_standbys(west).await?;
     let copied = east.client().await?.table(DB, METERS).await?.count("water").await?;
     ensure!(copied == 6, "the former primary has {copied} rows of the meter");
@@ -187,7 +193,8 @@ async fn operate(east: &Cluster, west: &Cluster) -> Result<String> {
         Ok(())
     })
     .await?;
-    session +=
-        &on_west.session(&["replication status", "replication remove --detach --yes"]).await?;
+    let on_removed =
+        ["replication status", "replication remove --detach --yes", "replication open"];
+    session += &on_west.session(&on_removed).await?;
     Ok(session)
 }

@@ -1,4 +1,4 @@
-//! Checks that every protobuf message, field, enum value and RPC of a release still exists, unchanged.
+//! Checks that every protobuf message, field, enum value and RPC of the last release still exists, unchanged.
 //!
 //! The golden file lists one item per line. Items may be added, but must not be changed or removed, because older
 //! servers and clients still send and read them.
@@ -9,8 +9,6 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use stela_golden as golden;
-
-use super::level::levels;
 
 fn describe_field(scope: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let kind = match field.r#type() {
@@ -81,11 +79,9 @@ fn missing_lines<'a>(released: &'a str, present: &str) -> Vec<&'a str> {
 #[test]
 fn every_message_of_a_release_is_unchanged() {
     let present = describe_protocol();
-    for level in levels() {
-        let released = golden::text(&format!("{}/wire.txt", level.name()), || present.clone());
-        let changed = missing_lines(&released, &present);
-        assert!(changed.is_empty(), "these released items are missing or changed:\n{changed:#?}");
-    }
+    let released = golden::text("interface/wire.txt", || present.clone());
+    let changed = missing_lines(&released, &present);
+    assert!(changed.is_empty(), "these released items are missing or changed:\n{changed:#?}");
 }
 
 #[test]

@@ -10,6 +10,6 @@ fn every_command_prints_its_golden_output() {
 }
 
 #[test]
-fn data_and_programs_of_every_release_still_work() {
+fn data_of_every_release_opens_and_frozen_programs_work() {
     drill(&["backward-compatibility"]);
 }

@@ -15,6 +15,9 @@ fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
+/// The directories that only a release may change, besides those of the format levels.
+const FROZEN_DIRS: [&str; 3] = ["released/interface", "python/released", "java/released"];
+
 /// Returns the source files under a directory, without build output and the frozen files of releases.
 fn source_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
@@ -22,6 +25,7 @@ fn source_files(dir: &Path) -> Vec<PathBuf> {
         let name = path.file_name().unwrap().to_string_lossy();
         let is_skipped = ["target", "node_modules", "seeds", "corpus"].contains(&&*name)
             || name.starts_with('.') && ![".ci", ".github"].contains(&&*name)
+            || FROZEN_DIRS.iter().any(|frozen| path.ends_with(frozen))
             || dir.ends_with("released") && name.starts_with("level");
         match (is_skipped, path.is_dir()) {
             (true, _) => {}

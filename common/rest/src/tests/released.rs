@@ -1,4 +1,4 @@
-//! Checks that clients written against, or generated from, a released OpenAPI description still work.
+//! Checks that clients written against, or generated from, the last release's OpenAPI description still work.
 //!
 //! The released and the current description are flattened into facts that a client may rely on, one per line.
 //! Endpoints, parameters and fields may be added, but existing ones must not be removed or changed.
@@ -118,13 +118,9 @@ fn breaking_changes(released: &Value, present: &Value) -> Vec<String> {
 #[test]
 fn every_endpoint_of_a_release_is_still_supported() {
     let present = serde_json::from_str(OPENAPI).unwrap();
-    // Level 1 had no HTTP API.
-    for level in golden::levels().into_iter().filter(|level| *level >= 2) {
-        let file = format!("level-{level}/openapi.json");
-        let released = golden::text(&file, || OPENAPI.to_owned());
-        let broken = breaking_changes(&serde_json::from_str(&released).unwrap(), &present);
-        assert!(broken.is_empty(), "{file}: its clients rely on something else:\n{broken:#?}");
-    }
+    let released = golden::text("interface/openapi.json", || OPENAPI.to_owned());
+    let broken = breaking_changes(&serde_json::from_str(&released).unwrap(), &present);
+    assert!(broken.is_empty(), "clients of the last release rely on something else:\n{broken:#?}");
 }
 
 #[test]
