@@ -21,6 +21,8 @@ pub(crate) mod resolver;
 pub mod simulation;
 mod stream;
 mod tls;
+#[doc(hidden)]
+pub mod token;
 mod wire;
 
 use std::collections::{HashMap, HashSet};

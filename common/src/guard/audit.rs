@@ -15,9 +15,9 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{DynamicMessage, MethodDescriptor, Value};
 
+use stela_client::secure::token::TOKEN_PREFIX;
 use stela_proto::nameserver::TableName;
 
-use super::passwords::TOKEN_PREFIX;
 use super::{Caller, Origin};
 use crate::clock::Millis;
 use crate::code::{Code, Refusal};

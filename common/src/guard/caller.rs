@@ -12,8 +12,7 @@ use tokio::time::timeout;
 
 use super::certificate::{CertificateIdentity, PeerCertificate};
 use super::login_queue::LoginSource;
-use super::passwords::token_hash;
-use super::{AccessPolicy, Guard, Origin};
+use super::{AccessPolicy, Guard, Origin, token_hash};
 use crate::clock::wall_ms;
 use crate::code::{Code, Refusal};
 use axum::http::HeaderMap;

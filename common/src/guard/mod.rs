@@ -56,10 +56,9 @@ pub use self::connection::ConnectionAuth;
 pub use self::latencies::RequestLatencies;
 pub use self::layer::{CALLER_HEADER, Origin, UNKNOWN_CALLER, check};
 pub use self::other_clusters::RemoteError;
-pub use self::passwords::{
-    PasswordError, hash_password, new_token, password_fingerprint, token_hash,
-};
+pub use self::passwords::{PasswordError, hash_password, password_fingerprint};
 pub use self::routes::Route;
+pub use stela_client::secure::token::{new_token, token_hash};
 pub use stela_types::access::{ALL, Access, Role, Token, User};
 
 use self::browser::BrowserPolicy;

@@ -1,4 +1,4 @@
-//! Passwords and tokens.
+//! Hashes and verifies passwords.
 //!
 //! Passwords are hashed with Argon2id, which takes tens of milliseconds and 19 MB. Verified passwords are therefore
 //! cached, as an HMAC under a key that exists only in this process. All others wait in a [fair queue](LoginQueue).
@@ -10,8 +10,6 @@ use std::time::Duration;
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use aws_lc_rs::{digest, hmac};
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
 
 use super::login_queue::{LoginQueue, LoginSource};
@@ -56,22 +54,6 @@ pub fn password_fingerprint(password: &str, context: &str) -> Result<[u8; 32], P
         .hash_password_into(password.as_bytes(), salt.as_ref(), &mut fingerprint)
         .map_err(|error| PasswordError::Hashing(error.into()))?;
     Ok(fingerprint)
-}
-
-/// The prefix of every token.
-pub(super) const TOKEN_PREFIX: &str = "stela_";
-
-/// Generates a random token.
-#[must_use]
-pub fn new_token() -> String {
-    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
-}
-
-/// Returns the hash under which a token is stored. Tokens are random, so a fast hash is sufficient.
-#[must_use]
-pub fn token_hash(token: &str) -> String {
-    let hash = digest::digest(&digest::SHA256, token.as_bytes());
-    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Compares a password with its stored hash, which blocks the thread. An empty hash matches nothing.
@@ -195,14 +177,5 @@ mod tests {
 
         let _turn = passwords.queue.acquire(source()).await;
         assert_eq!(passwords.verify(source(), "secret", &hash).now_or_never(), Some(Some(true)));
-    }
-
-    #[test]
-    fn tokens_are_long_and_different() {
-        let one = new_token();
-        let other = new_token();
-        assert!(one.len() > 40 && one != other);
-        assert_eq!(token_hash("abc").len(), 64);
-        assert!(token_hash("abc").starts_with("ba7816bf"));
     }
 }
