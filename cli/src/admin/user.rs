@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use stela_common::guard::ALL;
 use stela_proto::nameserver::{ChangeUserRequest, UserRow};
+use stela_types::code::Code;
 
 use super::time::time_cell;
 use super::{Cluster, block_on, with_prefix};
@@ -133,8 +134,14 @@ fn change_user(cluster: &Cluster, request: &ChangeUserRequest) -> Result<ExitCod
     block_on(async {
         let client = cluster.connect().await?;
         let reply = client.admin().change_user(request.clone()).await;
-        let reply =
-            reply.map_err(with_prefix(&format!("user {} does not change", request.name)))?;
+        let reply = reply.map_err(|refusal| {
+            let result = if refusal.code == Code::SetFailed {
+                "may have changed"
+            } else {
+                "does not change"
+            };
+            with_prefix(&format!("user {} {result}", request.name))(refusal)
+        })?;
 
         let done = if !reply.token.is_empty() {
             reply.token

@@ -1,10 +1,12 @@
 //! The files and commands of a cluster with authentication, whose servers a test starts individually.
 
 use stela_common::fs;
+use stela_types::level::Level;
 use tempfile::TempDir;
 
 use crate::process::{Outcome, Server, address, stela, wait_for_exit};
 use crate::settings::cluster::wait_until;
+use crate::settings::http::metric;
 
 pub const PASSWORD: &str = "canary p\u{e4}ss:word";
 pub const PEER: &str = "--peer_secrets=secrets";
@@ -75,6 +77,15 @@ impl Deployment {
     #[track_caller]
     pub fn wait_for_log(&self, text: &str) {
         wait_until(&format!("the log has '{text}'"), || self.log().contains(text));
+    }
+
+    /// Waits until an open cluster has left the first format level, which has no users.
+    #[track_caller]
+    pub fn wait_for_newest_level(&self) {
+        let nameserver = &self.nameservers[0];
+        wait_until("the cluster has the newest format level", || {
+            metric(nameserver, "stela_format_level") == Some(Level::KNOWN.0.into())
+        });
     }
 
     #[track_caller]

@@ -3,6 +3,7 @@
 // A panic in a helper should fail the test that called it.
 #![allow(clippy::unwrap_used)]
 
+mod access_changes;
 mod bad_input;
 mod check_indexes;
 mod clients;

@@ -1,9 +1,11 @@
 //! Administrative requests to the nameservers. [`manage`] offers the common ones with the client's own types, and
-//! [`level`] keeps new table options from nameservers that would ignore them. [`split`] splits tables.
+//! [`level`] keeps new table options from nameservers that would ignore them. [`split`] splits tables, and
+//! [`access`] changes users and the access policy.
 //!
 //! Invariant: a retry uses the same request id, so the request is applied at most once. The nameservers remember only
 //! the last reply for each client number, so concurrent requests use different client numbers.
 
+mod access;
 mod level;
 pub(crate) mod manage;
 mod split;
@@ -200,26 +202,6 @@ impl Admin {
             })
         }
         send(self, hold).await
-    }
-
-    /// Creates, changes or removes a user.
-    ///
-    /// # Errors
-    /// Returns the nameserver's error, which gives the reason.
-    pub async fn change_user(
-        &self,
-        request: pb::ChangeUserRequest,
-    ) -> Result<pb::ChangeUserReply, Refusal> {
-        type Answer = Result<pb::ChangeUserReply, Refusal>;
-        fn send(this: &Admin, request: pb::ChangeUserRequest) -> Sending<'_, Answer> {
-            let call = rpc_name!(change_user(ChangeUserRequest) -> ChangeUserReply);
-            this.0.nameservers.send_request(true, this.deadline(), call, &request)
-        }
-
-        let id = self.0.request_ids.next();
-        let reply = send(self, pb::ChangeUserRequest { request: Some(id), ..request }).await;
-        self.0.request_ids.release(id);
-        reply
     }
 
     /// Adds or removes a standby cluster, or changes which cluster is the primary.
@@ -454,15 +436,6 @@ impl Admin {
         hand_over(tid: u32, pid: u32, endpoint: &str)
             = change_leader(|request| pb::ChangeLeaderRequest {
                 tid, pid, endpoint: endpoint.into(), request, ..Default::default()
-            });
-        /// Sets whether authentication and TLS are required. `None` leaves a setting unchanged.
-        set_access(on: Option<bool>, tls: Option<bool>)
-            = set_access(|request| pb::SetAccessRequest { on, tls, request, users: String::new() });
-        /// Imports a backup's users, given as JSON, into a cluster that has no users, and sets whether authentication
-        /// is required.
-        bring_users(users: &str, on: Option<bool>)
-            = set_access(|request| pb::SetAccessRequest {
-                on, tls: None, request, users: users.into(),
             });
         /// Changes a setting.
         conf_set(key: &str, value: &str)

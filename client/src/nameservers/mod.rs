@@ -11,6 +11,7 @@
 //! * No request is sent to a nameserver of another cluster.
 //! * A request is retried, at another nameserver if there is one, until it has a definite outcome or its deadline has
 //!   passed. Retries are identical, so writes keep their request id.
+//! * A change of the access policy may lock out its own retry. Its outcome is then confirmed without a login.
 //! * Writes go to the leader if it is known and responsive, because other nameservers would have to forward them. Reads
 //!   stick to the nameserver that last responded.
 
@@ -87,9 +88,8 @@ impl Nameservers {
         request: &impl Message,
     ) -> Sending<'a, Result<R, Refusal>> {
         let answer = self.send_boxed(
-            is_write,
+            RetryState::new(is_write, INITIAL_ATTEMPT_TIMEOUT),
             deadline,
-            INITIAL_ATTEMPT_TIMEOUT,
             unary_request::<R>(call, request),
         );
         Box::pin(async move { downcast_reply(answer.await?) })
@@ -106,8 +106,36 @@ impl Nameservers {
     ) -> Sending<'a, Result<R, Refusal>> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let attempt_timeout = (remaining / 2).clamp(INITIAL_ATTEMPT_TIMEOUT, attempt_limit);
-        let answer =
-            self.send_boxed(true, deadline, attempt_timeout, unary_request::<R>(call, request));
+        let answer = self.send_boxed(
+            RetryState::new(true, attempt_timeout),
+            deadline,
+            unary_request::<R>(call, request),
+        );
+        Box::pin(async move { downcast_reply(answer.await?) })
+    }
+
+    /// Like [`send_request`](Self::send_request), for a change of the access policy.
+    ///
+    /// Suppose that a user changes their own password, and the reply is late or lost. The retry carries the old
+    /// password, and is denied precisely because the change has succeeded. After each failed retry, the client therefore
+    /// asks whether the change is applied, and returns the reply `confirmed` if it is.
+    pub(super) fn send_access_change<'a, R: Reply + Message + Default>(
+        &'a self,
+        deadline: Instant,
+        call: &'static str,
+        request: &impl Message,
+        confirmation: &pb::ConfirmAccessChangeRequest,
+        confirmed: R,
+    ) -> Sending<'a, Result<R, Refusal>> {
+        let confirmation = Confirmation {
+            request: unary_request::<pb::WriteReply>("confirm_access_change", confirmation),
+            reply: Box::new(confirmed),
+        };
+        let state = RetryState {
+            confirmation: Some(confirmation),
+            ..RetryState::new(true, INITIAL_ATTEMPT_TIMEOUT)
+        };
+        let answer = self.send_boxed(state, deadline, unary_request::<R>(call, request));
         Box::pin(async move { downcast_reply(answer.await?) })
     }
 
@@ -146,42 +174,45 @@ impl Nameservers {
             let answer = request(client(channel));
             Box::pin(async move { Ok(Box::new(answer.await?) as Box<dyn Reply>) })
         });
-        downcast_reply(self.send_boxed(false, deadline, INITIAL_ATTEMPT_TIMEOUT, request).await?)
+        let state = RetryState::new(false, INITIAL_ATTEMPT_TIMEOUT);
+        downcast_reply(self.send_boxed(state, deadline, request).await?)
     }
 
     fn send_boxed<'a>(
         &'a self,
-        is_write: bool,
+        state: RetryState,
         deadline: Instant,
-        attempt_timeout: Duration,
         request: Box<Request<'a>>,
     ) -> Sending<'a, Result<Box<dyn Reply>, Refusal>> {
-        Box::pin(self.send_with_retries(is_write, deadline, attempt_timeout, request))
+        Box::pin(self.send_with_retries(state, deadline, request))
     }
 
     /// Runs the retry loop of [`send_request`](Self::send_request) on a type-erased request.
     async fn send_with_retries(
         &self,
-        is_write: bool,
+        mut state: RetryState,
         deadline: Instant,
-        attempt_timeout: Duration,
         request: Box<Request<'_>>,
     ) -> Result<Box<dyn Reply>, Refusal> {
-        let mut state = RetryState { is_write, attempt_timeout, ..RetryState::default() };
         let mut last_error = Refusal::new(Code::RpcFailed, "no nameserver was asked");
         for tries in 0.. {
-            if is_write && !state.maybe_applied {
+            if state.is_write && !state.maybe_applied {
                 self.finder.check_unambiguous()?;
             }
 
-            let (peer, count) = self.pick(is_write);
+            let (peer, count) = self.pick(state.is_write);
             let until = peer.deadline(state.attempt_timeout).min(deadline);
             let error = match self.attempt(&peer, until, &request).await {
                 Ok(reply) => match reply.outcome() {
                     Ok(()) => return Ok(reply),
                     Err(refusal) => self.on_rejection(&mut state, &peer, refusal)?,
                 },
-                Err(error) => self.on_failure(&mut state, &peer, error, count, tries)?,
+                Err(error) => {
+                    if let Some(reply) = self.confirm(&mut state, &peer, deadline).await {
+                        return Ok(reply);
+                    }
+                    self.on_failure(&mut state, &peer, error, count, tries)?
+                }
             };
 
             // An attempt that the deadline cuts short must not hide why the previous one was rejected.
@@ -199,6 +230,24 @@ impl Nameservers {
             }
         }
         Err(state.timeout_error(&last_error))
+    }
+
+    /// Returns the reply to an access change if `peer` confirms that an earlier attempt has succeeded.
+    async fn confirm(
+        &self,
+        state: &mut RetryState,
+        peer: &Peer,
+        deadline: Instant,
+    ) -> Option<Box<dyn Reply>> {
+        if !state.maybe_applied {
+            return None;
+        }
+
+        // The peer may be unverified, because that takes a login. No other cluster knows the request id, however.
+        let answer = (state.confirmation.as_ref()?.request)(peer.channel(&self.driver));
+        let until = peer.deadline(state.attempt_timeout).min(deadline);
+        self.driver.timeout_at(until, answer).await?.ok()?.outcome().ok()?;
+        state.confirmation.take().map(|confirmation| confirmation.reply)
     }
 
     /// Handles an error that a nameserver has replied with. Returns it as `Ok` if the request is retried.
@@ -236,7 +285,7 @@ impl Nameservers {
     ) -> Result<Refusal, Refusal> {
         match error {
             AttemptError::InvalidRequest(text) => Err(Refusal::new(Code::Malformed, text)),
-            AttemptError::Forbidden(text) => Err(denial(text, state.is_outcome_unknown())),
+            AttemptError::Forbidden(text) => Err(state.denial(text)),
 
             // Give up once every attempt of more than a full round has reached another cluster.
             AttemptError::OtherCluster(text) => {
@@ -249,7 +298,7 @@ impl Nameservers {
             }
 
             AttemptError::Denied(text) => {
-                let refusal = denial(text, state.is_outcome_unknown());
+                let refusal = state.denial(text);
                 let denied_since = state.denied_since.get_or_insert_with(Instant::now);
                 if denied_since.elapsed() > DENIAL_RETRY_PERIOD {
                     return Err(refusal);
@@ -483,11 +532,33 @@ struct RetryState {
     denied_since: Option<Instant>,
     /// The number of attempts that have reached another cluster.
     foreign_replies: u32,
+    confirmation: Option<Confirmation>,
+}
+
+/// The request that confirms an access change, and the reply that the change then returns.
+struct Confirmation {
+    request: Box<Request<'static>>,
+    reply: Box<dyn Reply>,
 }
 
 impl RetryState {
+    fn new(is_write: bool, attempt_timeout: Duration) -> Self {
+        Self { is_write, attempt_timeout, ..Self::default() }
+    }
+
     fn is_outcome_unknown(&self) -> bool {
         self.is_write && self.maybe_applied
+    }
+
+    /// Returns the error for a denied attempt.
+    fn denial(&self, text: String) -> Refusal {
+        if !self.is_outcome_unknown() {
+            return Refusal::new(Code::NotAllowed, text);
+        }
+
+        // An access change may itself have caused the denial, which therefore says nothing about its outcome.
+        let code = if self.confirmation.is_some() { Code::SetFailed } else { Code::NotAllowed };
+        Refusal::new(code, format!("{text}; an earlier attempt of this request may have succeeded"))
     }
 
     /// Returns the error of a request that ran out of time, given that of its last attempt.
@@ -506,14 +577,6 @@ impl RetryState {
             Refusal::new(last.code, text)
         }
     }
-}
-
-/// Returns the error for a denied request. An earlier attempt may itself have changed who has access.
-fn denial(mut text: String, may_be_applied: bool) -> Refusal {
-    if may_be_applied {
-        text += "; an earlier attempt of this request may have succeeded";
-    }
-    Refusal::new(Code::NotAllowed, text)
 }
 
 fn client(channel: Channel) -> Client {

@@ -24,7 +24,7 @@ use crate::code::{Code, Refusal};
 use crate::descriptors::POOL;
 
 /// The fields that are redacted from the log.
-const SECRET_FIELDS: [&str; 4] = ["password", "token", "secret", "settings"];
+const SECRET_FIELDS: [&str; 5] = ["password", "token", "new_token_hash", "secret", "settings"];
 /// The length at which the logged text of a request is truncated.
 const MAX_LOGGED_CHARS: usize = 500;
 /// The length at which the user name of a failed login is truncated.

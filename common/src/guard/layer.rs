@@ -33,8 +33,8 @@ pub const UNKNOWN_CALLER: &str = "(unknown)";
 const REAUTHORIZE_DELAY: std::time::Duration = std::time::Duration::from_millis(200);
 /// The maximum body size of an administrative request.
 const MAX_ADMIN_BODY_BYTES: usize = 4 << 20;
-/// The maximum body size of a health check.
-const MAX_HEALTH_CHECK_BYTES: usize = 1024;
+/// The maximum body size of a request that needs no login.
+const MAX_PUBLIC_BODY_BYTES: usize = 1024;
 /// The memory overhead of a request in progress, in addition to its body.
 const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 /// The parameters of a URL, such as a list in a filter, take up to this many times their length once they are parsed.
@@ -163,19 +163,14 @@ async fn within_budget(
     bulk_threads::movable(stela_client::acting_user::scope(user, served)).await
 }
 
-/// Serves a health check, which needs no login. It has its own budget account, so that a greedy user cannot make it
-/// fail.
-async fn serve_health_check(
-    guard: &Guard,
-    info: &RequestInfo,
-    request: Request,
-    next: Next,
-) -> Response {
+/// Serves a request that needs no login, such as a health check. These have their own budget account, so that a greedy
+/// user cannot make them fail.
+async fn serve_public(guard: &Guard, info: &RequestInfo, request: Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
     let connection = head.extensions.get::<Origin>().map(|origin| origin.activity.clone());
     let account = guard.budget.account("(health checks)", connection);
 
-    match read_body(body, MAX_HEALTH_CHECK_BYTES, &account).await {
+    match read_body(body, MAX_PUBLIC_BODY_BYTES, &account).await {
         Ok(bytes) => {
             let response = next.run(Request::from_parts(head, Body::from(bytes))).await;
             response.map(|body| budget::charge_frames(body, account))
@@ -228,7 +223,7 @@ async fn authorize_and_serve(
     match info.need {
         Some(RequiredAccess::Nothing) => {
             head.extensions.insert(guard.anonymous_caller(origin));
-            Ok(serve_health_check(guard, info, Request::from_parts(head, body), next).await)
+            Ok(serve_public(guard, info, Request::from_parts(head, body), next).await)
         }
         Some(RequiredAccess::OtherCluster) => {
             guard

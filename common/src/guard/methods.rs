@@ -97,6 +97,8 @@ pub fn grpc_requirement(service: &str, method: &str) -> Option<RequiredAccess> {
 
 fn nameserver_requirement(method: &str) -> Option<RequiredAccess> {
     Some(match method {
+        // The change may have revoked the caller's credentials.
+        "ConfirmAccessChange" => RequiredAccess::Nothing,
         "Cluster" | "ShowDb" | "ShowQuotas" | "ShowReplication" => RequiredAccess::Login,
         "ShowTable" => RequiredAccess::Database(Reader, "db"),
         "UseDb" => RequiredAccess::Database(Reader, "name"),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_client::secure;
 use stela_client::secure::SendsSecret;
+use stela_client::{acting_user, secure};
 use stela_common::clock::wall_ms;
 use stela_common::guard::{
     Access, CALLER_HEADER, Guard, PEER, Role, Token, UNKNOWN_CALLER, User, hash_password,
@@ -13,6 +13,7 @@ use stela_common::guard::{
 };
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::command::{AccessChange, Command};
+use stela_meta_state::reply::Reply;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
@@ -25,6 +26,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 
 use super::NameserverService;
+use super::nameserver::{write, write_reply};
 use crate::config::initial_policy;
 use crate::group::Committed;
 use crate::group::Group;
@@ -225,6 +227,53 @@ async fn check_peer(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckEr
         .unwrap_or(Err(PeerCheckError::Unreachable))
 }
 
+/// Changes what the cluster requires. If all servers already use TLS among themselves, it becomes mandatory for them.
+async fn switch_access(
+    group: Group,
+    switch: AccessChange,
+    servers_use_tls: bool,
+    request: Option<pb::RequestId>,
+) -> pb::WriteReply {
+    let reply = write(&group, Command::ChangeAccess(switch), request).await;
+
+    let has_switched = wire::outcome(reply.status.as_ref()).is_ok();
+    if has_switched && servers_use_tls && group.store().read(|state| state.level) >= PROOFS {
+        let change = Command::ChangeAccess(AccessChange::ServersTls(true));
+        let tls_reply = write(&group, change, None).await;
+        if let Err(refusal) = wire::outcome(tls_reply.status.as_ref()) {
+            tracing::warn!(%refusal, "failed to require TLS between servers");
+        }
+    }
+    reply
+}
+
+/// Returns the value and the hash of a new token. The value is empty if the client has generated it and sent its hash.
+fn choose_token(clients_hash: String) -> Result<(String, String), Refusal> {
+    if clients_hash.is_empty() {
+        let token = new_token();
+        let hash = token_hash(&token);
+        return Ok((token, hash));
+    }
+
+    let is_hex_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    if clients_hash.len() != 64 || !clients_hash.bytes().all(is_hex_digit) {
+        return invalid_parameter("new_token_hash must be a SHA-256 in lowercase hexadecimal");
+    }
+    Ok((String::new(), clients_hash))
+}
+
+/// Checks that a new token is valid, unless `hash` is empty. A retried request is applied only once, so a token that a
+/// nameserver has generated for a later attempt is not.
+fn check_token_stored(state: &State, hash: &str) -> Result<(), Refusal> {
+    let has_token = |user: &User| user.tokens.values().any(|token| token.hash == hash);
+    if hash.is_empty() || state.access().users.values().any(has_token) {
+        return Ok(());
+    }
+
+    let text = "the token was created, but the reply with its value was lost: create it again";
+    Err(Refusal::new(Code::SetFailed, text))
+}
+
 impl NameserverService {
     pub(super) async fn access(&self) -> Result<pb::ShowAccessReply, Refusal> {
         let access = self.read(State::access).await?;
@@ -249,7 +298,7 @@ impl NameserverService {
         if !users.is_empty() {
             let imported = self.import_users(&users).await;
             if imported.is_err() || (on, tls) == (None, None) {
-                return super::nameserver::write_reply(imported);
+                return write_reply(imported);
             }
         }
 
@@ -258,23 +307,21 @@ impl NameserverService {
         if on == Some(true) || tls == Some(true) {
             match self.check_all_peers().await {
                 Ok(all_use_tls) => encrypted = all_use_tls,
-                Err(refusal) => return super::nameserver::write_reply(Err(refusal)),
+                Err(refusal) => return write_reply(Err(refusal)),
             }
         }
 
-        let change = AccessChange::Switch { on, tls };
-        let reply = self.write(Command::ChangeAccess(change), request).await;
-
-        // If all servers already use TLS among themselves, it becomes mandatory for them.
-        let has_switched = wire::outcome(reply.status.as_ref()).is_ok();
-        if has_switched && encrypted && self.group().store().read(|state| state.level) >= PROOFS {
-            let change = Command::ChangeAccess(AccessChange::ServersTls(true));
-            let tls_reply = self.write(change, None).await;
-            if let Err(refusal) = wire::outcome(tls_reply.status.as_ref()) {
-                tracing::warn!(%refusal, "failed to require TLS between servers");
-            }
-        }
-        reply
+        // The switch may lock out a retry, so its steps must continue even if the client abandons this attempt.
+        let switch = switch_access(
+            self.group().clone(),
+            AccessChange::Switch { on, tls },
+            encrypted,
+            request,
+        );
+        let switching = tokio::spawn(acting_user::scope(acting_user::current(), switch));
+        switching.await.unwrap_or_else(|error| {
+            write_reply(Err(Refusal::new(Code::SetFailed, error.to_string())))
+        })
     }
 
     /// Imports the users of a backup, given as JSON.
@@ -334,7 +381,7 @@ impl NameserverService {
         hash.or_else(|e| invalid_parameter(e.to_string()))
     }
 
-    /// Creates, changes or removes a user. The reply contains the value of a new token.
+    /// Creates, changes or removes a user. The reply contains the value of a token that was generated here.
     pub(super) async fn change_user(
         &self,
         request: pb::ChangeUserRequest,
@@ -350,21 +397,18 @@ impl NameserverService {
 
         // Only the hash of a token is stored. An entry of `None` revokes the token with that name.
         let mut tokens = BTreeMap::new();
-        let mut token = String::new();
+        let (mut token, mut hash) = (String::new(), String::new());
         if !request.end_token.is_empty() {
             tokens.insert(request.end_token, None);
         }
         if !request.new_token.is_empty() {
-            token = new_token();
+            (token, hash) = choose_token(request.new_token_hash)?;
             let now = wall_ms();
             let until = match request.ends_after_s {
                 0 => 0,
                 seconds => now.saturating_add(seconds.saturating_mul(1000)),
             };
-            tokens.insert(
-                request.new_token,
-                Some(Token { hash: token_hash(&token), made: now, until }),
-            );
+            tokens.insert(request.new_token, Some(Token { hash: hash.clone(), made: now, until }));
         }
 
         let change = if remove {
@@ -386,21 +430,29 @@ impl NameserverService {
         let reply = self.write(Command::ChangeAccess(change), request.request).await;
         wire::outcome(reply.status.as_ref())?;
 
-        if !token.is_empty() {
-            self.check_token_stored(&token).await?;
+        if !hash.is_empty() {
+            self.read(|state| check_token_stored(state, &hash)).await??;
         }
         Ok(pb::ChangeUserReply { status: wire::ok(), token })
     }
 
-    /// Checks that a new token is valid. A retried request is applied only once, with the token of the first attempt.
-    async fn check_token_stored(&self, token: &str) -> Result<(), Refusal> {
-        let hash = token_hash(token);
-        let has_token = |user: &User| user.tokens.values().any(|token| token.hash == hash);
-        if self.read(|state| state.access().users.values().any(has_token)).await? {
-            return Ok(());
-        }
-
-        let text = "the token was created, but the reply with its value was lost: create it again";
-        Err(Refusal::new(Code::SetFailed, text))
+    /// Succeeds if this nameserver has applied the change. Anyone may ask, so the answer needs no quorum and reveals
+    /// nothing else, not even why a change was rejected.
+    pub(super) fn confirm_access_change(
+        &self,
+        change: &pb::ConfirmAccessChangeRequest,
+    ) -> Result<(), Refusal> {
+        let id = change.request.unwrap_or_default();
+        self.group().store().read(|state| {
+            let session = state.sessions.get(&id.client);
+            if !session.is_some_and(|session| session.seq == id.seq && session.reply == Reply::Done)
+            {
+                return Err(Refusal::new(
+                    Code::UnknownOutcome,
+                    "this nameserver has not applied the change",
+                ));
+            }
+            check_token_stored(state, &change.new_token_hash)
+        })
     }
 }

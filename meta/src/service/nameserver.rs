@@ -2,8 +2,8 @@
 //!
 //! **Invariants**
 //! * Reads are linearizable: they reflect everything that was acknowledged before the request (guarantee 2). Only
-//!   [`cluster`](Nameserver::cluster) answers immediately from local state. The timeline falls back to that state
-//!   without a quorum.
+//!   [`cluster`](Nameserver::cluster) and the confirmation of an access change answer immediately from local state. The
+//!   timeline falls back to that state without a quorum.
 //! * A write is proposed to the Raft group with its request id. It is never rejected here for a reason that depends on
 //!   the state, because an earlier attempt may have been accepted. The state machine decides, so all retries get the
 //!   same reply.
@@ -114,27 +114,35 @@ impl NameserverService {
         &self.control
     }
 
-    /// Proposes a command, and converts the outcome to a reply. The client ID 0 means that there is no request ID.
+    /// Calls [`write()`] with this nameserver's Raft group.
     pub(super) async fn write(
         &self,
         command: Command,
         request: Option<pb::RequestId>,
     ) -> pb::WriteReply {
-        let request = request
-            .filter(|id| id.client != 0)
-            .map(|id| RequestId { client: id.client, seq: id.seq });
-
-        let steps = failpoints::pass(&self.group, [&command], When::Before);
-        let level = self.group.store().read(|state| state.level);
-        let command = command.by_user(stela_client::acting_user::current(), level);
-        let outcome = self.group.propose(command, request).await.map_err(Refusal::from);
-        failpoints::pass_again(&steps, When::After);
-
-        write_reply(outcome.and_then(|Committed { reply, index }| match reply.refusal() {
-            Some(refusal) => Err(refusal),
-            None => Ok(Committed { reply, index }),
-        }))
+        write(&self.group, command, request).await
     }
+}
+
+/// Proposes a command, and converts the outcome to a reply. The client ID 0 means that there is no request ID.
+pub(super) async fn write(
+    group: &Group,
+    command: Command,
+    request: Option<pb::RequestId>,
+) -> pb::WriteReply {
+    let request =
+        request.filter(|id| id.client != 0).map(|id| RequestId { client: id.client, seq: id.seq });
+
+    let steps = failpoints::pass(group, [&command], When::Before);
+    let level = group.store().read(|state| state.level);
+    let command = command.by_user(stela_client::acting_user::current(), level);
+    let outcome = group.propose(command, request).await.map_err(Refusal::from);
+    failpoints::pass_again(&steps, When::After);
+
+    write_reply(outcome.and_then(|Committed { reply, index }| match reply.refusal() {
+        Some(refusal) => Err(refusal),
+        None => Ok(Committed { reply, index }),
+    }))
 }
 
 pub(super) fn write_reply(outcome: Result<Committed, Refusal>) -> pb::WriteReply {
@@ -778,5 +786,13 @@ impl Nameserver for NameserverService {
         Ok(read_response(Self::change_user(self, request.into_inner()).await, |reply| {
             &mut reply.status
         }))
+    }
+
+    async fn confirm_access_change(
+        &self,
+        request: Request<pb::ConfirmAccessChangeRequest>,
+    ) -> Result<Response<pb::WriteReply>, Status> {
+        let outcome = Self::confirm_access_change(self, request.get_ref());
+        Ok(Response::new(write_reply(outcome.map(|()| Committed::done(0)))))
     }
 }

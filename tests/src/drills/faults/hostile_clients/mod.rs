@@ -217,10 +217,11 @@ async fn call_every_method(cluster: &Cluster, reader: &Security) -> Result<Vec<S
 }
 
 /// The methods that a reader of one database may call. Tablets additionally check access to the requested table.
-const READER_METHODS: [&str; 13] = [
+const READER_METHODS: [&str; 14] = [
     "Aggregate",
     "Changes",
     "Cluster",
+    "ConfirmAccessChange",
     "Count",
     "Get",
     "Identity",

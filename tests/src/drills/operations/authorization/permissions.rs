@@ -25,7 +25,7 @@ pub(super) enum Permission {
 }
 
 /// Every RPC, with its required permission and the request field that names the database or table.
-pub(super) const CALLS: [(&str, Permission, &str); 111] = [
+pub(super) const CALLS: [(&str, Permission, &str); 112] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowQuotas", Login, ""),
@@ -82,6 +82,7 @@ pub(super) const CALLS: [(&str, Permission, &str); 111] = [
     ("nameserver.Nameserver/ShowAccess", Global(4), ""),
     ("nameserver.Nameserver/SetAccess", Global(4), ""),
     ("nameserver.Nameserver/ChangeUser", Global(4), ""),
+    ("nameserver.Nameserver/ConfirmAccessChange", Permission::None, ""),
     ("heartbeat.Registry/Register", Permission::Server, ""),
     ("heartbeat.Registry/Heartbeat", Permission::Server, ""),
     ("heartbeat.Registry/ChangeInSync", Permission::Server, ""),

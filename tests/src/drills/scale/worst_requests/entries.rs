@@ -19,7 +19,7 @@ const METHODS_WITH_FIXED_WORK: &str = "
     ChangeLeader Elect AddReplica DelReplica Migrate OfflineEndpoint RecoverEndpoint RecoverTable UpdateTableAlive
     SetTablePartition MakeSnapshot CancelOp DeleteOp SetSdkEndpoint StartJob CancelJob RaiseLevel HoldLevel
     ChangeReplication ChangeMembers ForgetTablet BeginRestore EndRestore AdoptTable SaveMetadata ShowAccess SetAccess
-    ChangeUser SetTableDefaults ShowTimeline SplitTable
+    ChangeUser ConfirmAccessChange SetTableDefaults ShowTimeline SplitTable
     Identity GetTableStatus GetFollower TableSchema MergeRuns FillIndex LostList LostRead LostRemove LoadTable DropReplica
     PauseSnapshot RecoverSnapshot SendSnapshot SetExpire Backup Restore VerifyStandby LogExpiry";
 
