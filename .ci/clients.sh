@@ -14,10 +14,10 @@ step compiling
 build_debug
 
 # The workspace enables features of the Rust client that an application does not.
-part with_clippy cargo check --locked --package stela-client
+part cargo clippy --locked --package stela-client -- --deny warnings
 part in_memory client/java/test
-part in_memory with_clippy python/feast_tests/run
-part in_memory with_clippy python/influx_tests/run
+part in_memory python/feast_tests/run
+part in_memory python/influx_tests/run
 part in_memory .ci/with-cluster proto/example/test
 part in_memory target/debug/stela-tests drill backup-s3 --untimed --rounds 2
 part in_memory target/debug/stela-tests drill backup-azure --untimed --rounds 2

@@ -8,21 +8,20 @@ need_program curl curl
 step format
 cargo fmt --all --check
 
-step "compiling with clippy"
-build_debug
+step clippy
+cargo clippy --workspace --all-targets --locked -- --deny warnings
 
-step "Rust tests and documentation"
-# The documentation of the libraries is built beside the tests. At the lowest priority, a busy machine would starve it.
-RUSTDOC=$PWD/.ci/rustdoc with_clippy nice -n 5 cargo test --quiet --workspace --doc --locked &
+step "the test command of the README"
+cargo test --workspace
+
+step "Python, documentation and the simulation of the nameservers"
+# The Python tests mostly wait, so the others use the idle time beside them.
+RUSTDOC=$PWD/.ci/rustdoc nice -n 10 cargo test --quiet --workspace --doc --locked &
 doc=$!
 trap wait EXIT
-in_memory with_clippy cargo test --workspace --locked
-
-step "Python and the simulation of the nameservers"
-# The Python tests mostly wait, so the simulation uses the idle time beside them.
 in_memory nice -n 10 target/debug/stela-nameserver-sim --seeds 200 >target/nameserver-simulation.log 2>&1 &
 simulating=$!
-in_memory with_clippy python/test
+in_memory python/test
 wait "$simulating" || fail "the simulation of the nameservers failed: $(cat target/nameserver-simulation.log)"
 
 wait "$doc" || fail "rustdoc failed: its errors are among the output of the tests"

@@ -2,6 +2,7 @@
 # Functions that the tiers share. .ci/run starts each tier in the root of the repository.
 set -euo pipefail
 shopt -s inherit_errexit
+source tests/in-memory.sh
 
 fail() {
     echo ".ci/run: $*" >&2
@@ -115,44 +116,14 @@ need_drill_tools() {
     need_object_stores
 }
 
-# with_clippy COMMAND...: runs the command with the settings of the one debug build that all tiers share. Clippy checks
-# the workspace while it compiles it, so no separate pass is needed. A panic names its line without debug information.
-with_clippy() {
-    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings "$@"
-}
-
-build_debug() { with_clippy cargo build --workspace --lib --bins --tests --bench '*' --locked; }
+build_debug() { cargo build --workspace --lib --bins --tests --locked; }
 
 build_release() { cargo build --release --locked -p stela-tests -p stela -p stela-nameserver-sim; }
 
 # cargo_sql COMMAND [ARGUMENT...]: runs Cargo in the workspace of stela-sql.
 cargo_sql() { cargo "$1" --manifest-path cli/sql/Cargo.toml --target-dir target/sql --locked "${@:2}"; }
 
-build_sql() { with_clippy cargo_sql build --bins --tests; }
-
-# in_memory COMMAND...: runs the command with TMPDIR in memory, if 8 GiB are free there. A shared disk may stall for a
-# second, and a cluster then rightly takes a replica for failed. The durability tests simulate power loss without a disk.
-in_memory() {
-    # Some tests execute files in TMPDIR.
-    if [ -w /dev/shm ] && ! grep -qE '^[^ ]+ /dev/shm .*noexec' /proc/mounts &&
-        (($(df --output=avail -BG /dev/shm | tr -dc 0-9) >= 8)); then
-        (
-            TMPDIR=$(mktemp -d /dev/shm/ci-XXXX)
-            chmod 1777 "$TMPDIR"
-            # A failed test leaves its data for inspection, but an interrupted one would only occupy memory.
-            trap 'rmdir --ignore-fail-on-non-empty "$TMPDIR"' EXIT
-            # The signal is raised again, because Bash continues a script whose command has merely exited.
-            for signal in HUP INT TERM; do
-                # shellcheck disable=SC2064
-                trap "trap - EXIT $signal; rm -rf \"\$TMPDIR\"; kill -$signal \$BASHPID" "$signal"
-            done
-            export TMPDIR
-            "$@"
-        )
-    else
-        "$@"
-    fi
-}
+build_sql() { cargo_sql build --bins --tests; }
 
 need_package_tools() {
     can_be_root || fail "the package tests start containers: run this tier as root, or with sudo without a password"

@@ -51,7 +51,7 @@ planning_time() {
 
 # The model and crash tests of the tablet, at many times the length that `cargo test` gives them.
 long_storage_tests() {
-    STELA_STEPS=500000 STELA_STATES=5000 STELA_TEST_TIMEOUT=7200 in_memory with_clippy \
+    STELA_STEPS=500000 STELA_STATES=5000 STELA_TEST_TIMEOUT=7200 \
         cargo test --workspace --locked --lib -- tests::model tests::crash --skip log::
 }
 

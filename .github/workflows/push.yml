@@ -16,7 +16,7 @@ jobs:
       matrix:
         # Each timeout includes compiling from an empty cache. The drills build the last release from git.
         include:
-          - { tier: default, timeout: 40, depth: 1, options: "" }
+          - { tier: default, timeout: 60, depth: 1, options: "" }
           - { tier: drills, timeout: 120, depth: 0, options: "" }
           - { tier: clients, timeout: 40, depth: 1, options: "" }
           - { tier: sql, timeout: 80, depth: 1, options: "" }

@@ -15,10 +15,10 @@ struct Repository(tempfile::TempDir);
 impl Repository {
     fn new() -> Self {
         let repository = Self(tempfile::tempdir().unwrap());
-        let ci = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci");
-        let copy =
-            format!("mkdir .ci && cp '{}'/{{run,affected,changed.sh,lib.sh}} .ci", ci.display());
-        repository.succeed(&copy);
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let scripts = ".ci/{run,affected,changed.sh,lib.sh} tests/in-memory.sh";
+        repository
+            .succeed(&format!("cd '{}' && cp --parents {scripts} \"$OLDPWD\"", root.display()));
         for tier in ALL_TIERS {
             repository.write(
                 &format!(".ci/{tier}.sh"),

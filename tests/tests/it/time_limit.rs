@@ -7,15 +7,19 @@ use stela_common::fs::{self, Disk};
 
 /// Runs shell commands in place of a test binary, and waits until all their processes have closed the output.
 fn run_as_test_binary(commands: &str, timeout_seconds: &str) -> Output {
+    run_with(commands, |runner| runner.env("STELA_TEST_TIMEOUT", timeout_seconds))
+}
+
+fn run_with(commands: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Output {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fs::create_dir_all(&Disk::real(), dir.path().join("deps")).expect("a directory");
     let binary = dir.path().join("deps/sh");
     symlink("/bin/sh", &binary).expect("a link to the shell");
     let mut runner = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/time-limit"));
     runner.arg(binary).args(["-c", commands]);
-    runner.env("STELA_TEST_TIMEOUT", timeout_seconds).env_remove("NEXTEST");
+    runner.env_remove("NEXTEST");
     runner.env("STELA_NAMESERVERS", "own.invalid:6527").env_remove("STELA_CLUSTER_CONF");
-    runner.output().expect("the runner starts")
+    configure(&mut runner).output().expect("the runner starts")
 }
 
 #[test]
@@ -40,4 +44,21 @@ fn a_test_finds_neither_the_nameservers_of_the_user_nor_the_installed_cluster_co
     let commands = r#"printf '%s,%s' "${STELA_NAMESERVERS-unset}" "${STELA_CLUSTER_CONF-unset}""#;
     let output = run_as_test_binary(commands, "300");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "unset,");
+}
+
+#[test]
+fn temporary_files_go_where_the_user_says_and_are_otherwise_cleaned_up() {
+    let print_directory = r#"printf %s "${TMPDIR-}"; [ -z "${TMPDIR-}" ] || touch "$TMPDIR/left""#;
+    let own = tempfile::tempdir().expect("a temporary directory");
+    let output = run_with(print_directory, |runner| runner.env("TMPDIR", own.path()));
+    assert!(output.status.success() && fs::exists(own.path().join("left")), "{output:?}");
+
+    // Without room in memory, the runner chooses no directory.
+    let output = run_with(print_directory, |runner| runner.env_remove("TMPDIR"));
+    let chosen = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{output:?}");
+    assert!(
+        chosen.is_empty() || chosen.starts_with("/dev/shm/") && !fs::exists(&*chosen),
+        "{chosen}"
+    );
 }
