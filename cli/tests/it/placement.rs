@@ -61,8 +61,9 @@ fn creating_a_large_table_waits_for_its_tablets() {
     let cluster = Cluster::start(1);
 
     cluster.tablets[0].pause();
-    let created = cluster.command("create large 0 256 1");
+    let created = cluster.run_command("create large 0 256 1", &["--zk_session_timeout=30000"]);
     cluster.tablets[0].resume();
 
+    assert!(created.out.contains("Create table ok"), "{created:?}");
     assert!(created.elapsed >= PROPAGATION_TIMEOUT, "{created:?}");
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
+use stela_client::{Client, Options};
 use stela_test_support::Poller;
 use stela_test_support::process::server_args;
 use stela_types::level::Level;
@@ -171,12 +172,47 @@ impl Cluster {
         run(&[args, &[&nameservers, "--output=json"]].concat())
     }
 
-    /// Runs a subcommand of `stela` that must succeed.
+    /// Runs a subcommand of `stela` that must succeed. If it creates a table, waits until that is fully replicated.
     #[track_caller]
     pub fn stela(&self, args: &[&str]) -> Outcome {
         let outcome = self.try_stela(args);
         assert_eq!(outcome.status, 0, "{args:?}: {outcome:?}");
+
+        if args.starts_with(&["table", "create"])
+            || args.iter().any(|arg| arg.starts_with("--cmd=create "))
+        {
+            self.wait_for_newest_table();
+        }
         outcome
+    }
+
+    /// Waits until every partition of the newest table is served, and its in-sync replicas have reported.
+    ///
+    /// A creation returns before the tablets have started the table. If a test killed a follower then, the leader would
+    /// wait for its first connection for all of `--replica_lag_ms`.
+    pub fn wait_for_newest_table(&self) {
+        let options = Options::new(vec![self.nameserver_endpoint()]);
+        let wait = || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let admin = runtime.block_on(Client::connect(options)).unwrap().admin();
+
+            wait_until("the new table is fully replicated", || {
+                let tables = runtime.block_on(admin.show_table("", "", true)).unwrap().tables;
+                let newest =
+                    tables.iter().max_by_key(|row| row.table.as_ref().map(|table| table.tid));
+                newest.unwrap().partitions.iter().all(|partition| {
+                    partition.serving
+                        && partition
+                            .replicas
+                            .iter()
+                            .all(|replica| replica.known || !replica.in_sync)
+                })
+            });
+        };
+
+        // The caller may be an async test, whose thread cannot run a second runtime.
+        std::thread::spawn(wait).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     }
 
     /// Runs a command of `ns_client` that must succeed.
@@ -209,11 +245,15 @@ impl Cluster {
         Request::send(&self.nameserver_endpoint(), method, path, body).json()
     }
 
-    /// Sends an HTTP request that must succeed.
+    /// Sends an HTTP request that must succeed. If it creates a table, waits until that is fully replicated.
     #[track_caller]
     pub fn http(&self, method: &str, path: &str, body: &str) -> Value {
         let (status, response) = self.try_http(method, path, body);
         assert_eq!(status, 200, "{method} {path}: {response}");
+
+        if method == "POST" && path.ends_with("/tables") {
+            self.wait_for_newest_table();
+        }
         response
     }
 
