@@ -130,14 +130,25 @@ impl Cluster {
         };
 
         let this = Self { nameservers, tablets, client, runtime, nodes };
-        until("all tablets have a lease", || {
-            this.tablets.iter().all(|t| !t.state.lock().leases.is_empty())
-        });
+        this.wait_for_running_tablets();
         until("the level hold is released", || {
             let released = this.block_on(this.client.admin().hold_level(false));
             released.iter().all(|(_, answer)| answer.is_ok())
         });
         this
+    }
+
+    /// Waits until every running tablet has been granted another lease. It is then registered and online, even if it or
+    /// a nameserver has just restarted.
+    pub fn wait_for_running_tablets(&self) {
+        let running = self.tablets.iter().filter(|tablet| tablet.is_running());
+        let last_heartbeats: Vec<_> =
+            running.map(|tablet| (tablet, tablet.state.lock().sent)).collect();
+        until("all running tablets have a new lease", || {
+            last_heartbeats
+                .iter()
+                .all(|(tablet, sent)| tablet.state.lock().leases.last() > Some(sent))
+        });
     }
 
     /// Restarts all tablets as a version that supports `level`. The format level is held meanwhile, because a cluster
@@ -177,6 +188,7 @@ impl Cluster {
     }
 
     pub fn create_table(&self, table: &Table) -> u32 {
+        self.wait_for_running_tablets();
         let admin = self.client.admin();
         if !self.block_on(admin.show_db()).unwrap().names.contains(&"db".into()) {
             self.block_on(admin.create_db("db")).unwrap();
@@ -348,7 +360,9 @@ fn silent_tablet_goes_offline_after_its_lease_plus_a_tenth() {
     let cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
     let silent = cluster.leader_of(&cluster.show_partitions("t")[0]);
+    // The last lease must begin after this time.
     let since = Instant::now();
+    cluster.wait_for_running_tablets();
     cluster.tablets[silent].state.lock().mute = true;
     until("the other tablet leads", || cluster.tablets[1 - silent].led_partition_count() == 1);
     assert!(since.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", since.elapsed());

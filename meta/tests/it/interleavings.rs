@@ -68,11 +68,13 @@ fn h31_an_unclean_election_waits_for_the_lease_of_the_old_leader() {
     let refused = elect(&cluster).unwrap_err();
     assert!(refused.text.contains("the leader is running"), "{refused}");
 
-    let killed = Instant::now();
+    // The last lease must begin after this time.
+    let since = Instant::now();
+    cluster.wait_for_running_tablets();
     cluster.tablets[leader].kill();
     // Heartbeats sent before the kill may arrive late, so the old leader may go offline more than once.
     until("the old leader is offline and the follower is elected", || elect(&cluster).is_ok());
-    assert!(killed.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", killed.elapsed());
+    assert!(since.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", since.elapsed());
 
     let row = cluster.show_partitions("t").remove(0);
     assert_eq!(cluster.leader_of(&row), 1 - leader);

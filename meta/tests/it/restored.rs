@@ -109,8 +109,6 @@ fn operator_recovers_from_a_disk_snapshot_although_tablets_know_newer_entries() 
     cluster.create("t0", 1, 1);
 
     let image = cluster.take_disk_snapshot(0);
-    let tablet = cluster.tablets[0].endpoint.clone();
-    until("the tablet is back", || cluster.is_healthy(&tablet));
     cluster.create("t1", 1, 1);
     let up_to_date = cluster.take_disk_snapshot(0);
 

@@ -179,7 +179,7 @@ impl FakeTablet {
 
     /// Restarts the tablet as a version that supports the given format level.
     pub fn restart_as(&mut self, level: u32) {
-        if self.runtime.is_some() {
+        if self.is_running() {
             self.kill();
         }
         self.level = level;
@@ -189,6 +189,12 @@ impl FakeTablet {
     fn restart_with_boot_id(&mut self, boot_id: &str) {
         let disk = Disk::new(&self.endpoint, vec![self.incarnation], boot_id);
         *self = Self::start_on(&self.nameservers.clone(), self.port.clone(), disk, self.level);
+    }
+
+    /// Returns whether the tablet has not been killed.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.runtime.is_some()
     }
 
     /// Returns the tablet id.
