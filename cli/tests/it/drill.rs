@@ -2,11 +2,13 @@
 
 use serde_json::Value;
 use stela_common::fs;
+use stela_test_support::slots::{self, Demand};
 
 use crate::process::{run, stela};
 
 #[test]
 fn a_drill_ignores_the_environment_and_reports_its_steps() {
+    slots::reserve(Demand::TimedCluster);
     let root = tempfile::tempdir().unwrap();
     let page = root.path().join("report.html");
     let mut command = stela(&["drill", "kill-tablet", "--down=2", "--min-insync=majority"]);
@@ -41,6 +43,7 @@ fn a_drill_ignores_the_environment_and_reports_its_steps() {
 
 #[test]
 fn a_limit_fails_a_drill() {
+    slots::reserve(Demand::Cluster);
     let root = tempfile::tempdir().unwrap();
     let mut command = stela(&["drill", "kill-all", "--nameserver-count=1", "--tablet-count=1"]);
     command.args(["--downtime=100ms", "--max-pause=1ms"]).env("TMPDIR", root.path());
@@ -58,6 +61,7 @@ fn a_limit_fails_a_drill() {
 
 #[test]
 fn a_drill_that_cannot_run_says_why() {
+    slots::reserve(Demand::Cluster);
     for (line, remedy) in [
         ("kill-all --nameservers=127.0.0.1:1", "its name in --cluster"),
         ("kill-all --nameservers=127.0.0.1:1 --cluster=c --hook=/etc/passwd", "chmod +x"),

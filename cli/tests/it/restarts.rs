@@ -1,5 +1,7 @@
 //! Tests of what a rolling restart relies on: the handover at SIGTERM, and the readiness of a restarted tablet.
 
+use stela_test_support::slots::{self, Demand};
+
 use crate::process::{Server, address, run, spawn};
 use crate::settings::cluster::{Cluster, rows, wait_until};
 use crate::settings::http::{Request, metric};
@@ -16,13 +18,13 @@ fn is_fully_replicated(cluster: &Cluster) -> bool {
 fn cluster_with_table() -> Cluster {
     let cluster = Cluster::start(3);
     cluster.command("create t 0 6 3");
-    wait_until("the table is fully replicated", || is_fully_replicated(&cluster));
     cluster.command("put t key 1 value");
     cluster
 }
 
 #[test]
 fn a_tablet_hands_over_its_leaders_before_it_stops() {
+    slots::reserve(Demand::TimedCluster);
     let mut cluster = cluster_with_table();
     assert!(cluster.led_by(0, "t") > 0);
     // A handover needs the followers, so this one cannot finish while they are paused.
@@ -84,6 +86,7 @@ fn all_tablets_become_ready_after_a_cold_start_with_idle_partitions() {
 
 #[test]
 fn the_leading_nameserver_hands_over_before_it_stops() {
+    slots::reserve(Demand::TimedCluster);
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let endpoints = [6527, 6528, 6529].map(|port| format!("{ip}:{port}"));
     let list = format!("--nameservers={}", endpoints.join(","));

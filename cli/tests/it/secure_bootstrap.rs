@@ -10,6 +10,7 @@ use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::raft::raft_client::RaftClient;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::{nameserver, raft, tablet};
+use stela_test_support::slots::{self, Demand};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::{Builder, Runtime};
 use tonic::transport::Endpoint;
@@ -109,6 +110,7 @@ async fn grpc_status(endpoint: &str) -> Option<u16> {
 
 #[test]
 fn no_server_is_ever_open() {
+    slots::reserve(Demand::TimedCluster);
     let cluster = Deployment::new(3);
     let poller =
         AnonymousPoller::start(&cluster.ip, &[NAMESERVER_PORT, NAMESERVER_PORT + 1, TABLET_PORT]);

@@ -1,5 +1,5 @@
 //! Test helpers shared by several crates: fake nameservers and tablets, a harness for child processes ([`process`]),
-//! and polling for a condition ([`Poller`]).
+//! a limit on concurrent clusters ([`slots`]), and polling for a condition ([`Poller`]).
 //!
 //! This crate must not depend on `stela-common`, whose unit tests use it too. A test therefore specifies an error in
 //! its wire form, with `wire::refused(..)`.
@@ -12,6 +12,7 @@ pub mod member;
 mod nameserver;
 pub mod process;
 mod server;
+pub mod slots;
 mod tablet;
 mod until;
 

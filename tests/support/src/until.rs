@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Paces the attempts of a polling loop, and ends the loop after a timeout.
 #[derive(Debug)]
@@ -39,10 +40,19 @@ impl Poller {
     }
 
     /// Polls until a condition holds. After the timeout, the test fails with `description` in its message.
+    ///
+    /// A slow attempt is followed by an equally long pause. Attempts that run commands or send requests would
+    /// otherwise take the CPU from the very servers that they wait for.
     #[track_caller]
     pub fn until(self, description: &str, mut holds: impl FnMut() -> bool) {
-        while !holds() {
-            assert!(self.next_attempt(), "timed out waiting for: {description}");
+        loop {
+            let started = Instant::now();
+            if holds() {
+                return;
+            }
+
+            assert!(!self.is_expired(), "timed out waiting for: {description}");
+            std::thread::sleep(started.elapsed().min(MAX_PAUSE).max(self.interval));
         }
     }
 

@@ -7,8 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use stela_common::fs;
-
-use super::slots::ClusterSlots;
+use stela_test_support::slots::{self, Demand};
 
 /// The time limit of one drill. It is below that of `tests/time-limit`, so that the drill's output is reported.
 const DRILL_TIMEOUT_SECONDS: &str = "240";
@@ -33,10 +32,9 @@ fn has_passed(output: &Output) -> bool {
 
 /// Runs a drill, and fails the test unless it passes.
 pub(crate) fn drill(args: &[&str]) {
-    let _slots = ClusterSlots::acquire(match args[0] {
-        // This drill runs several clusters concurrently.
-        "backward-compatibility" => 2,
-        _ => 1,
+    slots::reserve(match args[0] {
+        "backward-compatibility" => Demand::Clusters,
+        _ => Demand::Cluster,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
     assert!(has_passed(&output), "the drill {args:?} did not pass: {}", output.status);

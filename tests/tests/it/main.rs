@@ -9,6 +9,5 @@ mod hooks;
 mod interleavings;
 mod layering;
 mod scripts;
-mod slots;
 mod time_limit;
 mod workspace;

@@ -10,15 +10,13 @@ use rustix::fs::{Mode, chmod};
 use rustix::process::{Pid, Signal, kill_process};
 use stela_common::fs::{self, Disk};
 use stela_test_support::process::address;
+use stela_test_support::slots::{self, Demand};
 use tempfile::TempDir;
-
-use super::slots::ClusterSlots;
 
 /// A temporary deployment: a hosts file for three nameservers and three tablets, and the binary that they run.
 pub(crate) struct Deployment {
     root: TempDir,
     ip: String,
-    _slots: ClusterSlots,
 }
 
 /// The exit status and output of a script.
@@ -42,10 +40,10 @@ pub(crate) fn run_and_capture(command: &mut Command) -> ScriptOutput {
 
 impl Deployment {
     pub(crate) fn new() -> Self {
-        let slots = ClusterSlots::acquire(1);
+        slots::reserve(Demand::Cluster);
         let root =
             tempfile::Builder::new().prefix("stela-scripts-").tempdir().expect("a directory");
-        let deployment = Self { root, ip: address(), _slots: slots };
+        let deployment = Self { root, ip: address() };
         deployment.write_wrapper("");
         chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
         deployment.write("hosts", &deployment.hosts());

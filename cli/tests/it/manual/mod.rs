@@ -10,6 +10,7 @@ use std::path::Path;
 
 use stela_common::fs;
 use stela_test_support::process::server_args;
+use stela_test_support::slots::{self, Demand};
 
 use self::shell::Shell;
 use crate::process::{address, spawn};
@@ -92,6 +93,7 @@ fn check_page(page: &Page, ip: &str) {
 
 #[test]
 fn readme_commands_print_the_documented_output() {
+    slots::reserve(Demand::TimedCluster);
     // This cluster stands in for the one that `demo --keep` would leave running.
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let mut nameserver = spawn(&as_strs(&nameserver(&ip, root.path())));
@@ -111,6 +113,7 @@ fn readme_commands_print_the_documented_output() {
 
 #[test]
 fn tutorial_commands_print_the_documented_output() {
+    slots::reserve(Demand::TimedCluster);
     check_page(&TUTORIAL, &address());
 }
 

@@ -1,15 +1,16 @@
 //! Processes whose standard streams are pipes.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc::{Receiver, channel};
-use std::thread;
+use std::io::{BufRead, BufReader, Read, Write as _};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 
 use super::PROCESS_TIMEOUT;
 use super::child::{kill, signal, wait_for_status};
+use crate::slots::{self, Demand};
 
 /// The result of a process that has exited.
 #[derive(Debug)]
@@ -25,31 +26,49 @@ pub struct Outcome {
 }
 
 /// Writes `lines` to the standard input of a process, if that is a pipe, and waits until it exits.
+///
+/// A process that prints nothing for [`PROCESS_TIMEOUT`] hangs, and is killed so that it fails its test. One that reports
+/// progress, such as a split with `--wait`, may take as long as a busy machine needs.
 pub fn wait_for_exit(mut child: Child, lines: &str) -> Outcome {
     let started = Instant::now();
+    let (progress, has_printed) = channel();
+    let out = read_to_end(child.stdout.take(), progress.clone());
+    let err = read_to_end(child.stderr.take(), progress);
+
     if let Some(mut input) = child.stdin.take() {
         input.write_all(lines.as_bytes()).unwrap();
     }
 
-    let id = child.id();
-    let (done, watched) = channel::<()>();
-    // Kill a process that hangs, so that it fails its test instead of blocking the test run.
-    let watchdog = thread::spawn(move || {
-        if watched.recv_timeout(PROCESS_TIMEOUT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
-        {
-            signal(id, Signal::KILL);
+    // The channel closes with the last of the two streams.
+    loop {
+        match has_printed.recv_timeout(PROCESS_TIMEOUT) {
+            Ok(()) => {}
+            Err(RecvTimeoutError::Timeout) => kill(&mut child),
+            Err(RecvTimeoutError::Disconnected) => break,
         }
-    });
+    }
 
-    let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
-    drop(done);
-    watchdog.join().unwrap();
     Outcome {
-        status: status.code().unwrap_or(-1),
-        out: String::from_utf8(stdout).unwrap(),
-        err: String::from_utf8(stderr).unwrap(),
+        status: wait_for_status(&mut child),
+        out: out.join().unwrap(),
+        err: err.join().unwrap(),
         elapsed: started.elapsed(),
     }
+}
+
+/// Collects a stream on another thread, which reports each line to `progress`.
+fn read_to_end(
+    stream: Option<impl Read + Send + 'static>,
+    progress: Sender<()>,
+) -> JoinHandle<String> {
+    thread::spawn(move || {
+        let mut text = String::new();
+        let Some(mut reader) = stream.map(BufReader::new) else { return text };
+        while reader.read_line(&mut text).unwrap() > 0 {
+            progress.send(()).unwrap();
+        }
+        text
+    })
 }
 
 /// Takes the standard output of a process, and returns a channel that receives its lines.
@@ -69,8 +88,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a command that [`isolate`](super::isolate) has prepared.
+    /// Starts a command that [`isolate`](super::isolate) has prepared, once the machine has [capacity](slots::reserve)
+    /// for the test's cluster.
     pub fn spawn(mut command: Command) -> Self {
+        slots::reserve(Demand::Cluster);
         let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
         let lines = read_lines(&mut child);
         Self { child, lines }
