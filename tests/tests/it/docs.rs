@@ -119,9 +119,12 @@ fn documentation_has_no_broken_links() {
 }
 
 #[test]
-fn every_page_of_the_manual_is_linked_from_the_readme() {
-    let readme = fs::read_to_string(repository().join("README.md")).unwrap();
-    let linked: Vec<PathBuf> = cited_pages(&readme).map(|page| repository().join(page)).collect();
+fn every_page_of_the_manual_is_linked_from_the_index() {
+    let index = repository().join("docs/README.md");
+    let text = fs::read_to_string(&index).unwrap();
+    let mut linked: Vec<PathBuf> =
+        links(&text).map(|(_, page)| index.with_file_name(page)).collect();
+    linked.push(index);
     let mut unlinked: Vec<PathBuf> = pages().into_iter().map(|(path, _)| path).collect();
     unlinked.retain(|path| path.starts_with(repository().join("docs")) && !linked.contains(path));
     assert!(unlinked.is_empty(), "{unlinked:#?}");
