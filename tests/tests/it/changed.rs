@@ -70,7 +70,7 @@ fn a_path_selects_its_tiers() {
         ("deploy/helm/tests/scripts.py", &["default", "packages"]),
         ("proto/proto/tablet.proto", &["default", "drills", "clients", "sql"]),
         ("cli/openmldb/tests/data/table", &["default", "drills"]),
-        ("client/java/released/example.md", &["default", "clients"]),
+        ("client/java/released/manual/java.java-client.txt", &["default", "clients"]),
         ("cli/src/ns/commands.rs", &ALL_TIERS),
         ("Cargo.lock", &ALL_TIERS),
         ("a new folder/größe.rs", &ALL_TIERS),
