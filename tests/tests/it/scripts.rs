@@ -13,6 +13,10 @@ use stela_test_support::process::address;
 use stela_test_support::slots::{self, Demand};
 use tempfile::TempDir;
 
+const GENEROUS_NAMESERVER_FLAGS: &str =
+    "--nameserver_round_trip_ms=200\n--tablet_heartbeat_timeout=5000\n";
+const GENEROUS_TABLET_FLAGS: &str = "--replica_lag_ms=5000\n--slow_follower_ms=2500\n";
+
 /// A temporary deployment: a hosts file for three nameservers and three tablets, and the binary that they run.
 pub(crate) struct Deployment {
     root: TempDir,
@@ -46,16 +50,17 @@ impl Deployment {
         let deployment = Self { root, ip: address() };
         deployment.write_wrapper("");
         chmod(deployment.path("stela"), Mode::RWXU).expect("an executable file");
+        deployment.write_setsid();
         deployment.write("hosts", &deployment.hosts());
         // The repository's env.sh may name the user's own cluster.
         deployment.write("env.sh", "");
 
-        // The tests count the replicas in sync, so a follower that a busy machine delays must not leave the in-sync set.
+        // The tests count the replicas in sync and compare leaders, so a busy machine must change neither.
         let flags = |role: &str| {
             fs::read_to_string(script(&format!("conf/{role}.flags"))).expect("a flag file")
         };
-        deployment.write("nameserver.flags", &flags("nameserver"));
-        deployment.write("tablet.flags", &(flags("tablet") + "--slow_follower_ms=2500\n"));
+        deployment.write("nameserver.flags", &(flags("nameserver") + GENEROUS_NAMESERVER_FLAGS));
+        deployment.write("tablet.flags", &(flags("tablet") + GENEROUS_TABLET_FLAGS));
         deployment
     }
 
@@ -73,6 +78,16 @@ impl Deployment {
         let harness = env!("CARGO_BIN_EXE_stela-tests");
         let exec = format!("STELA_TESTS_SHORT_SEGMENTS=1 exec '{harness}' as-stela \"$@\"");
         self.write("stela", &format!("#!/bin/sh\n{first}\n{exec}\n"));
+    }
+
+    /// Replaces `setsid` with a script that keeps the servers in the session of the tests.
+    ///
+    /// Linux shares the CPU equally among sessions (autogroups). With a session for each server, three deployments would
+    /// leave a twentieth of the machine to all other tests and their clusters.
+    fn write_setsid(&self) {
+        fs::create_dir_all(&Disk::real(), self.path("bin")).expect("a directory");
+        self.write("bin/setsid", "#!/bin/sh\nexec \"$@\"\n");
+        chmod(self.path("bin/setsid"), Mode::RWXU).expect("an executable file");
     }
 
     fn hosts(&self) -> String {
@@ -94,8 +109,10 @@ impl Deployment {
 
     /// Returns a command in whose environment the scripts find this deployment.
     pub(crate) fn program(&self, path: &Path) -> Command {
+        let inherited_path = std::env::var("PATH").expect("PATH is set");
         let mut command = Command::new(path);
         command
+            .env("PATH", format!("{}:{inherited_path}", self.path("bin").display()))
             .env("stela_env", self.path("env.sh"))
             .env("openmldb_bin_path", self.path("stela"))
             .env("stela_hosts", self.path("hosts"))
