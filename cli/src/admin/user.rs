@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use stela_common::guard::ALL;
+use stela_common::guard::{ALL, new_token};
 use stela_proto::nameserver::{ChangeUserRequest, UserRow};
 use stela_types::code::Code;
 
@@ -133,15 +133,25 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 fn change_user(cluster: &Cluster, request: &ChangeUserRequest) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
-        let reply = client.admin().change_user(request.clone()).await;
-        let reply = reply.map_err(|refusal| {
-            let result = if refusal.code == Code::SetFailed {
-                "may have changed"
-            } else {
-                "does not change"
-            };
-            with_prefix(&format!("user {} {result}", request.name))(refusal)
-        })?;
+        let token = new_token();
+        let reply = match client.admin().change_user_with_token(request.clone(), &token).await {
+            Ok(reply) => reply,
+            // The token may have replaced the caller's only credential, so it must not be withheld.
+            Err(refusal) if refusal.code == Code::SetFailed && !request.new_token.is_empty() => {
+                crate::eprint_error(&format!(
+                    "user {} may have changed: {}. Keep both tokens until you know which one works",
+                    request.name, refusal.text
+                ));
+                return cluster.print_answer(&Answer::failed(token));
+            }
+            Err(refusal) => {
+                let result = match refusal.code {
+                    Code::SetFailed | Code::UnknownOutcome => "may have changed",
+                    _ => "does not change",
+                };
+                bail!("user {} {result}: {}", request.name, refusal.text);
+            }
+        };
 
         let done = if !reply.token.is_empty() {
             reply.token

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::nameserver::nameserver_server::{Nameserver, NameserverServer};
+use stela_test_support::ClosedPort;
 use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
@@ -19,19 +20,22 @@ enum Fault {
     LostReply,
     /// The nameserver applies the change, and its reply never arrives.
     LateReply,
+    /// The nameserver applies the change, and is unreachable from then on.
+    LostNameserver,
     /// The change does not arrive, and this function runs before the connection breaks.
     LostRequest(Box<dyn FnOnce() + Send>),
 }
 
 /// A proxy for one nameserver.
 struct Proxy {
-    nameserver: Endpoint,
+    nameserver: Mutex<Endpoint>,
+    nowhere: ClosedPort,
     fault: Arc<Mutex<Option<Fault>>>,
 }
 
 impl Proxy {
     fn client(&self) -> NameserverClient<Channel> {
-        NameserverClient::new(self.nameserver.connect_lazy())
+        NameserverClient::new(self.nameserver.lock().connect_lazy())
     }
 
     async fn forward_change<R>(
@@ -45,6 +49,11 @@ impl Proxy {
                 tokio::task::spawn_blocking(meanwhile).await.unwrap()
             }
             Some(Fault::LostReply) => drop(change.await?),
+            Some(Fault::LostNameserver) => {
+                drop(change.await?);
+                *self.nameserver.lock() =
+                    Endpoint::from_shared(format!("http://{}", self.nowhere.endpoint)).unwrap();
+            }
             Some(Fault::LateReply) => {
                 drop(change.await?);
                 std::future::pending::<()>().await;
@@ -111,7 +120,11 @@ fn run_with(fault: Fault, cluster: &Deployment, line: &str, input: &str) -> Outc
     let nameserver =
         Endpoint::from_shared(format!("http://{}:{NAMESERVER_PORT}", cluster.ip)).unwrap();
     let fault = Arc::new(Mutex::new(Some(fault)));
-    let service = NameserverServer::new(Proxy { nameserver, fault: fault.clone() });
+    let service = NameserverServer::new(Proxy {
+        nameserver: nameserver.into(),
+        nowhere: ClosedPort::reserve(),
+        fault: fault.clone(),
+    });
     let proxy = stela_test_support::Server::start(|_| Routes::new(service));
 
     let outcome = cluster.run(&format!("{line} --nameservers={}", proxy.endpoint), input);
@@ -201,4 +214,21 @@ fn a_change_is_not_confirmed_if_another_one_has_locked_out_its_caller() {
     );
     assert!(lost.status != 0 && lost.err.contains("user ann may have changed"), "{lost:?}");
     assert!(!cluster.expect_ok(&format!("user list {LOGIN}")).contains("ann"));
+}
+
+#[test]
+fn a_token_is_printed_even_if_the_outcome_stays_unknown() {
+    let (cluster, _nameserver) = secured_cluster();
+    cluster.write("old", cluster.expect_ok(&format!("user token root laptop {LOGIN}")));
+
+    let unknown = run_with(
+        Fault::LostNameserver,
+        &cluster,
+        "user token root laptop --token_file=old --timeout=4",
+        "",
+    );
+    assert!(unknown.status == 1 && unknown.err.contains("may have changed"), "{unknown:?}");
+
+    cluster.write("new", unknown.out);
+    cluster.wait_for_login("--token_file=new");
 }

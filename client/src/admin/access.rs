@@ -15,21 +15,31 @@ impl Admin {
     /// applied.
     pub async fn change_user(
         &self,
-        mut request: pb::ChangeUserRequest,
+        request: pb::ChangeUserRequest,
     ) -> Result<pb::ChangeUserReply, Refusal> {
-        // The token is generated here, so that it is not lost with a reply. It may replace the caller's only credential.
-        let mut token = String::new();
-        if !request.new_token.is_empty() && request.new_token_hash.is_empty() {
-            token = new_token();
+        self.change_user_with_token(request, &new_token()).await
+    }
+
+    /// Like [`change_user`](Self::change_user), with the value that a new token gets.
+    ///
+    /// The client generates this value, so that it is not lost with a reply. It may replace the caller's only credential.
+    #[doc(hidden)]
+    pub async fn change_user_with_token(
+        &self,
+        mut request: pb::ChangeUserRequest,
+        token: &str,
+    ) -> Result<pb::ChangeUserReply, Refusal> {
+        let mut token = token.to_owned();
+        if request.new_token.is_empty() {
+            token.clear();
+        } else {
             request.new_token_hash = token_hash(&token);
         }
 
         let id = self.0.request_ids.next();
         request.request = Some(id);
-        let confirmation = pb::ConfirmAccessChangeRequest {
-            request: Some(id),
-            new_token_hash: request.new_token_hash.clone(),
-        };
+        let confirmation =
+            pb::ConfirmAccessChangeRequest { request: Some(id), token: token.clone() };
         let confirmed = pb::ChangeUserReply { status: wire::ok(), ..Default::default() };
         let reply = self
             .0

@@ -208,8 +208,8 @@ impl Nameservers {
                     Err(refusal) => self.on_rejection(&mut state, &peer, refusal)?,
                 },
                 Err(error) => {
-                    if let Some(reply) = self.confirm(&mut state, &peer, deadline).await {
-                        return Ok(reply);
+                    if let Some(outcome) = self.confirm(&mut state, &peer, deadline).await {
+                        return outcome;
                     }
                     self.on_failure(&mut state, &peer, error, count, tries)?
                 }
@@ -232,13 +232,13 @@ impl Nameservers {
         Err(state.timeout_error(&last_error))
     }
 
-    /// Returns the reply to an access change if `peer` confirms that an earlier attempt has succeeded.
+    /// Returns the outcome of an access change if `peer` confirms that an earlier attempt was applied.
     async fn confirm(
         &self,
         state: &mut RetryState,
         peer: &Peer,
         deadline: Instant,
-    ) -> Option<Box<dyn Reply>> {
+    ) -> Option<Result<Box<dyn Reply>, Refusal>> {
         if !state.maybe_applied {
             return None;
         }
@@ -246,8 +246,14 @@ impl Nameservers {
         // The peer may be unverified, because that takes a login. No other cluster knows the request id, however.
         let answer = (state.confirmation.as_ref()?.request)(peer.channel(&self.driver));
         let until = peer.deadline(state.attempt_timeout).min(deadline);
-        self.driver.timeout_at(until, answer).await?.ok()?.outcome().ok()?;
-        state.confirmation.take().map(|confirmation| confirmation.reply)
+        let reply = self.driver.timeout_at(until, answer).await?.ok()?;
+
+        match reply.outcome() {
+            Ok(()) => state.confirmation.take().map(|confirmation| Ok(confirmation.reply)),
+            // The change was applied, but its token is not valid.
+            Err(refusal) if refusal.code == Code::UnknownOutcome => Some(Err(refusal)),
+            Err(_) => None,
+        }
     }
 
     /// Handles an error that a nameserver has replied with. Returns it as `Ok` if the request is retried.

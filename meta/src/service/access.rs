@@ -262,16 +262,17 @@ fn choose_token(clients_hash: String) -> Result<(String, String), Refusal> {
     Ok((String::new(), clients_hash))
 }
 
-/// Checks that a new token is valid, unless `hash` is empty. A retried request is applied only once, so a token that a
+/// Checks that a new token is valid. A retried request is applied only once, so a token that a
 /// nameserver has generated for a later attempt is not.
 fn check_token_stored(state: &State, hash: &str) -> Result<(), Refusal> {
     let has_token = |user: &User| user.tokens.values().any(|token| token.hash == hash);
-    if hash.is_empty() || state.access().users.values().any(has_token) {
+    if state.access().users.values().any(has_token) {
         return Ok(());
     }
 
-    let text = "the token was created, but the reply with its value was lost: create it again";
-    Err(Refusal::new(Code::SetFailed, text))
+    // Clients do not retry this code. A retry would get the same answer.
+    let text = "the token was created, but its value was lost or it has been revoked since: create it again";
+    Err(Refusal::new(Code::UnknownOutcome, text))
 }
 
 impl NameserverService {
@@ -448,11 +449,17 @@ impl NameserverService {
             if !session.is_some_and(|session| session.seq == id.seq && session.reply == Reply::Done)
             {
                 return Err(Refusal::new(
-                    Code::UnknownOutcome,
+                    Code::SetFailed,
                     "this nameserver has not applied the change",
                 ));
             }
-            check_token_stored(state, &change.new_token_hash)
+
+            // A hash would not do, because it would let anyone with a backup test which tokens are still valid.
+            if change.token.is_empty() {
+                Ok(())
+            } else {
+                check_token_stored(state, &token_hash(&change.token))
+            }
         })
     }
 }
