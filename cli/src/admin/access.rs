@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use stela_types::code::Code;
 
 use super::{Cluster, block_on, with_prefix};
 use crate::print::{Answer, Cell, Table};
@@ -60,20 +59,17 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     };
 
     block_on(async {
-        let client = cluster.connect().await?;
-        if let Some(AccessChange { login, tls }) = change {
-            let outcome = client.admin().set_access(login, tls).await;
-            outcome.map_err(with_prefix("cannot change the access settings"))?;
-        }
+        // The settings are read first, because the change may lock out the caller.
+        let admin = cluster.connect().await?.admin();
+        let action = if change.is_some() { "change" } else { "show" };
+        let failure = format!("cannot {action} the access settings");
+        let mut access = admin.show_access().await.map_err(with_prefix(&failure))?;
 
-        // The change may have locked out the caller, which does not mean that it has failed.
-        let access = match client.admin().show_access().await {
-            Err(error) if error.code == Code::NotAllowed && change.is_some() => {
-                return cluster
-                    .print_answer(&Answer::done(format!("it is changed; now {}", error.text)));
-            }
-            access => access.map_err(with_prefix("cannot show the access settings"))?,
-        };
+        if let Some(AccessChange { login, tls }) = change {
+            admin.set_access(login, tls).await.map_err(with_prefix(&failure))?;
+            access.on = login.unwrap_or(access.on);
+            access.tls = tls.unwrap_or(access.tls);
+        }
 
         let mut table = Table::new(&["login", "tls", "users"]);
         let requirement = |on| Cell::text(if on { "required" } else { "not required" });

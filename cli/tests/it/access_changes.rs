@@ -191,10 +191,11 @@ fn an_anonymous_operator_requires_a_login() {
     cluster.wait_for_newest_level();
     assert_eq!(cluster.run("user add root --role admin", PASSWORD).status, 0);
 
-    let switched = run_with(Fault::LostReply, &cluster, "access on", "");
+    let switched = run_with(Fault::LostReply, &cluster, "access on --output=json", "");
     assert_eq!(switched.status, 0, "{switched:?}");
     let settings = cluster.expect_ok(&format!("access show --output=json {LOGIN}"));
     assert!(settings.contains(r#""login":"required""#), "{settings}");
+    assert_eq!(switched.out, settings);
 }
 
 #[test]
