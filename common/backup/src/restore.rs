@@ -158,7 +158,10 @@ async fn run_restore(
     if options.db.is_none() {
         restore_settings(client, &backup, options, &mut summary.notes).await;
         if level >= TABLE_HISTORY_LEVEL {
-            summary.notes.extend(users::restore_users(client, location, &backup, is_new).await);
+            match users::restore_users(client, location, &backup, is_new).await {
+                Ok(note) => summary.notes.extend(note),
+                Err(omission) => summary.omissions.push(omission),
+            }
         } else {
             summary.notes.push("users are restored from format level 3 on".into());
         }

@@ -14,12 +14,15 @@ const NO_AUTHENTICATION_WARNING: &str = "this cluster is open: anyone who can re
 
 /// Restores the users into a new cluster, and enables authentication if the source cluster required it. Returns a note
 /// for the operator, if any. `is_new` means that the cluster had no tables before the restore.
+///
+/// # Errors
+/// Fails with a message for the operator if the cluster was to get the users, but is not known to have them.
 pub(crate) async fn restore_users(
     client: &Client,
     location: &BackupLocation,
     backup: &Backup,
     is_new: bool,
-) -> Option<String> {
+) -> Result<Option<String>, String> {
     let admin = client.admin();
     // With authentication enabled, only an admin can read the policy.
     let is_open = || async { admin.show_access().await.is_ok_and(|policy| !policy.on) };
@@ -31,11 +34,11 @@ pub(crate) async fn restore_users(
                 "backup {} has no access policy, and {NO_AUTHENTICATION_WARNING}",
                 backup.name
             );
-            return is_open().await.then_some(text);
+            return Ok(is_open().await.then_some(text));
         }
         Err(reason) => {
             let is_open = is_open().await;
-            return not_restored(&reason, is_open);
+            return Ok(not_restored(&reason, is_open));
         }
     };
 
@@ -44,11 +47,11 @@ pub(crate) async fn restore_users(
         Ok(access) => access,
         Err(reason) => {
             let is_open = is_open().await;
-            return not_restored(&reason, is_open);
+            return Ok(not_restored(&reason, is_open));
         }
     };
     if access.users.is_empty() {
-        return None;
+        return Ok(None);
     }
 
     // Write access to the backup location must not grant access to a cluster that is in use.
@@ -56,22 +59,31 @@ pub(crate) async fn restore_users(
     if !is_new {
         let reason = format!("this cluster was in use before ({names})");
         let is_open = access.on && is_open().await;
-        return not_restored(&reason, is_open);
+        return Ok(not_restored(&reason, is_open));
     }
 
     let tls =
         if access.tls { ". Connections had to be encrypted: stela access on --tls" } else { "" };
     match admin.bring_users(&text, access.on.then_some(true)).await {
-        Ok(_) if access.on => Some(format!(
+        Ok(_) if access.on => Ok(Some(format!(
             "all users must log in again, with the passwords and tokens from the backup: {names}{tls}"
-        )),
-        Ok(_) => Some(format!("these users are back, with their passwords and tokens: {names}")),
-        Err(e) if e.code == Code::NotAllowed => not_restored(&"only an admin can do that", false),
-        Err(e) if access.on && is_open().await => Some(format!(
-            "the cluster of the backup required authentication, and {NO_AUTHENTICATION_WARNING}. {}",
+        ))),
+        Ok(_) => {
+            Ok(Some(format!("these users are back, with their passwords and tokens: {names}")))
+        }
+        Err(e) if e.code == Code::NotAllowed => {
+            Ok(not_restored(&"only an admin can do that", false))
+        }
+        Err(e) if e.code != Code::InvalidParameter => Err(format!(
+            "the tables are restored, but the users and the required login may not be: {}. \
+             Check with stela access show, and if necessary drop the tables and restore again",
             e.text
         )),
-        Err(e) => not_restored(&e.text, false),
+        Err(e) if access.on && is_open().await => Ok(Some(format!(
+            "the cluster of the backup required authentication, and {NO_AUTHENTICATION_WARNING}. {}",
+            e.text
+        ))),
+        Err(e) => Ok(not_restored(&e.text, false)),
     }
 }
 
