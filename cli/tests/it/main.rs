@@ -41,6 +41,7 @@ mod split_clients;
 mod sql;
 mod standby_backups;
 mod standby_clients;
+mod standby_consent;
 mod supervisors;
 mod table_names;
 mod table_options;

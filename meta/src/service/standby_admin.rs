@@ -143,6 +143,7 @@ impl NameserverService {
             generation: Some(generation.into()),
             membership: Some(encode_membership(&membership)),
             standby: Some(encode_site(ClusterId(0), &site)),
+            is_open: self.read(|state| !state.access().on).await?,
         };
         let join = async |mut client: SitesClient<Channel>| {
             let reply = client.join(request.clone()).await?.into_inner();

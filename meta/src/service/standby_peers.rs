@@ -46,6 +46,13 @@ impl StandbyPeerService {
         let mut membership = decode_membership(request.membership)?;
         membership.sites.insert(own_id, site.clone());
 
+        // Anyone who reaches an open primary could add an admin there, and would then administer this cluster.
+        if membership.users && request.is_open && self.0.read(|state| state.access().on).await? {
+            let text = "the other cluster requires a login, so it takes no users from a primary that does not: \
+                        run stela access on here first, or omit --users";
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+
         let group = request.group;
         let generation = generation(request.generation)?;
         let consent = JoinConsent { primary: generation.primary.0, users: membership.users };

@@ -45,6 +45,10 @@ pub(super) async fn allow(cluster: &Cluster, primary: &str, users: bool) -> Resu
 async fn consent_as_caller(cluster: &Cluster, standby: &AddStandby) -> Result<()> {
     // A new cluster gets its ID only with the first attempt, so this connects again.
     let primary = cluster.connect().await?;
+
+    // Only an admin may read the access policy. If the primary has denied the caller itself, a consent would stay
+    // unused, and let someone else take over the standby.
+    primary.admin().show_access().await?;
     let users = standby.users || fetch_status(&primary.admin()).await?.users;
 
     let site = SiteRow { nameservers: standby.nameservers.clone(), ..SiteRow::default() };
