@@ -16,11 +16,11 @@ const MAX_SLOTS: usize = 6;
 #[derive(Clone, Copy, Debug)]
 pub enum Demand {
     /// One cluster with generous timeouts.
-    Cluster = 1,
-    /// Several clusters that are busy concurrently.
-    Clusters = 2,
+    Cluster,
+    /// Three such clusters that are busy concurrently.
+    ThreeClusters,
     /// A cluster that must meet the product's own timeouts.
-    TimedCluster = 3,
+    TimedCluster,
 }
 
 static USED_SLOTS: Mutex<usize> = Mutex::new(0);
@@ -39,7 +39,10 @@ thread_local! {
 pub fn reserve(demand: Demand) {
     let cores = available_parallelism().map_or(1, usize::from);
     let capacity = (SLOTS_PER_CORE * cores).min(MAX_SLOTS);
-    let needed = capacity.min(demand as usize);
+    let needed = capacity.min(match demand {
+        Demand::Cluster => 1,
+        Demand::ThreeClusters | Demand::TimedCluster => 3,
+    });
 
     HELD_SLOTS.with_borrow_mut(|held| {
         if held.as_ref().is_none_or(|slots| slots.0 < needed) {

@@ -33,7 +33,7 @@ fn has_passed(output: &Output) -> bool {
 /// Runs a drill, and fails the test unless it passes.
 pub(crate) fn drill(args: &[&str]) {
     slots::reserve(match args[0] {
-        "backward-compatibility" => Demand::Clusters,
+        "backward-compatibility" => Demand::ThreeClusters,
         _ => Demand::Cluster,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
