@@ -17,6 +17,9 @@ fn run_drill(args: &[&str]) -> Output {
         .args(["drill", "--untimed"])
         .args(args)
         .env("STELA_TESTS_SHORT_SEGMENTS", "1")
+        // Several drills ask for production timeouts, with which a busy machine deposes one leading nameserver after
+        // another. The drills tier keeps them, and runs those drills with the machine to themselves.
+        .env("STELA_NAMESERVER_ROUND_TRIP_MS", "200")
         .output()
         .unwrap_or_else(|e| panic!("cannot start the drill {args:?}: {e}"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
